@@ -151,16 +151,16 @@ def _load_run_checkpoint(folder: Path) -> Checkpoint:
     return saved
 
 
-def _is_missing_site_models(sim: AnySimulation, clients: Any) -> bool:
+def _is_missing_site_models(sim: AnySimulation, client_state: Any) -> bool:
     """Return whether a checkpoint lacks client models that the run's final model is made from.
 
     This happens in a deployment, where each client's model stays on its own machine (site).
-    `clients` is the client state stored in the checkpoint.
+    `client_state` is the client state stored in the checkpoint.
     """
     if isinstance(sim, MethodSimulation):
         # The state of clients in this process is a plain tuple.
-        return sim.keeps_models and type(clients) is not tuple
-    return not isinstance(clients, ClientTable) and has_per_client_models(sim)
+        return sim.keeps_models and type(client_state) is not tuple
+    return not isinstance(client_state, ClientTable) and has_per_client_models(sim)
 
 
 def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:

@@ -215,7 +215,9 @@ def describe_majority_values(rows: list[dict[str, str]]) -> str:
     return f"unless named: {values}" if values else ""
 
 
-def build_labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -> list[str]:
+def build_labels(
+    rows: list[dict[str, str]], prefixes: Mapping[str, str] | None = None
+) -> list[str]:
     """Return a short label for each row of settings, made of the values that set it apart.
 
     A label starts with the row's `name`, if names differ. It omits empty values, values that most
@@ -223,14 +225,16 @@ def build_labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = N
 
     Args:
         rows: The settings of each run or group of runs.
-        heads: For each key, the text to put before its value; by default "key=".
+        prefixes: For each key, the text to put before its value; by default "key=".
 
     >>> build_labels([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
     ['alpha=1', 'alpha=5']
     """
     majority = find_majority_values(rows)
     keys = sorted(list_varied_keys(rows), key=lambda key: key != NAME)
-    heads = heads or {key: f"{name}=" for key, name in shorten_keys(keys).items()} | {NAME: ""}
+    prefixes = prefixes or {key: f"{name}=" for key, name in shorten_keys(keys).items()} | {
+        NAME: ""
+    }
     keys_by_name = {"": {*keys}}
     for name in _collect_distinct_values(rows, NAME) - {""}:
         keys_by_name[name] = {
@@ -242,7 +246,7 @@ def build_labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = N
     text = {key: _shorten_numbers([row[key] for row in rows]) for key in keys}
     parts = [
         [
-            heads[key] + text[key][row[key]]
+            prefixes[key] + text[key][row[key]]
             for key in keys
             if key in keys_by_name[row.get(NAME, "")]
             and row[key] != majority.get(key, "")

@@ -251,14 +251,14 @@ def format_mean_column(values: Sequence[tuple[float, float]]) -> list[str]:
     return texts
 
 
-def _choose_decimal_places(values: Sequence[tuple[float, float]], smallest: float) -> int:
+def _choose_decimal_places(values: Sequence[tuple[float, float]], smallest_mean: float) -> int:
     """Choose the number of decimals for a table column of (mean, standard deviation) pairs.
 
     It suffices for one significant digit of the smallest positive deviation or, without deviations,
-    for the means themselves. It is capped where `smallest`, the smallest nonzero absolute mean, has
-    four significant digits.
+    for the means themselves. It is capped where `smallest_mean`, the smallest nonzero absolute
+    mean, has four significant digits.
     """
-    limit = max(0, MAX_DIGITS - 1 - floor(log10(smallest)))
+    limit = max(0, MAX_DIGITS - 1 - floor(log10(smallest_mean)))
     if deviations := [one for _, one in values if 0 < one < float("inf")]:
         return min(limit, max(0, -floor(log10(min(deviations)))))
     sufficient = (n for n in range(limit) if all(round(x, n) == round(x, limit) for x, _ in values))

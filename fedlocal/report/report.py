@@ -230,16 +230,17 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
 
 
 def _select_heat_groups(
-    groups: list[Group], names: DisplayNames, keys: tuple[str, str] | None
+    groups: list[Group], names: DisplayNames, axis_keys: tuple[str, str] | None
 ) -> list[Group]:
     """Return the groups of runs for a heat map, with each method named by `strategy` alone.
 
     For example, `fedopt` with the optimizer `adam` becomes `fedadam`. If that would change a
-    setting other than `strategy` among the map's axes, `keys`, the groups are returned unchanged.
+    setting other than `strategy` among the map's axes, `axis_keys`, the groups are returned
+    unchanged.
     """
     merged = names.relabel_groups(groups)
     pairs = [*zip(merged, groups, strict=True)]
-    changed = (key for key in keys or () if key != "strategy")
+    changed = (key for key in axis_keys or () if key != "strategy")
     if any(one.settings.get(key) != old.settings[key] for key in changed for one, old in pairs):
         return groups
     return merged

@@ -58,7 +58,7 @@ def _parse_quantities(
 
 
 def _parse_quantity(
-    text: str, units: dict[str, float], kind: str, example: str, after: str
+    text: str, units: dict[str, float], kind: str, example: str, suffix_pattern: str
 ) -> float:
     """Parse a number with a unit, and convert it to the base unit.
 
@@ -67,11 +67,11 @@ def _parse_quantity(
         units: Size of each accepted unit in the base unit.
         kind: Name of the quantity for the error message, such as "a time".
         example: A valid text for the error message.
-        after: Regular expression for the text after the unit.
+        suffix_pattern: Regular expression for the text after the unit.
     """
     if text == "0":
         return 0.0
-    match = fullmatch(rf"(\d+\.?\d*|\.\d+)(e[+-]?\d+)? *({'|'.join(units)}){after}", text)
+    match = fullmatch(rf"(\d+\.?\d*|\.\d+)(e[+-]?\d+)? *({'|'.join(units)}){suffix_pattern}", text)
     if match is None:
         raise ValueError(
             f"{text!r} is not {kind}: write a number and one of {', '.join(units)}, as in {example}"

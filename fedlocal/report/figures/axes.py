@@ -53,27 +53,27 @@ def has_wide_range(values: list[float], min_ratio: float) -> bool:
     return bool(finite) and min(finite) > 0 and max(finite) >= min_ratio * min(finite)
 
 
-def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: float) -> None:
+def set_scale(plot: Any, axis_name: str, values: list[float], wide: float, inches: float) -> None:
     """Choose a linear or logarithmic scale for an axis, and as many ticks as fit.
 
     Args:
         plot: Plot with its lines.
-        name: "x" or "y".
+        axis_name: "x" or "y".
         values: Values that decide the scale; values above the view are ignored.
         wide: Minimum ratio of the largest to the smallest value for a logarithmic scale.
         inches: Length of the axis.
     """
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
-    axis = getattr(plot, f"{name}axis")
-    max_ticks = max(2, int(inches / TICK_INCHES[name]))
-    low, high = getattr(plot.dataLim, f"interval{name}")
+    axis = getattr(plot, f"{axis_name}axis")
+    max_ticks = max(2, int(inches / TICK_INCHES[axis_name]))
+    low, high = getattr(plot.dataLim, f"interval{axis_name}")
     if not has_wide_range([value for value in values if value <= high], wide):
-        plot.set(**{f"{name}scale": "linear"})
+        plot.set(**{f"{axis_name}scale": "linear"})
         axis.set_major_locator(MaxNLocator(min(max_ticks, 8), steps=[1, 2, 2.5, 5, 10]))
         return
-    plot.set(**{f"{name}scale": "log"})
-    decades = log10(high / (low if low > 0 else getattr(plot.dataLim, f"minpos{name}")))
+    plot.set(**{f"{axis_name}scale": "log"})
+    decades = log10(high / (low if low > 0 else getattr(plot.dataLim, f"minpos{axis_name}")))
     axis.set_major_locator(LogLocator(numticks=max(2, min(max_ticks, ceil(decades) + 2))))
     axis.set_major_formatter(format_tick)
     # The labels 1, 2 and 5 are 0.3 decades apart, 1 and 3 nearly 0.5.

@@ -38,7 +38,7 @@ PLOT_HEIGHT = 3.0
 
 
 def draw_training_curves(
-    groups: list[Group], path: Path, design: FigureOptions = DEFAULT_FIGURE_OPTIONS
+    groups: list[Group], path: Path, options: FigureOptions = DEFAULT_FIGURE_OPTIONS
 ) -> None:
     """Save a figure of all groups' loss and accuracy against rounds, steps, bytes and time.
 
@@ -51,17 +51,17 @@ def draw_training_curves(
     metrics = [key for key in preferred if key in metric_names] or ["local_loss"]
     # Keep a name for the local loss: a run whose nodes never answered has no metric.
     metric_names = {"local_loss": METRICS["local_loss"]} | metric_names
-    design = design._replace(panels=(), width=2.5 * PLOT_WIDTH)
-    styles = assign_line_styles([group.settings for group in groups], design)
+    options = options._replace(panels=(), width=2.5 * PLOT_WIDTH)
+    styles = assign_line_styles([group.settings for group in groups], options)
     if len(styles.panels) > 1:
-        plot = build_metric_plot(groups, metrics[-1], "local_steps", design.names)
-        save_png(render_figure(plot, design), path)
+        plot = build_metric_plot(groups, metrics[-1], "local_steps", options.names)
+        save_png(render_figure(plot, options), path)
         return
     figure = Figure(figsize=(PLOT_WIDTH * len(AXES), PLOT_HEIGHT * len(metrics) + 0.6))
     grid: Any = figure.subplots(len(metrics), len(AXES), squeeze=False, sharex="col", sharey="row")
     for plots, key in zip(grid, metrics, strict=True):
-        plots[0].set_ylabel(design.names.add_unit(key, metric_names[key]))
-        factor = design.names.get_display_factor(key)
+        plots[0].set_ylabel(options.names.add_unit(key, metric_names[key]))
+        factor = options.names.get_display_factor(key)
         for plot, axis in zip(plots, AXES, strict=True):
             curves = [scale_series(compute_series(group, key, axis), factor) for group in groups]
             _draw_series(plot, curves, styles, key)

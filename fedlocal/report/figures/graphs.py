@@ -73,22 +73,24 @@ def rebuild_graphs(groups: list[Group]) -> CommunicationGraphs:
     )
 
 
-def _check_node_count(graph: Graph, nodes: int) -> None:
-    """Raise ValueError if `nodes` exceeds `MAX_NODES`, or `graph` is not defined for that size."""
-    if nodes > MAX_NODES:
-        raise ValueError(f"it has {nodes} nodes, and at most {MAX_NODES} are drawn")
+def _check_node_count(graph: Graph, node_count: int) -> None:
+    """Raise ValueError if `node_count` exceeds `MAX_NODES` or does not fit the graph."""
+    if node_count > MAX_NODES:
+        raise ValueError(f"it has {node_count} nodes, and at most {MAX_NODES} are drawn")
     # Refuses a graph that does not have this number of nodes: its file may have changed.
-    graph.matrix(0, nodes)
+    graph.matrix(0, node_count)
 
 
-def _lay_out_graph(graph: Graph, node_count: int, auxiliary: int, groups: list[str]) -> GraphLayout:
+def _lay_out_graph(
+    graph: Graph, node_count: int, auxiliary_count: int, group_labels: list[str]
+) -> GraphLayout:
     """Place a communication graph's nodes on a circle, and collect the links of all its rounds.
 
     Args:
         graph: The graph, whose links may change from round to round.
         node_count: Total number of nodes.
-        auxiliary: Number of nodes, the last ones, that are not clients.
-        groups: Labels of the groups of runs that use the graph.
+        auxiliary_count: Number of nodes, the last ones, that are not clients.
+        group_labels: Labels of the groups of runs that use the graph.
     """
     round_links = [graph.links(t, node_count) for t in range(graph.rounds(node_count))]
     links = np.any(round_links, axis=0)
@@ -102,7 +104,7 @@ def _lay_out_graph(graph: Graph, node_count: int, auxiliary: int, groups: list[s
         positions,
         pairs,
         directed,
-        auxiliary,
+        auxiliary_count,
         f"The links of all {len(round_links)} rounds together" if len(round_links) > 1 else "",
-        groups,
+        group_labels,
     )

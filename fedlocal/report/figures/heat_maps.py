@@ -149,13 +149,13 @@ def explain_skipped_heat_maps(
     )
 
 
-def _select_other_settings(groups: list[Group], keys: tuple[str, str]) -> list[dict[str, str]]:
+def _select_other_settings(groups: list[Group], axis_keys: tuple[str, str]) -> list[dict[str, str]]:
     """Return, for each group of runs, the swept settings that decide which heat map it is in.
 
-    These are the varying settings other than the two axes, `keys`, and other than those set per
-    method, such as a tuned learning rate.
+    These are the varying settings other than the two axes, `axis_keys`, and other than those set
+    per method, such as a tuned learning rate.
     """
-    left_out = (*keys, *_find_per_cell_keys(groups, keys))
+    left_out = (*axis_keys, *_find_per_cell_keys(groups, axis_keys))
     varied = [key for key in list_varied_settings(groups) if key not in left_out]
     return [{key: group.settings[key] for key in varied} for group in groups]
 
@@ -230,10 +230,10 @@ def choose_color_map(sign: int) -> str:
     return "viridis_r" if sign < 0 else "viridis"
 
 
-def draw_heat_maps(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> None:
+def draw_heat_maps(maps: list[HeatMap], metric_label: str, path: Path, sign: int = 0) -> None:
     """Save the heat maps as one PNG with a shared color scale; cells without a run stay empty.
 
-    `metric` is the text of the color bar. `sign` is -1 if smaller values are better.
+    `metric_label` is the text of the color bar. `sign` is -1 if smaller values are better.
     """
     from matplotlib.figure import Figure
 
@@ -267,7 +267,7 @@ def draw_heat_maps(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) 
     ]
     for plot, title in zip(grid.flat, titles, strict=False):
         plot.set_title(title, fontsize="small")
-    figure.colorbar(images[0], ax=grid, label=metric, shrink=0.8)
+    figure.colorbar(images[0], ax=grid, label=metric_label, shrink=0.8)
     save_png(figure, path)
 
 

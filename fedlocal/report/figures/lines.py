@@ -148,7 +148,7 @@ def choose_line_style(index: int) -> dict[str, Any]:
 
 def assign_line_styles(
     rows: Sequence[Settings],
-    design: FigureOptions = DEFAULT_FIGURE_OPTIONS,
+    options: FigureOptions = DEFAULT_FIGURE_OPTIONS,
     max_panels: int = MAX_PANELS,
 ) -> FigureStyles:
     """Assign a color, a dash pattern and a panel (subplot) to each line of a figure.
@@ -158,7 +158,7 @@ def assign_line_styles(
 
     Args:
         rows: Settings of each line.
-        design: The user's options, such as the settings that get panels.
+        options: The user's options, such as the settings that get panels.
         max_panels: Limit on the number of panels when a crowded figure is split automatically.
 
     Raises:
@@ -168,13 +168,13 @@ def assign_line_styles(
     (['FedAvg', 'mine'], ['H = 1', 'H = 5'])
     """
     method_keys, conditions = split_comparison_keys(
-        rows, [k for k in design.compared if k in rows[0]]
+        rows, [k for k in options.compared if k in rows[0]]
     )
-    if unknown := [key for key in design.panels if key not in method_keys + conditions]:
+    if unknown := [key for key in options.panels if key not in method_keys + conditions]:
         varied = ", ".join(method_keys + conditions)
         raise ValueError(f"--panel must be settings that vary ({varied}); got {unknown[0]}")
-    panels = [*design.panels]
-    names = design.names
+    panels = [*options.panels]
+    names = options.names
     color_keys = [key for key in method_keys if key not in panels]
     dash_keys = [key for key in conditions if key not in panels]
     if not color_keys:

@@ -102,7 +102,7 @@ def draw_paper_figure(
     path: Path,
     metric: str,
     axis: str,
-    design: FigureOptions = DEFAULT_FIGURE_OPTIONS,
+    options: FigureOptions = DEFAULT_FIGURE_OPTIONS,
 ) -> list[str]:
     """Save the publication figure that `--figure` requests, and return notes for the user.
 
@@ -112,7 +112,7 @@ def draw_paper_figure(
         metric: Metric on the y axis; or "roc" or "calibration" for a classifier's curves.
         axis: Quantity on the x axis: a progress measure such as "rounds", or a swept numeric
             setting. A classifier's curves ignore it.
-        design: Width, panels and display names.
+        options: Width, panels and display names.
 
     Returns:
         The text for the figure's caption, and a note on the lines that are left out, since they
@@ -124,11 +124,11 @@ def draw_paper_figure(
     if metric in CLASSIFIER_CURVES and metric not in collect_metric_names(groups):
         plot = build_classifier_plot(groups, metric)
         needed = "curve (it needs examples of both classes)"
-        design = add_client_panels(plot, design)
+        options = add_client_panels(plot, options)
     else:
-        plot = build_metric_plot(groups, metric, axis, design.names)
+        plot = build_metric_plot(groups, metric, axis, options.names)
         needed = f"{metric} and {axis}" if axis in {one.key for one in OTHER_AXES} else metric
-    caption = "; ".join(draw_panels(plot, path, design, for_paper=True))
+    caption = "; ".join(draw_panels(plot, path, options, for_paper=True))
     names = build_labels([curve.settings for curve in plot.curves])
     is_drawn = [any(map(isfinite, curve.series.mean)) for curve in plot.curves]
     missing = "; ".join(name for name, shown in zip(names, is_drawn, strict=True) if not shown)
@@ -247,10 +247,10 @@ def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
     return Plot(curves, *CLASSIFIER_CURVES[kind], kind != "roc", note, is_unit_square=True)
 
 
-def add_client_panels(plot: Plot, design: FigureOptions) -> FigureOptions:
+def add_client_panels(plot: Plot, options: FigureOptions) -> FigureOptions:
     """Return the figure options with a panel per client, if the plot has several clients."""
     several = len({curve.settings[CLIENT] for curve in plot.curves}) > 1
-    return design._replace(panels=[*dict.fromkeys([*design.panels, *[CLIENT] * several])])
+    return options._replace(panels=[*dict.fromkeys([*options.panels, *[CLIENT] * several])])
 
 
 def join_points(rows: list[tuple[dict[str, str], float, float, float]], key: str) -> list[Curve]:
@@ -278,7 +278,7 @@ def _is_finite_number(text: str) -> bool:
 
 
 def draw_panels(
-    plot: Plot, path: Path, design: FigureOptions = DEFAULT_FIGURE_OPTIONS, for_paper: bool = False
+    plot: Plot, path: Path, options: FigureOptions = DEFAULT_FIGURE_OPTIONS, for_paper: bool = False
 ) -> list[str]:
     """Draw a plot, split into subplots as needed, and save it as .svg, .pdf or .png.
 
@@ -293,7 +293,7 @@ def draw_panels(
 
     if path.suffix[1:] not in FORMATS:
         raise ValueError(f"a figure is a file ending in {', '.join(FORMATS)}, got {path.name}")
-    figure, notes = _build_figure(plot, design, for_paper)
+    figure, notes = _build_figure(plot, options, for_paper)
     # Make the file reproducible, and avoid Type 3 fonts, which publishers reject.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none", "pdf.fonttype": 42}):
         metadata = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(path.suffix[1:])
@@ -301,28 +301,30 @@ def draw_panels(
     return notes
 
 
-def render_figure(plot: Plot, design: FigureOptions = DEFAULT_FIGURE_OPTIONS) -> "Figure":
+def render_figure(plot: Plot, options: FigureOptions = DEFAULT_FIGURE_OPTIONS) -> "Figure":
     """Render a plot as a matplotlib figure whose panels share their axes.
 
     An axis is logarithmic if its values span a wide range, such as the bytes sent with and without
     compression.
     """
-    return _build_figure(plot, design, for_paper=False)[0]
+    return _build_figure(plot, options, for_paper=False)[0]
 
 
-def _build_figure(plot: Plot, design: FigureOptions, for_paper: bool) -> tuple["Figure", list[str]]:
+def _build_figure(
+    plot: Plot, options: FigureOptions, for_paper: bool
+) -> tuple["Figure", list[str]]:
     """Draw a plot in a font size that suits the figure's width; return (figure, caption texts).
 
     With `for_paper`, lines are styled for print and the caption is not drawn into the figure.
     """
     from matplotlib import rc_context
 
-    with rc_context({"font.size": LARGE_FONT if design.width > 5 else SMALL_FONT}):
-        return _lay_out_figure(plot, design, for_paper)
+    with rc_context({"font.size": LARGE_FONT if options.width > 5 else SMALL_FONT}):
+        return _lay_out_figure(plot, options, for_paper)
 
 
 def _lay_out_figure(
-    plot: Plot, design: FigureOptions, for_paper: bool
+    plot: Plot, options: FigureOptions, for_paper: bool
 ) -> tuple["Figure", list[str]]:
     """Draw the panels, curves and legend; return (figure, caption sentences).
 
@@ -330,14 +332,14 @@ def _lay_out_figure(
     """
     from matplotlib.figure import Figure
 
-    styles = assign_line_styles([curve.settings for curve in plot.curves], design)
+    styles = assign_line_styles([curve.settings for curve in plot.curves], options)
     titles = styles.panels
-    max_columns = int((design.width - MARGIN) / MIN_PANEL_WIDTH)
+    max_columns = int((options.width - MARGIN) / MIN_PANEL_WIDTH)
     columns = choose_column_count(len(titles), styles.columns, max_columns)
     rows = ceil(len(titles) / columns)
-    width = (design.width - MARGIN) / columns
+    width = (options.width - MARGIN) / columns
     height = min(3.0, width if plot.is_unit_square else max(1.25, 0.72 * width))
-    figure = Figure(figsize=(design.width, 0.45 + (height + 0.15) * rows), layout="constrained")
+    figure = Figure(figsize=(options.width, 0.45 + (height + 0.15) * rows), layout="constrained")
     grid: Any = figure.subplots(rows, columns, squeeze=False, sharex=True, sharey=True).ravel()
     panels = dict(zip(titles, grid, strict=False))
     lines = {}
@@ -370,8 +372,8 @@ def _lay_out_figure(
     return figure, list_caption_notes(styles, visibility, note)
 
 
-def choose_column_count(panels: int, preferred: int, limit: int) -> int:
-    """Return the number of columns for a grid of `panels` subplots, at most `limit`.
+def choose_column_count(panel_count: int, preferred: int, limit: int) -> int:
+    """Return the number of columns for a grid of `panel_count` subplots, at most `limit`.
 
     `preferred` is used if it is positive and within the limit. Otherwise the subplots are spread
     evenly over as few rows as possible.
@@ -379,7 +381,11 @@ def choose_column_count(panels: int, preferred: int, limit: int) -> int:
     >>> choose_column_count(12, 3, 4), choose_column_count(5, 0, 4), choose_column_count(12, 3, 2)
     (3, 3, 2)
     """
-    return preferred if 0 < preferred <= limit else ceil(panels / ceil(panels / max(1, limit)))
+    return (
+        preferred
+        if 0 < preferred <= limit
+        else ceil(panel_count / ceil(panel_count / max(1, limit)))
+    )
 
 
 def _set_axes(panels: Sequence[Any], plot: Plot, width: float, height: float) -> None:

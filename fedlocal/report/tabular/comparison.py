@@ -131,29 +131,29 @@ def _explain_no_pairs(rows: list[Settings], keys: ComparisonKeys) -> str:
 
 
 def _find_baseline_row(
-    against: str, block: list[int], rows: list[Settings], keys: ComparisonKeys
+    baseline: str, row_indices: list[int], rows: list[Settings], keys: ComparisonKeys
 ) -> int:
     """Return the index in `rows` of the baseline method within one experimental condition.
 
     Args:
-        against: The baseline's full name, such as "fedavg lr=0.1", or only "fedavg".
-        block: Indices of the rows that belong to the condition.
+        baseline: The baseline's full name, such as "fedavg lr=0.1", or only "fedavg".
+        row_indices: Indices of the rows that belong to the condition.
         rows: Settings of all groups of runs.
         keys: The config keys that identify methods and conditions.
 
     Raises:
         ValueError: No row or several rows match.
     """
-    names = {at: _format_method_name(rows[at], keys) for at in block}
-    matches = [at for at in block if names[at] == against]
-    matches = matches or [at for at in block if rows[at][keys.method_keys[0]] == against]
+    names = {at: _format_method_name(rows[at], keys) for at in row_indices}
+    matches = [at for at in row_indices if names[at] == baseline]
+    matches = matches or [at for at in row_indices if rows[at][keys.method_keys[0]] == baseline]
     if len(matches) != 1:
-        condition = " ".join(f"{key}={rows[block[0]][key]}" for key in keys.conditions)
+        condition = " ".join(f"{key}={rows[row_indices[0]][key]}" for key in keys.conditions)
         where = f" at {condition}" if condition else ""
         advice = "; --only selects a subset of the runs" if condition else ""
         raise ValueError(
             f"--against must name one compared method{where}: {', '.join(names.values())}; got"
-            f" {against}{advice}"
+            f" {baseline}{advice}"
         )
     return matches[0]
 

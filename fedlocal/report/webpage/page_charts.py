@@ -91,9 +91,9 @@ def build_partition_charts(runs: list[FinishedRun]) -> list[Chart]:
     ]
 
 
-def build_graph_charts(pictures: list[GraphLayout]) -> list[Chart]:
+def build_graph_charts(layouts: list[GraphLayout]) -> list[Chart]:
     """Return a chart of each communication graph, with its nodes on a circle."""
-    return [_build_graph_chart(one) for one in pictures]
+    return [_build_graph_chart(one) for one in layouts]
 
 
 def _build_charts_for_partition(
@@ -147,7 +147,7 @@ def _build_charts_for_partition(
 
 
 def _build_heat_map_trace(
-    values: np.ndarray, color_scale: str, unit: str, max_labeled: int
+    values: np.ndarray, color_scale: str, color_bar_title: str, max_labeled: int
 ) -> dict[str, Any]:
     """Return a plotly heat map trace; with at most `max_labeled` cells, each shows its value."""
     return {
@@ -155,7 +155,7 @@ def _build_heat_map_trace(
         "z": values,
         "zmin": 0,
         "colorscale": color_scale,
-        "colorbar": {"title": {"text": unit}, "thickness": 12},
+        "colorbar": {"title": {"text": color_bar_title}, "thickness": 12},
         "texttemplate": "%{z}" if values.size <= max_labeled else "",
     }
 

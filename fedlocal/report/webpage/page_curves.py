@@ -64,10 +64,10 @@ class CurveStyle(NamedTuple):
 
 
 def build_line_styles(
-    groups: list[Group], design: FigureOptions = DEFAULT_FIGURE_OPTIONS
+    groups: list[Group], options: FigureOptions = DEFAULT_FIGURE_OPTIONS
 ) -> list[CurveStyle]:
     """Return the line style of each group, matching that in curves.png."""
-    styles = assign_line_styles([group.settings for group in groups], design._replace(panels=()))
+    styles = assign_line_styles([group.settings for group in groups], options._replace(panels=()))
 
     def build_line(group: Group, style: LineStyle) -> CurveStyle:
         dashes = DASHES[(style.dashes + style.color // COLOR_COUNT) % len(DASHES)]
@@ -85,15 +85,15 @@ def list_legend_entries(lines: list[CurveStyle]) -> list[CurveStyle]:
 
 
 def build_curve_charts(
-    groups: list[Group], design: FigureOptions = DEFAULT_FIGURE_OPTIONS
+    groups: list[Group], options: FigureOptions = DEFAULT_FIGURE_OPTIONS
 ) -> list[Chart]:
     """Build plotly charts of each metric against rounds, local steps, bytes and simulated time.
 
     Each group of runs is one line. Charts without data are left out.
     """
-    lines = build_line_styles(groups, design)
+    lines = build_line_styles(groups, options)
     charts = (
-        _build_chart(groups, lines, metric, label, axis, design.names)
+        _build_chart(groups, lines, metric, label, axis, options.names)
         for metric, label in collect_metric_names(groups).items()
         for axis in AXES
     )

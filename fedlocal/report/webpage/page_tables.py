@@ -65,14 +65,17 @@ class TargetCostTables(NamedTuple):
 
 
 def render_result_table(
-    table: pd.DataFrame, omitted_columns: list[str], name: str, names: DisplayNames = DEFAULT_NAMES
+    table: pd.DataFrame,
+    omitted_columns: list[str],
+    table_id: str,
+    names: DisplayNames = DEFAULT_NAMES,
 ) -> str:
     """Render the settings and final results of runs or groups as HTML, with bytes in MB.
 
     Args:
         table: Row per run or group.
         omitted_columns: Columns that the page shows elsewhere.
-        name: Identifier of the table, unique within the page.
+        table_id: Identifier of the table, unique within the page.
         names: Display names and units.
     """
     table = apply_display_names(table, names)
@@ -91,12 +94,12 @@ def render_result_table(
     if "rounds" in formatted:
         headings["round"] = "last round"
     texts = [names.add_unit(key, headings[key].replace("_", " ")) for key in map(str, formatted)]
-    return _style_table(formatted, texts, name).to_html()
+    return _style_table(formatted, texts, table_id).to_html()
 
 
-def render_text_table(texts: pd.DataFrame, name: str) -> str:
-    """Render a table of texts as HTML; `name` must be unique within the page."""
-    return _style_table(texts, [*map(str, texts)], name).to_html()
+def render_text_table(texts: pd.DataFrame, table_id: str) -> str:
+    """Render a table of texts as HTML; `table_id` must be unique within the page."""
+    return _style_table(texts, [*map(str, texts)], table_id).to_html()
 
 
 def render_target_tables(report: Report) -> TargetCostTables | None:
@@ -199,7 +202,7 @@ def _style_table(texts: pd.DataFrame, headings: list[str], table_id: str) -> "St
 
 
 def _render_cost_table(
-    key: str, labels: list[str], blocks: list[str], columns: dict[str, list[dict[str, Any]]]
+    key: str, labels: list[str], condition_ids: list[str], columns: dict[str, list[dict[str, Any]]]
 ) -> str:
     """Render an HTML table of one cost, such as bytes, of reaching each of several accuracies.
 
@@ -209,7 +212,7 @@ def _render_cost_table(
     Args:
         key: Name of the cost, such as "bytes".
         labels: Label of each row.
-        blocks: Identifier of each row's condition.
+        condition_ids: Identifier of each row's condition.
         columns: For each formatted accuracy, a dict per row with the mean costs, their deviations,
             and the number of runs that reach it.
     """
@@ -223,7 +226,7 @@ def _render_cost_table(
         },
         dtype=float,
     )
-    by_condition: Any = costs.groupby(pd.Series(blocks))
+    by_condition: Any = costs.groupby(pd.Series(condition_ids))
     is_lowest = (costs == by_condition.transform("min")) & (by_condition.transform("nunique") > 1)
     bold = is_lowest.map({True: "font-weight: bold", False: ""}.get)
     style = _style_table(texts, list(texts), f"cost_{key}")
