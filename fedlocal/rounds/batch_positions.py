@@ -16,14 +16,21 @@ _POSITIONS_KEY = "batch positions"
 
 
 def read_positions(sim: Simulation, state: RunState, members: IntArray) -> IntArray | None:
-    """Return each member's position in its batch sequence, [S]; None with `batch_order=round`."""
+    """Return how many mini-batches each client in `members` has consumed so far, [S].
+
+    Each client resumes its endless sequence of mini-batches at this position. The result is None
+    with `batch_order=round`, which draws the batches of each round independently.
+    """
     return None if sim.batch_order == "round" else _read_all_positions(sim, state)[members]
 
 
 def advance_positions(
     sim: Simulation, state: RunState, clients: IntArray | int, steps: IntArray | int
 ) -> RunState:
-    """Advance each client's position in its batch sequence by its number of local steps."""
+    """Return the run's state with `steps` added to the clients' counts of consumed mini-batches.
+
+    With `batch_order=round` no counts are kept, and the state is returned unchanged.
+    """
     if sim.batch_order == "round":
         return state
     positions = _read_all_positions(sim, state).copy()
@@ -32,19 +39,29 @@ def advance_positions(
 
 
 def draw_next_batches(sim: Simulation, plan: RoundPlan, positions: IntArray) -> list[IntArray]:
-    """Return the example indices of each member's next mini-batches, [steps_i, b_i]."""
+    """Draw a round's mini-batches by continuing each client's endless sequence of batches.
+
+    Args:
+        sim: The run.
+        plan: Plan of the round, which lists the S clients that train.
+        positions: Number of mini-batches that each of these clients has consumed so far, [S].
+
+    Returns:
+        One array of example indices per client, [local steps, batch size].
+    """
     sequences = sim.once(_create_sequences)
     members = zip(plan.members.tolist(), positions.tolist(), plan.steps.tolist(), strict=True)
     return [sequences.draw(client, position, steps) for client, position, steps in members]
 
 
 def _read_all_positions(sim: Simulation, state: RunState) -> IntArray:
-    """Return every client's position in its batch sequence, [K]."""
+    """Return how many mini-batches each of the run's K clients has consumed so far, [K]."""
     if _POSITIONS_KEY in state.extensions:
         return state.extensions[_POSITIONS_KEY]
     return np.zeros(len(sim.clients), np.int64)
 
 
 def _create_sequences(sim: Simulation) -> BatchSequences:
+    """Create each client's reproducible sequence of mini-batches, which spans all rounds."""
     smallest_half = sim.min_paired_batch_size if sim.strategy.draws_pairs else 0
     return BatchSequences(sim.clients, sim.batch_size, sim.batch_order, sim.seed, smallest_half)

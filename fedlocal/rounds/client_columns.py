@@ -39,7 +39,11 @@ LOSS_STATISTICS = COMMON_STATISTICS | {
 
 
 def summarize_clients(metrics: CustomMetrics, scores: Sequence[ClientScore]) -> Columns:
-    """Return statistics of each metric over the clients for whom it is defined."""
+    """Summarize per-client scores as metric columns, such as `client_accuracy_mean`.
+
+    Each statistic (mean, standard deviation, percentiles, ...) skips clients that have no value for
+    the metric. Accuracy and stateful metrics are also pooled over all clients' test examples.
+    """
     columns: Columns = {}
     for name in list_score_names(scores):
         defined = [value for score in scores if (value := score.values.get(name)) is not None]
@@ -61,7 +65,11 @@ def list_score_names(scores: Iterable[ClientScore]) -> list[str]:
 
 
 def list_client_columns(metrics: CustomMetrics, name: str) -> dict[str, bool | None]:
-    """Map each summary column of a client metric to whether larger is better; None if unknown."""
+    """List the columns that summarize the metric `name` over clients, such as its mean.
+
+    Returns:
+        For each column name, whether larger values are better; None if that is unknown.
+    """
     is_larger = _get_direction(metrics, name)
     statistics = list(_select_statistics(metrics, name))
     if _is_pooled(metrics, name):
@@ -75,9 +83,10 @@ def list_client_columns(metrics: CustomMetrics, name: str) -> dict[str, bool | N
 def _compute_pooled_metric(
     metrics: CustomMetrics, name: str, scores: Sequence[ClientScore]
 ) -> float | None:
-    """Compute a metric on the test examples of all clients, from their summed metric states.
+    """Compute the metric `name` on the union of all clients' test sets.
 
-    None if a client with examples has no state.
+    Each client's score holds the metric's additive state, such as counts of correct predictions,
+    and these states are summed. The result is None if a client with test examples sent no state.
     """
     is_accuracy = _strip_metric_prefix(name) == "accuracy"
     states = []
@@ -94,16 +103,21 @@ def _compute_pooled_metric(
 
 
 def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
-    """Return the accuracy on all examples, from each client's `AccuracyCounts` as a dict."""
+    """Return the accuracy on the examples of all clients together; None without any example.
+
+    Each dict in `states` holds one client's numbers of correct ("right") and of all ("counted")
+    predictions.
+    """
     counted = sum(state["counted"] for state in states)
     return sum(state["right"] for state in states) / counted if counted else None
 
 
 def list_metric_directions(sim: Simulation, is_measured: bool = True) -> dict[str, bool | None]:
-    """Map the name of each metric to whether larger values are better; None if unknown.
+    """Map each metric of the run to whether larger values are better; None if unknown.
 
-    Pass `is_measured=False` for an evaluation set that the run lacks, which omits r2 and
-    perplexity.
+    Loss, accuracy and the user's metrics of outputs and targets are always listed. R2 and
+    perplexity are added if they apply to the task and `is_measured` is True; pass False if the run
+    has no data to measure them on.
     """
     targets = sim.objective.sample_targets
     names = ["loss", "accuracy"]
@@ -118,7 +132,12 @@ def list_metric_directions(sim: Simulation, is_measured: bool = True) -> dict[st
 
 
 def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
-    """Prefix metric names for each model that clients evaluate: personalized, global, tuned."""
+    """Return the names under which a client reports the metrics `names`; [] without test sets.
+
+    Each name appears unchanged for the client's main model. It is repeated with the prefix
+    "global." if clients evaluate the global model in addition to a personalized one, and with
+    "tuned_" if they also evaluate after fine-tuning.
+    """
     if sim.client_test is None:
         return []
     prefixes = [""]
@@ -130,14 +149,18 @@ def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
 
 
 def is_optional_score(sim: Simulation, name: str) -> bool:
-    """Return whether clients may report this metric without the server expecting its column."""
+    """Return whether the server accepts a score of this name that it did not expect of a client.
+
+    The server cannot always foresee r2, perplexity and the scores that a `ModelMetric` returns, so
+    a remote client may add these to its reply.
+    """
     base_name = _strip_metric_prefix(name)
     is_known = base_name in ("r2", "perplexity") or sim.metrics.is_model_metric_score(base_name)
     return is_known and base_name.isidentifier() and name in list_client_metrics(sim, [base_name])
 
 
 def format_client_column(name: str, statistic: str) -> str:
-    """Return the column of a statistic over the clients.
+    """Return the name of the column that holds a statistic of the metric `name` over clients.
 
     >>> format_client_column("accuracy", "mean"), format_client_column("global.accuracy", "mean")
     ('client_accuracy_mean', 'global_client_accuracy_mean')
@@ -152,7 +175,7 @@ def _strip_metric_prefix(name: str) -> str:
 
 
 def _get_direction(metrics: CustomMetrics, name: str) -> bool | None:
-    """Return whether a metric declares that larger is better; None if it declares nothing."""
+    """Return whether larger values of the metric `name` are better; None if it is undeclared."""
     directions = BUILT_IN_DIRECTIONS | get_declared_directions(
         {**metrics.metrics, **metrics.model_metrics}
     )
@@ -160,7 +183,11 @@ def _get_direction(metrics: CustomMetrics, name: str) -> bool | None:
 
 
 def _select_statistics(metrics: CustomMetrics, name: str) -> Statistics:
-    """Return the statistics over the clients that a metric gets, by the name of their column."""
+    """Choose the functions that summarize the metric `name` over clients, by column suffix.
+
+    Every metric gets count, mean and standard deviation. The others depend on whether larger values
+    are better: an accuracy gets "min" and "p10", for example, and a loss "max" and "p90".
+    """
     if (is_larger := _get_direction(metrics, name)) is not None:
         return SCORE_STATISTICS if is_larger else LOSS_STATISTICS
     if (is_larger := metrics.find_direction(_strip_metric_prefix(name))) is None:
@@ -170,7 +197,9 @@ def _select_statistics(metrics: CustomMetrics, name: str) -> Statistics:
 
 
 def average_extreme_decile(values: Sequence[float], best: bool = False) -> float:
-    """Return the mean of the smallest (or largest) tenth of the values, at least one value.
+    """Return the mean of the smallest tenth of the values, or of the largest tenth if `best`.
+
+    At least one value is averaged.
 
     Reference: Li et al. Fair Resource Allocation in Federated Learning. 2020.
     https://arxiv.org/abs/1905.10497
@@ -186,5 +215,5 @@ def average_extreme_decile(values: Sequence[float], best: bool = False) -> float
 
 
 def _is_pooled(metrics: CustomMetrics, name: str) -> bool:
-    """Return whether a client metric also has a value on the test examples of all clients."""
+    """Return whether the metric `name` is also reported on the union of all clients' test sets."""
     return _strip_metric_prefix(name) in ("accuracy", *metrics.stateful_names)

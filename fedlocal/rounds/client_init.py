@@ -19,10 +19,10 @@ def init_client(
     """Return the initial state of a client.
 
     Args:
-        strategy: Its slots define what a client keeps.
+        strategy: Strategy whose components (optimizer, compressor, ...) define the state.
         x: Initial shared parameters, [P].
         parts: Initial personal parameters and buffers.
-        keeps_buffers: Whether the buffers stay with the client.
+        keeps_buffers: Whether the model's buffers stay on the client instead of being averaged.
         keeps_previous_model: Whether the loss reads the client's previous model.
     """
     return ClientState(
@@ -37,7 +37,13 @@ def init_client(
 
 
 def _init_companion(companion: Companion | None, x: Tensor, parts: LocalParts) -> Tree:
-    """Return the initial state of the client's personalized model; () without such a model."""
+    """Return the initial state of the personalized model that a client keeps for itself.
+
+    Args:
+        companion: The strategy's personalization component; with None the state is ().
+        x: Initial shared parameters, [P].
+        parts: Holds the initial buffers, which a personalized model keeps if it takes local steps.
+    """
     if companion is None:
         return ()
     takes_steps = type(companion).step is not Companion.step
@@ -47,5 +53,9 @@ def _init_companion(companion: Companion | None, x: Tensor, parts: LocalParts) -
 def _init_personal_state(
     strategy: Strategy, parts: LocalParts, keeps_buffers: bool
 ) -> PersonalState:
+    """Return a client's initial personal (never uploaded) parameters and their optimizer state.
+
+    With `keeps_buffers`, the state also holds the model's buffers, such as BatchNorm statistics.
+    """
     optimizer_state = () if is_absent(parts.personal) else strategy.inner.init(parts.personal)
     return PersonalState(parts.personal, optimizer_state, parts.buffers if keeps_buffers else ())

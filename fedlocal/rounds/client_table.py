@@ -31,7 +31,7 @@ LARGE_STATE_BYTES = 1 << 20
 
 
 class Block(NamedTuple):
-    """The client states that one call of `ClientTable.put` stored.
+    """A storage unit of `ClientTable`: the states of several clients, stacked one per row.
 
     Attributes:
         states: The stacked states, every tensor [size, ...].
@@ -53,9 +53,10 @@ class ClientTable:
 
     Attributes:
         fresh: Initial state of a client, every tensor [...]; all states are returned on its device.
-        blocks: Stored rows.
-        block: Index of the block that holds each client's state, [K]; -1 for none.
-        row: Row within that block, [K]; 0 for none.
+        blocks: The stored states, stacked in blocks with one row per client.
+        block: Index of the block that holds each client's state, [K]; -1 for a client that still
+            has the initial state.
+        row: Row of each client within its block, [K]; 0 for a client without a block.
     """
 
     fresh: Tree
@@ -229,22 +230,31 @@ class ClientTable:
 
 
 def _is_whole_block(sources: list[Block], row_indices: IntArray) -> bool:
-    """Return whether the rows are one whole block in order, which needs no copy."""
+    """Return whether a lookup asks for all rows of one block in order, and so needs no copy.
+
+    Args:
+        sources: The distinct blocks of stacked client states that the lookup reads.
+        row_indices: Row of each requested client within its block.
+    """
     return len(sources) == 1 and np.array_equal(row_indices, np.arange(sources[0].size))
 
 
 def _select_blocks_to_drop(
     sizes: IntArray, live_rows: IntArray, max_blocks: int
 ) -> NDArray[np.bool_]:
-    """Return a mask of the blocks to drop, [B], after their live rows move to the last block.
+    """Choose the blocks of stacked client states to free when the table is compacted.
 
-    Dropped are blocks without a live row, the emptiest ones while more than half of all rows are
-    dead, and the smaller half of the blocks when there are `max_blocks`.
+    A row is live if it holds a client's latest state, and outdated otherwise. Blocks without a live
+    row are always dropped. The emptiest blocks follow until at most half of all rows are outdated.
+    If `max_blocks` old blocks still remain, the smaller half of them is dropped too.
 
     Args:
         sizes: Number of rows in each block, [B].
         live_rows: Number of rows in each block that hold a client's latest state, [B].
         max_blocks: Limit on the number of blocks.
+
+    Returns:
+        A mask of the blocks to drop, [B]. The caller moves their live rows to the newest block.
     """
     is_dropped = live_rows == 0
     emptiest = np.argsort(live_rows / sizes, kind="stable")
@@ -260,7 +270,10 @@ def _select_blocks_to_drop(
 
 
 def _create_block(stacked_states: Iterable[Tree], size: int, offload_folder: str | None) -> Block:
-    """Concatenate `stacked_states` into a block of `size` rows, on disk if `offload_folder` names a folder."""
+    """Concatenate stacks of client states into one storage block with `size` rows in total.
+
+    The block is memory-mapped from files in `offload_folder`, or stays in memory if that is None.
+    """
     if offload_folder is not None:
         return Block(
             spill_rows(iter(stacked_states), size, Path(offload_folder)), size, spilled=True

@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 
 def build_runner(sim: "Simulation") -> Runner:
-    """Return the runner of the run's cohorts, and tune the allocator for their tensors."""
+    """Build the `Runner`, which executes the local training of each round's clients.
+
+    As a side effect, malloc is configured to keep freed memory for reuse in later rounds.
+    """
     _tune_allocator(sim)
     gradients = _build_gradients(sim)
     run_size = _estimate_run_size(sim)
@@ -84,7 +87,11 @@ def _estimate_run_size(sim: "Simulation") -> RunSize:
 
 
 def _build_client(sim: "Simulation", gradients: Gradients) -> Client:
-    """Build the `Client`, which watches custom components for state on `self` if there are any."""
+    """Build the `Client`, which implements the client side of a round.
+
+    If the strategy has user-defined components, the result is a `WatchedClient`. It detects
+    components that modify their own attributes, which is unsafe under tracing and vmap.
+    """
     if not needs_watch(sim.strategy):
         return Client(sim.strategy, gradients, sim.personal, sim.personal_steps)
     # The formats come from a trial of a client's round, which shows state on `self`.
@@ -114,7 +121,16 @@ def _select_client_objective(sim: "Simulation") -> Objective:
 def reuse_large_blocks(
     model_bytes: int, cohort_size: int, count_state_bytes: Callable[[], int]
 ) -> None:
-    """Let malloc reuse large blocks, which is faster, if twice `estimate_round_bytes` is free."""
+    """Make malloc keep large freed blocks for reuse, which is faster, if memory is plentiful.
+
+    This applies only to large models without huge pages, and only if more than twice a round's
+    estimated peak memory is available.
+
+    Args:
+        model_bytes: Size of the model's shared parameters.
+        cohort_size: Number of clients per round.
+        count_state_bytes: Returns the total size of all clients' states; called only if needed.
+    """
     # Kept blocks fragment the heap, and save little time where fresh pages are huge.
     if model_bytes <= LARGEST_BLOCK_BYTES or are_huge_pages_requested():
         return
@@ -125,13 +141,16 @@ def reuse_large_blocks(
 
 
 def estimate_round_bytes(model_bytes: int, cohort_size: int, state_bytes: int) -> int:
-    """Return the peak bytes of a round, given those of the model and of all client states."""
+    """Estimate the peak memory, in bytes, of a round in which `cohort_size` clients train.
+
+    `model_bytes` is the size of one model, and `state_bytes` the total size of all client states.
+    """
     # The server and one client, a stack of the updates with its copies, old and new states.
     return (30 + 3 * cohort_size) * model_bytes + 2 * state_bytes
 
 
 def can_pad_batches(sim: "Simulation") -> bool:
-    """Return whether padding leaves the gradients of the run's batches unchanged."""
+    """Return whether mini-batches can be padded to one size without changing their gradients."""
     chunks = [chunk for k in sim.clients.present for chunk in sim.clients.chunks[k]]
     examples = np.concatenate(chunks)
     return padding_is_exact(

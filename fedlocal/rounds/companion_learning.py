@@ -23,16 +23,19 @@ from fedlocal.vectors.trees import Tree, stack, take
 def train_companions(
     sim: Simulation, plan: RoundPlan, states: ClientState, received: Tensor, parts: LocalParts
 ) -> ClientState:
-    """Train the personalized models of a `LearnsOnReceipt` strategy; return the client states.
+    """Train the clients' personalized models (companions) when the global model arrives.
 
-    With any other strategy the states are unchanged.
+    Only strategies such as FedALA do this, whose personalization component is `LearnsOnReceipt`.
 
     Args:
         sim: The run.
-        plan: Plan with the members.
+        plan: Plan of the round, which lists the S participating clients (its members).
         states: Their states, every tensor [S, ...].
         received: Shared parameters that each member has received, [S, P].
         parts: Personal parameters and buffers of their models, every tensor [S, ...].
+
+    Returns:
+        The clients' updated states; `states` unchanged with any other strategy.
     """
     companion = sim.strategy.companion
     if not isinstance(companion, LearnsOnReceipt) or len(plan.members) == 0:
@@ -56,10 +59,18 @@ def train_companions(
 def _draw_batches(
     sim: Simulation, plan: RoundPlan, parts: LocalParts, context: Tree, fraction: float
 ) -> list[BatchGradient]:
-    """Return a gradient function for each mini-batch of a random sample of a client's examples.
+    """Sample one client's examples, and return a gradient function for each mini-batch of them.
 
-    `plan` has one member, and `fraction` is the share to sample. Only complete mini-batches are
-    drawn, and at least one.
+    Args:
+        sim: The run.
+        plan: Plan of the round, restricted to this client.
+        parts: Personal parameters and buffers of the model.
+        context: Extra inputs of the loss, such as the received global model; () if it needs none.
+        fraction: Share of the client's examples to sample. It is rounded down to whole
+            mini-batches, but gives at least one.
+
+    Returns:
+        Functions that map shared parameters [P] to the gradient and the loss on their mini-batch.
     """
     client = int(plan.members[0])
     (examples,) = list_training_examples(sim, plan)

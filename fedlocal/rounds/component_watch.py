@@ -30,7 +30,13 @@ _CLIENT_HOOKS_OF_MIXING = ("begin", "transmitted_model", "end")
 
 
 class _WatchedComponent(NamedTuple):
-    """A custom object in a strategy's slot; `on_clients` is True if a client's round calls it."""
+    """A user-defined object in a strategy, which is monitored for changes of its attributes.
+
+    Attributes:
+        slot: Name of the strategy's field that contains the object, such as "uplink".
+        value: The object.
+        on_clients: Whether the object is called on the clients, and not only on the server.
+    """
 
     slot: str
     value: Any
@@ -43,7 +49,9 @@ class _WatchedComponent(NamedTuple):
 
 
 class ComponentWatch:
-    """Detects custom components that modify their attributes during a run.
+    """Detects user-defined strategy components that modify their own attributes during a run.
+
+    Tracing and vmap would give wrong results for such a component. Each one causes a warning.
 
     Attributes:
         reason: Why clients must train eagerly and one at a time; "" if they need not.
@@ -110,30 +118,49 @@ class ComponentWatch:
 
 @dataclass(frozen=True, eq=False)
 class WatchedClient(Client):
-    """A client with custom components; it trains eagerly and sequentially once one mutates."""
+    """A `Client` whose strategy has user-defined components, which `watch` monitors.
+
+    Once a client-side component modifies its own attributes, tracing and vmap are unsafe, so the
+    runtime trains the clients eagerly and one at a time.
+    """
 
     watch: ComponentWatch = field(kw_only=True)
 
 
 def get_component_watch(client: object) -> ComponentWatch | None:
-    """Return the client's `ComponentWatch`; None if it has no custom components."""
+    """Return the monitor that detects attribute changes in a client's user-defined components.
+
+    The result is None if the client's strategy has only built-in components.
+    """
     return client.watch if isinstance(client, WatchedClient) else None
 
 
 def build_unit_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
-    """Return a gradient of ones for a dry run; zeros would hide a sum that is kept on `self`."""
+    """Return a dummy gradient of ones, shaped like x and the personal parameters in `parts`.
+
+    It replaces the real gradient in the dry run that detects components which modify their own
+    attributes. With zeros, a component that sums gradients would appear unchanged. `batch` is
+    ignored.
+    """
     shared = torch.ones_like(x)
     personal = tree_map(torch.ones_like, parts.personal)
     return StepGradient(shared, personal, x.new_ones(()), parts.buffers)
 
 
 def needs_watch(strategy: Strategy) -> bool:
-    """Return whether a strategy has components that are defined outside of `fedlocal`."""
+    """Return whether a strategy has components that must be monitored for attribute changes.
+
+    These are all components whose classes are defined outside of `fedlocal`.
+    """
     return bool(_find_watched_components(strategy))
 
 
 def _find_watched_components(strategy: Strategy) -> list[_WatchedComponent]:
-    """Return the outermost objects in each slot whose classes are not in `fedlocal`."""
+    """Find the user-defined objects in a strategy, to monitor them for attribute changes.
+
+    An object is user-defined if its class is not in `fedlocal`. Objects that are nested in another
+    user-defined object are not listed separately.
+    """
     watched: list[_WatchedComponent] = []
     for slot, component in strategy.components():
         on_clients = slot in _CLIENT_SLOTS or _has_client_hooks(component)
@@ -164,7 +191,12 @@ def _has_client_hooks(component: Component) -> bool:
 
 
 def _warn_of_mutation(change: str, on_clients: bool) -> None:
-    """Warn that a component changes its attributes, and explain the consequences."""
+    """Warn that a strategy component modifies its own attributes, and explain the consequences.
+
+    Args:
+        change: Start of the message, which names the component and the attribute.
+        on_clients: Whether the component runs on the clients, which must then train one at a time.
+    """
     effect = (
         "so clients train eagerly and one at a time, which is slower. All clients of a process"
         " share this value, and checkpoints do not store it"

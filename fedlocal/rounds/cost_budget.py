@@ -17,7 +17,12 @@ _SECONDS_TOLERANCE = 1e-9
 
 
 class CostBudget(NamedTuple):
-    """A limit on a cumulative cost column (`COST_FIELDS`); no round begins once it is reached."""
+    """A limit on a run's total simulated seconds, transferred bytes or local steps.
+
+    Attributes:
+        column: The limited metric: sim_seconds, uplink_bytes, downlink_bytes or local_steps.
+        limit: No further round begins once the metric has reached this value.
+    """
 
     column: str
     limit: float
@@ -33,7 +38,10 @@ class CostBudget(NamedTuple):
 
 
 def is_budget_goal(goal: Mapping[str, Any] | None) -> bool:
-    """Return whether the settings of a goal, which need not be valid, describe a budget."""
+    """Return whether the config section `goal` stops a run at a limit on time, bytes or steps.
+
+    The section may be missing or not validated yet.
+    """
     if not goal or goal.get("target") is None or not goal.get("stop"):
         return False
     return str(goal.get("metric")) in COST_FIELDS

@@ -85,10 +85,15 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
 
 
 def _infer_direction_from_words(column: str, metric_direction: bool | None) -> bool | None:
-    """Return whether the words of a column's name mean that larger is better; None if unknown.
+    """Guess from words such as "loss" or "dice" whether larger values of a column are better.
 
-    `metric_direction` is the declared direction of a metric whose name occurs in the column's name.
-    Only unambiguous words, such as loss and accuracy, take precedence over it.
+    Args:
+        column: Name of the metric column.
+        metric_direction: `higher_is_better` of a metric whose name occurs in the column's name, or
+            None. Only unambiguous words, such as "loss" and "accuracy", override it.
+
+    Returns:
+        True if larger is better, False if smaller is better, and None if the name does not tell.
     """
     words = re.sub("(?<=[a-z])(?=[A-Z][a-z0-9])", "_", column).lower()
     if _find_last_match(_REVERSED, words):
@@ -118,7 +123,9 @@ def _infer_direction_from_words(column: str, metric_direction: bool | None) -> b
 def find_metric_direction(column: str, metrics: Mapping[str, object]) -> bool | None:
     """Return whether larger is better for a column, given the run's metrics; None if unknown.
 
-    A key of a `ModelMetric`'s dict precedes the metric's name: test_f1_wer is a word error rate.
+    A metric's `higher_is_better` is used if it is declared; otherwise the column's name decides.
+    For a `ModelMetric` that returns a dict, the key counts more than the metric's name: the key
+    "wer" of a metric "f1" gives test_f1_wer, a word error rate, for which smaller is better.
     """
     declared = get_declared_directions(metrics)
     name = max((one for one in metrics if f"_{one}_" in f"_{column}_"), key=len, default="")
@@ -130,13 +137,16 @@ def find_metric_direction(column: str, metrics: Mapping[str, object]) -> bool | 
 
 
 def _find_last_match(pattern: str, words: str) -> int:
-    """Return the position after the last match of whole words; 0 if there is none."""
+    """Return the end index of the regex's last whole-word match in `words`; 0 without a match."""
     matches = re.finditer(f"(?<![a-z])(?:{pattern})(?![a-z])", words)
     return max((match.end() for match in matches), default=0)
 
 
 def select_direction_overrides(columns: Mapping[str, bool | None]) -> dict[str, bool]:
-    """Return the declared directions that `infer_direction` would miss or get wrong.
+    """Select the columns whose names do not reveal whether larger values are better.
+
+    `columns` maps each metric column to its declared `higher_is_better`, or to None. The result
+    keeps the declarations that differ from a guess by name, so that a run's summary can store them.
 
     >>> directions = {"test_loss": False, "test_background": True, "test_other": None}
     >>> select_direction_overrides(directions)

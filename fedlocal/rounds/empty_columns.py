@@ -7,7 +7,10 @@ from fedlocal.rounds.simulation import Simulation
 
 
 def check_columns_measured(sim: Simulation, away: bool) -> None:
-    """Raise ValueError if the goal or an adaptive period reads a metric that is never measured.
+    """Raise ValueError if a setting depends on a metric column that this run cannot measure.
+
+    The settings are the stopping criterion `goal.metric`, and the loss from which an adaptive
+    schedule chooses the number of local steps.
 
     Args:
         sim: The run.
@@ -28,7 +31,11 @@ def check_columns_measured(sim: Simulation, away: bool) -> None:
 
 
 def list_empty_columns(sim: Simulation, away: bool) -> tuple[str, ...]:
-    """Return the columns that cannot be measured; `away` if clients are on other machines."""
+    """List the metric columns that stay empty, because the server lacks data or parameters.
+
+    The training loss needs the clients' examples. If the clients run on other machines (`away`) and
+    keep personal parameters there, the server cannot evaluate the model at all.
+    """
     if sim.has_personal and away:
         return tuple(
             name for name in list_evaluation_columns(sim) if not name.startswith("client_")

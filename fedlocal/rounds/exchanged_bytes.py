@@ -14,7 +14,7 @@ _BYTE_COUNT_KEY = "exchanged bytes"
 
 
 class EvaluationByteCounter(ABC):
-    """A population that counts the bytes of evaluations apart from those of training."""
+    """Mixin for a set of remote clients that counts evaluation and training traffic separately."""
 
     @abstractmethod
     def count_evaluation_bytes(self, done: int, every: int) -> AbstractContextManager[None]:
@@ -27,14 +27,21 @@ class EvaluationByteCounter(ABC):
 
 
 def count_evaluation_bytes(sim: Simulation, state: RunState) -> AbstractContextManager[None]:
-    """Return a context in which all exchanged bytes belong to the evaluation of this state."""
+    """Return a context manager that counts network traffic as evaluation instead of training.
+
+    The bytes are attributed to the evaluation after `state.round_index` rounds. The context does
+    nothing unless the run's clients are remote and count the two kinds of traffic separately.
+    """
     if not isinstance(sim.population, EvaluationByteCounter):
         return nullcontext()
     return sim.population.count_evaluation_bytes(state.round_index, sim.evaluate.every)
 
 
 def add_exchanged_bytes(state: RunState, nbytes: int) -> RunState:
-    """Add `nbytes` to the total of exchanged bytes in the state, which checkpoints store."""
+    """Return the state with `nbytes` added to the measured traffic between the run's processes.
+
+    The total is part of the state so that checkpoints store it.
+    """
     extensions = dict(state.extensions)
     total, first_round = extensions.get(_BYTE_COUNT_KEY, (0, state.round_index))
     extensions[_BYTE_COUNT_KEY] = (total + nbytes, first_round)
@@ -42,19 +49,26 @@ def add_exchanged_bytes(state: RunState, nbytes: int) -> RunState:
 
 
 def has_exchanged_bytes(state: RunState) -> bool:
-    """Return whether the bytes of any round were counted."""
+    """Return whether the state holds a measured total of the bytes sent between processes."""
     return _BYTE_COUNT_KEY in state.extensions
 
 
 def summarize_exchanged_bytes(state: RunState) -> dict[str, int]:
-    """Return the run summary's entries for exchanged bytes; {} for a run in one process."""
+    """Return the run summary's entries for the bytes that its processes really sent each other.
+
+    The result is {} if nothing was measured, as for a run in one process.
+    """
     if not has_exchanged_bytes(state):
         return {}
     return summarize_byte_count(*state.extensions[_BYTE_COUNT_KEY])
 
 
 def summarize_byte_count(total: int, first_round: int) -> dict[str, int]:
-    """Return the run summary's entries for `total` bytes, counted from `first_round` on."""
+    """Return the run summary's entries for `total` bytes of measured traffic between processes.
+
+    "exchanged_bytes" holds the total. If the measurement began after round 1, as it may in a
+    resumed run, "exchanged_from_round" holds `first_round`.
+    """
     entries = {EXCHANGED_BYTES: total}
     if first_round > 1:
         # The run began in one process, or with a version that did not count.

@@ -13,7 +13,16 @@ from fedlocal.vectors.trees import Tree, is_absent
 def compute_full_gradient(
     gradients: Gradients, x: Tensor, parts: LocalParts, full_batch: Tree, context: Tree = ()
 ) -> Tree:
-    """Compute the gradient at x over all of a client's examples, [P]; () where none are given."""
+    """Compute the gradient [P] of the mean loss over all of one client's examples.
+
+    Args:
+        gradients: Functions that compute the gradient and the loss of one batch.
+        x: The shared parameters, [P].
+        parts: Personal parameters and buffers of the model.
+        full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
+            ().
+        context: Extra inputs of the loss, such as the received global model; () if it needs none.
+    """
 
     def compute_batch_gradient(batch: Batch) -> Tensor:
         return gradients.plain(x, parts, batch._replace(known=context)).shared
@@ -24,7 +33,16 @@ def compute_full_gradient(
 def compute_full_loss(
     gradients: Gradients, x: Tensor, parts: LocalParts, full_batch: Tree, context: Tree = ()
 ) -> Tree:
-    """Compute the loss at x over all of a client's examples, []; () where none are given."""
+    """Compute the mean loss over all of one client's examples, as a scalar tensor.
+
+    Args:
+        gradients: Functions that compute the gradient and the loss of one batch.
+        x: The shared parameters, [P].
+        parts: Personal parameters and buffers of the model.
+        full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
+            ().
+        context: Extra inputs of the loss, such as the received global model; () if it needs none.
+    """
 
     def compute_batch_loss(batch: Batch) -> Tensor:
         return gradients.plain(x, parts, batch._replace(known=context)).loss
@@ -35,7 +53,15 @@ def compute_full_loss(
 def _average_over_examples(
     compute_value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.dtype
 ) -> Tree:
-    """Return the mean of a value over all of a client's examples; () where none are given."""
+    """Average a loss or gradient over all of one client's examples, one chunk at a time.
+
+    Args:
+        compute_value: Returns the mean over one chunk, which is then weighted by the chunk's number
+            of examples without padding.
+        full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
+            ().
+        dtype: Dtype of the result. The sum is computed in at least float32.
+    """
     if is_absent(full_batch):
         return ()
     indices, masks, key = full_batch

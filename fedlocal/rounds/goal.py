@@ -23,7 +23,14 @@ def is_larger_better(metric: str, mode: str = "auto") -> bool:
 
 
 def choose_mode(key: str, column: str, mode: Mode, is_larger: bool | None) -> Mode:
-    """Resolve `mode` to "max" or "min" for `column`; `key` names the option in errors.
+    """Return "max" or "min": whether a monitored metric column is maximized or minimized.
+
+    Args:
+        key: The setting that names the column, such as "goal.metric", for the error message.
+        column: Name of the column.
+        mode: The user's choice. "max" and "min" are returned unchanged, and "auto" follows
+            `is_larger`.
+        is_larger: Whether larger values of the column are better; None if that is unknown.
 
     Raises:
         ValueError: The mode is "auto", and the column's direction `is_larger` is unknown.
@@ -46,7 +53,12 @@ def check_mode(key: str, mode: str) -> None:
 
 
 class KeepBest(NamedTuple):
-    """The metric column that selects the best round, and whether larger values are better."""
+    """The criterion by which a run keeps the model of its best round.
+
+    Attributes:
+        column: The metric column by which rounds are compared.
+        mode: "max" if larger values are better, "min" if smaller ones are, or "auto" to infer this.
+    """
 
     column: str
     mode: Mode
@@ -160,19 +172,27 @@ def find_budget(goal: Goal) -> CostBudget | None:
 
 
 def has_spent_budget(goal: Goal, state: Any) -> bool:
-    """Return whether the goal's budget ends a run in this state."""
+    """Return whether a run's state has reached the goal's limit on time, bytes or local steps.
+
+    The result is False if the goal sets no such limit.
+    """
     budget = find_budget(goal)
     return budget is not None and budget.is_spent(getattr(state, COST_FIELDS[budget.column]))
 
 
 def summarize_budget(goal: Goal) -> dict[str, Any]:
-    """Return the entry of a run's summary for its budget; {} without one."""
+    """Return the run summary's entry for the goal's limit on time, bytes or steps; {} if none."""
     budget = find_budget(goal)
     return {} if budget is None else {COST_BUDGET: budget._asdict()}
 
 
 def _check_budget(goal: Goal) -> None:
-    """Raise ValueError unless a budget has a positive target, no patience and no mode "min"."""
+    """Validate a goal whose metric is a cumulative cost: time, bytes or local steps.
+
+    Raises:
+        ValueError: The target is not positive, or the goal sets `patience` or the mode "min", which
+            make no sense for a metric that only grows.
+    """
     if goal.patience is not None or goal.mode == "min":
         raise ValueError(
             f"goal.metric={goal.column} only grows, so its goal is a budget; give goal.target"
@@ -182,6 +202,10 @@ def _check_budget(goal: Goal) -> None:
 
 
 def _read_costs(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a metrics row's rounds, bytes and simulated seconds, keyed by `TARGET_COST_KEYS`."""
+    """Read the rounds, total bytes and simulated seconds spent up to one row of the metrics.
+
+    The row is the one that reached the goal's target, so the keys are "rounds_to_target",
+    "bytes_to_target" and "sim_seconds_to_target".
+    """
     total_bytes = row["uplink_bytes"] + row["downlink_bytes"]
     return dict(zip(TARGET_COST_KEYS, (row["round"], total_bytes, row["sim_seconds"]), strict=True))

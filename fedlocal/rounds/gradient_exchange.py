@@ -27,11 +27,15 @@ from fedlocal.vectors.stacking import accumulate_rows
 def exchange_gradients(
     sim: Simulation, state: RunState, plan: RoundPlan
 ) -> tuple[RunState, RoundPlan]:
-    """Collect the members' full-batch gradients and update the correction's server state.
+    """Collect and combine the clients' full-batch gradients before a round's local steps.
+
+    Some drift corrections need the combined gradient in every local step. Depending on the setting
+    `guard`, a non-finite gradient marks the run as diverged or is left out.
 
     Returns:
-        The state with the new control, and the plan restricted to the members that answered. Those
-        whose gradient is not finite stay in the plan: their updates are not finite either.
+        The run's state with the correction's new server state, and the plan restricted to the
+        clients that replied. Clients with a non-finite gradient stay in the plan, since their
+        updates will not be finite either.
     """
     correction = sim.strategy.correction
     if len(plan.members) == 0:
@@ -64,7 +68,12 @@ def exchange_gradients(
 
 
 def _collect_gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntArray, Rows]:
-    """Return the ids of the members that reply, and their gradients, summed if that suffices."""
+    """Ask a round's clients for their full-batch gradients at the global model.
+
+    Returns:
+        The ids of the S clients that reply, and their gradients. These are a stack [S, P], or a
+        weighted running sum if that saves memory or traffic and nothing reads single gradients.
+    """
     if isinstance(sim.population, DistributedPopulation) and not sim.once(
         list_single_update_readers
     ):
@@ -82,7 +91,10 @@ def _collect_gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tup
 
 
 def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ranks) -> RunningSums:
-    """Sum the members' weighted gradients over all ranks; each rank computes those of its share."""
+    """Compute the weighted sum of the clients' full-batch gradients in a distributed run.
+
+    Each rank computes the gradients of its share of `plan.members`, and an all-reduce adds them.
+    """
     indices = ranks.partition_clients(plan.members)[ranks.rank]
     rank_plan = select_members(plan, indices)
     parts = (
@@ -98,5 +110,8 @@ def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ra
 
 
 def _can_sum_gradients(sim: Simulation, count: int) -> bool:
-    """Return whether `count` gradients are accumulated in a running sum instead of stacked."""
+    """Return whether to keep only a running sum of `count` clients' gradients, to save memory.
+
+    This is so if their stack would be too large, and the strategy reads no individual gradient.
+    """
     return is_too_large_to_stack(count, len(sim.start)) and not list_stack_readers(sim.strategy)

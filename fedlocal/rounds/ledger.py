@@ -26,7 +26,7 @@ REGION_BYTES = ("region_uplink_bytes", "region_downlink_bytes")
 
 
 class RegionRecord(NamedTuple):
-    """Bytes of one round between each region and the global server.
+    """One round's traffic between the G regional servers and the global server.
 
     Attributes:
         of_clients: Region of each client of the run, [K].
@@ -69,9 +69,9 @@ class RoundRecord(NamedTuple):
 
 
 def append_record(records: list[RoundRecord], record: RoundRecord) -> None:
-    """Append a record. Arrays that equal those of the round before share their memory.
+    """Append a round's record to `records`, reusing the previous record's arrays where equal.
 
-    So a long run of the whole population takes the same memory after every round.
+    A long run in which all rounds have the same clients, steps and bytes thus stores them once.
     """
     if records:
         last = records[-1]
@@ -108,9 +108,10 @@ class Ledger:
 
 
 def save_ledger(ledger: Ledger, path: Path) -> None:
-    """Write the records as npz, with the members of all rounds concatenated.
+    """Write a run's log of bytes and local steps per client and round as a compressed npz file.
 
-    Cohorts may differ in size; `members` [R] holds the size of each round's.
+    The per-client arrays of all rounds are concatenated. The array `members` holds the number of
+    clients in each round, by which they can be split again.
     """
     records = ledger.records
     columns = build_round_columns(records)
@@ -124,13 +125,13 @@ def save_ledger(ledger: Ledger, path: Path) -> None:
 
 
 def load_ledger(path: Path) -> Ledger:
-    """Read a ledger written by `save_ledger`.
+    """Read a run's log of bytes and local steps per client and round from an npz file.
 
     Args:
         path: Path of the file, usually `ledger.npz` in a run folder.
 
     Raises:
-        ValueError: The file has another layout.
+        ValueError: The file is not a ledger, or has an unsupported format version.
     """
     with np.load(path) as file:
         check_format(path, int(file["format"]) if "format" in file else 0)
@@ -147,9 +148,10 @@ def load_ledger(path: Path) -> Ledger:
 
 
 def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
-    """Pack records into a few arrays, storing an array that consecutive rounds share only once.
+    """Pack the rounds' records of bytes and steps into a few named arrays, for a checkpoint.
 
-    So a checkpoint of a long run is small, and takes little time.
+    An array that consecutive rounds share is stored once, so the checkpoint of a long run stays
+    small and fast to write.
     """
     columns = build_round_columns(records)
     for key in PER_CLIENT_FIELDS:
@@ -161,7 +163,7 @@ def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
 
 
 def unpack_records(columns: Mapping[str, Array]) -> list[RoundRecord]:
-    """Restore the records from the arrays that `pack_records` returned."""
+    """Rebuild the rounds' records of bytes and steps from the arrays that `pack_records` made."""
     members = []
     for key in PER_CLIENT_FIELDS:
         is_new = columns[f"new_{key}"]
@@ -171,7 +173,11 @@ def unpack_records(columns: Mapping[str, Array]) -> list[RoundRecord]:
 
 
 def build_round_columns(records: Sequence[RoundRecord]) -> dict[str, Any]:
-    """Return the columns of a ledger with one row per round."""
+    """Convert the records' per-round fields, without the per-client ones, to named arrays.
+
+    The arrays are "round_index", "members" (number of clients), "overlapped" and "lasts" (bounds on
+    the duration). Delays and regional traffic are added if the run has any.
+    """
     bounds = np.array([record.duration_bounds for record in records], dtype=np.float64)
     delays = np.array([record.delay for record in records], dtype=np.int64)
     optional: dict[str, Any] = {"delay": delays} if delays.any() else {}
@@ -190,7 +196,13 @@ def build_round_columns(records: Sequence[RoundRecord]) -> dict[str, Any]:
 def _iterate_records(
     columns: Mapping[str, Array], client_arrays: Sequence[Sequence[IntArray]]
 ) -> Iterator[RoundRecord]:
-    """Yield the records; `client_arrays` holds the per-round arrays of each key in `PER_CLIENT_FIELDS`."""
+    """Yield one `RoundRecord` per round from the arrays of a saved ledger or checkpoint.
+
+    Args:
+        columns: Arrays of the per-round fields, such as "round_index", by name.
+        client_arrays: Four sequences with one array per round: the client ids, their local steps,
+            their uplink bytes and their downlink bytes.
+    """
     rounds = (columns[key].tolist() for key in ("round_index", "overlapped", "lasts"))
     delays = columns.get("delay", np.zeros_like(columns["round_index"])).tolist()
     links: list[RegionRecord | None] = [None] * len(delays)
@@ -205,6 +217,7 @@ def _iterate_records(
 
 
 def _concatenate_arrays(parts: list[IntArray]) -> IntArray:
+    """Concatenate integer arrays; an empty list gives an empty int64 array."""
     return np.concatenate(parts) if parts else np.array([], dtype=np.int64)
 
 

@@ -25,7 +25,14 @@ from fedlocal.vectors.trees import ParamSpec, Tree, is_absent, is_present, selec
 
 @dataclass(frozen=True, eq=False)
 class LocalStep:
-    """Takes one local optimization step for a `Client`, whose attributes it shares."""
+    """One local training step of a client: gradient, drift correction and optimizer update.
+
+    Attributes:
+        strategy: The run's strategy, bound to the model's layers.
+        hooks: Access to the optional methods and flags of the strategy's components.
+        gradients: Functions that compute the gradient and the loss of a mini-batch.
+        personal_spec: Layout of the parameters that stay on the client; None if there are none.
+    """
 
     strategy: Strategy
     hooks: Hooks
@@ -206,7 +213,11 @@ class LocalStep:
 
 
 def _reject_extra_gradient(point: Tensor) -> Tensor:
-    """Raise ValueError: a correction asks for a gradient at a point other than the step's."""
+    """Always raise ValueError, in place of the gradient function that a drift correction gets.
+
+    It is used if a personalization method replaces the gradient at the current model. A plain
+    gradient at another `point` would not be consistent with the replaced one.
+    """
     raise ValueError(
         "the correction computes a gradient at a second point, but this method replaces only the"
         " gradient at the current model; leave the correction out, or use another method"
@@ -216,21 +227,35 @@ def _reject_extra_gradient(point: Tensor) -> Tensor:
 def _accumulate_gradient(
     before: MeanGradient, gradient: Tensor, num_targets: Tensor
 ) -> MeanGradient:
-    """Add one batch's gradient [P] to the mean gradient, weighted by its `num_targets` []."""
+    """Add a mini-batch's gradient [P] to a running mean, weighted by its number of targets."""
     total = before.targets + num_targets
     mean = before.gradient + num_targets / total * (gradient - before.gradient)
     return MeanGradient(torch.where(num_targets > 0, mean, before.gradient), total)
 
 
 def _advance_sent_model(before: SentModel, x: Tensor) -> SentModel:
-    """Count down to an early upload, and record the model x [P] unless it was already sent."""
+    """Track, after one local step, the model that a client uploads before its round ends.
+
+    With delayed communication, a client uploads some steps early and keeps training. While steps
+    remain until the upload (`before.left` > 0), the stored model becomes the current parameters x
+    [P]; afterwards it stays fixed. Each call reduces the remaining steps by one.
+    """
     return SentModel(torch.where(before.left > 0, x, before.x), before.left - 1)
 
 
 def _select_shared_or_personal(
     is_shared: Tensor, before: LocalState, after: LocalState
 ) -> LocalState:
-    """Keep the step of the shared parameters if `is_shared` [], else that of the personal ones."""
+    """Apply a local step to either the shared or the personal parameters, and undo the rest.
+
+    This implements alternating training (`personal_steps`). The step's loss and its changes to the
+    model's buffers are always kept.
+
+    Args:
+        is_shared: Boolean scalar; True keeps the update of the shared parameters.
+        before: The client's training state before the step.
+        after: The state after a step that updated both kinds of parameters.
+    """
     unchanged_personal = before.personal._replace(buffers=after.personal.buffers)
     after_shared_step = after._replace(personal=unchanged_personal)
     after_personal_step = before._replace(loss_sum=after.loss_sum, personal=after.personal)

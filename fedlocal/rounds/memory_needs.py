@@ -30,15 +30,31 @@ from fedlocal.utils.opt_in import find_opted_in_class
 # Extensions that read no more of an update than its norm and its loss, and no old client state.
 # Classes are compared exactly: a subclass, like any extension of a user, may read everything.
 STREAMABLE_EXTENSIONS = (
-    QuorumCutoff, AvailabilityFilter, EpsilonColumn, Failures, GuardExtension, KnownMinimum, LossPollTraffic, RegionLinks,
-    SamplerFeedback, AdapterStackTraffic, ServerTraining, BusyClientFilter, StopOnDivergence, TrainedTokens,
-)  # fmt: skip
+    QuorumCutoff,
+    AvailabilityFilter,
+    EpsilonColumn,
+    Failures,
+    GuardExtension,
+    KnownMinimum,
+    LossPollTraffic,
+    RegionLinks,
+    SamplerFeedback,
+    AdapterStackTraffic,
+    ServerTraining,
+    BusyClientFilter,
+    StopOnDivergence,
+    TrainedTokens,
+)
 # Extensions that may read single updates, but no old client state.
 UPDATE_READING_EXTENSIONS = (Diagnostics, ByzantineAttack, DeadlineCutoff)
 
 
 def find_group_runner(sim: Simulation) -> type[GroupRunner] | None:
-    """Return the runner's class if it delivers results group by group in this process."""
+    """Return the class of the run's training backend, if it can stream a round's results.
+
+    A `GroupRunner` yields the results of a few clients at a time, which bounds memory. The result
+    is None for other backends, for remote clients, and for asynchronous runs.
+    """
     is_in_process = type(sim.population) in (InProcessPopulation, RankPopulation) and has_cohorts(
         sim
     )
@@ -46,19 +62,28 @@ def find_group_runner(sim: Simulation) -> type[GroupRunner] | None:
 
 
 def list_single_update_readers(sim: Simulation) -> list[str]:
-    """Return the names of the components and extensions that read the update of each client."""
+    """Name the strategy components and extensions that need individual client updates.
+
+    If there are none, a round can save memory by keeping only a running sum of the updates.
+    """
     names = (describe_extension(sim, each) for each in sim.extensions if _is_update_reader(each))
     return [*dict.fromkeys([*list_stack_readers(sim.strategy), *names])]
 
 
 def list_old_state_readers(sim: Simulation) -> list[str]:
-    """Return the names of the extensions that read client states from before a round."""
+    """Name the extensions that may need the clients' previous states after local training.
+
+    An example is `guard=skip`, which restores them. Such a run holds old and new states in memory.
+    """
     harmless = STREAMABLE_EXTENSIONS + UPDATE_READING_EXTENSIONS
     return [describe_extension(sim, each) for each in sim.extensions if type(each) not in harmless]
 
 
 def list_state_readers(sim: Simulation) -> list[str]:
-    """Return the names of the extensions that may read the states of all clients in any round."""
+    """Name the extensions that may read the states of all clients in any round.
+
+    If there are any, the ranks of a distributed run must exchange their clients' states.
+    """
     # The last two only restore states, which each rank can do for its own clients.
     harmless = ByzantineAttack, DeadlineCutoff, SkipBadUpdates, MinimumUpdateCheck
     readers = (each for each in sim.extensions if type(each) not in harmless)
@@ -66,7 +91,11 @@ def list_state_readers(sim: Simulation) -> list[str]:
 
 
 def can_store_region_rows(sim: Simulation) -> bool:
-    """Return whether the server's state may have one stored row for each region."""
+    """Return whether a hierarchical run can store one model per region instead of per client.
+
+    The models must be large and equal within each region. The run must also train clients in small
+    groups, and nothing may read individual updates or previous client states.
+    """
     is_read = (
         not find_group_runner(sim) or list_single_update_readers(sim) or list_old_state_readers(sim)
     )
@@ -85,7 +114,7 @@ def _is_update_reader(extension: Extension) -> bool:
 
 
 def describe_extension(sim: Simulation, extension: Extension) -> str:
-    """Return the setting that enables a built-in extension; else the extension's class name."""
+    """Name an extension for a message: by its setting, such as "guard=skip", or by its class."""
     if type(extension) is SkipBadUpdates:
         return f"guard={extension.options.mode}"
     settings = {

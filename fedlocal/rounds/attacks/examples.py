@@ -60,7 +60,7 @@ class LabelFlip(DataAttack):
 
 
 def find_largest_label(y: Tensor, attack: DataAttack) -> int:
-    """Return the largest label of all clients.
+    """Return the largest class label in the targets `y`; `attack` is only named in the error.
 
     Raises:
         ValueError: The targets are continuous values instead of class labels.
@@ -74,7 +74,7 @@ def find_largest_label(y: Tensor, attack: DataAttack) -> int:
 
 
 def check_class_exists(key: str, label: int, largest_label: int) -> None:
-    """Raise ValueError if the class in the setting `attack.<key>` exceeds the largest label."""
+    """Raise ValueError if `label`, the value of the setting `attack.<key>`, is too large."""
     if label > largest_label:
         raise ValueError(f"attack.{key} must be a class from 0 to {largest_label}, got {label}")
 

@@ -190,7 +190,7 @@ def _find_largest_gamma(honest_updates: Tensor, mean: Tensor, p: Tensor) -> Tens
 
 
 class MimicState(NamedTuple):
-    """State of `Mimic`.
+    """State of the mimic attack, in which Byzantine clients copy one honest client's update.
 
     Attributes:
         rounds: Rounds of the attack so far.
@@ -245,7 +245,11 @@ class Mimic(UpdateAttack):
 
 
 def _step_power_iteration(state: MimicState, overheard: Overheard) -> MimicState:
-    """Update the running mean and the direction of greatest variance of the honest updates."""
+    """Refine the mimic attack's estimate of the direction in which honest updates vary most.
+
+    One step of power iteration uses this round's honest updates, `overheard.honest`. The returned
+    state has the new unit direction and the new running mean of the honest updates.
+    """
     t = state.rounds
     mean = (t * state.mean + overheard.honest.mean(0)) / (t + 1)
     previous_direction = state.direction

@@ -19,7 +19,11 @@ _COLUMNS = HEADER.split(",")
 
 
 class EventKind(StrEnum):
-    """Kind of a server event: a dispatch opens a request to a client, any other kind closes it."""
+    """What happened to a training request that an asynchronous server sent to a client.
+
+    `DISPATCH` sends the request. It ends with the `ARRIVAL` of the update, or when the server gives
+    up on it (`ABANDON`, or `RESET` if the client then continues from its initial state).
+    """
 
     DISPATCH = "dispatch"
     ARRIVAL = "arrival"
@@ -46,7 +50,10 @@ class Event(NamedTuple):
 
 @dataclass(frozen=True)
 class RealClock(Clock):
-    """The clock of `runtime.arrivals=real`: measured events replace the simulated times."""
+    """Marks an asynchronous run that applies updates in the order in which they really arrive.
+
+    `runtime.arrivals=real` selects this clock. Measured times then replace the simulated ones.
+    """
 
 
 @dataclass(frozen=True)
@@ -54,10 +61,10 @@ class StoredClock(RealClock):
     """A clock that replays the recorded events of an earlier asynchronous run.
 
     Attributes:
-        digest: Identifies the events in a run's record.
-        events: The events in their order.
-        sizes: Number of training examples of each client; None for a site that never joined, and
-            empty without the run's summary.
+        digest: Hash of the events, which identifies them in the stored settings of a run.
+        events: The recorded dispatches, arrivals and abandoned requests, in chronological order.
+        sizes: Number of training examples of each client; None for a client that never joined.
+            Empty if the recorded run has no summary file.
         is_too_short: Whether the replaying run has requested more rounds than were recorded.
     """
 
@@ -68,7 +75,7 @@ class StoredClock(RealClock):
 
 
 def has_live_arrivals(clock: Clock) -> bool:
-    """Return whether the sites decide the order of arrivals during the run."""
+    """Return whether the order of client updates is observed live, not simulated or replayed."""
     return type(clock) is RealClock
 
 
@@ -126,7 +133,7 @@ def parse_events(text: str, file: Path) -> list[Event]:
 
 
 def _read_rows(lines: list[str]) -> Iterator[tuple[int, dict[str, str]]]:
-    """Yield the number of each filled line below the header, and its cells by column."""
+    """Yield (line number, cells by column name) for each non-empty data row of `arrivals.csv`."""
     start, separator = _find_header(lines)
     names = _split_line(lines[start].lower(), separator)
     for number, line in enumerate(lines[start + 1 :], start=start + 2):
@@ -138,7 +145,13 @@ def _read_rows(lines: list[str]) -> Iterator[tuple[int, dict[str, str]]]:
 
 
 def _find_header(lines: list[str]) -> tuple[int, str]:
-    """Return the index of the header, which may follow a title, and its separator."""
+    """Find the header of `arrivals.csv`; return its line index and the column separator.
+
+    Lines above the header, such as a title, are skipped.
+
+    Raises:
+        ValueError: No line names each required column exactly once.
+    """
     for index, line in enumerate(lines):
         for separator in ",;\t":
             names = _split_line(line.lower(), separator)

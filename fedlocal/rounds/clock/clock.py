@@ -24,7 +24,8 @@ from fedlocal.vectors.rng import Purpose, create_generator, derive_client_keys
 class Law(ABC):
     """Base class of distributions of local step times, in units of the client's mean step time.
 
-    The first n durations must not depend on how many durations are requested.
+    A subclass implements `steps`. For a given client, round and seed, requesting more steps must
+    not change the durations of the earlier steps.
     """
 
     def __init_subclass__(cls) -> None:
@@ -298,7 +299,10 @@ def combined_seconds(travel: FloatArray, compute: FloatArray, overlapped: bool) 
 
 
 def _get_client_values(values: float | Sequence[float], clients: IntArray) -> FloatArray:
-    """Return each client's value, [S], from one number or a list that repeats cyclically."""
+    """Look up a clock setting for each of the client ids `clients`, [S].
+
+    A single number applies to all clients. From a list, client i takes entry i modulo its length.
+    """
     array = np.array(values, dtype=np.float64, ndmin=1)
     return array[clients.astype(np.int64) % len(array)]
 

@@ -34,11 +34,12 @@ _FIELD_TYPES = {
 class FittedClock(Clock):
     """A clock that predicts wall-clock round times, fitted to measured runs.
 
-    It is valid for one model, batch size, runtime and number of processes, which share one link.
+    It is valid for one model, batch size, runtime and number of processes. All processes are
+    assumed to share one network link.
 
     Attributes:
         runtime: "distributed" or "deployed".
-        processes: Number of ranks or sites.
+        processes: Number of distributed ranks, or of deployed machines (sites).
         model: Number and dtype of the trained parameters, and a digest of all shapes.
         batch_size: The distinct batch sizes of the measured runs; "0" for full batches.
         clients: Number of clients of the measured runs.
@@ -47,7 +48,8 @@ class FittedClock(Clock):
         seconds_per_step: Time of one client's local step.
         bandwidth_bytes: Bytes per second of all processes and both directions together.
         seconds_per_encoding: Time to compress and decode a message, by kind of compressor.
-        workload: The run that is timed; see `bind`.
+        workload: Model and message sizes of the run whose times are predicted; None until `bind`
+            sets them.
     """
 
     runtime: str

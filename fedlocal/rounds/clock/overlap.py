@@ -19,7 +19,12 @@ log = get_logger(__name__)
 
 
 def resolve_timing(strategy: Strategy) -> Strategy:
-    """Replace overlapped timing by a barrier, and warn, if the aggregation rule cannot overlap."""
+    """Return the strategy with a timing that its aggregation rule can achieve.
+
+    Overlapped timing hides communication behind the local steps. This is impossible if each round
+    needs the previous round's aggregate, so such a strategy gets synchronous (barrier) timing, with
+    a warning. Any other strategy is returned unchanged.
+    """
     if strategy.timing is not Timing.OVERLAPPED or not _is_aggregation_blocking(strategy):
         return strategy
     log.warning(

@@ -12,10 +12,10 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 
 @dataclass(frozen=True)
 class RegionClock(Clock):
-    """A clock for hierarchical runs, with links between the regions and the global server.
+    """A clock for hierarchical runs that also times the links from regional to global server.
 
-    A plain `Clock` behaves like a `RegionClock` with these defaults. A list gives per-region
-    values.
+    A region is a group of clients with its own server. Each attribute is one number, or a list of
+    per-region values. A hierarchical run with a plain `Clock` uses the default values.
 
     Attributes:
         region_latency_seconds: Seconds before the first byte of a message arrives, in each
@@ -40,7 +40,11 @@ class RegionClock(Clock):
 
 
 def _build_link_clock(clock: Clock) -> Clock:
-    """Return a clock for the regions' links, which treats each region as a client."""
+    """Build a clock that times the transfers between regional servers and the global server.
+
+    Its latency and bandwidth are the `region_*` settings of `clock`, or their defaults for a plain
+    `Clock`. Pass region indices to it in place of client ids.
+    """
     settings = clock if isinstance(clock, RegionClock) else RegionClock
     return Clock(
         latency_seconds=settings.region_latency_seconds,
@@ -49,7 +53,10 @@ def _build_link_clock(clock: Clock) -> Clock:
 
 
 def compute_region_transfer(clock: Clock, nbytes: IntArray) -> FloatArray:
-    """Return the seconds that `nbytes` [G] take to or from each region, [G]; 0 for no message.
+    """Return the transfer time in seconds between each regional server and the global server.
+
+    `nbytes` holds the message size for each of the G regions. A size of 0 means that there is no
+    message, and takes no time.
 
     >>> clock = RegionClock(region_bandwidth_bytes=[10, 100])
     >>> compute_region_transfer(clock, np.array([50, 50, 0]))
@@ -62,13 +69,14 @@ def compute_region_transfer(clock: Clock, nbytes: IntArray) -> FloatArray:
 def compute_region_end_times(
     clock: Clock, record: RoundRecord, seed: int, start_times: FloatArray | float
 ) -> FloatArray:
-    """Return the second at which each region ends a synchronous round, [G].
+    """Return the simulated time at which each of the G regions ends a synchronous round, [G].
 
-    A region waits for its own members alone. The global server waits for all regions that send.
+    A region is a group of clients with its own server, which waits only for these clients. If the
+    regions synchronize in this round, the global server replies after the last upload arrives.
 
     Args:
         clock: Clock of the run.
-        record: A round with regions.
+        record: Local steps and bytes of the round, including the bytes of the regional servers.
         seed: Seed of the run.
         start_times: Second at which each region begins the round, [G].
     """

@@ -17,7 +17,9 @@ PROCESS_NAMES = {"distributed": "ranks", "deployed": "sites"}
 class Workload(NamedTuple):
     """The sizes of a run's model and messages, from which a fitted clock predicts round times.
 
-    They supplement the ledger, and are equal in all runtimes. A range is [minimum, maximum] bytes.
+    The sizes supplement the ledger (the log of each client's bytes and steps), and are equal in all
+    runtimes. A rank is a process of a distributed run, and a site is a machine of a deployed run. A
+    range is [minimum, maximum] bytes.
 
     Attributes:
         model: Number and dtype of the trained parameters, and a digest of all shapes.
@@ -27,7 +29,7 @@ class Workload(NamedTuple):
         uplink: Kind of the updates' compressor; "" for none.
         downlink: Kind of the broadcast's compressor; "" for none.
         has_states: Whether clients have states, which tie them to a rank.
-        ledger_copies: Mean number of receivers for which the ledger counts an upload.
+        ledger_copies: Mean number of times that the ledger counts one upload: once per receiver.
         upload_range: Size of an upload to a server.
         broadcast_range: Size of a broadcast of a server.
         shares_broadcast: Whether one broadcast serves all clients of a site.
@@ -35,7 +37,8 @@ class Workload(NamedTuple):
         message_range: Size of a client's message to another rank; zeros if the ranks send sums.
         sum_bytes: Size of the sum of the updates; 0 if the ranks send messages.
         report_bytes: Size of everything else that a client sends to other ranks after its steps.
-        sums_reports: Whether the ranks add up these reports.
+        sums_reports: Whether the ranks sum the values of `report_bytes` over the clients, instead
+            of sending them for each client.
         overlaps: Whether the ranks' messages or sums travel during the local steps.
     """
 
@@ -59,14 +62,14 @@ class Workload(NamedTuple):
 
 
 class RoundLoad(NamedTuple):
-    """The quantities of one round that take time.
+    """The computation and communication of one round, from which its duration is predicted.
 
     Attributes:
-        exchanges: Number of times that the fixed cost of a round arises.
+        exchanges: Number of communication round trips, each of which has a fixed cost.
         steps: Local steps of the busiest process.
-        encodings: Messages that are compressed one after another, by kind of compressor.
+        encodings: Number of messages that are compressed one after another, by kind of compressor.
         early_bytes: Bytes of all processes that travel during the local steps.
-        late_bytes: All other bytes.
+        late_bytes: Bytes whose transfer does not overlap with the local steps.
     """
 
     exchanges: int
@@ -77,7 +80,11 @@ class RoundLoad(NamedTuple):
 
 
 def read_workload(summary: dict[str, Any]) -> Workload:
-    """Return the workload in a run's summary; raise ValueError with the reason if it has none."""
+    """Read the model and message sizes that predict round times from a run's summary.
+
+    Raises:
+        ValueError: The summary does not have these sizes; the message says why.
+    """
     entry = summary.get(WORKLOAD_KEY)
     if isinstance(entry, str):
         raise ValueError(entry)
@@ -87,7 +94,15 @@ def read_workload(summary: dict[str, Any]) -> Workload:
 
 
 def count_load(workload: Workload, record: RoundRecord, runtime: str, processes: int) -> RoundLoad:
-    """Count the steps, encodings and bytes of a round on this number of ranks or sites."""
+    """Count the local steps, compressions and transferred bytes that set a round's duration.
+
+    Args:
+        workload: The run's model and message sizes.
+        record: Local steps and bytes of each client in the round.
+        runtime: "distributed" for ranks that communicate directly, or "deployed" for machines that
+            communicate through a server.
+        processes: Number of ranks or machines among which the clients are divided.
+    """
     answered = record.steps > 0
     if not answered.any():
         return RoundLoad(exchanges=1, steps=0, encodings=Counter(), early_bytes=0, late_bytes=0)
@@ -114,10 +129,13 @@ def count_load(workload: Workload, record: RoundRecord, runtime: str, processes:
 def _count_rank_bytes(
     workload: Workload, upload_bytes: FloatArray, num_ranks: int
 ) -> tuple[float, float]:
-    """Return the bytes that ranks exchange during the local steps, and all their other bytes.
+    """Count the bytes that the ranks of a distributed run exchange in one round.
 
-    `upload_bytes` are the bytes of each client's upload. Among N ranks a message travels N - 1 times,
-    and a sum twice as often.
+    Among N ranks, a client's message travels N - 1 times and an all-reduced sum 2 (N - 1) times.
+    `upload_bytes` holds the size of each client's upload.
+
+    Returns:
+        The bytes whose transfer overlaps with the local steps, and the remaining bytes.
     """
     omitted = workload.upload_range[1] - upload_bytes
     shortest, longest = workload.message_range
@@ -131,7 +149,17 @@ def _count_rank_bytes(
 def _count_site_bytes(
     workload: Workload, upload_bytes: FloatArray, downlink_bytes: IntArray, sites: IntArray
 ) -> float:
-    """Return the bytes to and from the server, which also relays the models of gossip."""
+    """Count the bytes that a deployed run's server sends and receives in one round.
+
+    Gossip messages count too, because the server relays them.
+
+    Args:
+        workload: The run's model and message sizes.
+        upload_bytes: Size of the upload of each client that replied.
+        downlink_bytes: Bytes that each client of the round received.
+        sites: Index of the machine that hosts each client of the round. The clients of one machine
+            may share a broadcast.
+    """
     shortest, longest = workload.broadcast_range
     broadcasts = np.clip(downlink_bytes - workload.gradient_bytes, shortest, longest)
     if workload.shares_broadcast:
@@ -141,6 +169,9 @@ def _count_site_bytes(
 
 
 def _find_sites(clients: IntArray, num_clients: int, num_sites: int) -> IntArray:
-    """Return the site of each of these clients; sites hold consecutive blocks of clients."""
+    """Return the index of the machine (site) that hosts each of the client ids `clients`.
+
+    The ids 0 to `num_clients` - 1 are divided into `num_sites` consecutive, nearly equal blocks.
+    """
     sizes = num_clients // num_sites + (np.arange(num_sites) < num_clients % num_sites)
     return np.searchsorted(sizes.cumsum(), clients, side="right")

@@ -54,14 +54,16 @@ _FLATTENING_EFFECT = "gets one row for each target instead of one for each examp
 
 @dataclass(frozen=True)
 class BatchScorer:
-    """Computes loss, accuracy and the run's metrics on one set, and r2 or perplexity if defined.
+    """Evaluates a model on the batches of one evaluation set.
+
+    It computes loss, accuracy and the user's metrics, and r2 or perplexity where they apply.
 
     Attributes:
         task: Calls the model on a batch.
         loss: The run's loss.
         decision: How to interpret outputs and targets, for example as logits and class labels.
-        metrics: The metrics of this set.
-        place: Round and set, for messages about metrics that fail.
+        metrics: Metrics besides loss and accuracy.
+        place: Label of the round and the evaluation set, for error messages.
         is_pooled: Whether to return the metrics' states, for pooling over the clients' test sets.
     """
 
@@ -209,17 +211,17 @@ def score_task(
     place: str = "",
     is_pooled: bool = False,
 ) -> ClientScore:
-    """Evaluate a strategy's model through `objective.task`, which takes batches of any structure.
+    """Evaluate a model that has a custom forward function or structured batches, such as dicts.
 
     Args:
-        objective: Model, loss and task.
+        objective: Model and loss. Its `task`, which calls the model on a batch, must be set.
         x: The shared parameters, [P].
         parts: Personal parameters and buffers of the model.
         examples: The set to evaluate on.
         batch_size: Maximum number of examples in a batch.
         seed: Seed of models and losses that draw random numbers in eval mode.
         metrics: Metrics besides loss and accuracy.
-        place: Round and set, for messages about metrics that fail.
+        place: Label of the round and the evaluation set, for error messages.
         is_pooled: Whether to return the metrics' states, for pooling over clients.
     """
     assert objective.task is not None
@@ -248,7 +250,11 @@ def score_task(
 
 
 def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Build a model in eval mode from copies of x [P] and `parts`; frozen weights are shared."""
+    """Build an `nn.Module` in eval mode from flat parameter vectors.
+
+    It holds copies of the shared parameters x [P] and of the personal parameters and buffers in
+    `parts`. Frozen weights are shared with the objective's model.
+    """
     model = copy_modules(objective.evaluated)
     with use_train_mode(model):
         named = objective.layout.tensors_by_name(*tree_map(torch.clone, (x, parts)))
@@ -262,7 +268,11 @@ def to_example_set(objective: Objective, examples: Examples) -> ExampleSet:
 
 
 def build_client_score(scores: Scores, count: AccuracyCounts, /, **states: Any) -> ClientScore:
-    """Bundle scores with the metrics' states; `count` is stored as the state of the accuracy."""
+    """Bundle a client's metric values with the statistics that pool them over clients.
+
+    `count` holds the numbers of correct and of all predictions, which pool the accuracy. `states`
+    holds the additive state of each other metric, by name.
+    """
     if count.counted:
         states["accuracy"] = count._asdict()
     return ClientScore(scores, states)

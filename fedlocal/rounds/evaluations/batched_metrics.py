@@ -24,7 +24,7 @@ from fedlocal.rounds.evaluations.model_outputs import compute_batch_output, crea
 
 
 def has_perplexity(objective: Objective) -> bool:
-    """Return whether the loss is a mean negative log-likelihood of tokens."""
+    """Return whether perplexity is defined: the loss is a mean token negative log-likelihood."""
     return is_token_likelihood(objective.loss, objective.sample_targets)
 
 
@@ -39,9 +39,11 @@ def is_token_likelihood(loss: Any, y: Tensor) -> bool:
 
 
 def can_accumulate_scores(objective: Objective, metrics: CustomMetrics) -> bool:
-    """Return whether the loss and metrics of a set can be accumulated over batches.
+    """Return whether an evaluation can add up per-batch results instead of keeping all outputs.
 
-    Class weights and metrics are summed only in runs on token windows, whose sets may be huge.
+    The model must treat examples independently. A plain mean loss over tokens without extra metrics
+    then qualifies. Class-weighted cross-entropy and count-based metrics qualify only if the
+    examples are windows of a token stream, whose evaluation sets may be huge.
     """
     loss = objective.loss
     is_plain = is_mean_over_tokens(objective.loss, objective.y)
@@ -65,7 +67,7 @@ def choose_part_size(
 ) -> int | None:
     """Return how many examples to score at a time, so that their outputs fit in memory.
 
-    The loss and the metrics must satisfy `can_accumulate_scores`. None means that the set is scored whole.
+    The caller must have checked that the loss and the metrics can be accumulated over batches.
 
     Args:
         objective: Model and loss.
@@ -74,6 +76,10 @@ def choose_part_size(
         inputs: Inputs of the set, [n, ...].
         batch_size: Upper bound of the result.
         metrics: Metrics besides loss and accuracy.
+
+    Returns:
+        The number of examples; None if the evaluation set is small enough to be scored at once, or
+        cannot be split without changing its scores.
     """
     if len(inputs) < 2:
         return None

@@ -20,12 +20,16 @@ _warned = WeakSet[object]()
 
 
 def compute_max_batch_size(logits_per_example: int) -> int:
-    """Return how many examples with this number of logits each fit into one batch."""
+    """Return the largest batch size, at least 1, whose logits fit in `MAX_OUTPUT_ELEMENTS`."""
     return max(1, MAX_OUTPUT_ELEMENTS // max(1, logits_per_example))
 
 
 def split_evaluation_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBatches:
-    """Split examples into evaluation batches, limited by `batch_size` and the outputs' size."""
+    """Split examples into evaluation batches of at most `batch_size`, fewer for large outputs.
+
+    `task` gives the number of logits per example, and whether the model treats examples
+    independently. If it does not, all examples form one batch. A `DataLoader` keeps its batches.
+    """
     size = min(batch_size, compute_max_batch_size(task.logit_count))
     batches = OrderedBatches(examples, size, task.is_rowwise)
     if not task.is_rowwise:
@@ -36,9 +40,10 @@ def split_evaluation_batches(task: Task, examples: ExampleSet, batch_size: int) 
 
 
 def warn_of_ignored_batch_size(owner: object, batch_size: int) -> None:
-    """Warn that a set is evaluated as one batch, which exceeds the user's `batch_size`.
+    """Warn that `evaluate.batch_size` is ignored, as the model needs the whole set in one batch.
 
-    The warning appears once for each `owner`, which is the task or the objective of a run.
+    The default batch size causes no warning. `owner` is an object that identifies the run (its task
+    or objective), so that the warning appears only once.
     """
     if batch_size == DEFAULT_BATCH_SIZE or owner in _warned:
         return

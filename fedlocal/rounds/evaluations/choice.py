@@ -13,12 +13,12 @@ from fedlocal.rounds.simulation import Simulation
 def choose_best_models(
     sim: Simulation, global_models: Tensor, plan: RoundPlan, parts: LocalParts
 ) -> Tensor:
-    """Return which of the server's models has the smallest loss for each member, [S].
+    """Return the index of the global model with the lowest training loss on each client, [S].
 
     Args:
         sim: The run.
-        global_models: The global models, [J, P]. Ties go to the first model.
-        plan: Plan with the members.
+        global_models: The server's J candidate models, [J, P]. Ties go to the first model.
+        plan: Plan of the round, which lists the S participating clients (its members).
         parts: Personal parameters and buffers of the members, every tensor [S, ...].
     """
     count = len(plan.members)
@@ -29,5 +29,5 @@ def choose_best_models(
 
 
 def find_model_index(global_models: Tensor, model: Tensor) -> int:
-    """Return which of the server's models [J, P] a client has chosen, given its choice [P]."""
+    """Return the index of the first row of `global_models` [J, P] equal to `model`; 0 if none."""
     return int((global_models == model).all(1).int().argmax())

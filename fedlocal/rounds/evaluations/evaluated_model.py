@@ -45,7 +45,10 @@ def compute_consensus_model(sim: Simulation, state: RunState) -> Tensor:
 
 
 def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
-    """Return the mean [P] of the honest clients' models, by an all-reduce of each rank's sum."""
+    """Average the models of all non-Byzantine clients of a distributed run, [P].
+
+    Each rank sums the models of its own clients, and an all-reduce adds up these sums.
+    """
     models = sim.population.collect_models(sim, state)
     local_clients = ranks.select_local_clients(sim.honest)
     total = widen_to_float32(torch.zeros_like(sim.start))
@@ -56,7 +59,7 @@ def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tenso
 
 
 def select_honest_rows(sim: Simulation, rows: Tree) -> Tree:
-    """Return the rows of the honest clients; every tensor has a row for each client, [K, ...]."""
+    """Remove the Byzantine clients' rows from a tree of per-client tensors, each [K, ...]."""
     if not len(sim.byzantine):
         return rows
     return tree_map(lambda t: t[torch.from_numpy(sim.honest).to(t.device)], rows)
@@ -74,7 +77,11 @@ def compute_client_models(sim: Simulation, state: RunState) -> Tensor:
 
 
 def compute_client_models_lazily(sim: Simulation, state: RunState) -> Tensor | LazyRows:
-    """Return each client's model, [K, P]; lazily if they are large and depend on client states."""
+    """Return the current model of each of the K clients, [K, P], on demand if that saves memory.
+
+    The result is `LazyRows`, which computes a row when it is indexed, if the models are too large
+    to stack and can be derived from state in this process. Otherwise it is a tensor.
+    """
     strategy = sim.strategy
     count = len(sim.clients)
     if isinstance(anchor := state.server.anchor, SharedRows) and not has_per_client_models(sim):
@@ -97,7 +104,11 @@ def compute_client_models_lazily(sim: Simulation, state: RunState) -> Tensor | L
 
 
 def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
-    """Return the index of the global model that each client would receive or choose, [K]."""
+    """Return, for each client, the index by which its global model is looked up, [K].
+
+    If clients choose among several global models, this is the model with the lowest loss on the
+    client's training data. Otherwise it is the client's own id.
+    """
     everyone = np.arange(len(sim.clients))
     if not sim.hooks.clients_choose:
         return torch.from_numpy(everyone).to(sim.start.device)
@@ -121,16 +132,25 @@ def _derive_models_from_table(
     model_indices: Tensor,
     ids: IntArray,
 ) -> Tensor:
-    """Derive the models of the clients `ids` from their stored states and the global models."""
+    """Compute the models [S, P] to evaluate for the clients `ids`, from their stored states.
+
+    Args:
+        strategy: Defines how a client combines its state with the model that it receives.
+        table: The states of all K clients.
+        global_models: The server's models, one per row.
+        model_indices: Index of the global model that each client receives, [K].
+        ids: Ids of the requested clients, [S].
+    """
     return derive_client_models(
         strategy, table.take(ids), select_global_models(global_models, model_indices[ids])
     )
 
 
 def plan_evaluation(state: RunState, ids: IntArray, scores: bool = False) -> RoundPlan:
-    """Return a plan without local steps, by which clients evaluate a model after a round.
+    """Build a `RoundPlan` in which the clients `ids` receive the model but take no local steps.
 
-    With `scores`, the clients are asked for their scores on their test sets.
+    Evaluations between rounds use it. With `scores`, the plan asks the clients to reply with their
+    metrics on their own test sets.
     """
     return RoundPlan(
         round_index=state.round_index,
@@ -144,9 +164,10 @@ def plan_evaluation(state: RunState, ids: IntArray, scores: bool = False) -> Rou
 
 
 def derive_client_models(strategy: Strategy, states: ClientState, received: Tensor) -> Tensor:
-    """Return the models [S, P] that clients derive from their states and received models [S, P].
+    """Compute the models to evaluate for S clients that have received the models [S, P].
 
-    Each is the start of the client's next round, unless the inner optimizer has another output.
+    A client combines its row of `received` with its state, as at the start of a round. A local
+    optimizer may substitute another model for evaluation, such as an average of its iterates.
     """
     starts = torch.vmap(strategy.mixing.begin)(states.mixing, received)[0]
     return torch.vmap(strategy.inner.output)(states.inner, starts)
@@ -155,13 +176,17 @@ def derive_client_models(strategy: Strategy, states: ClientState, received: Tens
 def derive_personalized_models(
     companion: Companion | None, states: ClientState, received: Tensor, parts: LocalParts
 ) -> tuple[Tensor, LocalParts] | None:
-    """Return the clients' personalized models, [S, P], and the `LocalParts` of these models.
+    """Compute the personalized model that each of S clients keeps besides the global model.
 
     Args:
         companion: The strategy's personalization component; None if it has none.
         states: States of the clients, every tensor [S, ...].
         received: Shared model that each client would receive, [S, P].
         parts: Personal parameters and buffers of the shared model, every tensor [S, ...].
+
+    Returns:
+        The models' parameter vectors [S, P], and their personal parameters and buffers. None if
+        `companion` is None.
     """
     if companion is None:
         return None
@@ -171,13 +196,21 @@ def derive_personalized_models(
 
 
 def can_client_models_differ(sim: Simulation, state: RunState) -> bool:
-    """Return whether any row of `compute_client_models` may differ from a single broadcast model."""
+    """Return whether the clients' models may differ from one global model after aggregation.
+
+    They may if the server holds several models, or if the clients of a synchronous run derive their
+    models from their own state.
+    """
     is_per_client = sim.strategy.timing is not Timing.ASYNCHRONOUS and has_per_client_models(sim)
     return len(state.server.anchor) > 1 or is_per_client
 
 
 def has_per_client_models(sim: Simulation) -> bool:
-    """Return whether clients evaluate per-client models instead of the broadcast model."""
+    """Return whether the model to evaluate depends on the client, and not only on the broadcast.
+
+    It does if clients choose among several global models, keep state for the aggregation rule (such
+    as a local model), or use an optimizer that averages its iterates.
+    """
     mixing = sim.strategy.mixing
     inner = sim.strategy.inner
     return sim.hooks.clients_choose or is_present(mixing.memory(sim.start)) or inner.averages

@@ -40,10 +40,11 @@ class CustomMetrics:
         metrics: Objects of `fedlocal.objective.metrics`, functions (outputs [n, ...], targets
             [n, ...]) -> number, or objects like those of torchmetrics. A `ModelMetric` among them
             is moved to `model_metrics`.
-        strict: Whether a metric that fails ends the run. Otherwise its cell stays empty, as it
-            does where it is undefined, and the first failure of each metric is logged.
-        model_metrics: The `ModelMetric`s, which `model_metrics.py` computes.
-        score_names: The names of the scores that each of these has last returned.
+        strict: Whether an error in a metric ends the run. Otherwise the metric's value is None, and
+            its first failure is logged.
+        model_metrics: The metrics that take the model and the batches instead of outputs and
+            targets.
+        score_names: For each of `model_metrics`, the names of the scores that it last returned.
     """
 
     metrics: Mapping[str, Any] = field(default_factory=dict)
@@ -66,7 +67,8 @@ class CustomMetrics:
             ):
                 raise ValueError(
                     f"metrics: the name {name!r} cannot be used; use letters, digits and"
-                    f" underscores, none of {', '.join(RESERVED_METRIC_NAMES)}, and no tuned_ at the start"
+                    f" underscores, none of {', '.join(RESERVED_METRIC_NAMES)}, and no tuned_ at"
+                    " the start"
                 )
             _check_metric(name, metric)
             if isinstance(metric, ModelMetric):
@@ -92,7 +94,7 @@ class CustomMetrics:
 
         Args:
             evaluated: Outputs and targets of the set.
-            place: Round and set, for messages.
+            place: Label of the round and the evaluation set, for error messages.
 
         Raises:
             ValueError: A metric fails and `strict` is set.
@@ -216,7 +218,9 @@ NO_METRICS = CustomMetrics()
 
 
 def compute_metric(metric: Any, evaluated: Evaluated) -> float:
-    """Compute one metric on a whole set; NaN where the model has no prediction for an example.
+    """Compute one metric from a model's outputs and the targets of a whole evaluation set.
+
+    The result is NaN if the output for any example gives no prediction, as after divergence.
 
     Raises:
         Undefined: The metric has no value on these examples.
@@ -270,7 +274,10 @@ def _suppress_warnings() -> Iterator[None]:
 
 
 def _compute_metric_state(metric: Any, outputs: Tensor, targets: Tensor) -> dict[str, Any]:
-    """Return the state of a metric after one set; {} where it has none that can be read."""
+    """Reset a torchmetrics-style metric, update it once, and return its accumulated statistics.
+
+    The result is {} if the metric has no attribute `metric_state`.
+    """
     with _suppress_warnings():
         metric.reset()
         call_widened(metric.update, outputs.clone(), targets.clone())
@@ -278,7 +285,11 @@ def _compute_metric_state(metric: Any, outputs: Tensor, targets: Tensor) -> dict
 
 
 def _is_state_additive(whole: dict[str, Any], halves: list[dict[str, Any]]) -> bool:
-    """Return whether the states are tensors of one shape that add up to the whole set's state."""
+    """Return whether a metric's statistics on two halves of a dataset sum to those on all of it.
+
+    Only such a metric can be pooled over clients. Each dict holds a torchmetrics state by name. The
+    result is False for an empty state, and unless corresponding values are tensors of one shape.
+    """
     for key, total in whole.items():
         parts = [half[key] for half in halves]
         if not all(isinstance(t, Tensor) and t.shape == total.shape for t in (total, *parts)):

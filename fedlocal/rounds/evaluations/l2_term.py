@@ -27,7 +27,11 @@ def has_objective_column(sim: Simulation) -> bool:
 
 
 def compute_l2_term(sim: Simulation, x: Tensor, parts: LocalParts) -> float:
-    """Return the L2 term of the model with the shared vector x [P] and these personal parts."""
+    """Compute the L2 penalty: coefficient / 2 times the squared norm of the trained parameters.
+
+    These are the shared parameters x [P] and the personal parameters in `parts`. The coefficient is
+    `model.l2` plus all weight decay that is added to the gradients.
+    """
     spec = sim.objective.spec
     trained = [*leaves(parts.personal)]
     # The shared vector may hold class prototypes or base layers, which no step decays.
@@ -43,5 +47,5 @@ def sum_squares(tensors: Iterable[Tensor]) -> float:
 
 
 def _sum_l2_coefficients(sim: Simulation) -> float:
-    """Return `model.l2` plus all weight decay that is added to the gradients."""
+    """Return the run's total L2 coefficient: the setting `model.l2` plus coupled weight decay."""
     return float(sim.objective.l2 + sum_coupled_decay(sim.strategy))

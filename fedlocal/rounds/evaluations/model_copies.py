@@ -29,9 +29,14 @@ from fedlocal.rounds.simulation import Simulation
 def score_model_copies(
     sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples, place: str
 ) -> Scores:
-    """Compute each `ModelMetric` on one set, with a fresh copy of the model (x [P], `parts`).
+    """Compute the user's metrics that take the model itself, each on a fresh copy of the model.
 
-    `place` names the round and the set in messages.
+    Args:
+        sim: The run.
+        x: The shared parameters, [P].
+        parts: Personal parameters and buffers of the model.
+        examples: The evaluation set.
+        place: Label of the round and the evaluation set, for error messages.
 
     Raises:
         ValueError: A metric has changed frozen parameters that were too large to copy.
@@ -58,7 +63,12 @@ def score_model_copies(
 
 
 def _build_pair_task(objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor) -> Task:
-    """Build the `Task` that `split_evaluation_batches` needs for a model of plain pairs (x, y)."""
+    """Describe a model of plain (input, target) batches, so that its batch size can be chosen.
+
+    The returned `Task` says whether the model treats examples independently and, where this limits
+    the batch size, how many logits an example has. To count them, the model with the shared
+    parameters x and the personal parameters and buffers `parts` runs on the first of `inputs`.
+    """
     if not objective.separable or is_batched_per_dataset(inputs):
         return Task(is_rowwise=objective.separable)
     return Task(
@@ -67,7 +77,11 @@ def _build_pair_task(objective: Objective, x: Tensor, parts: LocalParts, inputs:
 
 
 def _copy_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Build a model that a metric may modify, from copies of x [P] and `parts`."""
+    """Build a copy of the model that a user's metric may modify.
+
+    It holds copies of the shared parameters x [P] and of the personal parameters and buffers in
+    `parts`. Frozen weights are copied only if memory allows.
+    """
     model = copy_sharing_frozen(objective.evaluated)
     unshare_frozen(model, objective.evaluated)
     parameters = dict(model.named_parameters())

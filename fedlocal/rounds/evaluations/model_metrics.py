@@ -23,7 +23,7 @@ def compute_model_metrics(
     device: torch.device,
     place: str,
 ) -> Scores:
-    """Return the scores of all model metrics: None where one fails, NaN for a diverged model.
+    """Compute the user's metrics of the form `metric(model, batches)` on one evaluation set.
 
     Args:
         metrics: The run's metrics.
@@ -31,7 +31,10 @@ def compute_model_metrics(
         batches: The batches of the set.
         seed: The run's seed. All methods and rounds are scored with the same random numbers.
         device: The model's device.
-        place: Round and set, for messages.
+        place: Label of the round and the evaluation set, for error messages.
+
+    Returns:
+        The scores by name: None for a metric that fails, and NaN if the model has diverged.
     """
     scores: Scores = {}
     seed %= 1 << 32
@@ -53,9 +56,11 @@ def _run_model_metric(
     used_names: Collection[str],
     place: str,
 ) -> Scores:
-    """Call one `ModelMetric` and return its scores: None on failure, NaN for a diverged model.
+    """Call the user's metric `name` as `metric(model, batches)`, and return its scores by name.
 
-    The scores must not have any of the names `used_names`. `place` names the set in messages.
+    The scores are NaN if the model's parameters are not finite, and None if the metric fails. A
+    score name that clashes with `used_names`, the names of other metrics, counts as a failure.
+    `place` labels the evaluation in error messages.
     """
     score_names = metrics.score_names.get(name, [name])
     if not all(one.isfinite().all() for one in model.parameters() if one.requires_grad):
@@ -74,7 +79,12 @@ def _run_model_metric(
 
 
 def _name_scores(name: str, result: Any, used_names: Collection[str]) -> Scores:
-    """Convert a metric's number or dict to scores by name; the names `used_names` are rejected.
+    """Convert the result of the metric `name`, a number or a dict, to scores by column name.
+
+    A dict gives one score `<name>_<key>` per entry.
+
+    Raises:
+        ValueError: Such a name is invalid, repeated, or already taken (`used_names`).
 
     >>> _name_scores("rank", {"ndcg@10": 0.5}, ())
     {'rank_ndcg_10': 0.5}

@@ -44,8 +44,11 @@ def compute_model_outputs(
     """Compute the model's outputs on all inputs, [n, ...], in batches of at most `batch_size`.
 
     The model has the shared parameters x [P], and the personal parameters and buffers
-    `other_parts`. A `DataLoader` keeps its batches, and a model whose outputs depend on their batch
-    gets the whole set; see `split_evaluation_rows`. All outputs are NaN if a parameter is not finite.
+    `other_parts`. `seed` seeds a model that is random in eval mode. All outputs are NaN if a
+    parameter is not finite.
+
+    There are two exceptions to `batch_size`: inputs from a `DataLoader` keep the loader's batches,
+    and a model whose outputs depend on the rest of their batch gets all inputs at once.
     """
     key = create_evaluation_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
@@ -86,7 +89,17 @@ def _try_channels_last(
 ) -> Tensor | None:
     """Compute a CNN's outputs in channels-last format, which is faster on the CPU.
 
-    Return None if one batch is enough, or the model fails or disagrees with `compute_reference`.
+    Args:
+        objective: Model and loss.
+        x: The shared parameters, [P].
+        parts: Personal parameters and buffers of the model.
+        inputs: All images, [n, C, H, W].
+        batch_size: Maximum number of images per batch.
+        compute_reference: Computes a batch's outputs in the default format, as a check.
+
+    Returns:
+        The outputs, [n, ...]. None if all inputs fit in one batch, or if the model fails or gives
+        different outputs in this format.
     """
     # Cores that share a batch wait for one another at every operation, and for long where other
     # programs run. So each core takes separate batches, unless the model has code of the user,
@@ -104,7 +117,11 @@ def _try_channels_last(
 def compute_batch_output(
     objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor, key: Tree
 ) -> Tensor:
-    """Return the model's output on one batch, [n, ...]; `key` seeds a model that is random."""
+    """Run the model in eval mode on one batch, and return its outputs, [n, ...].
+
+    The model has the shared parameters x [P], and the personal parameters and buffers `parts`.
+    `key` is the seed of a model that is random in eval mode, and () for any other model.
+    """
     return restore_batch_axis(objective.output(x, parts, inputs, key), inputs)
 
 
@@ -158,7 +175,10 @@ def _compute_in_batches(
 def _compute_channels_last(
     objective: Objective, x: Tensor, parts: LocalParts, cores: int, batches: Sequence[Tensor]
 ) -> list[Tensor]:
-    """Compute the outputs of batches of images in channels-last format, on `cores` threads."""
+    """Run the model on each batch of images in channels-last format, using `cores` threads.
+
+    The model has the shared parameters x [P], and the personal parameters and buffers `parts`.
+    """
     copies = [
         replace(objective, evaluated=copy_sharing_frozen(objective.evaluated)) for _ in range(cores)
     ]
@@ -177,7 +197,7 @@ def _compute_channels_last(
 
 
 class _ViewsAsCopies(TorchFunctionMode):
-    """Lets `view` copy where it must, as `reshape` does.
+    """A context in which `Tensor.view` acts as `Tensor.reshape`, and so copies if it must.
 
     Models flatten images with `view`, which fails in channels-last format.
     """
@@ -190,6 +210,6 @@ class _ViewsAsCopies(TorchFunctionMode):
 
 
 def create_evaluation_key(objective: Objective, seed: int, like: Tensor) -> Tree:
-    """Return the random key for eval mode; () if evaluation draws no random numbers."""
+    """Return `seed` as a tensor on the device of `like`; () if eval mode is deterministic."""
     _, is_random_in_eval = objective.random
     return torch.tensor(seed, device=like.device) if is_random_in_eval else ()

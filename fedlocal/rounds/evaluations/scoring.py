@@ -97,7 +97,10 @@ class Evaluate:
 
 
 def select_train_rows(evaluate: Evaluate, rows: IntArray, seed: int) -> IntArray:
-    """Sample at most `evaluate.train_examples` of the clients' rows `rows`, for the train loss."""
+    """Choose the fixed random subset of the example indices `rows` that measures the train loss.
+
+    The subset has at most `evaluate.train_examples` examples; 0 keeps all of them.
+    """
     if not 0 < evaluate.train_examples < len(rows):
         return rows
     rng = create_generator(seed, Purpose.EVALUATION)
@@ -140,20 +143,19 @@ def score_model(
 ) -> Scores:
     """Evaluate a model on a whole set of examples: loss, accuracy, `metrics`, r2 for regression.
 
-    The loss is computed once on all outputs, without the l2 term, so it does not depend on
-    `batch_size` for any loss. The same holds for the metrics. Very many outputs, and padded
-    sequences, are scored in parts where that is the same up to rounding. A metric that is
-    called gets the outputs of the whole set, with its padding.
+    The loss (without the L2 term) and the metrics are computed once on all outputs, so they do not
+    depend on `batch_size`. Very large outputs and padded sequences are scored in chunks if that
+    changes only the rounding. A user's metric function always gets all outputs, including padding.
 
     Args:
         objective: Model and loss.
         x: The shared parameters, [P].
         parts: Personal parameters and buffers of the model.
-        examples: The set.
+        examples: The evaluation set.
         batch_size: Number of examples that the model sees at once.
         seed: Seed of models and losses that draw random numbers in eval mode.
         metrics: Metrics besides loss and accuracy.
-        place: Round and set, for messages about metrics that fail.
+        place: Label of the round and the evaluation set, for error messages.
     """
     accumulated = score_in_parts(
         objective, x, parts, examples, batch_size, seed=seed, metrics=metrics, place=place
@@ -179,9 +181,17 @@ def score_in_parts(
     metrics: CustomMetrics = NO_METRICS,
     place: str = "",
 ) -> tuple[Scores, AccuracyCounts] | None:
-    """Evaluate a model on one part of a set at a time, to bound memory and to skip padding.
+    """Evaluate a model on one chunk of examples at a time, to bound memory and to skip padding.
 
-    The arguments are those of `score_model`.
+    Args:
+        objective: Model and loss.
+        x: The shared parameters, [P].
+        parts: Personal parameters and buffers of the model.
+        examples: The evaluation set.
+        batch_size: Number of examples that the model sees at once.
+        seed: Seed of models and losses that draw random numbers in eval mode.
+        metrics: Metrics besides loss and accuracy.
+        place: Label of the round and the evaluation set, for error messages.
 
     Returns:
         The scores, and the counts of correct and of all predictions. None if the set need not be
@@ -219,12 +229,12 @@ def score_in_parts(
 
 
 class PartScores(NamedTuple):
-    """The scores of one part of a set of examples.
+    """The scores of one chunk of an evaluation set that is scored chunk by chunk.
 
     Attributes:
         values: Loss and accuracy, by name.
         accuracy: Counts of correct and of all predictions.
-        weight: Denominator of the part's mean loss.
+        weight: Total weight of the chunk's targets, which is the denominator of its mean loss.
     """
 
     values: Scores
@@ -233,7 +243,11 @@ class PartScores(NamedTuple):
 
 
 def _slice_parts(inputs: Tensor, size: int | None) -> Iterable[slice]:
-    """Return slices of `size` examples, or a `DataLoader`'s batches; one slice for None."""
+    """Return slices that cut `inputs` into consecutive chunks of at most `size` examples.
+
+    A `size` of None gives one slice of all inputs. Otherwise, inputs that come from a `DataLoader`
+    are cut at the loader's own batch boundaries.
+    """
     if size is None:
         return [slice(None)]
     if is_batched_per_dataset(inputs):
@@ -243,12 +257,21 @@ def _slice_parts(inputs: Tensor, size: int | None) -> Iterable[slice]:
 
 
 def sum_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> float:
-    """Return the denominator of a mean loss; the metrics may count other targets."""
+    """Return the total weight of the targets, by which a loss with mean reduction divides.
+
+    A target weighs 0 if the loss ignores it, and otherwise its class weight or 1. The total may
+    therefore differ from the number of targets that the metrics count.
+    """
     return float(to_float64(compute_target_weights(loss, targets)).sum())
 
 
 def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, AccuracyCounts]:
-    """Combine the parts of a set: return its loss and accuracy, and the accuracy's counts."""
+    """Combine the scores of the chunks of an evaluation set into those of the whole set.
+
+    Returns:
+        The weighted mean loss and the accuracy by name, and the counts of correct and of all
+        predictions.
+    """
     # A set may have millions of parts, so one number of each is kept.
     first = next(parts)
     losses = array("d")
@@ -281,14 +304,21 @@ def _trim_padding(objective: Objective, examples: Examples) -> list[Examples]:
 
 
 def add_r2(scores: Scores, evaluated: Evaluated) -> Scores:
-    """Return the scores with r2, which is empty for float labels; a user's r2 takes precedence."""
+    """Return the scores with "r2", the coefficient of determination, added for regression.
+
+    Other tasks get "r2": None if their targets are floats, and no entry otherwise. An existing "r2"
+    from a user's metric is kept.
+    """
     if isinstance(evaluated, ScoredSet) and evaluated.scoring.task == "regression":
         return {"r2": compute_r2(evaluated)} | scores
     return {"r2": None} | scores if evaluated.targets.is_floating_point() else scores
 
 
 def add_perplexity(scores: Scores, loss: Callable[..., Tensor], targets: Tensor) -> Scores:
-    """Add the perplexity to the scores, if the loss has one; a user's value takes precedence."""
+    """Return the scores with "perplexity" = exp(loss), for a token negative log-likelihood loss.
+
+    Any other loss adds nothing. An existing "perplexity" from a user's metric is kept.
+    """
     if (value := scores["loss"]) is None or not is_token_likelihood(loss, targets):
         return scores
     return {"perplexity": compute_perplexity(value)} | scores
@@ -303,7 +333,10 @@ def compute_r2(evaluated: Evaluated) -> float | None:
 
 
 def interpret_model_outputs(objective: Objective, output: Tensor, targets: Tensor) -> Evaluated:
-    """Combine a set's outputs and targets with the rule that turns outputs into predictions."""
+    """Bundle a model's outputs and the targets as the input of metrics.
+
+    The result also says how outputs become predicted classes, for example by argmax or a threshold.
+    """
     if isinstance(targets, LazyWindows):
         # Metrics receive an ordinary tensor, which is small compared with the outputs.
         targets = targets.clone()
@@ -329,10 +362,10 @@ def score_outputs(
 def score_predictions(
     criterion: Callable[..., Tensor], evaluated: Evaluated, metrics: CustomMetrics, place: str
 ) -> tuple[Scores, AccuracyCounts]:
-    """Compute loss, accuracy and the run's custom metrics on a set; see `score_model`.
+    """Compute the loss `criterion`, the accuracy and `metrics` from outputs and targets.
 
-    All are NaN where the model has no prediction for an element: `accuracy.has_predictions`. The
-    loss is None if it leaves out all elements.
+    All scores are NaN if any output gives no prediction, as after divergence. The loss is None if
+    it ignores every target. `place` labels the evaluation in error messages.
 
     Returns:
         The scores, and the counts of correct and of all predictions (0 without an accuracy).

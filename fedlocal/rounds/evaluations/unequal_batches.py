@@ -14,7 +14,11 @@ from fedlocal.utils.hook_error import HookError
 
 
 class UnequalBatches:
-    """Joins batches of unequal shapes, by padding them or by flattening to one row per target."""
+    """Concatenates the outputs and targets of evaluation batches that differ in shape.
+
+    Batches of sequences may differ in length, for example. `padded` pads them to one shape, and
+    `flat` reshapes them to one row per target, such as a token.
+    """
 
     def __init__(self, parts: list[Evaluated]) -> None:
         self._parts = parts
@@ -87,7 +91,11 @@ def _pad_and_concatenate(tensors: list[Tensor], value: int) -> Tensor:
 
 
 def _flatten_batch(batch: Evaluated) -> Evaluated:
-    """Reshape a batch's outputs and targets to one row per target."""
+    """Reshape a batch's outputs and targets to one row per target, such as a token or a pixel.
+
+    Raises:
+        HookError: The outputs are not class scores, and do not have one value per target.
+    """
     output, targets, rule = batch
     if rule is not None and rule.axis is not None:
         if targets.shape == output.shape:
@@ -104,6 +112,7 @@ def _flatten_batch(batch: Evaluated) -> Evaluated:
 
 
 def _concatenate_batches(batches: list[Evaluated]) -> Evaluated:
+    """Concatenate the outputs and the targets of several batches along the first axis."""
     outputs = torch.cat([batch.outputs for batch in batches])
     return batches[-1]._replace(
         outputs=outputs, targets=torch.cat([batch.targets for batch in batches])

@@ -30,15 +30,16 @@ TOLERANCE = 1e-6
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Trace(Availability):
-    """Availability during the intervals of a trace, on the simulated clock.
+    """Client availability that replays N recorded intervals during which devices were online.
 
     Attributes:
         name: Name of the file, for messages.
-        entries: Entry of the trace that each interval belongs to, [N], ascending.
-        starts: Second at which each interval begins, [N].
+        entries: Index of the recorded device that each interval belongs to, [N], ascending.
+        starts: Simulated second at which each interval begins, [N].
         ends: Second at which each interval ends, [N].
         periods: Seconds after which each interval repeats, [N]; infinity for never.
-        count: Number of entries, which the clients take in turn; None if entry i is client i.
+        count: Number of recorded devices; client i follows device i modulo `count`. None if the
+            device indices are the client ids themselves.
     """
 
     name: str
@@ -182,7 +183,16 @@ IntervalColumns = tuple[IntArray, FloatArray, FloatArray, FloatArray]
 
 
 def _read_table_trace(file: Path) -> tuple[IntervalColumns, int | None]:
-    """Read a table's intervals and its number of clients, which is None for integer ids."""
+    """Read the clients' online intervals from a table with the columns client, start and end.
+
+    Returns:
+        A pair. The first element holds four arrays: each interval's client index, start, end and
+        repeat period (always infinity). The second is the number of distinct client names, or None
+        if the table gives integer client ids.
+
+    Raises:
+        FileRefused: A column or a cell is missing or invalid.
+    """
     frame = read_with_header_hint(file, COLUMNS).frame
     names = [str(name).lower() for name in frame]
     if names == ["column 1", "column 2", "column 3"]:
@@ -212,7 +222,14 @@ def _read_table_trace(file: Path) -> tuple[IntervalColumns, int | None]:
 
 
 def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[IntervalColumns, int]:
-    """Return the intervals of a trace in FedScale's format, and its number of clients."""
+    """Convert `stored`, the loaded content of a FedScale trace file, to online intervals.
+
+    `file` is only named in errors.
+
+    Returns:
+        A pair: four arrays with each interval's client index, start, end and repeat period; and the
+        number of clients in the trace.
+    """
     entries: list[int] = []
     times: list[tuple[float, float, float]] = []
     advice = "it needs for each client the lists active and inactive, and finish_time"

@@ -23,12 +23,18 @@ LEAVE_OUT_PATH = "fedlocal.rounds.extensions.guard.leave_out"
 
 
 def collect_round_hooks(sim: Simulation) -> RoundHooks:
-    """Collect the hooks of a run's extensions, and wrap the user's hooks in checks."""
+    """Collect the methods of a run's extensions that each stage of a round must call.
+
+    User-defined methods are wrapped, so that an invalid return value raises ValueError.
+    """
     return RoundHooks._make(_collect_overrides(sim, point) for point in RoundHooks._fields)
 
 
 def _collect_overrides(sim: Simulation, hook_name: str) -> tuple[Callable[..., Any], ...]:
-    """Return the extensions' methods that override the hook named `hook_name`, in calling order."""
+    """Return the extensions' methods that override the hook `hook_name`, in calling order.
+
+    User-defined methods are wrapped, so that an invalid return value raises ValueError.
+    """
     hooks = []
     for extension in sim.extensions:
         if list_overridden_hooks(extension, hook_name):
@@ -124,8 +130,8 @@ class CheckedHook:
         lists_left_out = len(result.left_out) > len(now.left_out)
         if not (is_same or (is_fewer and lists_left_out and uploads is result.answers.uploads)):
             self._raise_hook_error(
-                f"changed the updates; use {LEAVE_OUT_PATH}, or an aggregation rule (mixing) to weight"
-                " them"
+                f"changed the updates; use {LEAVE_OUT_PATH}, or an aggregation rule (mixing) to"
+                " weight them"
             )
         return result
 

@@ -54,8 +54,8 @@ def resolve_diagnostic_names(given: bool | str | Sequence[str]) -> tuple[str, ..
     for name in names:
         if name not in DIAGNOSTIC_COLUMNS:
             raise ValueError(
-                f"there is no diagnostic {name}{did_you_mean(str(name), DIAGNOSTIC_COLUMNS)}; diagnostics is"
-                f" true, false or a list of {', '.join(DIAGNOSTIC_COLUMNS)}"
+                f"there is no diagnostic {name}{did_you_mean(str(name), DIAGNOSTIC_COLUMNS)};"
+                f" diagnostics is true, false or a list of {', '.join(DIAGNOSTIC_COLUMNS)}"
             )
     return tuple(dict.fromkeys(names))
 
@@ -86,8 +86,9 @@ def diagnose(
     Args:
         sim: The run.
         state: State after the round.
-        received: Updates that the server applied in the round; None for none.
-        due: Whether the round has an evaluation; others have the columns of the updates only.
+        received: Updates that the server applied in the round; None if there were none.
+        due: Whether the round has an evaluation. If not, only the diagnostics of the received
+            updates are computed, and the others are None.
     """
     requested = (sim.find(Diagnostics) or Diagnostics(())).names
     columns = {}
@@ -105,9 +106,10 @@ def diagnose(
 
 
 def _compute_honest_gradients(sim: Simulation, state: RunState) -> Tensor | None:
-    """Compute every honest client's full gradient at the consensus model, [K, P].
+    """Compute each non-Byzantine client's full-batch gradient at the evaluated global model.
 
-    None where personal parts of the model are on other machines.
+    The result has one row [P] per client. It is None if the clients' personal parameters are on
+    other machines.
     """
     parts = sim.population.collect_personal_parts(sim, state)
     if parts is None:
@@ -127,7 +129,7 @@ def _compute_honest_gradients(sim: Simulation, state: RunState) -> Tensor | None
 
 
 def _decode_honest_updates(sim: Simulation, received: ReceivedUpdates) -> Tensor:
-    """Decode the updates of the honest members, [S, P]."""
+    """Decompress the received updates, and return one row [P] per non-Byzantine sender."""
     messages = received.uploads.message
     noise = received.noise
     updates = sim.strategy.uplink.decode_rows(messages, noise, len(sim.start))

@@ -22,7 +22,11 @@ log = get_logger(__name__)
 @stored_as("Polls")
 @dataclass(frozen=True)
 class LossPollTraffic(Extension):
-    """Counts the bytes of loss polls before sampling: clients get the model and send a loss."""
+    """Adds the traffic of loss-based client selection to each round's byte counts.
+
+    Before it samples, such a selection sends the model to candidate clients, and each of them
+    replies with its loss.
+    """
 
     def is_in(self, sim: Simulation) -> bool:
         return sim.hooks.polls_losses and has_cohorts(sim)
@@ -57,7 +61,10 @@ class LossPollTraffic(Extension):
 @stored_as("Observes")
 @dataclass(frozen=True)
 class SamplerFeedback(Extension):
-    """Reports the outcome for each client of the round to a stateful sampling rule."""
+    """Passes each client's loss, duration and update norm to an adaptive client sampler.
+
+    The sampler updates its state after every round, and uses it to select later clients.
+    """
 
     def is_in(self, sim: Simulation) -> bool:
         initial_state = sim.hooks.init_sampling(len(sim.clients))
@@ -93,7 +100,10 @@ class SamplerFeedback(Extension):
 @stored_as("EnoughUpdates")
 @dataclass(frozen=True)
 class MinimumUpdateCheck(Extension):
-    """Drops updates that are too few to aggregate; their senders revert to their earlier state."""
+    """Skips a round's aggregation if fewer updates arrived than the aggregation rule needs.
+
+    It logs a warning, and restores the senders' states from before the round.
+    """
 
     def is_in(self, sim: Simulation) -> bool:
         return sim.hooks.has_mixing_override("combines")

@@ -12,7 +12,13 @@ DISTANCE = "distance_to_minimum"
 
 @dataclass(frozen=True, repr=False)
 class KnownMinimum(Extension):
-    """Measures how far the evaluated model is from the `optimum` of a dataset."""
+    """Reports the Euclidean distance from the evaluated model to a problem's known minimizer.
+
+    The metric column is `distance_to_minimum`.
+
+    Attributes:
+        problem: The run's dataset, whose `optimum` holds the minimizing parameters.
+    """
 
     problem: Dataset
 

@@ -17,7 +17,11 @@ from fedlocal.vectors.trees import Tree, concatenate, is_absent, take
 
 
 def carry_over_late_updates(sim: Simulation, outcome: Outcome) -> Outcome:
-    """Add the previous round's late updates to this round, and store this round's late updates."""
+    """Defer the client updates that missed the round's deadline to the next round.
+
+    In the returned outcome, the server aggregates this round's punctual updates together with those
+    deferred in the previous round. This round's late updates are stored in the run's state.
+    """
     previous_late = outcome.before.late
     plan = outcome.plan
     received = outcome.received
@@ -41,7 +45,10 @@ def carry_over_late_updates(sim: Simulation, outcome: Outcome) -> Outcome:
 def _select_updates(
     received: ReceivedUpdates, mask: NDArray[np.bool_], age: int = 0
 ) -> ReceivedUpdates:
-    """Select updates by a mask, and add `age` rounds of staleness; weights are computed later."""
+    """Return the client updates where `mask` is True, with `age` rounds added to the staleness.
+
+    The aggregation weights are not adjusted, so the caller must recompute them.
+    """
     ids = torch.from_numpy(mask).to(received.noise.device)
     uploads, noise, read, steps, sums = take(_get_client_tensors(received), ids)
     info = received.info._replace(read=read, steps=steps, step_sums=sums)
@@ -51,7 +58,10 @@ def _select_updates(
 def _concatenate_updates(
     sim: Simulation, round_index: int, all_received: list[ReceivedUpdates]
 ) -> ReceivedUpdates | None:
-    """Join groups of updates for this round's aggregation, with new weights; None for no group."""
+    """Concatenate deferred and punctual client updates, and recompute the aggregation weights.
+
+    The result is None if `all_received` is empty.
+    """
     if not all_received:
         return None
     last = all_received[-1].info
@@ -78,7 +88,12 @@ def _concatenate_updates(
 
 
 def _get_client_tensors(received: ReceivedUpdates) -> Tree:
-    """Return the per-client tensors: uploads, noise, and `Round.read`, `steps` and `step_sums`."""
+    """Return the tensors of `received` that are sliced or concatenated along the client axis.
+
+    Returns:
+        The uploads, the random numbers of their compression, the models that the clients received,
+        their numbers of local steps, and the sums of their effective learning rates.
+    """
     return (
         received.uploads,
         received.noise,

@@ -81,7 +81,10 @@ IMPLICIT_EXTENSIONS = (
 
 
 def attach_extensions(sim: Simulation, requested: Sequence[Extension]) -> Simulation:
-    """Return the run with its active extensions, from `requested` and `IMPLICIT_EXTENSIONS`, in calling order.
+    """Return the run with its extensions (round hooks) validated and sorted in calling order.
+
+    The built-in `IMPLICIT_EXTENSIONS` are added to `requested`, and extensions that do not apply to
+    this run are dropped.
 
     Raises:
         ValueError: An extension is incompatible with the run.
@@ -101,18 +104,22 @@ def attach_extensions(sim: Simulation, requested: Sequence[Extension]) -> Simula
 
 
 def list_custom_extensions(sim: Simulation) -> list[Extension]:
-    """Return the extensions of a run that are not fedlocal's."""
+    """Return the run's user-defined extensions (round hooks), without the built-in ones."""
     return [each for each in sim.extensions if ORDER[_find_order_index(each)] is Extension]
 
 
 def _find_order_index(extension: Extension) -> int:
-    """Return an extension's position in `ORDER`; all custom extensions share one position."""
+    """Return an extension's rank in the calling order; user-defined extensions share one rank."""
     kinds = [kind for kind in ORDER if kind is not Extension and isinstance(extension, kind)]
     return ORDER.index(kinds[0] if kinds else Extension)
 
 
 def _check_custom_extension(sim: Simulation, extension: Extension) -> None:
-    """Refuse an extension that would not be called, or would make the run's numbers wrong."""
+    """Raise ValueError if a user-defined extension does not fit the run.
+
+    Its hooks must be ones that the run calls, its metric columns must have unused names, and it
+    must not break an assumption of the strategy, such as full participation.
+    """
     name = f"extension {type(extension).__name__}"
     _check_custom_hooks(sim, extension, name)
     _check_custom_columns(sim, extension, name)
@@ -162,7 +169,11 @@ def _check_custom_columns(sim: Simulation, extension: Extension, name: str) -> N
 
 
 def _check_custom_guarantees(sim: Simulation, extension: Extension, name: str) -> None:
-    """Raise ValueError if an extension may break a guarantee that the strategy requires."""
+    """Raise ValueError if a user's extension may break an assumption of the strategy.
+
+    Such assumptions (guarantees) are, for example, that all clients participate or take equally
+    many steps. `name` labels the extension in the message.
+    """
     for slot, component in sim.strategy.components():
         for broken in sorted(component.requires & extension.breaks, key=str):
             raise ValueError(

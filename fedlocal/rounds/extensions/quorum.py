@@ -21,7 +21,11 @@ from fedlocal.utils.stable_repr import stored_as
 @stored_as("AtQuorum")
 @dataclass(frozen=True)
 class QuorumCutoff(Extension):
-    """Applies a period's `Quorum`: stops the clients that still train when the round ends."""
+    """Ends a round once enough clients (a quorum) have finished and a grace period has passed.
+
+    Slower clients stop and send their partial work, or nothing if they have not completed a step on
+    the shared parameters. The strategy's `period` sets the quorum.
+    """
 
     def is_in(self, sim: Simulation) -> bool:
         return find_period(sim.strategy.period, EndsAtQuorum) is not None
@@ -77,7 +81,10 @@ class QuorumCutoff(Extension):
 
 
 def _compute_training_seconds(sim: Simulation, state: RunState, plan: RoundPlan) -> FloatArray:
-    """Return how long each member computes, [S]; until the period's limit if that cuts it short."""
+    """Return the simulated seconds that each of a round's S clients spends on local steps, [S].
+
+    A client whose steps were cut short by the strategy's time limit counts as busy until the limit.
+    """
     members = plan.members
     round_index = plan.round_index
     limit = sim.strategy.period.seconds_limit

@@ -45,13 +45,17 @@ class Traffic(NamedTuple):
 
 
 def get_client_regions(sim: Simulation) -> IntArray:
-    """Return the region of each client of a run with regions, [K]."""
+    """Return the index of the regional server of each client in a hierarchical run, [K]."""
     return cast(InRegions, sim.strategy.mixing).of_clients(len(sim.clients))
 
 
 @dataclass(frozen=True)
 class RegionLinks(Extension):
-    """Counts and times the messages between regions and the global server, as they arrive."""
+    """Simulates the links between regional servers and the global server of a hierarchical run.
+
+    It records the bytes and the transfer time of their messages. In an asynchronous run it also
+    delivers each message at its simulated arrival time.
+    """
 
     def is_in(self, sim: Simulation) -> bool:
         return isinstance(sim.strategy.mixing, InRegions)
@@ -145,7 +149,7 @@ def _warn_if_never_aggregated(sim: Simulation, state: RunState, traffic: Traffic
 
 
 def _find_next_arrival(arrival_times: FloatArray) -> int:
-    """Return the region of the next arrival; ties go to the first region."""
+    """Return the index of the earliest arrival time; the first of times equal up to rounding."""
     return int(np.argmax(arrival_times <= arrival_times.min() * ROUNDING_FACTOR))
 
 
@@ -155,7 +159,10 @@ def _count_sent_messages(sim: Simulation, state: RunState) -> IntArray:
 
 
 def _apply_global_reply(sim: Simulation, server: ServerState, region: int) -> ServerState:
-    """Return the server state after a region has received the global server's reply."""
+    """Deliver the global server's reply to a regional server of an asynchronous run.
+
+    In the returned state, all clients of `region` are served that region's updated model.
+    """
     mixing = cast(AsynchronousRegions, sim.strategy.mixing)
     is_in_region = torch.as_tensor(sim.once(get_client_regions) == region, device=sim.start.device)
     model, state = mixing.at_region(server.mixing, region, server.anchor[is_in_region][0])
@@ -165,7 +172,13 @@ def _apply_global_reply(sim: Simulation, server: ServerState, region: int) -> Se
 
 
 def _find_shared_clock_setting(sim: Simulation) -> str:
-    """Return a setting that begins or ends the work of all clients at a common second; or ""."""
+    """Find a setting that needs one timeline for all clients, which a hierarchical run lacks.
+
+    Examples are a round deadline, a quorum, and availability by the time of day.
+
+    Returns:
+        The setting as "key=value", for an error message; "" if there is none.
+    """
     period = sim.strategy.period
     availability = get_availability(sim)
     if (seconds := get_deadline(sim).seconds) is not None:

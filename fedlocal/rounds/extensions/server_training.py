@@ -20,7 +20,11 @@ from fedlocal.vectors.trees import is_present, repeat
 def split_root_dataset(
     count: int, validation_set: Examples | None, seed: int
 ) -> tuple[Examples, Examples | None]:
-    """Return examples for the server, drawn from the validation set, and the rest of that set.
+    """Split `count` random validation examples off as the server's trusted data for FLTrust.
+
+    Returns:
+        The server's examples (the root dataset), and the remaining validation set, which is None if
+        no example remains.
 
     Raises:
         ValueError: The validation set has too few examples.
@@ -43,12 +47,12 @@ def split_root_dataset(
 @stored_as("ServerTrains")
 @dataclass(frozen=True, eq=False)
 class ServerTraining(Extension):
-    """Trains the global model on the server's root dataset in each round, as FLTrust needs.
+    """Computes a reference update on the server's trusted examples in each round, for FLTrust.
 
     The aggregation rule receives the resulting update as `Round.own`.
 
     Attributes:
-        root: The server's examples.
+        root: The server's trusted examples, which FLTrust calls the root dataset.
         is_private: Whether the server's steps use DP-SGD, as the clients' steps do.
     """
 
@@ -78,7 +82,11 @@ class ServerTraining(Extension):
 
 
 def build_server_simulation(sim: Simulation) -> Simulation:
-    """Return the run with plain local steps and one client, which holds the server's examples."""
+    """Build the auxiliary run in which the server trains on its trusted examples, for FLTrust.
+
+    The server is that run's only client, and takes local steps without gradient correction or
+    compression. If it uses DP-SGD, its noise is independent of the clients' noise.
+    """
     server = sim.find(ServerTraining)
     assert server is not None
     server_sim = sim.derive_single_client_run(server.root, sim.strategy.period)
@@ -91,12 +99,14 @@ def build_server_simulation(sim: Simulation) -> Simulation:
 
 
 def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
-    """Return the change of the server's model after a round of plain local steps, [P].
+    """Train the global model on the server's trusted examples, and return the model delta, [P].
+
+    FLTrust compares the clients' updates with this reference update.
 
     Args:
         sim: The run.
-        state: State before the server's half of the round.
-        plan: Plan of the round; the server takes no more steps than its longest member.
+        state: State of the run before the round's aggregation.
+        plan: Plan of the round; the server takes no more steps than the client with the most steps.
     """
     server_sim = sim.once(build_server_simulation)
     server_ids = np.zeros(1, dtype=np.int64)

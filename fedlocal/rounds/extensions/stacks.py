@@ -16,9 +16,11 @@ from fedlocal.vectors.trees import is_absent, repeat
 @stored_as("SentStacks")
 @dataclass(frozen=True)
 class AdapterStackTraffic(Extension):
-    """Counts the bytes of stacked LoRA factors, excluding those of absent clients.
+    """Corrects the downlink byte counts of a server that broadcasts all clients' LoRA factors.
 
-    The first stack is empty, because all clients have the base model.
+    Such a broadcast stacks the factors of the previous round. Clients that did not reply contribute
+    no factors, so their share of the bytes is subtracted. The first broadcast holds no factors,
+    because all clients start from the base model.
     """
 
     def is_in(self, sim: Simulation) -> bool:

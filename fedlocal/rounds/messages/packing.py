@@ -1,7 +1,8 @@
 """Serialize a message: a fixed header, then each field packed to its declared number of bits.
 
 Both ends derive the layout from the strategy, so only values are sent. An optional part whose flag
-is 0 is omitted, except for the flag. The ledger counts `count_message_bytes`, the length of what `pack` returns.
+is 0 is omitted, except for the flag. The ledger counts `count_message_bytes`, the length of what
+`pack` returns.
 """
 
 import struct
@@ -54,17 +55,25 @@ class Header(NamedTuple):
 
 
 def build_dense_layout(tree: Tree) -> Tree:
-    """Return the layout that sends every tensor of a tree uncompressed."""
+    """Return the wire format that sends a tree uncompressed: one float `Field` per tensor."""
     return tree_map(lambda t: Field(t.numel()), tree)
 
 
 def count_message_bytes(layout: Tree, dtype: torch.dtype) -> int:
-    """Return the length of a message in bytes, header and all optional parts included."""
+    """Return the maximum size in bytes of a serialized message, with header and checksum.
+
+    `layout` gives each tensor's length and bit width, and `dtype` is that of floating-point fields.
+    Fields that a sender may omit are counted.
+    """
     return OVERHEAD + _count_body_bytes(layout, dtype)
 
 
 def count_optional_bytes(layout: Tree, dtype: torch.dtype) -> int:
-    """Return the length of all optional parts of a message in bytes."""
+    """Return how many bytes a message saves if its sender omits every optional field.
+
+    An `OptionalField` in the wire format `layout` is sent only if its one-bit flag is 1. The flag
+    itself is always sent. `dtype` is that of floating-point fields.
+    """
     if isinstance(layout, Field):
         return 0
     if isinstance(layout, OptionalField):
@@ -75,7 +84,11 @@ def count_optional_bytes(layout: Tree, dtype: torch.dtype) -> int:
 def count_bytes_per_message(
     messages: Tree, layout: Tree, dtype: torch.dtype, count: int
 ) -> NDArray[np.int64]:
-    """Return the length of each of `count` messages, whose tensors are [count, ...], in bytes."""
+    """Return the serialized size in bytes of each of `count` stacked messages, [count].
+
+    Every tensor of `messages` is [count, ...]. The sizes differ if the wire format `layout` has
+    optional fields that only some of the messages send.
+    """
     whole = np.full(count, count_message_bytes(layout, dtype))
     return whole - _count_omitted_bytes(messages, layout, dtype)
 
@@ -96,7 +109,9 @@ def pack(header: Header, tree: Tree, layout: Tree, dtype: torch.dtype) -> bytes:
 
 
 def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]:
-    """Return header and tree (1-D tensors) of a message packed by `pack`.
+    """Deserialize and validate one message; return its header and its tree of 1-D tensors.
+
+    The wire format `layout` and the floating-point `dtype` must be those that the sender used.
 
     Raises:
         ValueError: Wrong magic number, version, dtype, length or checksum, or an integer beyond
@@ -125,7 +140,11 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
 
 
 def pack_rows(messages: Tree, layout: Tree, dtype: torch.dtype, count: int) -> bytes:
-    """Pack `count` messages, whose tensors are [count, ...], field by field and without headers."""
+    """Serialize `count` stacked messages into one byte string, without headers or checksums.
+
+    Every tensor of `messages` is [count, ...]. For each field of the wire format `layout`, the
+    values of all messages are written together.
+    """
     if isinstance(layout, Field):
         return bytes(_pack_field(messages, _repeat_field(layout, count), dtype))
     if isinstance(layout, OptionalField):
@@ -140,7 +159,15 @@ def pack_rows(messages: Tree, layout: Tree, dtype: torch.dtype, count: int) -> b
 def unpack_rows(
     data: memoryview, layout: Tree, sample: Tree, dtype: torch.dtype, count: int
 ) -> Tree:
-    """Return the messages of `pack_rows` on the CPU, with the shapes and dtypes of a sample."""
+    """Deserialize `count` messages that were packed together, into CPU tensors [count, ...].
+
+    Args:
+        data: The bytes that `pack_rows` wrote. Omitted optional fields are read as zeros.
+        layout: A `Field` (number of values and bit width) for each of a message's tensors.
+        sample: One example message, which gives the result's structure, shapes and dtypes.
+        dtype: Dtype of the floating-point fields.
+        count: Number of messages.
+    """
     end = 0
 
     def read(layout: Tree, sample: Tree, count: int) -> Tree:
@@ -162,6 +189,7 @@ def unpack_rows(
 
 
 def _repeat_field(field: Field, count: int) -> Field:
+    """Return the wire format of `count` concatenated tensors that each have the format `field`."""
     return field._replace(length=count * field.length)
 
 
@@ -171,6 +199,7 @@ def _insert_zero_rows(rows: Tensor, is_given: Tensor) -> Tensor:
 
 
 def _compute_checksum(head: bytes, body: list[memoryview]) -> bytes:
+    """Return the CRC-32 of a message's header and body, as four little-endian bytes."""
     checksum = zlib.crc32(head)
     for part in body:
         checksum = zlib.crc32(part, checksum)
@@ -178,6 +207,7 @@ def _compute_checksum(head: bytes, body: list[memoryview]) -> bytes:
 
 
 def _count_body_bytes(layout: Tree, dtype: torch.dtype) -> int:
+    """Return the serialized size of all fields of `layout`, optional ones too, without header."""
     if isinstance(layout, Field):
         return _count_field_bytes(layout, dtype)
     return sum(_count_body_bytes(part, dtype) for part in layout)
@@ -186,7 +216,11 @@ def _count_body_bytes(layout: Tree, dtype: torch.dtype) -> int:
 def _count_omitted_bytes(
     messages: Tree, layout: Tree, dtype: torch.dtype
 ) -> NDArray[np.int64] | int:
-    """Count the bytes that each message saves by omitting optional parts whose flag is 0."""
+    """Count the bytes that each of the stacked `messages` saves by omitting optional fields.
+
+    A message omits an `OptionalField` of the wire format `layout` by setting its flag to 0. The
+    result has one entry per message, or is the integer 0 if the layout has no optional field.
+    """
     if isinstance(layout, Field):
         return 0
     if not isinstance(layout, OptionalField):
@@ -198,7 +232,10 @@ def _count_omitted_bytes(
 
 
 def _pack_tree(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[memoryview]:
-    """Yield the bytes of each field, omitting optional parts whose flag is 0."""
+    """Serialize a message's tensors, and yield the bytes of each field of `layout` in order.
+
+    An optional field has a one-bit flag. If that is 0, only the flag is written.
+    """
     if isinstance(layout, Field):
         yield _pack_field(tree, layout, dtype)
     elif isinstance(layout, OptionalField) and not tree.flag.any():
@@ -209,7 +246,14 @@ def _pack_tree(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[memoryv
 
 
 def _unpack_tree(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tree, memoryview]:
-    """Return the tree at the beginning of the body, and the rest of the body."""
+    """Deserialize the tensors that `layout` describes from the start of the bytes `body`.
+
+    Returns:
+        The tree of 1-D tensors, with zeros for omitted optional fields, and the unread bytes.
+
+    Raises:
+        ValueError: `body` is too short, or an integer is out of its field's range.
+    """
     if isinstance(layout, Field):
         size = _count_field_bytes(layout, dtype)
         if len(body) < size:
@@ -230,19 +274,26 @@ def _unpack_tree(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tr
 
 
 def _build_zero_tree(layout: Tree, dtype: torch.dtype) -> Tree:
-    """Return zeros for every field of a layout, in place of an omitted optional part."""
+    """Return a zero tensor for each field of `layout`, to replace data that a sender omitted."""
     zero_bytes = memoryview(bytes(_count_body_bytes(layout, dtype)))
     tree, _ = _unpack_tree(zero_bytes, layout, dtype)
     return tree
 
 
 def _count_field_bytes(field: Field, dtype: torch.dtype) -> int:
+    """Return the serialized size of one tensor, rounded up to whole bytes; floats have `dtype`."""
     bits = field.bits or 8 * DTYPES[dtype][1].itemsize
     return ceil(field.length * bits / 8)
 
 
 def _pack_field(tensor: Tensor, field: Field, dtype: torch.dtype) -> memoryview:
-    """Return the bytes of a field, which may share the tensor's memory."""
+    """Serialize one tensor as floats of `dtype`, or as packed integers if `field.bits` is set.
+
+    The result may share the tensor's memory.
+
+    Raises:
+        ValueError: The tensor does not have `field.length` elements.
+    """
     values = tensor.detach().cpu().reshape(-1).numpy()
     if values.size != field.length:
         raise ValueError(f"a field of {field.length} values was declared, got {values.size}")
@@ -252,6 +303,11 @@ def _pack_field(tensor: Tensor, field: Field, dtype: torch.dtype) -> memoryview:
 
 
 def _unpack_field(data: memoryview, field: Field, dtype: torch.dtype) -> Tensor:
+    """Deserialize one 1-D tensor: floats of `dtype`, or packed integers if `field.bits` is set.
+
+    Raises:
+        ValueError: An integer reaches the field's exclusive upper bound, `field.limit`.
+    """
     if field.bits == 0:
         # A copy: frombuffer gives read-only memory, which torch warns about.
         return torch.from_numpy(_copy_aligned(data).view(DTYPES[dtype][1]))
