@@ -28,12 +28,19 @@ def drop_optimizer_state(state: ClientState) -> ClientState:
 
 
 def lacks_optimizer_state(state: ClientState) -> bool:
-    """Return whether a client state has no optimizer state; see `drop_optimizer_state`."""
+    """Return whether a client stores no optimizer state for its shared or personal parameters.
+
+    The state may be omitted to save memory if every round resets the optimizer anyway.
+    """
     return is_absent(state.inner) and is_absent(state.personal.inner)
 
 
 def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
-    """Add initial optimizer state to one client's state; x [P] gives shape and dtype."""
+    """Return a client's state with a newly initialized state of the optimizer `inner`.
+
+    It is added for the shared parameters, whose shape and dtype `x` [P] gives, and for any personal
+    parameters.
+    """
     personal = state.personal
     if not is_absent(personal.params):
         personal = personal._replace(inner=inner.init(personal.params))
@@ -43,7 +50,17 @@ def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) ->
 def add_optimizer_state_if_small(
     state: ClientState, strategy: Strategy, x: Tensor, count: int
 ) -> ClientState:
-    """Add optimizer state to a client's initial state, unless `count` copies are large."""
+    """Add optimizer state to a client's initial state, if storing it for all clients is cheap.
+
+    This concerns strategies that reset the optimizer in every round: they store its state only to
+    show it in the run's result. With other strategies `state` is returned unchanged.
+
+    Args:
+        state: The initial state of one client.
+        strategy: The run's strategy.
+        x: The initial shared parameters, [P].
+        count: Number of clients that would each store a copy.
+    """
     size = len(x) + sum(tensor.numel() for tensor in leaves(state.personal.params))
     is_wanted = is_optimizer_state_reset(strategy) and not is_too_large_to_stack(count, size)
     return add_optimizer_state(state, strategy.inner, x) if is_wanted else state
@@ -52,7 +69,11 @@ def add_optimizer_state_if_small(
 def fill_optimizer_states(
     states: ClientState, strategy: Strategy, x: Tensor, count: int
 ) -> ClientState:
-    """Fill missing optimizer state in client states [count, ...] with views of zeros."""
+    """Return the stacked states of `count` clients, with zeros for omitted optimizer state.
+
+    A run may omit the state of an optimizer that every round resets. The zeros are views of a
+    single row, and the shared parameters `x` [P] give their shape and dtype.
+    """
     if not (is_optimizer_state_reset(strategy) and lacks_optimizer_state(states)):
         return states
     sample = add_optimizer_state(take(states, 0), strategy.inner, x)

@@ -24,7 +24,11 @@ def derive_single_process_run(sim: "Simulation") -> "Simulation":
 
 
 def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
-    """Return a copy of the run whose strategy is only its optimizer, weight decay and `period`."""
+    """Return a copy of the run that takes ordinary optimizer steps, as for fine-tuning.
+
+    Of the strategy it keeps only the client optimizer and weight decay; privacy noise and
+    extensions are removed too. `period` gives the number of local steps.
+    """
     # Weight decay may be implemented as a correction, but is part of the loss.
     decay = with_decay(decay_of(sim.strategy.correction), NoCorrection())
     strategy = Strategy(inner=sim.strategy.inner, period=period, correction=decay)
@@ -47,7 +51,11 @@ def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
 
 
 def derive_adaptation_run(sim: "Simulation") -> "Simulation | None":
-    """Return the run that fine-tunes personalized models; None if the strategy does not."""
+    """Return a copy of the run with which clients fine-tune their personalized models.
+
+    It takes ordinary optimizer steps, whose number and learning rate come from the strategy's
+    personalization component. The result is None if the strategy asks for no such steps.
+    """
     companion = sim.strategy.companion
     if companion is None or companion.tuning_steps == 0:
         return None
@@ -59,7 +67,10 @@ def derive_adaptation_run(sim: "Simulation") -> "Simulation | None":
 
 
 def derive_single_client_run(sim: "Simulation", examples: Examples, period: Period) -> "Simulation":
-    """Return the run with plain local steps and a single client, which holds the examples."""
+    """Return a copy of the run in which one client takes ordinary optimizer steps on `examples`.
+
+    It serves server-side training and fine-tuning. `period` gives the number of local steps.
+    """
     whole = (np.arange(len(examples.x)),)
     return replace(
         derive_plain_run(sim, period),

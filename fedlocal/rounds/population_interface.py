@@ -15,7 +15,10 @@ Run = TypeVar("Run", contravariant=True)
 
 
 class Population(Protocol[Run]):
-    """The clients of a run: in this process, or on other machines."""
+    """Interface through which the server trains and evaluates the clients of a run.
+
+    It hides whether the clients are simulated in this process or run on other machines.
+    """
 
     def init(self, sim: Run) -> Tree:
         """Return the state before the first round."""

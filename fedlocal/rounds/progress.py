@@ -20,15 +20,15 @@ class BestRound(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """Progress of a run; its lists grow with every round.
+    """Everything that a run has computed so far: its current state and the history of its rounds.
 
     Attributes:
         state: Current state.
         history: A row of metrics per round.
-        records: A ledger record per round.
+        records: The local steps and bytes of each sampled client, per round.
         best: The best round so far, if the run keeps it.
-        executor: `Runner.about` after the last round. It is stored because a process that resumes a
-            finished run trains no cohort.
+        executor: Description of how the local steps were executed (`Runner.about`). It is stored
+            because a process that resumes a finished run trains nothing, and so cannot tell.
     """
 
     state: RunState
@@ -57,7 +57,10 @@ def initial_progress(sim: Simulation) -> Progress:
 
 
 def add_new_columns(sim: Simulation, progress: Progress) -> Progress:
-    """Add empty cells to a resumed history for the metric columns that its checkpoint lacks."""
+    """Return a checkpoint's progress with None for each evaluation metric that its history lacks.
+
+    The resumed run may report metrics that the saved rounds did not.
+    """
     columns = list_evaluation_columns(sim)
     return progress._replace(
         history=[row | dict.fromkeys(columns.keys() - row.keys()) for row in progress.history]
@@ -70,14 +73,20 @@ def is_finished(length: RunLength, progress: Progress) -> bool:
 
 
 def has_all_rounds(length: RunLength, history: list[Row]) -> bool:
-    """Return whether a history has reached the run's last round, `max_steps` or goal."""
+    """Return whether a run needs no further round, judging by its per-round metrics `history`.
+
+    This is so once it has reached the number of rounds, `max_steps` or the goal of `length`.
+    """
     if history and length.max_steps and history[-1]["local_steps"] >= length.max_steps:
         return True
     return len(history) >= length.rounds or length.goal.met(history)
 
 
 def expand_shared_rows(progress: Progress) -> Progress:
-    """Expand a checkpoint's per-region `SharedRows` to tensors with one row per client."""
+    """Return the progress with each deduplicated tensor (`SharedRows`) expanded to a full tensor.
+
+    To save memory, large hierarchical runs store one model per region instead of one per client.
+    """
     state, best = materialize_shared_rows((progress.state, progress.best or ()))
     return progress._replace(state=state, best=best or None)
 
@@ -87,8 +96,9 @@ def map_client_tables(
 ) -> Progress:
     """Return the progress with a function applied to the client states of its last and best round.
 
-    The function is called once if the last round is the best, and so equally often on all ranks.
-    Whether two rounds have the same table differs between ranks: an idle rank keeps its table.
+    If the last round is the best, the function is called only once. This is decided by round index,
+    so that all processes of a distributed run make the same number of calls. Comparing the tables
+    would not ensure that, since a process that trains no client keeps its table.
     """
     state = progress.state
     best = progress.best

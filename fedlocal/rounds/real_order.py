@@ -39,9 +39,11 @@ _EVENT_COUNT_KEY = "applied events"
 
 
 class EventSource(ABC):
-    """A population whose live sites determine the order of an asynchronous run's events.
+    """Interface of remote clients whose real timing drives an asynchronous run.
 
-    Its `train` returns an update that has already arrived.
+    It supplies the run's events, such as a request being sent or an update arriving, as they
+    happen. An implementer is also a `Population`, whose `train` returns an update that has already
+    arrived.
     """
 
     @abstractmethod
@@ -50,7 +52,14 @@ class EventSource(ABC):
 
 
 def run_real_order_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
-    """Apply real events until K updates arrive; return the state, metrics and ledger record."""
+    """Run one asynchronous round, applying updates in their real order of arrival.
+
+    The order comes from live clients, or is replayed from an earlier run. A round ends after as
+    many updates as the run has clients.
+
+    Returns:
+        The run's next state, the round's row of metrics, and its record of steps and bytes.
+    """
     if state.round_index == 0:
         _warn_of_size_mismatch(sim)
         state = state._replace(in_flight=create_in_flight(sim, state))
@@ -58,22 +67,29 @@ def run_real_order_round(sim: Simulation, state: RunState) -> tuple[RunState, Ro
 
 
 def count_events(state: RunState) -> int:
-    """Return the number of events that have led to a state."""
+    """Return how many events an asynchronous run with real arrival times has processed so far.
+
+    An event is a training request being sent, answered or abandoned.
+    """
     return dict(state.extensions).get(_EVENT_COUNT_KEY, 0)
 
 
 def list_busy_clients(state: RunState) -> list[int]:
-    """Return the clients that have an open request."""
+    """Return the ids of the clients whose update an asynchronous server is still waiting for."""
     return np.flatnonzero(np.isfinite(state.in_flight.arrives)).tolist()
 
 
 def choose_steps(sim: Simulation, state: RunState, client: int) -> int:
-    """Return the local steps of a request that the server dispatches in this state."""
+    """Return the number of local steps to request from a client now, in an asynchronous run."""
     return int(plan_local_steps(sim, state.period, state.round_index, np.array([client]))[0])
 
 
 def open_request(sim: Simulation, state: RunState, event: Event) -> RunState:
-    """Apply a dispatch event: record that its client received the model and began to train."""
+    """Return the state with a record that `event.client` was sent the model and began to train.
+
+    `event` is a dispatch event of an asynchronous run. The request stays open until the client's
+    update arrives or is abandoned.
+    """
     in_flight = record_dispatch(sim, state, event.client, event.steps, arrival=event.seconds)
     is_client = np.arange(len(sim.clients)) == event.client
     in_flight = in_flight._replace(
@@ -84,7 +100,12 @@ def open_request(sim: Simulation, state: RunState, event: Event) -> RunState:
 
 
 def build_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
-    """Return the run state as of a client's dispatch, and the plan of its open training request."""
+    """Rebuild the inputs of the training request that a client of an asynchronous run works on.
+
+    Returns:
+        The run's state with the global model and round index that the client was sent, and a plan
+        in which only this client trains.
+    """
     members = np.array([client])
     plan = plan_exchange(state.in_flight, members)
     server = state.server._replace(anchor=state.in_flight.models.take(members))
@@ -92,7 +113,7 @@ def build_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
 
 
 def _warn_of_size_mismatch(sim: Simulation) -> None:
-    """Warn if a client's number of examples differs from that in the replayed run."""
+    """Warn if a client's dataset size differs from that in the run whose arrivals are replayed."""
     stored_sizes = sim.clock.sizes if isinstance(sim.clock, StoredClock) else ()
     for client, (stored, current) in enumerate(zip(stored_sizes, sim.clients.counts, strict=False)):
         if stored is not None and abs(stored - current) > 0.5:
@@ -107,7 +128,13 @@ def _warn_of_size_mismatch(sim: Simulation) -> None:
 
 
 def _apply_events_until_arrival(sim: Simulation, state: RunState) -> tuple[RunState, Exchange]:
-    """Apply events through the next update's arrival; return the state and that exchange."""
+    """Process an asynchronous run's events until a client's update arrives, and apply that update.
+
+    The events before the arrival send or abandon training requests.
+
+    Returns:
+        The run's next state, and the record of that client's download, local steps and upload.
+    """
     began = perf_counter()
     while True:
         event = _take_event(sim, state)
@@ -125,7 +152,11 @@ def _apply_events_until_arrival(sim: Simulation, state: RunState) -> tuple[RunSt
 
 
 def _take_event(sim: Simulation, state: RunState) -> Event:
-    """Return the next event, from the stored events or by waiting for the live sites."""
+    """Return an asynchronous run's next event: a request being sent, answered or abandoned.
+
+    A live run waits for the event. A replay reads it from the recorded events, but gives each
+    request this run's number of local steps, and warns once if the recorded number differs.
+    """
     if not isinstance(sim.clock, StoredClock):
         assert isinstance(sim.population, EventSource)
         return sim.population.await_event(sim, state)
@@ -139,6 +170,7 @@ def _take_event(sim: Simulation, state: RunState) -> Event:
 
 
 def _warn_of_step_mismatch(sim: Simulation) -> None:
+    """Warn that the numbers of local steps differ from the run whose arrivals are replayed."""
     log.warning(
         "this run takes other numbers of local steps than the run whose order it follows, so"
         " sim_seconds does not describe it; check H, batch_size and the clients' data"
@@ -146,14 +178,22 @@ def _warn_of_step_mismatch(sim: Simulation) -> None:
 
 
 def _take_update(sim: Simulation, state: RunState, client: int) -> tuple[RunState, Upload, Tensor]:
-    """Complete a client's request; return the state, the upload and its encoding noise."""
+    """Fetch the update of a client whose reply has arrived; a replay computes it by training now.
+
+    Returns:
+        The run's state with the client's new state, the client's upload, and the uniform random
+        numbers with which the upload was compressed.
+    """
     clients, answers = sim.population.train(sim, *build_request(state, client))
     assert answers.uploads is not None
     return state._replace(clients=clients), answers.uploads, answers.noise
 
 
 def _abandon_request(sim: Simulation, state: RunState, event: Event) -> RunState:
-    """Cancel a client's open request; a reset event also restores the client's initial state."""
+    """Return the state in which the asynchronous server no longer waits for `event.client`.
+
+    If the event's kind is `RESET`, the client also returns to its initial state.
+    """
     in_flight: InFlight = state.in_flight
     arrives = in_flight.arrives.copy()
     arrives[event.client] = np.inf

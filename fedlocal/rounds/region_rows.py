@@ -23,7 +23,11 @@ from fedlocal.vectors.trees import Tree, expand, take, tree_map
 
 
 def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
-    """Return whether per-client global models of `size` are large and equal within each region."""
+    """Return whether the server may store one model per region instead of one per client.
+
+    This needs a hierarchical strategy under which a region's clients always have the same model. It
+    is done only if `num_clients` models with `size` parameters each are too large to stack.
+    """
     is_plain = type(strategy.outer) is OuterSGD and type(strategy.downlink) is Identity
     mixes_regions = MixesRegions in type(strategy.mixing).__bases__
     return is_plain and mixes_regions and is_too_large_to_stack(num_clients, size)
@@ -32,7 +36,11 @@ def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
 def init_compact_server(
     strategy: Strategy, x: Tensor, num_clients: int, buffers: Tree
 ) -> ServerState:
-    """Return the initial server state; rows that can be shared are views of a single row."""
+    """Return the initial server state, without a model copy per client in large hierarchical runs.
+
+    In such runs, the per-client models and server optimizer states are views of a single row. `x`
+    [P] is the initial model, and `buffers` are its buffers that the server averages, or ().
+    """
     if not can_share_rows(strategy, num_clients, len(x)):
         return init_server(strategy, x, num_clients, buffers)
     anchor, outer = expand((x, take(strategy.outer.init(x[None]), 0)), num_clients)
@@ -48,7 +56,11 @@ def init_compact_server(
 
 
 def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
-    """Return the state with one stored row for each region."""
+    """Return the state with the server's per-client tensors deduplicated to one row per region.
+
+    In hierarchical training, a region's clients have the same global model, server optimizer state
+    and broadcast. Storing these as `SharedRows` saves memory.
+    """
     anchor = state.server.anchor
     if isinstance(anchor, SharedRows):
         return state
@@ -64,9 +76,13 @@ def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
 def wrap_region_rows(
     server: ServerState, broadcast: Tree, index: Tensor
 ) -> tuple[ServerState, Tree]:
-    """Wrap the per-region rows of a server state and a broadcast as per-client `SharedRows`.
+    """Make tensors with one row per region indexable by client id, without copying them.
 
-    `index` is the region of each client, [K].
+    The global models, the server optimizer's state and the broadcast message of a hierarchical run
+    become `SharedRows`. `index` is the region of each client, [K].
+
+    Returns:
+        The server state and the broadcast message, with these tensors wrapped.
     """
     rows = server.anchor, server.outer, broadcast
     anchor, outer, broadcast = tree_map(partial(SharedRows, index=index), rows)

@@ -46,14 +46,22 @@ class ReceivedUpdates(NamedTuple):
 
 
 class LateUpdates(NamedTuple):
-    """Updates that missed the deadline; the last arrives `seconds` into the next round."""
+    """Client updates that missed a round's deadline, and are aggregated in the next round.
+
+    Attributes:
+        received: The late updates.
+        seconds: Simulated time from the start of the next round until the last of them arrives.
+    """
 
     received: ReceivedUpdates
     seconds: float
 
 
 class _LazyRound(Round):
-    """A `Round` that stacks the clients' start models (`read`) only when they are accessed."""
+    """A `Round` that builds its field `read`, the models that the clients received, on access.
+
+    This saves a tensor with one model per client if no strategy component reads it.
+    """
 
     __slots__ = ()
 
@@ -70,11 +78,17 @@ def build_round_info(
     choice: Tree = (),
     lazy: bool = False,
 ) -> Round:
-    """Build the `Round` for the clients `members`: their weights, steps and learning rates.
+    """Build the `Round` that tells server components the clients' weights, steps and learning rate.
 
-    `choice` holds the index of the global model that each client has chosen, [S]; it is () if the
-    model is determined by the client's id. Set `lazy` in rounds that do not stack the updates, so
-    that the clients' start models are stacked only on demand.
+    Args:
+        sim: The run.
+        state: State of the run before the round.
+        plan: Plan of the round.
+        members: Ids of the clients whose updates are aggregated, [S].
+        choice: Index of the global model that each client has chosen, [S]; () unless clients choose
+            among several models.
+        lazy: Whether to stack the models that the clients received only on access. Set it in rounds
+            that sum the updates instead of stacking them.
     """
     like = sim.start
     # Only steps of the shared parameters count.
@@ -114,7 +128,12 @@ def build_round_info(
 def _compute_aggregation_weights(
     sim: Simulation, plan: RoundPlan, members: IntArray, steps: Tensor
 ) -> tuple[Tensor, float]:
-    """Return the members' weights [S], and the factor that scales the aggregated update."""
+    """Return the weights [S] of the clients `members`, and a factor for their aggregated update.
+
+    Usually the aggregation rule derives the weights from the clients' example counts and numbers of
+    local `steps`, and the factor is 1. If the sampler reports its probabilities, the weights are
+    the normalized importance weights `plan.factors`, and the factor is the sum of `plan.factors`.
+    """
     counts = torch.as_tensor(sim.weight_counts[members])
     weights = sim.strategy.mixing.weigh(counts, steps)
     if len(plan.factors) == 0:
@@ -124,7 +143,11 @@ def _compute_aggregation_weights(
 
 
 def _compute_cohort_fraction(sim: Simulation, members: IntArray) -> float:
-    """Return the cohort's fraction of all clients, or of all examples if the correction asks."""
+    """Return the fraction of all clients that the clients `members` make up.
+
+    If the strategy's gradient correction weights clients by their examples, return their fraction
+    of all examples instead.
+    """
     if is_example_weighted(sim.strategy.correction):
         return float(sim.weight_counts[members].sum() / sim.weight_counts.sum())
     return len(members) / len(sim.clients)
@@ -133,7 +156,10 @@ def _compute_cohort_fraction(sim: Simulation, members: IntArray) -> float:
 def build_received_updates(
     sim: Simulation, state: RunState, plan: RoundPlan, answers: Answers
 ) -> ReceivedUpdates | None:
-    """Return the clients' uploads together with their `Round`; None if there are no uploads."""
+    """Bundle the clients' uploads with the weights, steps and learning rates needed to aggregate.
+
+    The result is None if no client replied.
+    """
     if answers.uploads is None:
         return None
     members = answers.members
@@ -150,9 +176,11 @@ def build_received_updates(
 
 
 def weigh_by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
-    """Weight uploaded gradients by their numbers of targets, as in one combined batch.
+    """Return `info` with each client's weight scaled by its number of targets, and renormalized.
 
-    If the uploads carry no target counts, as with model updates, return `info` unchanged.
+    Targets are the labels or tokens behind an uploaded gradient, so the gradients are averaged as
+    in one combined batch. The result also has the run's gradient clipping norm and a `scale` of 1.
+    If the uploads carry no target counts, as with model updates, `info` is returned unchanged.
     """
     if is_absent(uploads.targets):
         return info
@@ -162,12 +190,15 @@ def weigh_by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
 
 
 def compute_mean_lr(sim: Simulation, plan: RoundPlan) -> float:
-    """Return the mean learning rate of the shared parameters."""
+    """Return the clients' learning rate, averaged over the local steps of the planned round.
+
+    Initial steps that train only personal parameters are left out.
+    """
     return average_learning_rates(sim.compute_learning_rates(plan)[sim.personal_steps :])
 
 
 def average_learning_rates(rates: FloatArray) -> float:
-    """Return the mean of learning rates; exact where all are equal."""
+    """Return the mean of the learning rates, without rounding error if they are all equal."""
     return float(rates[0]) if (rates == rates[0]).all() else fsum(rates) / len(rates)
 
 
@@ -186,7 +217,7 @@ def run_server_round(
     info: Round,
     max_norm: float | None = None,
 ) -> tuple[ServerState, Tree]:
-    """Decode the uploads, aggregate them, and take the outer step.
+    """Decode the uploads of S clients, aggregate them, and take the server optimizer's step.
 
     Args:
         strategy: Strategy of the run.
@@ -194,7 +225,8 @@ def run_server_round(
         uploads: Uploads of the cohort, every tensor [S, ...].
         clients: Client ids of the cohort, [S].
         uplink_noise: Uniform random numbers that encoded the uploads, [S, n].
-        downlink_noise: Uniform random numbers that encode the broadcast, [A, m].
+        downlink_noise: Uniform random numbers for compressing the broadcast of each of the A global
+            models, [A, m].
         info: Weights and fraction of the cohort, and the applied learning rate.
         max_norm: Updates are clipped to this norm; None turns clipping off.
 
@@ -220,12 +252,20 @@ def apply_updates(
     downlink_noise: Tensor,
     info: Round,
 ) -> tuple[ServerState, Tree]:
-    """Aggregate the updates, take the outer step, and encode the change of the global models.
+    """Aggregate decoded updates, take the server optimizer's step, and encode the next broadcast.
 
-    The arguments are those of `run_server_round`, with the uploads already decoded.
+    Args:
+        strategy: Strategy of the run.
+        state: State of the server before the round.
+        updates: The decoded updates of S clients, with the other values that they uploaded.
+        clients: Ids of these clients, [S].
+        downlink_noise: Uniform random numbers for compressing the broadcast of each of the A global
+            models, [A, m].
+        info: The clients' aggregation weights, local steps and learning rate.
 
     Returns:
-        The server's next state and the broadcast message, as in `run_server_round`.
+        The server's next state, and the encoded change of the global models. The change is () if
+        the server takes no step yet, or clients must receive the full model.
     """
     anchor = cast(Tree, state.anchor)
     if not isinstance(anchor, SharedRows):
@@ -254,10 +294,22 @@ def _aggregate_and_step(
     downlink_noise: Tensor,
     info: Round,
 ) -> tuple[ServerState, Tree]:
-    """Screen the updates, aggregate them with `mix`, and take the outer step.
+    """Aggregate the updates with `mix`, take the server optimizer's step, and encode the broadcast.
+
+    Before that, the aggregation rule may screen the updates, as robust rules do.
+
+    Args:
+        strategy: Strategy of the run.
+        mix: The aggregation rule's `mix`, or its `mix_regions` if `state` has one model per region.
+        state: State of the server before the round.
+        updates: The decoded updates of S clients, with the other values that they uploaded.
+        clients: Ids of these clients, [S].
+        downlink_noise: Uniform random numbers for compressing the broadcast of each global model.
+        info: The clients' aggregation weights, local steps and learning rate.
 
     Returns:
-        The server's next state and the broadcast message, as in `run_server_round`.
+        The server's next state, and the encoded change of the global models. The change is () if
+        the server takes no step yet, or clients must receive the full model.
     """
     hooks = Hooks(strategy)
     updates, mixing_state = hooks.screen(state.mixing, updates, info)
@@ -299,7 +351,10 @@ def _aggregate_and_step(
 
 
 def _average_buffers(rows: Tree, weights: Tensor) -> Tree:
-    """Average the clients' buffers [S, B], renormalizing float16 weights to sum to 1."""
+    """Return the weighted mean of the clients' model buffers `rows` [S, B].
+
+    Float16 weights may not sum to 1 after rounding, so they are renormalized in float32.
+    """
     if weights.dtype != torch.float16 or not isinstance(rows, Tensor):
         return weighted_mean(rows, weights)
     return weighted_mean(rows.float(), weights.float() / weights.float().sum()).half()
@@ -308,7 +363,13 @@ def _average_buffers(rows: Tree, weights: Tensor) -> Tree:
 def _check_aggregation_result(
     result: Any, strategy: Strategy, info: Round
 ) -> tuple[Tensor | None, Tree]:
-    """Return the update and the state that `mix` returned; raise HookError for anything else."""
+    """Check that an aggregation rule's `mix` returned a pair, and return it as (update, state).
+
+    The update is the change of the global model, or None if the server takes no step.
+
+    Raises:
+        HookError: `result` is not a pair. The message names the strategy's rule and the round.
+    """
     is_sequence = isinstance(result, tuple | list)
     if is_sequence and len(result) == 2:
         return result[0], result[1]
@@ -329,9 +390,16 @@ def _encode_broadcast(
     clients: Tensor,
     info: Round,
 ) -> tuple[Tree, Tree, Tensor]:
-    """Encode the server's step [A, P] with the downlink compressor `link`.
+    """Compress the change of the A global models for the broadcast to the clients.
 
-    `updates` and `clients` are the cohort's decoded updates and ids, which some links forward.
+    Args:
+        link: The downlink compressor.
+        state: State of that compressor.
+        server_step: The change that the server's optimizer has computed, [A, P].
+        noise: Uniform random numbers for the compressor, [A, m].
+        updates: The clients' decoded updates, [S, P], for a compressor that forwards them.
+        clients: Ids of these clients, [S].
+        info: The clients' aggregation weights, local steps and learning rate.
 
     Returns:
         The message, the compressor's next state, and the decoded change of the global models. The

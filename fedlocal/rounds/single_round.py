@@ -31,16 +31,24 @@ ROUND_FUNCTIONS = {
 def advance_progress(
     sim: Simulation, progress: Progress, release: bool
 ) -> tuple[RunState, Row, RoundRecord]:
-    """Run the next round; return the next state, its row of metrics, and its ledger record.
+    """Run the round that follows `progress`, without appending it to the history.
 
-    With `release`, a large cohort frees its previous client states.
+    If `release` is true, a large cohort may free the client states in `progress` as it replaces
+    them, so the caller must not read them afterward. An out-of-memory error gets a note on the
+    run's sizes.
+
+    Returns:
+        The run's next state, the round's row of metrics, and its record of steps and bytes.
     """
     with explain_memory_errors(sim), _allow_state_release(progress) if release else nullcontext():
         return run_single_round(sim, progress.state)
 
 
 def _allow_state_release(progress: Progress) -> AbstractContextManager[None]:
-    """Allow a round to free the previous client states, unless they are the best round's."""
+    """Return a context in which a round may free the client states of `progress` to save memory.
+
+    The context does nothing if these states are also kept as those of the best round.
+    """
     table = progress.state.clients
     best = progress.best
     is_best = best is not None and best.state.clients is table
@@ -48,7 +56,11 @@ def _allow_state_release(progress: Progress) -> AbstractContextManager[None]:
 
 
 def run_single_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
-    """Run one round; return the next state, its row of metrics, and its ledger record."""
+    """Run one synchronous or asynchronous round from `state`, and measure its wall-clock time.
+
+    Returns:
+        The run's next state, the round's row of metrics, and its record of steps and bytes.
+    """
     began = perf_counter()
     # Making the runner calls `init` of the components, which may set their attributes.
     _ = sim.cohort
@@ -65,7 +77,11 @@ def run_single_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, R
 
 @contextmanager
 def explain_memory_errors(sim: Simulation) -> Iterator[None]:
-    """Add the sizes of a run to an error about memory, with the settings that change them."""
+    """Context manager that adds a note on the run's memory use to an out-of-memory error.
+
+    The note gives the sizes of models, batches and client states, and the settings that reduce
+    them.
+    """
     try:
         yield
     except Exception as error:

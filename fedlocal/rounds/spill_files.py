@@ -16,7 +16,9 @@ from fedlocal.vectors.trees import Tree, tree_map
 
 
 def spill_rows(parts: Iterator[Tree], size: int, folder: Path) -> Tree:
-    """Concatenate `parts`, `size` rows in all, into tensors mapped from temporary files.
+    """Concatenate chunks of client states into tensors that are memory-mapped from temporary files.
+
+    Each of `parts` is a tree of tensors [n, ...], and `size` is their total number of rows.
 
     A file lives as long as its tensor. The files are unlinked before this returns, so a killed
     process leaves nothing behind. They are filled by write() and not through the mapping, so that a

@@ -14,15 +14,19 @@ from fedlocal.vectors.lazy_rows import LazyRows
 def build_start_models(
     sim: Simulation, anchor: Tensor, rows: Tensor, members: IntArray, round_index: int, lazy: bool
 ) -> Tensor:
-    """Return the models that members begin a round with, [S, P].
+    """Return the models from which S clients begin their local steps, [S, P].
+
+    Each is the global model that the client receives, unless the strategy's rule for adapters
+    modifies it.
 
     Args:
         sim: The run.
-        anchor: The server's models, [A, P].
-        rows: Row of `anchor` that each member receives, [S].
-        members: Their ids, [S].
+        anchor: The server's global models, [A, P].
+        rows: Row of `anchor` that each client receives, [S].
+        members: Ids of the clients, [S].
         round_index: Index of the round.
-        lazy: Whether models that differ between members are `LazyRows`.
+        lazy: Whether to return `LazyRows`, which builds rows on access, if there are several global
+            models.
     """
 
     def build_rows(places: IntArray | slice) -> Tensor:

@@ -41,7 +41,10 @@ from fedlocal.vectors.trees import is_present, tree_map
 
 
 def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
-    """Return whether a cohort is large and trains group by group, with `train_streamed`."""
+    """Return whether a round's clients are trained a group at a time, to bound memory.
+
+    This is so if their models are too large to stack, and the runtime can deliver results by group.
+    """
     return (
         is_too_large_to_stack(len(plan.members), len(sim.start))
         and find_group_runner(sim) is not None
@@ -51,7 +54,13 @@ def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
 def train_streamed(
     sim: Simulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
-    """Train a large cohort group by group; return the updated client table and the replies."""
+    """Train a round's clients a group at a time, because their models are too large to stack.
+
+    Uploads are summed as they arrive, unless the run needs the individual updates.
+
+    Returns:
+        The updated table of client states, and the clients' replies.
+    """
     members = plan.members
     cohort = prepare_broadcast(sim, state, plan)
     is_summed = not sim.once(list_single_update_readers)
@@ -70,14 +79,16 @@ def train_groups(
     put_uploads: Callable[[IntArray, tuple[Upload, Tensor]], None],
     early: ClientTable | None = None,
 ) -> ClientTable:
-    """Train a cohort group by group, and return the table with its new states.
+    """Train clients a group at a time, and return the table with their new states.
 
     Args:
-        cohort: The members.
-        before: Table with their states.
-        work: Their work.
-        put_uploads: Receives the indices of a group's members, and their uploads and noise.
-        early: The `EarlyMessage` of each member, by its index; None if no message is encoded yet.
+        cohort: The clients to train, with the server's broadcast.
+        before: Table of client states before the round.
+        work: The clients' mini-batches, numbers of steps and learning rates.
+        put_uploads: Called for each group with its indices in `cohort`, and a pair of its uploads
+            and the compressor's random numbers.
+        early: The messages that were encoded before training to overlap communication, by index in
+            `cohort`; None if there are none.
     """
     sim = cohort.sim
     members = cohort.plan.members
@@ -120,10 +131,15 @@ def train_groups(
 def sum_stacked_updates(
     sim: Simulation, outcome: Outcome, received: ReceivedUpdates
 ) -> tuple[ReceivedUpdates, float | None]:
-    """Sum a large stack of updates as `train_streamed` would, if the strategy reads only sums.
+    """Replace a large cohort's individual updates by their weighted sums, where that is possible.
+
+    The result is then rounded exactly as if the updates had been summed while the clients trained.
+    Nothing changes if they are small or already summed, if some are late, or if the strategy needs
+    individual updates.
 
     Returns:
-        The updates, and the norm to which the server still has to clip them.
+        The updates, and the norm to which the server still has to clip them. The norm is None if
+        they need no clipping, or were clipped here.
     """
     members = received.members
     uploads = received.uploads
@@ -147,5 +163,8 @@ def sum_stacked_updates(
 
 
 def create_pool(sim: Simulation) -> BufferPool:
-    """Return the pool for the memory of client states; `sim.once` keeps it for a run."""
+    """Create an empty pool of reusable memory for large client states.
+
+    `sim` is unused; it lets `sim.once(create_pool)` keep one pool per run.
+    """
     return BufferPool()

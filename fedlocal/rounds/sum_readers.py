@@ -17,7 +17,11 @@ from fedlocal.vectors.trees import Tree, is_absent
 
 
 def list_stack_readers(strategy: Strategy) -> list[str]:
-    """Return the components that need individual client updates, each as `slot=Class`."""
+    """Name the strategy's components that need individual client updates, not only their sums.
+
+    Each name has the form "field=Class", with the component's field in `Strategy`. If there are
+    none, the server can sum the updates as they arrive instead of stacking them in memory.
+    """
     screening_hooks = ("screen", "screen_info", "screen_reports")
     screens = any(map(Hooks(strategy).has_mixing_override, screening_hooks))
     readers = [
@@ -39,9 +43,10 @@ def list_stack_readers(strategy: Strategy) -> list[str]:
 def list_sum_weights(
     strategy: Strategy, server: ServerState, clients: Tensor, info: Round
 ) -> list[Tensor]:
-    """Return the client weights [S] of each weighted sum of uploads that the strategy reads.
+    """Return one vector of client weights [S] for each weighted sum that the strategy will need.
 
-    The strategy must not read individual updates.
+    With these weights, the uploads of the S `clients` can be summed as they arrive instead of
+    stored. Call it only for a strategy that reads no individual updates.
     """
     if _is_sum_clipped(strategy):
         # All other components read the aggregation rule's result in place of the updates.
@@ -68,7 +73,15 @@ def _is_sum_clipped(strategy: Strategy) -> bool:
 
 
 def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[ReadsSums] | None]]:
-    """Yield the slot, component and `ReadsSums` class (or None) of each reader of the uploads."""
+    """Yield the strategy's components that combine the clients' uploads on the server.
+
+    Nothing is yielded if the aggregation rule reads only a sum of clipped updates, as with
+    differential privacy, because no other component then sees the uploads.
+
+    Yields:
+        The component's field name in `Strategy`, the component, and its class that declares with
+        `ReadsSums` that sums suffice, or None if it has no such declaration.
+    """
     if _is_sum_clipped(strategy):
         return
     yield "mixing", strategy.mixing, find_opted_in_class(strategy.mixing, "mix", ReadsSums)
@@ -78,7 +91,11 @@ def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[R
 
 
 def _find_overriding_components(component: Component, method: str) -> Iterator[Component]:
-    """Yield the corrections or optimizers in a component that override the named method."""
+    """Yield a gradient correction or client optimizer if it overrides the base class's `method`.
+
+    If `component` is a wrapper that only delegates the method, the components inside it are
+    searched instead, recursively.
+    """
     implementation = getattr(type(component), method)
     defaults = (getattr(base, method, None) for base in (Correction, InnerOptimiser))
     if (wrapper := find_opted_in_class(component, method, Delegates)) is not None:

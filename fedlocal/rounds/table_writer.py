@@ -11,9 +11,10 @@ FLUSH_BYTES_PER_CLIENT = 64
 
 
 class TableWriter:
-    """Writes new client states to a table, and releases the table's earlier versions.
+    """Writes new client states to a `ClientTable` in batches, as groups of clients finish training.
 
-    Other threads may `take` the states of clients that have not been `put`.
+    Each write produces a new table. The writer keeps only the latest, so that replaced states can
+    be freed. Other threads may `take` the states of clients that have not been `put`.
     """
 
     def __init__(self, table: ClientTable, spill: str | None, pool: BufferPool) -> None:

@@ -25,16 +25,21 @@ _DENSE_LAYERS = (nn.Sequential, nn.Flatten, nn.Linear, nn.ReLU, FlatLinear)
 
 
 class TraceStatus:
-    """Whether a run's local steps may be traced, and when to check traces; shared by its runners.
+    """Tracks whether a run may execute its local steps as traced graphs instead of eagerly.
+
+    A trace is faster, but can miss changes in Python code, so in some rounds it is checked against
+    an eager step. All runners of a run share one status.
 
     Attributes:
         layout: Names of the tensors in the run's flat vectors.
-        is_huge: Whether a check must not add a copy of the model to the peak memory. Only steps are
-            traced then, and the first step of a round is checked instead of the last.
+        is_huge: Whether the model is so large that a check must not add a copy of it to the peak
+            memory. Only steps are traced then, and the first step of a round is checked instead of
+            the last.
         third_party_parts: The layers and losses that are from neither torch nor fedlocal.
-        is_perceptron: Whether the model has only `_DENSE_LAYERS`, and its step no user's code.
-        round_number: Number of the round, counted from 1.
-        last_check_round: The latest round with checks; a graph is checked at its first use since then.
+        is_perceptron: Whether the model is linear or a ReLU MLP, and a step runs no user code.
+        round_number: Number of the current round, counted from 1.
+        last_check_round: The latest round for which checks were scheduled. Each graph is checked at
+            its first use in or after that round.
         is_last: Whether this is the run's last round.
         reason: Why the steps run eagerly for the rest of the run; "" while they may be traced.
         affected_rounds: The rounds that may have used a wrong trace, if this process has found one.
@@ -78,14 +83,20 @@ class TraceStatus:
 
 
 def _is_dense(objective: Objective) -> bool:
-    """Return whether the model has only `_DENSE_LAYERS`, without custom code or augmentation."""
+    """Return whether the model is linear or a ReLU MLP, without custom code or data augmentation.
+
+    Traced and eager training steps of such a model give bitwise equal results.
+    """
     model = objective.model
     is_known = objective.augment == NoAugment() and has_only_builtin_layers(model)
     return is_known and all(isinstance(layer, _DENSE_LAYERS) for layer in model.modules())
 
 
 class TracingRunner(ABC):
-    """A runner that may trace local steps."""
+    """Interface of a `Runner` that may record local training steps as graphs and replay them.
+
+    It receives the run's `TraceStatus`, which says whether such tracing is still allowed.
+    """
 
     @abstractmethod
     def set_trace_status(self, status: TraceStatus) -> None:
@@ -93,18 +104,20 @@ class TracingRunner(ABC):
 
 
 def attach_status(runner: object, status: TraceStatus) -> None:
-    """Give a runner the status of its run, if it may trace."""
+    """Pass the run's shared `TraceStatus` to a `TracingRunner`; do nothing for any other runner."""
     if isinstance(runner, TracingRunner):
         runner.set_trace_status(status)
 
 
 def get_eager_reason(state: RunState) -> str:
-    """Return why the run has stopped tracing its local steps; "" if it has not."""
+    """Return why a run fell back from traced graphs to eager local steps; "" if it has not."""
     return dict(state.extensions).get(_EAGER_REASON_KEY, "")
 
 
 def find_checked_round(number: int) -> int:
-    """Return the latest round, up to `number`, in which traces are scheduled to be checked.
+    """Return the latest round, up to `number`, in which traced steps are compared with eager ones.
+
+    These checks are scheduled in rounds 1, 2, 4, ..., 32, and then in every 32nd round.
 
     >>> [find_checked_round(number) for number in (1, 3, 16, 31, 100)]
     [1, 2, 16, 16, 96]
@@ -115,7 +128,10 @@ def find_checked_round(number: int) -> int:
 
 
 def describe_affected_rounds(rounds: range) -> str:
-    """Return a warning's suffix about rounds that may have used a wrong trace; "" for none."""
+    """Return the end of a warning, naming the rounds that a faulty traced graph may have computed.
+
+    The text advises repeating the run without tracing. It is "" if `rounds` is empty.
+    """
     if not rounds:
         return ""
     named = f"rounds {rounds[0]} to {rounds[-1]}" if len(rounds) > 1 else f"round {rounds[0]}"

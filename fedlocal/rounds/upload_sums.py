@@ -30,7 +30,11 @@ from fedlocal.vectors.trees import Tree, is_absent, take, tree_map
 
 
 class UploadSums:
-    """Running weighted sums of a round's uploads, for strategies that need no individual update."""
+    """Decodes a round's client uploads as they arrive, and adds them to running weighted sums.
+
+    This avoids holding one update per client in memory, if the strategy needs only the sums. In all
+    methods, noise means the uniform random numbers that the compressor used for encoding.
+    """
 
     def __init__(
         self,
@@ -175,5 +179,8 @@ class UploadSums:
 
 
 def _has_weighting_reports(uploads: Upload) -> bool:
-    """Return whether uploads carry target counts or losses, on which weights may depend."""
+    """Return whether the uploads carry values on which the aggregation weights may depend.
+
+    These are the number of labels or tokens behind a gradient, and a client's loss before training.
+    """
     return (uploads.targets, uploads.start_loss) != ((), ())

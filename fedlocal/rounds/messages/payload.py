@@ -24,7 +24,9 @@ from fedlocal.vectors.trees import Tree, is_present, take, tree_map
 def check_flower_messages(sim: Simulation) -> None:
     """Raise ValueError if the strategy needs messages that the Flower runtime does not support.
 
-    The exchange of gradients (`Correction.needs_gradient_exchange`) exists on Flower.
+    Unsupported are requests for models in the middle of a round, and for losses before the
+    sampling. Requests for gradients before the local steps are supported, unless the server
+    averages the model's buffers.
     """
     strategy = sim.strategy
     if strategy.mixing.polls:
@@ -45,7 +47,10 @@ def check_flower_messages(sim: Simulation) -> None:
 
 
 def pack_upload(form: MessageFormat, upload: Upload, header: Header, dtype: torch.dtype) -> bytes:
-    """Pack one client's upload; its loss goes into the header."""
+    """Serialize one client's upload to bytes, with its training loss written into the header.
+
+    `form` is the run's upload format, and `dtype` is the dtype of the model.
+    """
     header = header._replace(loss=float(upload.loss))
     return pack(header, get_upload_body(upload), form.layout, dtype)
 
@@ -53,10 +58,17 @@ def pack_upload(form: MessageFormat, upload: Upload, header: Header, dtype: torc
 def unpack_upload(
     form: MessageFormat, data: bytes, client: int, plan: RoundPlan, like: Tensor
 ) -> Upload:
-    """Unpack an upload packed by `pack_upload`.
+    """Deserialize one client's upload, and check that it answers the planned round.
+
+    Args:
+        form: The run's upload format.
+        data: The bytes that `pack_upload` produced.
+        client: Id of the expected sender.
+        plan: Plan of the round, with the expected round index and number of local steps.
+        like: A tensor with the model's dtype and device.
 
     Raises:
-        ValueError: Another format, client or round.
+        ValueError: The message has an unexpected format, sender, round or number of local steps.
     """
     header, (message, reports) = unpack_checked_message(form, data, client, plan.round_index, like)
     wanted = int(plan.steps[plan.members == client][0])
@@ -68,7 +80,16 @@ def unpack_upload(
 
 
 def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> bytes:
-    """Pack the broadcast of one global model: in full, or as its change since the last round."""
+    """Serialize the server's message to the clients that start from one global model.
+
+    The message also carries the server's other broadcast values, such as control variates.
+
+    Args:
+        sim: The run.
+        state: State of the run at the start of the round.
+        row: Index of the global model; 0 if all clients share one.
+        whole: Whether to send the full model, instead of its encoded change since the last round.
+    """
     server = state.server
     formats = sim.messages
     controls = get_server_controls(server, row)
@@ -84,14 +105,15 @@ def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> b
 def unpack_broadcast(
     sim: Simulation, data: bytes, row: int, round_index: int, previous: Tree | None
 ) -> Broadcast:
-    """Unpack a broadcast; its model is the receiver's copy of the global model `row`, [P].
+    """Deserialize the server's message on a client, and reconstruct the global model from it.
 
     Args:
         sim: The run.
         data: The result of `pack_broadcast`.
-        row: Index of the global model.
+        row: Index of the global model that the message must be for; 0 if all clients share one.
         round_index: The round that begins.
-        previous: Last round's model, [P], if the message is a delta; None if it is a full model.
+        previous: The client's copy of last round's model, [P], if the message holds only the
+            model's change; None if it holds the full model.
     """
     like = sim.start
     formats = sim.messages
@@ -106,17 +128,19 @@ def unpack_broadcast(
 
 
 def pack_model(form: MessageFormat, model: Tensor, client: int, round_index: int) -> bytes:
-    """Pack a client's uncompressed model [P], for the evaluation."""
+    """Serialize a client's flat parameters [P] without compression, for the server to evaluate."""
     return pack(Header(client, round_index), model, form.layout, model.dtype)
 
 
 def unpack_model(
     form: MessageFormat, data: bytes, client: int, round_index: int, like: Tensor
 ) -> Tensor:
-    """Unpack a model [P] packed by `pack_model`.
+    """Deserialize a client's flat parameters [P] from the bytes that `pack_model` produced.
+
+    `like` is a tensor with the model's dtype and device.
 
     Raises:
-        ValueError: Another format, client or round.
+        ValueError: The message does not match `form`, `client` or `round_index`.
     """
     _, model = unpack_checked_message(form, data, client, round_index, like)
     return model
@@ -125,10 +149,13 @@ def unpack_model(
 def unpack_checked_message(
     form: MessageFormat, data: bytes, sender: int, round_index: int, like: Tensor
 ) -> tuple[Header, Tree]:
-    """Return header and tensors of a message, in the shapes and dtypes of its format.
+    """Deserialize a message, check its sender and round, and return its header and tensors.
+
+    The tensors get the shapes and dtypes that the format `form` prescribes. `like` is a tensor with
+    the model's dtype and device.
 
     Raises:
-        ValueError: Another format, sender or round.
+        ValueError: The message does not match `form`, `sender` or `round_index`.
     """
     header, tree = unpack(data, form.layout, like.dtype)
     if (header.client, header.round_index) != (sender, round_index):

@@ -15,14 +15,15 @@ from fedlocal.vectors.trees import leaves
 
 @dataclass(frozen=True, eq=False)
 class SummedMessages:
-    """The running sums that replace a large cohort's stacked messages in its `Upload`.
+    """Weighted sums of the updates of S clients, stored in place of the individual updates.
 
-    The other vectors of such an `Upload` are running sums too.
+    To save memory, a large cohort's `Upload` has this object as its `message`. The other vectors of
+    that `Upload`, such as control variates, are running sums too.
 
     Attributes:
-        changes: Sums of the decoded messages.
+        changes: Weighted sums of the decoded model updates.
         nbytes: Length of each upload in bytes, [S].
-        finite: Whether all values that each client reports with its message are finite, [S].
+        finite: For each client, whether the values sent in addition to its update are finite, [S].
     """
 
     changes: RunningSums
@@ -31,7 +32,12 @@ class SummedMessages:
 
 
 def decode_uploads(strategy: Strategy, uploads: Upload, noise: Tensor, size: int) -> Rows:
-    """Return the decoded messages of a cohort, [S, size]."""
+    """Decompress the model updates in the uploads of S clients to a tensor [S, size].
+
+    `noise` [S, n] holds the uniform random numbers that the compressor used for encoding, and
+    `size` is the number of shared parameters. If the uploads were already summed to save memory,
+    the result is their `RunningSums`.
+    """
     if isinstance(uploads.message, SummedMessages):
         return uploads.message.changes
     return strategy.uplink.decode_rows(uploads.message, noise, size)
@@ -45,7 +51,11 @@ def count_upload_bytes(formats: MessageFormats, uploads: Upload) -> IntArray:
 
 
 def has_finite_reports(uploads: Upload) -> Tensor:
-    """Return whether all values that each client reports with its message are finite, [S]."""
+    """Return for each client whether the values sent in addition to its update are finite, [S].
+
+    These reports are the values of its optimizer and gradient correction, its model buffers, its
+    loss before training and its number of targets.
+    """
     if isinstance(uploads.message, SummedMessages):
         return uploads.message.finite
     finite = torch.ones_like(uploads.loss, dtype=torch.bool)

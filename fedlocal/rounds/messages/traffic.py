@@ -24,13 +24,17 @@ Traffic = tuple[IntArray, IntArray]
 
 
 class ServerBytes(NamedTuple):
-    """Bytes between a client and the server, without headers, if models bypass the server.
+    """The bytes per round that a client exchanges with the server in addition to models.
+
+    They are counted separately where models do not travel to the server in every round, as in
+    gossip. Message headers are not included.
 
     Attributes:
-        reports: Bytes that a client uploads in addition to its model, with all optional parts.
-        optional: Bytes of these optional parts.
+        reports: Maximum bytes that a client uploads in addition to its model, such as momentum.
+        optional: The part of `reports` that a message may omit.
         controls: Bytes that the server broadcasts, such as control variates.
-        exchanges_gradients: Whether clients exchange gradients with the server before the local steps.
+        exchanges_gradients: Whether clients exchange gradients with the server before the local
+            steps.
     """
 
     reports: int = 0
@@ -40,12 +44,14 @@ class ServerBytes(NamedTuple):
 
 
 def count_round_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
-    """Return the bytes that each sampled client sends and receives in a round, both [I].
+    """Return the bytes sent and the bytes received in a round by each of the I sampled clients.
+
+    In decentralized training, a client's model counts once for each neighbor that receives it.
 
     Args:
         sim: The run.
         plan: Plan of the round.
-        uploads: Length of each client's upload, [I]; 0 for a client that sends none.
+        uploads: Size in bytes of each client's upload, [I]; 0 for a client that sends none.
     """
     strategy = sim.strategy
     formats = sim.messages
@@ -72,7 +78,11 @@ def count_round_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> 
 
 
 def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
-    """Return the bytes sent and received by clients that exchange models only with the server."""
+    """Return the bytes sent and received by clients that exchange models only with the server.
+
+    `uploads` holds the size in bytes of each sampled client's upload. Both returned arrays also
+    have one entry per sampled client.
+    """
     strategy = sim.strategy
     formats = sim.messages
     unsent = count_unsent_bytes(strategy, formats, plan.round_index)
@@ -89,16 +99,21 @@ def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArr
 def count_polled_traffic(
     sim: Simulation, plan: RoundPlan, record: RoundRecord, before: Tree, after: Tree
 ) -> Traffic | None:
-    """Return each client's sent and received bytes if the aggregation rule decides who sends.
+    """Count a round's bytes for an aggregation rule that requests models only when it needs them.
 
-    The result is None for any other rule.
+    Such a rule reports how many flags and models each client has sent and received, given the
+    rule's state before and after the round.
 
     Args:
         sim: The run.
         plan: Plan of the round.
-        record: Record of the round.
+        record: The round's sampled clients and their local steps.
         before: State of the aggregation rule before the round.
-        after: State after it.
+        after: State of the aggregation rule after the round.
+
+    Returns:
+        The bytes sent and the bytes received by each sampled client; None if the rule reports no
+        message counts.
     """
     counts = sim.strategy.mixing.message_counts(before, after)
     if counts is None:
@@ -134,7 +149,11 @@ def measure_server_bytes(sim: Simulation) -> ServerBytes:
 
 
 def is_legacy_count_different(sim: Simulation) -> bool:
-    """Return whether versions before 0.6 counted other bytes for this run."""
+    """Return whether fedlocal before 0.6 would report different traffic totals for this run.
+
+    Where models do not go to the server in every round, as in gossip, those versions did not count
+    additional values, such as control variates, as messages to and from the server.
+    """
     mixing = sim.strategy.mixing
     if sim.strategy.timing is Timing.ASYNCHRONOUS or measure_server_bytes(sim) == ServerBytes():
         return False
@@ -145,21 +164,32 @@ def is_legacy_count_different(sim: Simulation) -> bool:
 
 
 def restore_byte_counting(sim: Simulation, state: RunState) -> Simulation:
-    """Return the run with legacy byte counting if the resumed state uses it."""
+    """Return the run set to count traffic as fedlocal did before 0.6, if `state` is marked so.
+
+    This keeps the byte totals of an old run consistent when it resumes. For an unmarked state,
+    `sim` is returned unchanged.
+    """
     if LEGACY_COUNT not in state.extensions:
         return sim
     return sim.with_computed(measure_server_bytes, ServerBytes())
 
 
 def has_neighbors(sim: Simulation) -> bool:
-    """Return whether clients are on a graph, which may have no link in some rounds."""
+    """Return whether clients exchange models with their neighbors in a communication graph.
+
+    This is also true for a time-varying graph that has no edges in some rounds.
+    """
     mixing = sim.strategy.mixing
     links = mixing.links(0, len(sim.clients))
     return hasattr(mixing, "graph") or (links is not None and bool(links.sum()))
 
 
 def _count_encoded_bytes(sim: Simulation, upload_bytes: IntArray) -> IntArray:
-    """Adjust upload sizes for an aggregation rule that encodes the messages itself."""
+    """Return each client's upload size in bytes under the aggregation rule's own encoding.
+
+    `upload_bytes` are the sizes under the uplink compressor's encoding. They are returned unchanged
+    unless the rule encodes the updates itself (`EncodesMessages`).
+    """
     mixing = sim.strategy.mixing
     x = sim.start
     if not isinstance(mixing, EncodesMessages):
@@ -176,7 +206,18 @@ def _count_encoded_bytes(sim: Simulation, upload_bytes: IntArray) -> IntArray:
 def _add_server_traffic(
     sim: Simulation, plan: RoundPlan, report_bytes: IntArray, up: IntArray, down: IntArray
 ) -> Traffic:
-    """Add server traffic to the clients' bytes: reports, broadcast and gradient exchange."""
+    """Add the server's messages other than models to each sampled client's sent and received bytes.
+
+    These are the values uploaded in addition to a model, broadcast values such as control variates,
+    and any exchange of gradients before the local steps.
+
+    Args:
+        sim: The run.
+        plan: Plan of the round.
+        report_bytes: Bytes that each client uploads in addition to its model, without the header.
+        up: Bytes sent by each client so far.
+        down: Bytes received by each client so far.
+    """
     server_bytes = sim.once(measure_server_bytes)
     if server_bytes.reports:
         up = up + report_bytes + OVERHEAD * (report_bytes > 0)
@@ -192,6 +233,11 @@ def _add_server_traffic(
 def _add_gradient_traffic(
     sim: Simulation, plan: RoundPlan, up: IntArray, down: IntArray
 ) -> Traffic:
-    """Add the gradient exchange: a model to all sampled clients, a gradient from each member."""
+    """Add the bytes of the gradient exchange that some strategies need before the local steps.
+
+    Every sampled client receives one more model-sized vector, and every client that replies sends
+    one gradient. `up` and `down`, like the returned pair, are the bytes sent and received by each
+    sampled client.
+    """
     vector_bytes = sim.messages.model.nbytes
     return up + vector_bytes * np.isin(plan.invited, plan.members), down + vector_bytes

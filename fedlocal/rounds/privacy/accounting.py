@@ -40,9 +40,10 @@ NOISE_DIGITS = 4
 
 @dataclass(frozen=True)
 class Cohorts(ABC):
-    """Base class of the sampling assumptions under which epsilon is computed.
+    """Base class of the assumptions on client sampling under which DP's epsilon is computed.
 
-    What an observer knows of the cohorts determines the privacy accountant.
+    A subclass states how each round's clients (its cohort) are sampled and whether an observer
+    knows them, and computes epsilon with the privacy accountant that fits.
 
     Attributes:
         num_clients: K, number of clients of the run.
@@ -191,7 +192,9 @@ class FixedSizeCohorts(CohortsOfOneSize):
 
 @dataclass(frozen=True)
 class KnownCohorts(CohortsOfOneSize):
-    """Accounting for public cohorts, which give no privacy amplification by sampling.
+    """Privacy accounting that assumes an observer knows which clients take part in each round.
+
+    There is then no privacy amplification by sampling.
 
     Attributes:
         name: Class name of the sampling rule, for the privacy report.
@@ -229,14 +232,15 @@ class PrivacyCost(NamedTuple):
 
 @dataclass(frozen=True)
 class Account:
-    """The privacy accounting of a run.
+    """The differential privacy accountant of a run, which gives epsilon after any number of rounds.
 
     Attributes:
-        cohorts: The sampling assumptions.
+        cohorts: The assumptions on how clients or examples are sampled.
         noise: Noise multiplier z: the noise's standard deviation divided by the clipping norm.
-        delta: The probability for which epsilon need not hold.
+        delta: The delta of (epsilon, delta)-DP.
         facts: Additional entries of the privacy report, by name.
-        learnt: Privacy costs outside the training rounds.
+        learnt: Privacy costs outside the training rounds, such as those of preprocessing
+            statistics.
         budget: Epsilon that the user allows for the rounds alone; None for no limit.
     """
 
@@ -299,20 +303,26 @@ class Account:
 
 @lru_cache(maxsize=4096)
 def _compute_epsilon(cohorts: Cohorts, noise: float, delta: float, rounds: int) -> float:
+    """Return epsilon after `rounds` rounds with the noise multiplier `noise`, with caching."""
     return float(compute_epsilon_curve(cohorts, noise, delta)(rounds))
 
 
 @lru_cache(maxsize=16)
 def compute_epsilon_curve(cohorts: Cohorts, noise: float, delta: float) -> EpsilonCurve:
-    """Compute epsilon as a function of rounds; setup takes a second, each call milliseconds."""
+    """Return a function from the number of rounds to epsilon, for the noise multiplier `noise`.
+
+    `cohorts` states how clients are sampled. The function is cached, since building it takes about
+    a second, and calling it milliseconds.
+    """
     return cohorts.curve(noise, delta)
 
 
 def _build_loss_composer(round_loss: Any) -> Callable[[int], Any]:
-    """Return a function from the number of rounds to the privacy loss, given one round's loss.
+    """Return a function from a number of rounds to their composed privacy loss distribution.
 
-    The function composes the losses of 1, 2, 4, ... rounds, which is several times as fast as
-    `self_compose` where a run asks for many numbers of rounds.
+    `round_loss` is the dp-accounting distribution of one round. The function reuses the
+    compositions of 1, 2, 4, ... rounds, which is several times as fast as `self_compose` where a
+    run asks for many numbers of rounds.
     """
     powers = [round_loss]
 
@@ -326,12 +336,19 @@ def _build_loss_composer(round_loss: Any) -> Callable[[int], Any]:
 
 
 def build_unamplified_curve(noise: float, delta: float) -> EpsilonCurve:
-    """Return epsilon without amplification by sampling, an upper bound for any sampling."""
+    """Return a function from the number of rounds to epsilon, without amplification by sampling.
+
+    Each round counts as one Gaussian mechanism with the noise multiplier `noise`, so this epsilon
+    is an upper bound for any sampling.
+    """
     return lambda rounds: compute_gaussian_epsilon(noise, rounds, delta)
 
 
 def compute_gaussian_epsilon(noise: float, releases: int, delta: float) -> float:
-    """Return epsilon of Gaussian releases with sensitivity 1 and standard deviation `noise`."""
+    """Return the epsilon at `delta` of applying a Gaussian mechanism `releases` times.
+
+    The mechanism has sensitivity 1, and its noise has the standard deviation `noise`.
+    """
     from dp_accounting import get_epsilon_gaussian
 
     return get_epsilon_gaussian(noise / sqrt(releases), delta)

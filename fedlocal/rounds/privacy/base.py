@@ -23,7 +23,8 @@ class PrivateMethod(NamedTuple):
 
     Attributes:
         strategy: The private version of the run's strategy.
-        account: The accounting; None if `Privacy.applied` creates it later.
+        account: The privacy accountant; None if it needs the clients' data sizes, as for DP-SGD,
+            and is therefore created later by `Privacy.applied`.
     """
 
     strategy: Strategy

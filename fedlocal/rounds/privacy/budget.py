@@ -10,10 +10,14 @@ from fedlocal.rounds.simulation import Simulation
 
 
 def limit_rounds_to_budget(sim: Simulation) -> Simulation:
-    """Return the run without the rounds that would exceed the goal's target epsilon.
+    """Return the run shortened to the number of rounds that its privacy budget allows.
+
+    The budget is `goal.target` if `goal.metric` is epsilon, and the returned run then has no goal.
+    Other runs are returned unchanged. If remote sites have yet to report their noise, the server
+    shortens the run later.
 
     Raises:
-        ValueError: The first round exceeds the target.
+        ValueError: The first round exceeds the budget, or the goal has no target or has a patience.
     """
     goal = sim.goal
     if goal.metric != EPSILON or sim.account is None:

@@ -47,7 +47,11 @@ PUBLIC_COLUMN_PREFIXES = ("test_", "validation_", "epsilon")
 
 
 def check_strategy(strategy: Strategy) -> None:
-    """Raise ValueError for components that read more from the clients than their updates."""
+    """Raise ValueError if a strategy is incompatible with client-level differential privacy.
+
+    The server must aggregate by a plain weighted mean, and no component may read the clients'
+    gradients or losses.
+    """
     if isinstance(strategy.mixing, Screening):
         raise ValueError(
             "privacy calibrates its noise to the sensitivity of a mean of clipped updates, and"
@@ -62,7 +66,10 @@ def check_strategy(strategy: Strategy) -> None:
 
 
 def check_no_client_reports(strategy: Strategy) -> None:
-    """Raise ValueError for strategy components that read gradients or losses of the clients."""
+    """Raise ValueError for strategy components that read gradients or losses of the clients.
+
+    Such values would reach the server without noise, which breaks differential privacy.
+    """
     correction = strategy.correction
     period = strategy.period
     sampling = strategy.sampling
@@ -78,7 +85,13 @@ def check_no_client_reports(strategy: Strategy) -> None:
 
 
 def check_other_releases(sim: "Simulation") -> None:
-    """Raise ValueError if anything but the updates leaves the clients or affects aggregation."""
+    """Raise ValueError if a run reveals more about clients than client-level DP accounts for.
+
+    Only the noisy sum of clipped updates is accounted for. So clients may not upload optimizer
+    state, model buffers or other values, and metrics on their data may not end the run. Also
+    refused are `guard.factor`, late updates that count in the next round, and uniform sampling with
+    varying availability.
+    """
     strategy = sim.strategy
     _, (inner, correction, buffers, loss, *_) = sim.messages.upload.sample
     if _has_leaves(inner):
@@ -114,7 +127,11 @@ def check_other_releases(sim: "Simulation") -> None:
 
 
 def check_stopping_metrics(sim: "Simulation") -> None:
-    """Raise ValueError if a measurement on the clients' examples decides when the run ends."""
+    """Raise ValueError if a private run stops, or picks its best round, by a metric of the clients.
+
+    That choice would leak client data. Only test metrics, validation metrics and epsilon are
+    allowed as `goal.metric` and `checkpoint.best`.
+    """
     goal = sim.goal
     best = sim.keep_best
     monitored = []
@@ -132,7 +149,11 @@ def check_stopping_metrics(sim: "Simulation") -> None:
 
 
 def check_adapter_ranks(strategy: Strategy) -> None:
-    """Raise ValueError if some client trains only a part of its adapter."""
+    """Raise ValueError if a private run gives some client a lower LoRA rank than the full adapter.
+
+    Privacy noise is added to whole adapters, including the entries that such a client does not
+    train.
+    """
     if isinstance(strategy.uplink, OwnFactors) and strategy.uplink.has_unused_ranks:
         raise ValueError(
             "privacy adds noise to whole adapters, also beyond the rank of a client; leave ranks"
@@ -141,7 +162,12 @@ def check_adapter_ranks(strategy: Strategy) -> None:
 
 
 def check_one_gradient_per_step(sim: "Simulation") -> None:
-    """Raise ValueError if clients read more of their examples than one private gradient a step."""
+    """Raise ValueError unless clients use their data only for one noisy gradient per local step.
+
+    DP-SGD accounts for nothing else, such as full-batch gradients or a second gradient in a step.
+    Asynchronous and clock-dependent runs are refused too, as their steps cannot be counted in
+    advance.
+    """
     strategy = sim.strategy
     if strategy.reads_all_data or sim.hooks.clients_choose:
         parts = "correction", "companion"
@@ -217,9 +243,9 @@ def check_per_example_gradients(sim: "Simulation") -> None:
         )
     if objective.in_context is not None:
         raise ValueError(
-            f"loss={get_loss_name(objective.in_context)} reads more of its client than one example, which"
-            " privacy=example does not account for; use a loss of output and target alone, or"
-            " privacy=client"
+            f"loss={get_loss_name(objective.in_context)} reads more of its client than one"
+            " example, which privacy=example does not account for; use a loss of output and target"
+            " alone, or privacy=client"
         )
     if not is_mean_over_examples(objective.loss, objective.y):
         rows = _select_diverse_rows(objective.y)
@@ -237,8 +263,9 @@ def check_per_example_gradients(sim: "Simulation") -> None:
 def _check_loss_is_per_example(sim: "Simulation", rows: Tensor, count: int) -> None:
     """Raise ValueError unless the batch loss is a mean or sum of independent per-example losses.
 
-    The private gradient is built from per-example losses, so any other loss would silently optimize
-    a different objective. The loss is tried on at most `count` of the rows.
+    DP-SGD builds its gradient from per-example losses, so any other loss would silently optimize a
+    different objective. A sum only logs a warning. The loss is tested on at most `count` of the
+    training examples with the indices `rows`.
     """
     objective = sim.objective
     rows = rows[:: ceil(len(rows) / count)]
@@ -275,7 +302,11 @@ def _check_loss_is_per_example(sim: "Simulation", rows: Tensor, count: int) -> N
 
 
 def _select_diverse_rows(targets: Tensor) -> Tensor:
-    """Return the indices of diverse rows of the targets [n, ...], including rare values."""
+    """Return the indices of a few examples with varied targets, on which a loss can be tested.
+
+    They are evenly spaced rows of `targets` [n, ...], plus the first row with each of up to
+    `NUM_PROBE_ROWS` distinct values, so that rare classes occur too.
+    """
     values = []
     first_rows = []
     count = 0
@@ -295,10 +326,10 @@ def _select_diverse_rows(targets: Tensor) -> Tensor:
 
 
 def check_strict_resume(strict: bool) -> None:
-    """Raise ValueError if a resumed run may repeat a round with another result.
+    """Raise ValueError if `checkpoint.strict` is false, which a private run does not allow.
 
-    An identical result reveals nothing new. A different result has the same noise, so the
-    difference of the two results would be noise-free.
+    A non-strict resume may repeat a round with changed code but the same privacy noise. The
+    difference of the two results would then reveal client data without noise.
     """
     if not strict:
         raise ValueError(
@@ -310,7 +341,10 @@ def check_strict_resume(strict: bool) -> None:
 
 
 def is_on_nodes(sim: "Simulation") -> bool:
-    """Return whether the clients are remote nodes, so a repeated round may get other replies."""
+    """Return whether the clients run on remote Flower nodes instead of being simulated.
+
+    A round that is repeated after a resume may then get different replies.
+    """
     return not isinstance(sim.population, InProcessPopulation)
 
 
@@ -347,19 +381,22 @@ def find_resume_obstacle(
 
 
 def _has_leaves(tree: Tree) -> bool:
+    """Return whether a nested container holds at least one value, such as a tensor."""
     return next(leaves(tree), None) is not None
 
 
 def _reject_release(
     setting: str, release: str, remedy: str, accounted: str = "the clipped sum"
 ) -> NoReturn:
-    """Raise ValueError for a setting that releases data which the accounting does not cover.
+    """Raise ValueError for a setting that reveals client data outside the privacy accounting.
+
+    The arguments are phrases of the error message.
 
     Args:
         setting: The offending setting.
         release: The data that the setting reads.
         remedy: The setting to use instead.
-        accounted: The release that the accounting does cover.
+        accounted: The data that the privacy accounting does cover.
     """
     raise ValueError(
         f"{setting} reads {release} in addition to {accounted}, which privacy does not account"

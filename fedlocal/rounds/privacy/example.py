@@ -50,7 +50,7 @@ class LocalBatches(Cohorts):
     Clients share no example, so epsilon is the largest of all clients, each for its own steps.
 
     Attributes:
-        rates: Sampling rate B / n_i, at most 1, of each client, [K].
+        rates: Sampling rate B / n_i, at most 1, of each client for the batch size B, [K].
         taken: Counts the local steps of each client.
         expected_clients: Expected number of clients in a round.
     """
@@ -98,7 +98,10 @@ class LocalBatches(Cohorts):
 
 
 def find_most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, int]]:
-    """Yield sampling rate and steps of each client that no other client exceeds in both.
+    """Yield (sampling rate, steps) of the clients that may have the largest DP-SGD epsilon.
+
+    Epsilon grows with a client's example sampling rate and with its number of steps. So only the
+    clients on the Pareto front of `rates` and `steps` need to be evaluated.
 
     >>> list(find_most_exposed(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8])))
     [(0.5, 3), (0.1, 9)]
@@ -149,7 +152,10 @@ def build_local_batches(sim: "Simulation") -> LocalBatches:
 
 
 def count_private_examples(sim: "Simulation") -> IntArray:
-    """Return the number of examples of each client, and of the server if its own are private."""
+    """Return the number of examples that DP-SGD protects at each client.
+
+    If the server also trains on private examples, their number is appended as a last entry.
+    """
     server = sim.find(ServerTraining)
     server_sizes = [len(server.root.x)] if server is not None and server.is_private else []
     return np.append(sim.clients.sizes, server_sizes).astype(np.int64)
@@ -219,7 +225,15 @@ class ExamplePrivacy(GaussianNoise):
 def _create_site_account(
     privacy: ExamplePrivacy, sim: "Simulation", facts: dict[str, Any]
 ) -> SiteAccount:
-    """Return the account of a run on the sites' own data, before they have reported their noise."""
+    """Create the DP-SGD accountant of a deployment whose sites (remote clients) hold the data.
+
+    Each site reports its noise multiplier later, and epsilon is unknown until then. `facts` are
+    additional entries of the privacy report.
+
+    Raises:
+        ValueError: The server also trains on private examples, which its noise cannot protect
+            because every site knows the seed.
+    """
     batches = build_local_batches(sim)
     noise = 1.0 if privacy.noise is None else privacy.noise
     if len(batches.rates) > len(sim.clients):

@@ -28,10 +28,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class EpochsOfCohorts(CohortsOfOneSize):
-    """Accounting for DP-FTRL: public cohorts, with tree-aggregated noise in each epoch.
+    """Privacy accounting for DP-FTRL, in which clients take part in a publicly known order.
+
+    Rounds are grouped into epochs, and the noise of each epoch comes from one tree aggregation.
 
     Attributes:
-        epoch: Number of rounds that one tree covers, in which no client repeats.
+        epoch: Number of rounds in an epoch, within which each client takes part at most once.
         other: Name of a custom sampling rule, which may select any client in every round;
             "" for none.
     """

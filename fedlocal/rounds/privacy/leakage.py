@@ -32,14 +32,21 @@ _REMEDIES = {
 
 
 def build_non_private_cost(names: Sequence[str]) -> PrivacyCost:
-    """Return the infinite privacy cost of the noise-free preprocessing statistics named `names`."""
+    """Return an infinite privacy cost for statistics of client data that were used without noise.
+
+    `names` describes these preprocessing statistics, such as feature means, for the privacy report.
+    """
     remedy = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
     description = ", ".join(names)
     return PrivacyCost(description, inf, _REMEDIES.get(description, remedy))
 
 
 def list_preprocessing_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
-    """Yield the privacy costs of preprocessing statistics and of the loss's class weights."""
+    """Yield the privacy costs of preprocessing statistics and of the loss's class weights.
+
+    Both count only if they were computed from the clients' examples. As they get no noise, their
+    epsilon is infinite.
+    """
     if sim.clients.learnt:
         yield build_non_private_cost(sim.clients.learnt)
     loss = sim.objective.loss
@@ -54,7 +61,10 @@ def list_preprocessing_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
 def list_selection_costs(
     sim: "Simulation", set_aside: Sequence[str] | None
 ) -> Iterator[PrivacyCost]:
-    """Yield the privacy costs of choosing a round, or its length, by metrics on client data.
+    """Yield a privacy cost for each decision that may depend on metrics of the clients' data.
+
+    The decisions are when to stop, which round to keep as the best, and how many local steps to
+    take. These costs have no epsilon; they only appear in warnings and in the privacy report.
 
     Args:
         sim: The run.
@@ -84,7 +94,11 @@ def list_selection_costs(
 
 
 def _list_period_costs(period: Period) -> Iterator[PrivacyCost]:
-    """Yield the possible privacy cost of a custom period that does not name its metric column."""
+    """Yield a privacy cost if the rule for the number of local steps may read client metrics.
+
+    This is so for a custom `Period` that overrides `observe` without declaring the metric that it
+    reads. The cost has no epsilon, and serves as a warning.
+    """
     if type(period).observe is not Period.observe and period.column is None:
         remedy = (
             "there is no privacy cost if the period reads neither losses nor accuracies of clients"

@@ -34,11 +34,15 @@ RESTARTS = "restarts"
 
 
 class Restart(NamedTuple):
-    """A resume of a private run with new noise, under another version or on remote nodes.
+    """The record of a differentially private run being resumed with newly drawn noise.
+
+    With another fedlocal version or with remote clients, a repeated round may give a different
+    result. Reusing its noise would leak data, so such rounds get new noise and count twice toward
+    epsilon.
 
     Attributes:
-        after_round: Round of the checkpoint, after which the new attempt begins.
-        charged_until: Last round that the interrupted attempt may have computed.
+        after_round: Round of the checkpoint from which the run resumed.
+        charged_until: Last round that the interrupted process may have computed.
         version: Version of fedlocal that resumed the run.
     """
 
@@ -49,13 +53,15 @@ class Restart(NamedTuple):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class RestartedAccount(Account):
-    """The account of a run whose last attempt began with a restart.
+    """The privacy accountant of a run that was resumed from a checkpoint with newly drawn noise.
+
+    Epsilon also counts the rounds that were computed before each interruption and then repeated.
 
     Attributes:
         before: Account of the run without the last restart.
         restarts: All restarts of the run.
-        releases: Returns the noisy releases of all attempts when the last one has reached a round:
-            a number for each client, [K], or one number for all, [1].
+        releases: Maps the round that the run has reached to its total number of noisy sums or
+            DP-SGD steps, including repeated ones: per client, [K], or one number for all, [1].
     """
 
     before: Account
@@ -78,7 +84,10 @@ class RestartedAccount(Account):
 
 
 def _report_restarts(restarts: Sequence[Restart]) -> dict[str, Any]:
-    """Return the privacy report's entries on restarts."""
+    """Return the privacy report's entries on the times that a run was resumed with new noise.
+
+    They are the list of these restarts, and the number of rounds that epsilon counts twice.
+    """
     return {
         "rounds_charged_twice": sum(each.charged_until - each.after_round for each in restarts),
         RESTARTS: [each._asdict() for each in restarts],
@@ -86,7 +95,10 @@ def _report_restarts(restarts: Sequence[Restart]) -> dict[str, Any]:
 
 
 def can_restart(sim: Simulation) -> bool:
-    """Return whether a private run can restart with new noise, as only built-in mechanisms can."""
+    """Return whether a differentially private run can be resumed with newly drawn noise.
+
+    This is true only for the built-in privacy mechanisms, whose noise fedlocal can reseed.
+    """
     if sim.account is None or type(sim.account) is not Account:
         return isinstance(sim.account, SiteAccount)
     cohorts = type(sim.account.cohorts)
@@ -100,9 +112,11 @@ def can_restart(sim: Simulation) -> bool:
 
 
 def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
-    """Return the run with the seed of its last restart, and an account of all attempts.
+    """Return a private run as it continues after these resumes with newly drawn noise.
 
-    With a privacy budget, the returned run may have fewer rounds.
+    The run gets a new seed for noise and sampling, and its epsilon includes the rounds that were
+    computed twice. With a privacy budget, it may therefore have fewer rounds. If remote sites draw
+    their own noise, only the privacy report changes.
     """
     if sim.account is None or not restarts:
         return sim
@@ -128,13 +142,19 @@ def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
 
 
 def _derive_restart_seed(seed: int, restarts: Sequence[Restart]) -> int:
-    """Return the seed of the attempt after these restarts; it is as secret as the run's seed."""
+    """Hash a private run's seed and its list of restarts to a new seed for the resumed run.
+
+    Each restart thus draws new privacy noise. The result is as secret as `seed`.
+    """
     text = repr((int(seed), [tuple(each) for each in restarts]))
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) >> 1
 
 
 def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulation:
-    """Return the run with this seed for its private random draws from `first_round` on."""
+    """Return the run with a new seed for its privacy noise, client sampling and mini-batches.
+
+    `first_round` is the index of the round at which the private run resumes.
+    """
     strategy = sim.strategy
     if isinstance(strategy.mixing, PrivateMean):
         strategy = replace(strategy, mixing=replace(strategy.mixing, restart=(seed, first_round)))
@@ -144,12 +164,15 @@ def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulatio
 def _build_release_counter(
     attempt: Simulation, first: int, spent: IntArray | int
 ) -> Callable[[int], IntArray]:
-    """Return a function from a round to the number of noisy releases of all attempts until then.
+    """Return a function that counts a restarted private run's noisy outputs up to a given round.
+
+    Such an output, or release, is a noisy sum of updates or a DP-SGD step. The count includes those
+    before the restart, and is per client, [K], or one number for all, [1].
 
     Args:
-        attempt: The run in its latest attempt.
-        first: Round after which this attempt begins.
-        spent: Releases of the earlier attempts, per client or one number for all.
+        attempt: The run with the seed that it uses since the restart.
+        first: Round after which the run restarted; 0 for its original start.
+        spent: Number of releases before the restart, per client or one number for all.
     """
     assert attempt.account is not None
     cohorts = attempt.account.cohorts

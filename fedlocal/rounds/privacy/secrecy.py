@@ -8,10 +8,10 @@ SELECTION_METHODS = "cohort", "select", "choose"
 
 
 def is_sampled_like(sampling: Sampling, *kinds: type[Sampling]) -> bool:
-    """Return whether a sampling draws its cohorts as one of these classes does.
+    """Return whether a sampler is one of the classes `kinds`, with unchanged client selection.
 
-    A subclass with its own selection rule may sample some clients more often, or reveal which
-    clients take part.
+    It is false for a subclass that overrides a selection method. Privacy accounting cannot rely on
+    such a sampler, which may favor some clients or reveal which clients take part.
     """
     actual = type(sampling)
     return any(

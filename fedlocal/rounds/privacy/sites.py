@@ -18,7 +18,12 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 
 
 class SiteNoise(NamedTuple):
-    """A site's noise multiplier and sampling rate."""
+    """The DP-SGD parameters of one site (a remote client with its own data).
+
+    Attributes:
+        noise: Noise multiplier: the noise's standard deviation divided by the clipping norm.
+        rate: Probability with which each example joins a mini-batch.
+    """
 
     noise: float
     rate: float
@@ -26,7 +31,9 @@ class SiteNoise(NamedTuple):
 
 @dataclass(eq=False)
 class RequestedSteps:
-    """The steps that the server has requested in a run, including repeated requests.
+    """The DP-SGD steps that the server has requested from each site (remote client) so far.
+
+    A repeated request counts again, because the site draws new noise and so spends more privacy.
 
     Attributes:
         steps: Number of local steps at each site, [K].
@@ -41,12 +48,18 @@ class RequestedSteps:
 class SiteAccount(Account):
     """DP-SGD accounting with a noise multiplier per site; epsilon is the maximum over sites.
 
+    A site is a remote client that holds its own data and adds the noise itself.
+
     Attributes:
-        rates: Sampling rate of each site, by the row counts that are known here, [K].
-        planned: Steps of each site if no request is repeated.
-        calibration: Epsilon and rounds for which sites calibrate; None if they all use `noise`.
-        sites: The sites' noise by name, in the order of the clients; empty before the handshake.
-        requested: If given, epsilon is that of these steps, whatever the number of rounds.
+        rates: Probability that an example joins a mini-batch at each site, [K], computed from the
+            dataset sizes that this process knows.
+        planned: Counts each site's local steps, assuming that no request is repeated.
+        calibration: The target epsilon and number of rounds from which each site derives its noise
+            multiplier; None if all sites use `noise`.
+        sites: Name and reported noise of each site, in client order; empty until sites have
+            reported.
+        requested: The steps actually requested so far. If set, epsilon is computed from these steps
+            instead of from the number of rounds.
     """
 
     rates: FloatArray
@@ -115,5 +128,5 @@ class SiteAccount(Account):
 
 
 def is_awaiting_sites(account: Account | None) -> bool:
-    """Return whether an account has no epsilon yet, because the sites' noise is unknown."""
+    """Return whether epsilon is unknown because remote clients have yet to report their noise."""
     return isinstance(account, SiteAccount) and not account.sites

@@ -8,12 +8,14 @@ from fedlocal.utils.arrays import IntArray
 
 
 class ReleaseCounter:
-    """Counts the noisy releases, such as DP-SGD steps or sums, that use each client's data.
+    """Counts how many noisy outputs (releases) have used each client's data, for DP accounting.
+
+    A release is a DP-SGD step, or a noisy sum of client updates.
 
     Args:
         num_clients: Number of clients, K.
-        of_round: Returns the clients of a round's releases, [S], each once, and how many releases
-            there are of each, [S] or one number.
+        of_round: Maps a round index to the distinct ids of the clients that the round's releases
+            use, [S], and their numbers of releases, [S] or one number for all.
     """
 
     def __init__(

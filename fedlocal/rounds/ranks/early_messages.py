@@ -29,18 +29,22 @@ def encode_before_training(
     put_messages: Callable[[IntArray, Tree, Tensor], None],
     spill: str | None,
 ) -> ClientTable | None:
-    """Encode the members' start models before the local steps, a block of clients at a time.
+    """Encode the clients' messages before their local steps, so they can be sent during training.
+
+    This serves overlapped strategies, whose message depends only on the model that a client starts
+    from. The clients are encoded a block at a time.
 
     Args:
-        cohort: The members.
-        states: Table with their states.
-        work: Their local steps, learning rates and compression noise.
-        put_messages: Receives the indices of some members, their messages and their noise.
-        spill: Folder for the returned table; None keeps it in memory.
+        cohort: The clients that this process trains, with the server's broadcast.
+        states: Table with the states of these clients.
+        work: Their local steps, learning rates and random numbers for compression.
+        put_messages: Called for each block with its indices in `cohort`, its encoded messages and
+            the compressor's random numbers.
+        spill: Folder to which the returned table is offloaded; None keeps it in memory.
 
     Returns:
-        The `EarlyMessage` of each member, by its index. None for a large cohort without
-        compression, whose clients compute their differences again instead of holding them.
+        A table with each client's `EarlyMessage`, by its index in `cohort`. None for a large cohort
+        without compression, whose messages are recomputed later instead of stored.
     """
     sim = cohort.sim
     count = len(work.clients)
@@ -69,14 +73,23 @@ def encode_before_training(
 
 
 def _count_shared_steps(work: CohortWork, like: Tensor) -> tuple[Tensor, Tensor]:
-    """Return each member's steps on the shared parameters, and their summed learning rates, [S]."""
+    """Count each client's local steps that train the shared (not the personal) parameters.
+
+    Returns:
+        The number of these steps, [S], and the sum of their learning rates, [S], both with the
+        dtype and device of `like`.
+    """
     steps = work.steps - work.personal_steps
     sums = work.rates[:, work.personal_steps :].cumsum(1)
     return like.new_tensor(steps), like.new_tensor(sums[np.arange(len(steps)), steps - 1])
 
 
 def _choose_block_size(sim: Simulation) -> int:
-    """Return how many messages are encoded at once; a user's component may not support vmap."""
+    """Return how many clients' messages are encoded in one vectorized call.
+
+    It is 1 with a user-defined aggregation rule or compressor, which may not support `torch.vmap`.
+    Otherwise it follows from the model's size.
+    """
     strategy = sim.strategy
     is_custom = find_custom_components(strategy.mixing) or find_custom_components(strategy.uplink)
     return 1 if is_custom else count_rows_per_block(len(sim.start))

@@ -19,12 +19,12 @@ ExchangeForm = Literal["sums", "messages", "states"]
 
 
 class Exchange(NamedTuple):
-    """What the ranks send each other in a round, and when.
+    """What the processes (ranks) of a distributed run send each other in a round, and when.
 
     Attributes:
-        form: With "sums", the ranks add up their decoded messages. With "messages", each rank sends
-            its clients' encoded messages to all others. With "states", it sends their unpacked
-            messages and their states.
+        form: With "sums", the ranks all-reduce the sums of their clients' decoded updates. With
+            "messages", each rank sends its clients' compressed updates to all others. With
+            "states", it sends its clients' states too, and does not bit-pack the updates.
         overlaps: Whether the sums or messages travel during the local steps.
     """
 
@@ -33,7 +33,11 @@ class Exchange(NamedTuple):
 
 
 def choose_exchange(sim: Simulation) -> Exchange:
-    """Choose what the ranks send each other and when, independently of the number of ranks."""
+    """Choose whether distributed ranks exchange summed updates, single updates or client states.
+
+    The result also says whether the transfer overlaps with the local steps. The choice does not
+    depend on the number of ranks.
+    """
     if not has_cohorts(sim) or list_state_readers(sim):
         return Exchange("states", overlaps=False)
     overlaps = sim.strategy.timing is Timing.OVERLAPPED and not find_overlap_obstacle(sim)
@@ -42,7 +46,10 @@ def choose_exchange(sim: Simulation) -> Exchange:
 
 
 def _are_messages_smaller(sim: Simulation) -> bool:
-    """Return whether the messages of a cohort take fewer bytes than its sums."""
+    """Return whether all-gathering compressed updates is cheaper than all-reducing their dense sum.
+
+    It compares the bytes that the ranks of a distributed run would send in one round.
+    """
     members = ceil(sim.participation * len(sim.clients))
     size = sim.once(measure_message)
     # Among N ranks, a message travels N - 1 times, and the sum for a global model twice as often.
@@ -59,7 +66,10 @@ def count_sum_bytes(sim: Simulation) -> int:
 
 
 def find_overlap_obstacle(sim: Simulation) -> str:
-    """Return why messages cannot be sent before the local steps; "" if they can."""
+    """Return why ranks cannot exchange client messages during the local steps; "" if they can.
+
+    Overlapping communication with training needs messages that are final before the steps begin.
+    """
     strategy = sim.strategy
     mixing = strategy.mixing
     hook = find_opted_in_class(mixing, "transmitted_model", SendsStartModel)

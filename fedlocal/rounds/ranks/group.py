@@ -57,7 +57,11 @@ SENT_BYTES = _ByteCounter()
 
 @contextmanager
 def explain_lost_ranks() -> Iterator[None]:
-    """Turn the failure of an exchange into a `RankError`."""
+    """Context manager that re-raises a failure of `torch.distributed` as a `RankError`.
+
+    The new message says that another process of the run was lost or is too slow. Every RuntimeError
+    is converted, except for out-of-memory errors.
+    """
     try:
         yield
     except torch.OutOfMemoryError:
@@ -94,9 +98,10 @@ def gather_values(value: T) -> list[T]:
 
 @explain_lost_ranks()
 def share_warnings() -> None:
-    """Give each rank the warnings of all ranks.
+    """All-gather the recorded warnings, so that each rank's log holds those of all ranks.
 
-    Their bytes are not counted, so that the wording of a message changes no result.
+    This transfer is left out of the measured traffic, so that the wording of a warning changes no
+    result.
     """
     collected = get_warning_log()
     gathered: list[Any] = [None] * dist.get_world_size()
@@ -297,7 +302,11 @@ class DistributedPopulation(ABC):
 def map_clients(
     population: object, clients: IntArray, compute: Callable[[IntArray], list[T]]
 ) -> list[T]:
-    """Return `compute(clients)`, one value per client; in a distributed run the ranks split it."""
+    """Return one value for each client id, by calling `compute` on an array of ids.
+
+    If `population` is a `DistributedPopulation`, each rank computes the values of its own clients
+    and receives all others. Otherwise the result is `compute(clients)`.
+    """
     if isinstance(population, DistributedPopulation):
         return population.ranks.map_clients(clients, compute)
     return compute(clients)
@@ -305,18 +314,22 @@ def map_clients(
 
 @explain_lost_ranks()
 def _wait_for_transfers(transfers: list[Any]) -> None:
+    """Block until these asynchronous `torch.distributed` operations have finished."""
     for transfer in transfers:
         transfer.wait()
 
 
 def _count_row_bytes(tensors: list[Tensor], count: int) -> list[int]:
-    """Return the bytes that `count` rows of each tensor take in a payload."""
+    """Return for each tensor the bytes that `count` of its rows take, padded for alignment."""
     lengths = (count * tensor[0].nbytes for tensor in tensors)
     return [length + -length % _ALIGNMENT for length in lengths]
 
 
 def _view_rows(payload: Tensor, tensors: list[Tensor], count: int) -> Iterator[Tensor]:
-    """Yield the parts of a payload as `count` rows with the dtype and shape of each tensor's."""
+    """Split the flat byte buffer `payload` into one typed view for each of `tensors`.
+
+    Each view has `count` rows, with the dtype and row shape of its tensor.
+    """
     parts = payload.split(_count_row_bytes(tensors, count))
     for part, tensor in zip(parts, tensors, strict=True):
         values = part.view(tensor.dtype)[: count * tensor[0].numel()]

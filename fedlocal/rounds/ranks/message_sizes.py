@@ -20,12 +20,15 @@ from fedlocal.vectors.trees import Tree, expand, leaves, tree_map
 
 
 class MessageSize(NamedTuple):
-    """The size of one client's encoded update between ranks, without the accompanying reports.
+    """The size of one client's compressed update when distributed ranks send it to each other.
+
+    Other uploaded values, such as control variates, are not included.
 
     Attributes:
-        shortest: Bytes without the message's optional parts.
-        longest: Bytes with all optional parts.
-        is_packed: Whether the message is bit-packed by its layout; otherwise its tensors are sent.
+        shortest: Bytes without the fields that the compressor sends only in some rounds.
+        longest: Bytes with all fields.
+        is_packed: Whether the update is packed into the bit widths that its compressor declares;
+            otherwise its tensors are sent as they are.
         fits_layout: False if packing would shorten the message, but change its values.
     """
 
@@ -36,7 +39,11 @@ class MessageSize(NamedTuple):
 
 
 def measure_message(sim: Simulation) -> MessageSize:
-    """Return the length of the run's messages between ranks."""
+    """Measure the bytes in which distributed ranks send one client's compressed update.
+
+    This also decides whether updates are bit-packed: only if that shortens them and keeps their
+    values.
+    """
     sample, _ = sim.messages.upload.sample
     layout, _ = sim.messages.upload.layout
     unpacked = sum(tensor.nbytes for tensor in leaves(sample))
@@ -50,10 +57,14 @@ def measure_message(sim: Simulation) -> MessageSize:
 
 
 def pack_exactly(sim: Simulation, messages: Tree, count: int) -> tuple[bytes, Tree] | None:
-    """Bit-pack `count` messages: return the bytes and the unpacked messages, or None if lossy.
+    """Bit-pack the compressed updates of `count` clients, and verify that no value is changed.
 
     The codes of a diverged update may not fit their fields, and a user's compressor may declare
     fewer bits than its tensors need.
+
+    Returns:
+        The packed bytes, and the updates as unpacked from these bytes; None if packing fails or
+        changes a value.
     """
     layout, _ = sim.messages.upload.layout
     messages = tree_map(lambda tensor: tensor.cpu(), messages)
@@ -66,14 +77,18 @@ def pack_exactly(sim: Simulation, messages: Tree, count: int) -> tuple[bytes, Tr
 
 
 def unpack_messages(sim: Simulation, data: memoryview, count: int) -> Tree:
-    """Unpack `count` messages from the bytes of `pack_exactly` into tensors on the CPU."""
+    """Unpack the bit-packed compressed updates of `count` clients into CPU tensors [count, ...]."""
     sample, _ = sim.messages.upload.sample
     layout, _ = sim.messages.upload.layout
     return unpack_rows(data, layout, sample, sim.start.dtype, count)
 
 
 def _can_pack_probe(sim: Simulation) -> bool:
-    """Return whether the encoding of a synthetic update survives bit packing unchanged."""
+    """Return whether a compressed test update is unchanged by bit packing and unpacking.
+
+    This tests the bit widths that a user's compressor declares. The result is also True if the
+    compressor rejects the test update, because real updates are verified anyway.
+    """
     try:
         message = _encode_probe(sim)
     except Exception:
@@ -83,7 +98,10 @@ def _can_pack_probe(sim: Simulation) -> bool:
 
 
 def _encode_probe(sim: Simulation) -> Tree:
-    """Return the message [1, ...] of a fixed update with both signs and many magnitudes."""
+    """Compress a fixed synthetic update with the run's uplink compressor, to test bit packing.
+
+    The update has both signs and many magnitudes. The result is a batch of one message, [1, ...].
+    """
     uplink = sim.strategy.uplink
     update = torch.arange(1, len(sim.start) + 1).sin().to(sim.start)
     (noise,) = draw_uplink_noise(sim, 0, np.array([0]))

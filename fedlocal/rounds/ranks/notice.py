@@ -17,12 +17,16 @@ from fedlocal.slots.inner.desynced import get_sync_periods
 def describe_simulated_savings(
     sim: Simulation, exchange: Exchange, state_readers: Sequence[str]
 ) -> str:
-    """Describe the simulated savings of bytes and time that real ranks lack; "" if none.
+    """Return a notice of the savings that a distributed run only simulates; "" if there are none.
+
+    The reported bytes and simulated time may benefit from features, such as compression, that do
+    not speed up the real communication between the run's processes (ranks).
 
     Args:
         sim: The run.
         exchange: What the ranks send each other, and when.
-        state_readers: The features for which every rank receives all new client states.
+        state_readers: Names of the features that force ranks to exchange all client states in every
+            round; the notice lists them too.
     """
     parts = []
     if savings := [*_list_byte_savings(sim, exchange), *_list_time_savings(sim, exchange)]:
@@ -33,7 +37,10 @@ def describe_simulated_savings(
 
 
 def _list_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
-    """Yield a phrase for each saving of bytes that the ledger counts but the ranks lack."""
+    """Yield a phrase for each feature that lowers the reported bytes but not the real traffic.
+
+    An example is compression, if the ranks of a distributed run exchange dense sums anyway.
+    """
     mixing = sim.strategy.mixing
     size = sim.once(measure_message)
     if not size.fits_layout:
@@ -57,7 +64,10 @@ def _list_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
 
 
 def _list_time_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
-    """Yield a phrase for each saving of time that the clock simulates but the ranks lack."""
+    """Yield a phrase for each feature that lowers the simulated time but not the real time.
+
+    An example is a deadline for stragglers, since a distributed round waits for all ranks anyway.
+    """
     if not has_cohorts(sim):
         yield "asynchrony (ranks follow the simulated order of arrivals)"
     is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay

@@ -26,7 +26,11 @@ _PREFIX = struct.Struct("<?Q")
 
 
 class TensorOutbox:
-    """Sends messages that packing would not shorten, without moving them to the host."""
+    """Collects the encoded updates of this rank's clients, and all-gathers them as plain tensors.
+
+    It is used where bit packing would not shorten the updates or would change them, and it avoids
+    the copy to the CPU that packing needs.
+    """
 
     def __init__(self, ranks: Ranks, shares: list[IntArray]) -> None:
         self._ranks = ranks
@@ -45,7 +49,11 @@ class TensorOutbox:
 
 
 class PackedOutbox:
-    """Sends a rank's messages to all ranks, bit-packed as they arrive and unpacked by block."""
+    """Collects the compressed updates of this rank's clients, and all-gathers them bit-packed.
+
+    To bound memory, updates are packed as their clients finish, and unpacked a block of clients at
+    a time.
+    """
 
     def __init__(
         self, sim: Simulation, ranks: Ranks, shares: list[IntArray], steps: IntArray
@@ -134,13 +142,15 @@ class PackedOutbox:
 def create_outbox(
     sim: Simulation, ranks: Ranks, shares: list[IntArray], steps: IntArray
 ) -> TensorOutbox | PackedOutbox:
-    """Create the outbox that sends this rank's encoded messages to all ranks in one round.
+    """Create the object that collects this rank's encoded updates and sends them to all ranks.
+
+    It serves one round, and bit-packs the updates if that shortens them without loss.
 
     Args:
         sim: The run.
-        ranks: The ranks.
-        shares: Indices in the cohort of each rank's members.
-        steps: Local steps of all members, [S].
+        ranks: The process group.
+        shares: For each rank, the indices in the cohort of the clients that it trains.
+        steps: Number of local steps of each client in the cohort, [S].
     """
     if sim.once(measure_message).is_packed:
         return PackedOutbox(sim, ranks, shares, steps)

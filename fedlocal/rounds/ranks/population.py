@@ -23,13 +23,14 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class RankPopulation(InProcessPopulation, DistributedPopulation):
-    """A client population that is divided between ranks; `training.py` trains its cohorts.
+    """The clients of a distributed run, in which each process (rank) handles a subset of them.
 
-    `RunState.clients` is a `PartialTable`, unless clients have no state or callbacks may read all
-    states. The numbers of a run are the same with both kinds of table.
+    A rank stores only its own clients' states, in a `PartialTable`, unless clients have no state or
+    callbacks may read all states. The results are the same either way. Training is implemented in
+    `training.py`.
 
     Attributes:
-        ranks: The ranks.
+        ranks: The process group.
         threads: The smallest number of threads of any rank.
     """
 

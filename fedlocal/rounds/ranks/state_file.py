@@ -18,7 +18,7 @@ ALIGNMENT = 64
 
 
 class _Place(NamedTuple):
-    """The offset, shape and dtype of a tensor in the file."""
+    """The byte offset, shape and dtype of a tensor in a temporary file of client states."""
 
     offset: int
     shape: torch.Size
@@ -26,10 +26,10 @@ class _Place(NamedTuple):
 
 
 class StateFile:
-    """Writes states to unnamed files as they arrive, and maps them into memory.
+    """Temporary disk storage for the client states that a rank receives from other ranks.
 
-    Unlike with `spill_rows`, all pieces of a call share one mapping, whose pages `evict` removes
-    from the process after they were read.
+    Each call of `store` writes one unnamed file, and returns the states as tensors that share one
+    memory mapping. `evict` frees the pages that were read, so the states need not fit in memory.
     """
 
     def __init__(self, folder: str | Path | None) -> None:

@@ -36,19 +36,19 @@ class PartialTable(ClientTable):
 
 
 def list_stored_clients(table: ClientTable) -> IntArray:
-    """Return the ids of the clients whose states are not the initial one."""
+    """Return the ids of the clients with a state in the table; others have the initial state."""
     return np.flatnonzero(table.block >= 0)
 
 
 def distribute_states(
     table: ClientTable, stored: IntArray, ranks: Ranks, divides: bool, spill: str | None
 ) -> ClientTable:
-    """Return this rank's table, with copies of states from the table of rank 0.
+    """Send the client states from rank 0 to all ranks, and return this rank's new table of states.
 
     Args:
         table: On rank 0 the complete table; on the other ranks only its initial state is read.
-        stored: `list_stored_clients` of rank 0's table.
-        ranks: The ranks.
+        stored: Ids of the clients that have a state in rank 0's table.
+        ranks: The process group.
         divides: Whether each rank gets only the states of its own clients.
         spill: Folder for the states; None keeps them in memory.
     """
@@ -70,7 +70,18 @@ def distribute_states(
 def replicate_states(
     table: ClientTable, members: IntArray, ranks: Ranks, spill: str | None, pool: BufferPool
 ) -> ClientTable:
-    """Return a complete table with the new states of the members that other ranks have trained."""
+    """Exchange new client states after a round, so that every rank's full table is up to date.
+
+    Args:
+        table: This rank's table of all clients, with the new states of those that it has trained.
+        members: Ids of the clients that any rank has trained in the round.
+        ranks: The process group.
+        spill: Folder to which states are offloaded; None keeps them in memory.
+        pool: Reusable memory for large states.
+
+    Returns:
+        The table with the states from the other ranks written to it.
+    """
     shares = [members[share] for share in ranks.partition_clients(members)]
     pieces = _exchange_states(table, shares, ranks, target=None)
     return _store_state_chunks(table, pieces, spill, pool)
@@ -79,13 +90,18 @@ def replicate_states(
 def collect_states(
     table: PartialTable, target: int | None, file: StateFile, stay_mapped: bool
 ) -> ClientTable:
-    """Return the complete table on one rank or on all ranks, and `table` on the others.
+    """Gather the client states of all ranks into one complete table, as for a checkpoint.
 
     Args:
-        table: This rank's table.
+        table: The states of this rank's clients.
         target: The rank that receives the states; None for all.
         file: Stores the received states, unless they are small or its disk is nearly full.
-        stay_mapped: See `Block.spilled`; only a checkpoint may have mapped blocks without it.
+        stay_mapped: Whether states in `file` are marked as offloaded, so that they stay on disk
+            when the table is copied. False is allowed only for a table that is just written to a
+            checkpoint.
+
+    Returns:
+        The complete table on a receiving rank, and `table` unchanged on the others.
     """
     shares = gather_values(list_stored_clients(table))
     pieces = _exchange_states(table, shares, table.ranks, target)
@@ -115,7 +131,14 @@ def collect_states(
 def _exchange_states(
     table: ClientTable, shares: list[IntArray], ranks: Ranks, target: int | None
 ) -> Iterator[StateChunk]:
-    """Let each rank send the states of its share; yield those that arrive from other ranks."""
+    """Send every rank's client states to the rank `target`, or to all ranks if it is None.
+
+    `shares` holds, for each rank, the ids of the clients whose states it sends from its `table`.
+    All ranks must exhaust this generator.
+
+    Yields:
+        The chunks (client ids, states) that this rank receives from other ranks.
+    """
     for source, ids in enumerate(shares):
         if source == target:
             continue
@@ -127,7 +150,11 @@ def _exchange_states(
 def _transfer_states(
     table: ClientTable, ids: IntArray, ranks: Ranks, source: int, target: int | None
 ) -> Iterator[StateChunk]:
-    """Send states to one rank, or to all if `target` is None; yield them there, on the CPU."""
+    """Send the states of the clients `ids` from the rank `source` to `target` (None: all ranks).
+
+    A receiving rank yields chunks (client ids, states on the CPU). Other ranks yield nothing, but
+    the sender must still exhaust the generator.
+    """
     if target is not None and ranks.rank not in (source, target):
         return
     chunk_size = 1 if table.has_large_states else count_rows_per_block(table.state_nbytes // 4)
@@ -142,7 +169,11 @@ def _transfer_states(
 def _store_state_chunks(
     table: ClientTable, pieces: Iterable[StateChunk], spill: str | None, pool: BufferPool
 ) -> ClientTable:
-    """Return the table with these states written to it; on disk if `spill` names a folder."""
+    """Write chunks (client ids, states) to a table of client states, and return the new table.
+
+    The states are offloaded to disk if `spill` names a folder. Otherwise `pool` provides the memory
+    for large states.
+    """
     writer = TableWriter(table, spill, pool)
     for ids, states in pieces:
         writer.put(ids, _copy_to_table_device(states, table))
@@ -150,5 +181,8 @@ def _store_state_chunks(
 
 
 def _copy_to_table_device(states: Tree, table: ClientTable) -> Tree:
-    """Return a copy of states on the table's device, which is not mapped from a checkpoint."""
+    """Return a copy of client states on the device of the table.
+
+    They are copied even on the same device, since they may be memory-mapped from a checkpoint.
+    """
     return tree_map(lambda t, fresh: t.to(fresh.device, copy=True), states, table.fresh)

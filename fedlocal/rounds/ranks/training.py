@@ -24,12 +24,13 @@ from fedlocal.vectors.trees import Tree
 def train_share(
     sim: Simulation, population: RankPopulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
-    """Train this rank's share of the cohort, and exchange the uploads with the other ranks.
+    """Train the round's clients that belong to this rank, and exchange uploads with all ranks.
 
     All ranks must call this together.
 
     Returns:
-        The new client states, and the answers of the whole cohort, which are equal on all ranks.
+        This rank's updated table of client states, and the replies of all clients of the round. The
+        replies are the same on every rank.
     """
     ranks = population.ranks
     members = plan.members
@@ -73,10 +74,18 @@ def _create_uploads(
     shares: list[IntArray],
     local_choices: Tree,
 ) -> RankUploads:
-    """Create the collector that exchanges a round's uploads, as encoded messages or as sums.
+    """Create the object that collects a round's client uploads and exchanges them between ranks.
 
-    `shares` are the cohort indices of each rank's members. `local_choices` says which global model
-    each of this rank's members has chosen, if clients choose one.
+    It either all-gathers the encoded updates, or all-reduces their sums.
+
+    Args:
+        sim: The run.
+        population: The clients, divided between the ranks.
+        state: State of the run before the round.
+        plan: Plan of the round.
+        shares: For each rank, the indices in `plan.members` of the clients that it trains.
+        local_choices: Index of the global model that each of this rank's clients has chosen; ()
+            unless clients choose among several models.
     """
     if sim.once(list_single_update_readers):
         return EncodedMessages(sim, plan, sums=None, population=population, shares=shares)

@@ -25,9 +25,10 @@ from fedlocal.vectors.trees import Tree, take
 
 
 class RankUploads(ABC):
-    """Collects this rank's uploads in one round, and exchanges them with the other ranks.
+    """Collects the uploads of this rank's clients in a round, and exchanges them with all ranks.
 
-    In all methods, `rows` [n] are indices in this rank's share of the cohort.
+    In all methods, `rows` [n] are indices among the clients that this rank trains, and noise means
+    the uniform random numbers that the compressor used for encoding.
     """
 
     @abstractmethod

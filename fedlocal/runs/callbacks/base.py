@@ -77,7 +77,11 @@ class Snapshot:
 
 
 def get_stored_progress(run: Snapshot) -> Progress:
-    """Return a snapshot's progress without expanding its deduplicated tensors (`SharedRows`)."""
+    """Return the run's state and history up to a snapshot's round, as the run stores them.
+
+    Unlike `Snapshot.progress`, this does not expand deduplicated tensors (`SharedRows`) to one row
+    per client, and so saves memory.
+    """
     progress = run._progress
     return progress._replace(
         history=progress.history[: run.round], records=progress.records[: run.round]
@@ -85,7 +89,7 @@ def get_stored_progress(run: Snapshot) -> Progress:
 
 
 def get_trainer(run: Snapshot) -> Trainer:
-    """Return the trainer of a snapshot's run."""
+    """Return the `Trainer` that computes the rounds of the run that this snapshot shows."""
     return run._trainer
 
 
@@ -196,8 +200,8 @@ def check_callbacks(callbacks: Any) -> list[Any]:
             raise ValueError(f"callbacks: {name} is a class; make an object: {name}()")
         if not any(callable(getattr(callback, method, None)) for method in CALLBACK_METHODS):
             raise ValueError(
-                f"callbacks: {name} has none of the methods {', '.join(CALLBACK_METHODS)}; for a function of"
-                " each row use on_round="
+                f"callbacks: {name} has none of the methods {', '.join(CALLBACK_METHODS)}; for a"
+                " function of each row use on_round="
             )
         every = getattr(callback, "every", 1)
         if not isinstance(every, int) or every < 1:

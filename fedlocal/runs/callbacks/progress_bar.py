@@ -102,9 +102,10 @@ class ProgressBar(Callback):
 
 
 class ProgressLog(Callback):
-    """Prints a log line when a round ends, unless the previous line was printed recently.
+    """Callback that prints a run's progress as occasional plain lines, for output to a log.
 
-    Among concurrent runs, as in a stacked sweep, only the first prints, on behalf of all.
+    A line follows a round unless the previous line was printed recently. If several runs are active
+    in the process, only the first prints, and mentions the number of others.
     """
 
     _active_logs: ClassVar[list["ProgressLog"]] = []
@@ -132,7 +133,8 @@ class ProgressLog(Callback):
         if not run.is_finished and now - self._last_print_time >= min_interval:
             self._last_print_time = now
             self._print_line(
-                f"round {run.round}/{run.rounds}  {format_round_metrics(run.row)}  {format_round_speed(run.row)}"
+                f"round {run.round}/{run.rounds}  {format_round_metrics(run.row)}"
+                f"  {format_round_speed(run.row)}"
             )
 
     def on_end(self, run: Snapshot) -> None:
@@ -148,7 +150,10 @@ class ProgressLog(Callback):
 
 
 class NotebookLine(Callback):
-    """Shows one line of text in a notebook, which stays when the run is over."""
+    """Callback that shows the current round and its metrics as one updating line in a notebook.
+
+    The line stays visible when the run is over.
+    """
 
     def __init__(self) -> None:
         from IPython.display import display
@@ -185,8 +190,10 @@ def format_round_metrics(row: dict[str, Any], short: bool = False) -> str:
 def format_round_speed(row: dict[str, Any]) -> str:
     """Return the measured speed: rounds per second, or seconds per round for a slow run.
 
-    >>> format_round_speed({"round": 5, "wall_seconds": 2.0}), format_round_speed({"round": 2, "wall_seconds": 90.0})
-    ('2.5 rounds/s', '45.0 s/round')
+    >>> format_round_speed({"round": 5, "wall_seconds": 2.0})
+    '2.5 rounds/s'
+    >>> format_round_speed({"round": 2, "wall_seconds": 90.0})
+    '45.0 s/round'
     """
     speed = row["round"] / max(row["wall_seconds"], 1e-9)
     return f"{1 / speed:.1f} s/round" if 0 < speed < 1 else f"{speed:.1f} rounds/s"

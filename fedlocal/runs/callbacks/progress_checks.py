@@ -32,10 +32,10 @@ TIME_UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 
 
 class LossCheck(Callback):
-    """Warns once when the clients' loss diverges (`Guard.loss`).
+    """Callback that warns once if the clients' training loss grows too large or is not finite.
 
     Attributes:
-        limit: Largest multiple of the first round's loss.
+        limit: Largest multiple of the first round's loss that gives no warning (`Guard.loss`).
     """
 
     def __init__(self, limit: float) -> None:
@@ -95,7 +95,7 @@ class PersonalLossCheck(Callback):
 
 
 class NoReplyCheck(Callback):
-    """Warns when no client has answered in the first rounds.
+    """Callback that warns if no client update was aggregated in any of the first `every` rounds.
 
     Attributes:
         every: Number of those rounds. A single round without a reply is normal if few clients take
@@ -129,9 +129,10 @@ class StepsCheck(Callback):
 
 
 class ArrivalOrderCheck(Callback):
-    """Warns if the arrival order that an asynchronous run replays is too short.
+    """Callback that warns if an asynchronous replay runs out of recorded updates too early.
 
-    The order is too short if it ends before the run reaches its goal or the requested local steps.
+    Such a run applies client updates in the order that an earlier run recorded. The warning appears
+    if the recording ends before the run reaches its goal or the requested local steps.
     """
 
     def on_round(self, run: Snapshot) -> None:
@@ -153,13 +154,20 @@ class ArrivalOrderCheck(Callback):
 
 
 def has_short_arrival_order(trainer: Trainer) -> bool:
-    """Return whether a run replays a stored arrival order with fewer rounds than requested."""
+    """Return whether an asynchronous run replays a recording with fewer rounds than requested.
+
+    The recording holds the order in which client updates arrived in an earlier run.
+    """
     clock = trainer.sim.clock if isinstance(trainer, SlotTrainer) else None
     return isinstance(clock, StoredClock) and clock.is_too_short
 
 
 def warn_of_missed_budget(budget: CostBudget, history: list[Row]) -> None:
-    """Warn if a finished run ended before it spent its cost budget, or continued beyond it."""
+    """Warn if a finished run ended before it spent its cost budget, or continued beyond it.
+
+    The budget limits a cumulative cost, such as bytes or simulated time, which is read from the
+    per-round metrics `history`.
+    """
     costs = [row[budget.column] for row in history[-2:]]
     if costs and not budget.is_spent(costs[-1]):
         print_warning(
@@ -188,7 +196,10 @@ def create_progress_checks(limit: float) -> list[Callback]:
 
 
 class _Times(NamedTuple):
-    """The timing fields of a `RunState`; the whole state would keep its models in memory."""
+    """A run's completed rounds, its wall-clock seconds, and how many of these went to evaluation.
+
+    They are copied from a `RunState`, because keeping the state would keep its models in memory.
+    """
 
     round_index: int
     wall_seconds: float
@@ -250,7 +261,7 @@ class DurationEstimator(Callback):
 
 
 def _get_times(run: Snapshot) -> _Times:
-    """Return the timing fields of a snapshot's state."""
+    """Return a snapshot's completed rounds, total wall-clock seconds and evaluation seconds."""
     state = get_stored_progress(run).state
     return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
 
@@ -261,9 +272,11 @@ def _subtract_evaluation_time(times: _Times) -> float:
 
 
 def format_rounded_duration(seconds: float) -> str:
-    """Format a duration in its largest unit, rounded to halves below 5 minutes, hours or days.
+    """Format a duration roughly, in the largest unit that fits: days, hours, minutes or seconds.
 
-    >>> format_rounded_duration(44), format_rounded_duration(89), format_rounded_duration(700), format_rounded_duration(9000)
+    Fewer than 5 minutes, hours or days are rounded to halves, and all else to whole numbers.
+
+    >>> tuple(map(format_rounded_duration, (44, 89, 700, 9000)))
     ('44 seconds', '1.5 minutes', '12 minutes', '2.5 hours')
     """
     unit, size = next((unit, size) for unit, size in TIME_UNITS if seconds >= size or size == 1)
@@ -275,7 +288,8 @@ def format_rounded_duration(seconds: float) -> str:
 class ValueChangeCheck(Callback):
     """Detects that another callback changed a Python value that the model or the loss reads.
 
-    The run then stops tracing and padding its local steps, so that the new value takes effect.
+    A traced training step would keep using the old value. So the run then executes its local steps
+    eagerly and without padded batches, and the new value takes effect.
     """
 
     def __init__(self, changes: ChangeDetector) -> None:
@@ -289,7 +303,11 @@ class ValueChangeCheck(Callback):
 
 
 def list_snapshot_keepers(callbacks: Iterable[object]) -> list[str]:
-    """Return the class names of the user's callbacks that may keep a `Snapshot` of a round."""
+    """Return the class names of the user's callbacks that may keep a `Snapshot` of a round.
+
+    These are all callbacks except `OnRound` and `ValueChangeCheck`. If there are any, the run must
+    not free the client states of earlier rounds, which a kept snapshot can still read.
+    """
     return [
         type(callback).__name__
         for callback in callbacks

@@ -11,9 +11,15 @@ _CORRECTED_IN = (0, 8)
 def describe_batch_correction(
     sim: AnySimulation, version: str | None, last_round: int
 ) -> list[str]:
-    """Return a warning for each fix of 0.8 to batched evaluation that may change a run's metrics.
+    """Return warnings that a run saved before fedlocal 0.8 may score differently once resumed.
 
-    `version` is the version of fedlocal that wrote the checkpoint, or None for a new run.
+    Version 0.8 fixed how evaluations split data into batches and combine the results. There is one
+    warning for each fix that may affect this run, and none if the run is finished.
+
+    Args:
+        sim: The run.
+        version: Version of fedlocal that wrote the checkpoint; None for a new run.
+        last_round: Number of rounds that the checkpoint has completed.
     """
     if (
         version is None

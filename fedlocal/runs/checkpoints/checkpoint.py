@@ -126,7 +126,10 @@ def save_checkpoint(
 
 
 class _NotifyingFile(BufferedWriter):
-    """A new file that calls a function after each large write."""
+    """A binary output file that calls `notify` after each write of at least `LARGE_WRITE_BYTES`.
+
+    This lets the caller of `torch.save` free memory after each large tensor.
+    """
 
     def __init__(self, path: Path, notify: Callable[[], None]) -> None:
         super().__init__(FileIO(path, "w"))
@@ -142,10 +145,11 @@ class _NotifyingFile(BufferedWriter):
 def load_checkpoint(
     folder: Path, device: torch.device, maps_clients: bool = False
 ) -> Checkpoint | None:
-    """Load the folder's checkpoint, None if there is none. No code of the file is run.
+    """Load the folder's checkpoint onto `device`; return None if the folder has none.
 
-    Client states that were offloaded to disk stay memory-mapped while they are in use, and with
-    `maps_clients` all client states do.
+    Loading never executes code from the file. Client states that the run had offloaded to disk stay
+    memory-mapped instead of being copied. If `maps_clients` is true, all client states stay
+    memory-mapped.
 
     Raises:
         ValueError: The file is damaged, or a later version of the package has written it.
@@ -165,7 +169,11 @@ def load_checkpoint(
 
 
 def _mark_table_offloaded(table: Any) -> Any:
-    """Mark the blocks of a client table as offloaded, so that they stay memory-mapped."""
+    """Return a `ClientTable` with all of its client states marked as offloaded to disk.
+
+    Such states stay memory-mapped from the checkpoint instead of being copied into memory. A value
+    of any other type is returned unchanged.
+    """
     if not isinstance(table, ClientTable):
         # The checkpoint of another kind of run, which the caller refuses.
         return table
@@ -188,7 +196,10 @@ def copy_progress(progress: Progress, device: torch.device) -> Progress:
 
 
 def _read_checkpoint(path: Path) -> Checkpoint:
-    """Read a checkpoint of plain values, with its tensors memory-mapped except on Windows."""
+    """Read a checkpoint file in the current format, with `torch.load(weights_only=True)`.
+
+    The state's tensors are on the CPU, and memory-mapped from the file except on Windows.
+    """
     # On Windows, a tensor that is mapped would keep the next checkpoint from replacing the file.
     plain = torch.load(path, map_location="cpu", mmap=not is_windows(), weights_only=True)
     check_format(path, plain.get("format", 0))
@@ -204,7 +215,10 @@ def _read_checkpoint(path: Path) -> Checkpoint:
 
 
 def _read_pickled_checkpoint(path: Path) -> Checkpoint:
-    """Read a checkpoint in the legacy pickle format; the result has empty digests."""
+    """Read a checkpoint file in the legacy pickle format.
+
+    In the returned `identity`, the digests of the run's settings and data are empty strings.
+    """
     _, progress = from_plain(read_pickled(path))
     return Checkpoint(Identity(run="", data="", threads=torch.get_num_threads()), progress)
 

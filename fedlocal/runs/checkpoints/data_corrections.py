@@ -18,14 +18,19 @@ from fedlocal.utils.formats import parse_release
 
 
 def is_saved_before_0_7(saved: Identity | None) -> bool:
-    """Return whether a version before 0.7 has written a checkpoint."""
+    """Return whether the checkpoint with the identity `saved` was written before fedlocal 0.7.
+
+    The result is False if `saved` is None, which means that there is no checkpoint.
+    """
     return saved is not None and parse_release(saved.version) < CORRECTED_IN
 
 
 def list_fixed_seeding_bugs(sim: AnySimulation, saved: Identity, current: Identity) -> list[str]:
     """Describe the seeding bugs before version 0.7 that affect a resumed run's data transforms.
 
-    Their fixes change the examples, and so perhaps the data digest.
+    `saved` identifies the run in the checkpoint, and `current` the run that resumes it. The fixes
+    change the examples, and so may explain why their data digests differ. The list is empty for a
+    checkpoint of 0.7 or later.
     """
     if not is_saved_before_0_7(saved):
         return []
@@ -55,7 +60,11 @@ def has_corrected_batches(sim: MethodSimulation) -> bool:
 
 
 def digest_first_examples(examples: LazyExamples) -> str:
-    """Hash the sizes and first examples of lazy datasets, as 0.6 did for a `fedlocal.Method`."""
+    """Return a SHA-256 digest of the size and the first example of each lazily loaded dataset.
+
+    Version 0.6 identified the data of a `fedlocal.Method` run in this way, so the digest is needed
+    to resume its checkpoints.
+    """
     workers = max((loader.num_workers for loader in examples.loaders), default=0)
     requests = [BatchRequest(np.array([start])) for start in examples.starts[:-1]]
     parts = [*_describe_values([*Prefetcher(examples, workers).iterate(requests)])]
@@ -63,7 +72,11 @@ def digest_first_examples(examples: LazyExamples) -> str:
 
 
 def _describe_values(value: Any) -> Iterator[str]:
-    """Yield a text for each leaf of a nested batch: its value if it is plain, else its class."""
+    """Yield a string for each leaf of a nested batch, as input to a digest of the data.
+
+    Numbers, strings and dense tensors are described by their value, and other objects by their
+    class.
+    """
     if isinstance(value, dict) or (isinstance(value, tuple | list) and not hasattr(value, "to")):
         parts = value.values() if isinstance(value, dict) else value
         for part in parts:

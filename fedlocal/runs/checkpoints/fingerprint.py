@@ -47,7 +47,7 @@ class Identity(NamedTuple):
         run: Digest of model, strategy, loss, cohorts, clock and extensions, which may differ
             between versions for the same run.
         data: Digest of all examples; "" for none.
-        threads: Number of threads, on which the rounding of some products depends.
+        threads: Number of torch threads, on which the rounding of some matrix products depends.
         version: Version of fedlocal, since 0.6 with the digest of its code; checkpoints without a
             version are of 0.1.0.
     """
@@ -69,9 +69,11 @@ class Identity(NamedTuple):
 
 
 def _can_compare_run_digests(saved_version: str, current_version: str) -> bool:
-    """Return whether unequal `Identity.run` digests of two versions mean unequal runs.
+    """Return whether the settings digests (`Identity.run`) of two fedlocal versions are comparable.
 
-    A later commit may describe the same run differently. Uncommitted edits get no such allowance.
+    Another version may hash the same settings differently, so a mismatch would prove nothing. The
+    digests count as comparable if the versions are identical, or if only their source digests
+    differ and the current code has uncommitted edits.
     """
     if saved_version == current_version:
         return True
@@ -83,11 +85,14 @@ def _can_compare_run_digests(saved_version: str, current_version: str) -> bool:
 def digest_with_partition(
     arrays: Sequence[Tensor | NDArray[Any]], clients: Clients, by_scans: bool
 ) -> str:
-    """Return the digest of arrays and of the examples that each client holds.
+    """Return a SHA-256 digest of the data arrays and of the assignment of examples to clients.
 
-    With `by_scans`, the first two arrays (the clients' inputs and targets) are represented by
-    their fingerprints if they are windows of token files. Another partition then needs no further
-    pass over the files.
+    Args:
+        arrays: The data, beginning with the clients' inputs and targets.
+        clients: The partition of the examples.
+        by_scans: Whether inputs and targets that are read lazily from token files are represented
+            by their fingerprints instead of their values. Hashing another partition then needs no
+            further pass over the files.
     """
     uses_scans = by_scans and clients.here is None
     fingerprints = [*map(fingerprint_windows, arrays[:2])] if uses_scans else [None]
@@ -121,9 +126,10 @@ def _sha256(parts: Iterable[bytes | memoryview]) -> str:
 
 
 def _iter_array_bytes(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryview]:
-    """Yield the dtype and shape of an array, and then its values, some rows at a time.
+    """Yield the bytes to hash for an array: its dtype and shape, then its values in blocks of rows.
 
-    Windows of a text share their memory or stay in their file, and a copy would not fit.
+    Blocks avoid a full copy, which might not fit in memory for overlapping or file-backed text
+    windows. Streamed inputs yield only their fingerprint.
     """
     if isinstance(array, StreamedInputs):
         yield array.fingerprint.encode()
@@ -140,7 +146,11 @@ def _iter_array_bytes(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryvi
 
 
 def _iter_partition_bytes(clients: Clients) -> Iterator[bytes | memoryview]:
-    """Yield the bytes of all chunks as one array, each chunk prefixed with its length."""
+    """Yield the bytes to hash for the assignment of examples to clients.
+
+    They are those of one flat array that joins all clients' arrays of example indices, each
+    prefixed with its length.
+    """
     chunks = [chunk for client_chunks in clients.chunks for chunk in client_chunks]
     dtype = np.result_type(*{chunk.dtype for chunk in chunks})
     yield f"{dtype}{(len(chunks) + sum(map(len, chunks)),)}".encode()

@@ -14,7 +14,10 @@ _RECORD_PREFIX = "record:"
 
 
 def has_record_digest(saved: Identity) -> bool:
-    """Return whether a checkpoint's settings digest derives from a `RunRecord` (since format 7)."""
+    """Return whether a checkpoint's settings digest uses the current scheme, not the legacy one.
+
+    Since checkpoint format 7, the digest is computed from the settings in the run's `RunRecord`.
+    """
     return saved.run.startswith(_RECORD_PREFIX)
 
 

@@ -14,10 +14,11 @@ from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 
 def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
-    """Return a state from before version 0.7 with the model buffers that it did not store.
+    """Add the model buffers that a run state saved before fedlocal 0.7 lacks, and return the state.
 
-    Those versions treated `Writes.late_buffers` as constant. Their initial values are inserted into
-    each buffer vector of the server and the clients.
+    A late buffer keeps its value in the model's first call, but may change afterward. Those
+    versions treated it as constant and did not store it. Its initial value is inserted into each
+    flat buffer vector of the server and the clients.
     """
     if not get_writes(sim.objective.model).late_buffers:
         return state
@@ -39,7 +40,11 @@ def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
 def _extend_client_buffers(
     sim: Simulation, states: ClientState, *leading_shape: int
 ) -> ClientState:
-    """Add the missing buffers to the clients' personal parts and personalized models."""
+    """Return client states with initial values for the model buffers that 0.6 and earlier omitted.
+
+    Both a client's personal buffers and those of its personalized model are extended.
+    `leading_shape` is the number of clients for stacked states, and empty for a single state.
+    """
     fresh = sim.init_client_state()
     if is_present(fresh.personal.buffers):
         states = states._replace(personal=_extend_buffers(sim, states.personal, *leading_shape))
@@ -50,9 +55,11 @@ def _extend_client_buffers(
 
 
 def _extend_buffers(sim: Simulation, holder: Any, *leading_shape: int) -> Tree:
-    """Return the named tuple `holder` with the missing buffers inserted into its field `buffers`.
+    """Return the named tuple `holder` with the model buffers that checkpoints before 0.7 omitted.
 
-    The field is a tensor [*leading_shape, B], or () if no buffer was stored.
+    Their initial values are inserted into `holder.buffers`, which is a tensor [*leading_shape, B]
+    of flattened buffers, or () if none was stored. If its size does not fit the model, `holder` is
+    returned unchanged.
     """
     spec = sim.objective.layout.buffers
     missing_names = get_writes(sim.objective.model).late_buffers

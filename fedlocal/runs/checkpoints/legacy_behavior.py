@@ -37,7 +37,11 @@ _BUG_TEMPLATE = "a fault of versions before 0.6: {}; run again in a new folder t
 
 
 def _drop_no_corrections(component: Any) -> Any:
-    """Remove subclasses of `NoCorrection` from a `Chain`, as versions before 0.6 did."""
+    """Return a `Chain` of gradient corrections without its members that subclass `NoCorrection`.
+
+    Versions before 0.6 dropped these members by mistake, and a resumed run of such a version keeps
+    that behavior. Other components are returned unchanged.
+    """
     if not isinstance(component, Chain):
         return component
     kept = [member for member in component.parts if not isinstance(member, NoCorrection)]
@@ -45,7 +49,12 @@ def _drop_no_corrections(component: Any) -> Any:
 
 
 def _restore_legacy_decoding(owner: Any) -> Any:
-    """Restore the legacy decoding of the compressors directly in a strategy or `Mixing`."""
+    """Return a strategy or aggregation rule whose compressors decode as they did before 0.6.
+
+    The server then used an inherited `decode_rows` even if a compressor's subclass overrode
+    `decode`. Only compressors that `owner` holds directly are changed. An `owner` of any other type
+    is returned unchanged.
+    """
     # A compressor that wraps another one has always called its `decode`.
     if not isinstance(owner, Strategy | Mixing):
         return owner
@@ -55,7 +64,9 @@ def _restore_legacy_decoding(owner: Any) -> Any:
 def _inherit_decode_rows(component: Any) -> Any:
     """Return a compressor that uses its base class's `decode_rows`, as it did before 0.6.
 
-    This undoes `Compressor.__init_subclass__`. Other components are returned unchanged.
+    Since 0.6, `Compressor.__init_subclass__` makes this batched decoding follow a subclass's own
+    `decode`. That is undone on a copy, so that an old run resumes with the same results. Unaffected
+    components are returned unchanged.
     """
     if not isinstance(component, Compressor) or "decode_rows" in vars(component):
         return component
@@ -70,12 +81,19 @@ def _inherit_decode_rows(component: Any) -> Any:
 
 
 def _restore_legacy_default(component: Any) -> Any:
-    """Return a component with its legacy default, if a later version has replaced that default."""
+    """Return the earlier default of a strategy component that became the default in version 0.6.
+
+    An old run thus resumes with the component that it began with. A component that does not
+    implement `ReplacesDefault` is returned unchanged.
+    """
     return component.restore_former() if isinstance(component, ReplacesDefault) else component
 
 
 class _Behavior(NamedTuple):
-    """A behavior that components had before version 0.6, and that their stored runs keep.
+    """A bug of strategy components that version 0.6 fixed, and how to restore it for older runs.
+
+    A run that began with this behavior keeps it when it resumes, so that its rounds stay
+    consistent.
 
     Attributes:
         since: First release with the behavior, as (major, minor).
@@ -108,7 +126,9 @@ _BEHAVIORS = {
 def keep_legacy_behavior(
     sim: Simulation, state: RunState | None, version: str | None
 ) -> tuple[Simulation, RunState, list[str]]:
-    """Give a run that began before version 0.6 the component behaviors that it began with.
+    """Restore the bugs that fedlocal 0.6 fixed for an older run, so that it resumes consistently.
+
+    The restored behaviors are recorded in the run's state, where later resumes find them.
 
     Args:
         sim: The run as it was built.
@@ -150,7 +170,10 @@ def keep_legacy_behavior(
 
 
 def _describe_kept_behaviors(state: RunState) -> list[str]:
-    """Return a warning for each legacy behavior that a state records."""
+    """Return a warning for each bug of versions before 0.6 that a resumed run deliberately keeps.
+
+    `state.extensions` records which bugs these are.
+    """
     faults = {key: behavior.description for key, behavior in _BEHAVIORS.items()}
     faults[LEGACY_COUNT] = "reports and broadcasts are not counted as messages of a server"
     return [
@@ -159,7 +182,11 @@ def _describe_kept_behaviors(state: RunState) -> list[str]:
 
 
 def restore_legacy_behavior(sim: Simulation, keys: Container[str]) -> Simulation:
-    """Return the simulation with the legacy behaviors that these keys of `_BEHAVIORS` name."""
+    """Return the simulation with some behaviors of versions before 0.6 restored in its components.
+
+    `keys` names the behaviors, such as "legacy decode"; keys that are not in `_BEHAVIORS` are
+    ignored. This lets an old run resume as it began.
+    """
     for key, behavior in _BEHAVIORS.items():
         if key in keys:
             sim = _map_components(sim, behavior.restore)
@@ -167,7 +194,11 @@ def restore_legacy_behavior(sim: Simulation, keys: Container[str]) -> Simulation
 
 
 def restore_legacy_clock(sim: Simulation, progress: Progress) -> Simulation:
-    """Return the simulation with the simulated-time rules of the version that began the run."""
+    """Return the simulation with the simulated-time rules of the version that began the run.
+
+    Before 0.4, steps on larger mini-batches took no longer, and any strategy could overlap its
+    messages with its steps. A warning is logged if restoring these rules changes the simulation.
+    """
     if progress.state.present_clock:
         return sim
     original = sim
@@ -201,7 +232,12 @@ def _map_components(sim: Simulation, function: Callable[[Any], Any]) -> Simulati
 
 
 def _find_unrepeatable_behavior(sim: Simulation, is_stacked: bool) -> Iterator[str]:
-    """Describe the legacy behaviors that depend on values which no checkpoint has stored."""
+    """Yield a phrase for each bug of versions before 0.6 that this run cannot keep when it resumes.
+
+    These bugs depended on values that no checkpoint stores, such as a model's caches, so the
+    results may change. `is_stacked` says whether the run trains in one batch with other runs of a
+    sweep.
+    """
     if isinstance(sim.objective, CopyingObjective):
         yield "scores and the best round use values that the model cached in its first evaluation"
     custom = [
@@ -220,7 +256,11 @@ def _find_unrepeatable_behavior(sim: Simulation, is_stacked: bool) -> Iterator[s
 
 
 def _has_uncompared_values(component: Component) -> bool:
-    """Return whether a component has values that earlier stacked sweeps did not compare."""
+    """Return whether a component holds an `nn.Module`, or an attribute that is no dataclass field.
+
+    Before 0.6, sweeps that trained several runs in one batch ignored such values when they compared
+    components, and so could wrongly share one component between the runs.
+    """
     names = {field.name for field in fields(component)}
     return any(
         name not in names or isinstance(value, nn.Module) for name, value in vars(component).items()

@@ -40,7 +40,9 @@ _PLAIN_TYPES = (bool, int, float, str, range, torch.dtype, np.dtype)
 def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
     """Return the settings digest (`Identity.run`) as `version` of fedlocal computed it.
 
-    It equals the stored digest only if no repr has changed since that version.
+    It is used to check that a checkpoint of format 6 or earlier belongs to this run. It hashes the
+    reprs of the settings, so it matches the stored digest only if none has changed since that
+    version.
     """
     if isinstance(sim, MethodSimulation):
         return _digest_repr(_describe_method_settings(sim))
@@ -58,13 +60,19 @@ def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
 
 
 def _digest_run(sim: Simulation, version: str) -> str:
-    """Return the legacy digest of the version, strategy, model and training settings."""
+    """Hash the fedlocal version, strategy, model and training settings as old checkpoints did.
+
+    The result is one part of the settings digest in checkpoints of format 6 or earlier.
+    """
     parts = [_describe_part(name, part) for name, part in _list_run_parts(sim).items()]
     return _digest_repr((version, *parts))
 
 
 def _list_run_parts(sim: Simulation) -> dict[str, Any]:
-    """Return the settings and tensors that the legacy digest covers, by name and in its order."""
+    """Return by name the settings and tensors that checkpoints of format 6 or earlier hashed.
+
+    The entries are in the order in which they were hashed.
+    """
     objective = sim.objective
     local_parts = zip(_LOCAL_PART_NAMES, sim.initial_parts, strict=True)
     optional = {
@@ -96,7 +104,11 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
 
 
 def _describe_part(name: str, part: Any) -> Any:
-    """Return the value that represents one named setting or tensor in the legacy digest."""
+    """Return the value whose repr old checkpoints hashed for the setting or tensor `part`.
+
+    If `name` denotes one of the model's tensors, the value is a string with the tensor's SHA-256
+    digest. Any other setting is returned unchanged.
+    """
     if name == _INITIAL_WEIGHTS:
         return params_sha256(part)
     if name.startswith(_FROZEN_PREFIX):
@@ -105,7 +117,10 @@ def _describe_part(name: str, part: Any) -> Any:
 
 
 def _describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
-    """Return a text for each setting of a `fedlocal.Method`'s run that affects its results."""
+    """Return the settings that affect the results of a `fedlocal.Method` run, as strings by name.
+
+    Checkpoints of format 6 or earlier identified their run by these strings.
+    """
     tensors, frozen = _read_initial_model_state(sim)
     return _format_method_settings(sim, _digest_repr((describe_value(tensors), frozen))[:12])
 
@@ -120,7 +135,10 @@ def _read_initial_model_state(sim: MethodSimulation) -> tuple[dict[str, Any], li
 
 
 def _format_method_settings(sim: MethodSimulation, model_digest: str) -> dict[str, str]:
-    """Return the texts of a `fedlocal.Method`'s settings, given the digest of its initial model."""
+    """Format the settings of a `fedlocal.Method` run as the strings that old checkpoints stored.
+
+    The result maps setting names to strings, with `model_digest` as the entry "initial model".
+    """
     method = sim.method
     data = sim.data
     loaders = sim.clients.options if isinstance(sim.clients, LoaderClients) else ()
@@ -152,9 +170,10 @@ def _format_method_settings(sim: MethodSimulation, model_digest: str) -> dict[st
 
 
 def find_changed_settings(checkpoint_folder: Path, sim: AnySimulation) -> list[str]:
-    """Return "key: old -> new" for each setting that differs from the legacy settings file.
+    """Return "key: old -> new" for each setting of `sim` that differs from an old checkpoint's.
 
-    The list is empty if the folder has no such file.
+    The old values come from the JSON settings file next to a checkpoint of format 6 or earlier. The
+    list is empty if the folder has no such file.
 
     Raises:
         ValueError: The file is damaged.
@@ -172,7 +191,11 @@ def find_changed_settings(checkpoint_folder: Path, sim: AnySimulation) -> list[s
 
 
 def _describe_settings(sim: AnySimulation) -> dict[str, str]:
-    """Return the text of each setting by dotted key, as the legacy settings file stores it."""
+    """Return a run's settings as strings by dotted key, such as "strategy.inner".
+
+    They have the form of the settings file next to a checkpoint of format 6 or earlier, with which
+    they are compared.
+    """
     if isinstance(sim, MethodSimulation):
         return _describe_method_settings(sim)
     objective = sim.objective
@@ -193,7 +216,11 @@ def _describe_settings(sim: AnySimulation) -> dict[str, str]:
 
 
 def _flatten_setting(key: str, value: Any) -> Iterator[tuple[str, str]]:
-    """Yield the classes and plain values in a value and its fields, by their dotted keys."""
+    """Flatten the nested setting `value` into (dotted key, string) pairs, with `key` as the prefix.
+
+    A number, string or None yields its text. A dataclass yields its class path and then the fields
+    of its repr, and a list or tuple yields its items. Other values are skipped.
+    """
     if value is None or isinstance(value, int | float | str):
         yield key, str(value)
     elif is_dataclass(value):
@@ -207,7 +234,11 @@ def _flatten_setting(key: str, value: Any) -> Iterator[tuple[str, str]]:
 
 
 def _describe_shared_loss(loss: Any, origin: DataOrigin) -> str:
-    """Return a stable description of the loss, or "" if only the remote sites know the loss."""
+    """Describe the loss by a string that is the same in every process, for the settings digest.
+
+    The result is "" in a deployment with `dataset.structured=true` (`origin.is_structured`), where
+    only the remote clients know the loss.
+    """
     return "" if origin.is_structured else describe_value(loss)
 
 
@@ -219,8 +250,9 @@ def _describe_forward(task: Task | None) -> dict[str, str]:
 def describe_value(value: Any) -> str:
     """Describe a loss or a setting by a string that is the same in every process.
 
-    A function is its module and name with bound keywords; a module its class, settings and tensors;
-    a plain value its repr; anything else its class.
+    A function is described by its dotted path and bound arguments, a tensor or array by its dtype,
+    shape and digest, and a plain value by its repr. Containers are described by their items, and
+    other objects by their class and attributes, including a module's tensors.
 
     >>> from fedlocal.objective.losses import cross_entropy
     >>> describe_value(partial(cross_entropy, margin=2))

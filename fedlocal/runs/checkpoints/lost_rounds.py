@@ -26,8 +26,10 @@ def find_next_checkpoint(completed_rounds: int, every: int, last_round: int) -> 
 def bound_next_checkpoint(completed_rounds: int, last_round: int) -> int:
     """Return an upper bound on the round of the next checkpoint, if the schedule is unknown.
 
-    The process saved after `completed_rounds` either because a signal stopped it, or because its
-    checkpoint interval divides that number.
+    This bounds how far an interrupted process got after its checkpoint at `completed_rounds`.
+    Either a signal stopped it there, or its checkpoint interval divides that number. So the bound
+    is twice `completed_rounds`, but at most `last_round`; with no completed round it is
+    `last_round`.
 
     >>> bound_next_checkpoint(6, 16), bound_next_checkpoint(12, 16)
     (12, 16)
@@ -36,7 +38,10 @@ def bound_next_checkpoint(completed_rounds: int, last_round: int) -> int:
 
 
 def count_rounds_in_metrics(folder: Path) -> int:
-    """Return the number of rounds in metrics.csv, whose last row may be incomplete."""
+    """Count the rounds in a run folder's metrics.csv, including a partly written last row.
+
+    The result is 0 if the file does not exist.
+    """
     table = folder / METRICS_CSV
     return len(table.read_bytes().splitlines()[1:]) if table.is_file() else 0
 
@@ -44,7 +49,9 @@ def count_rounds_in_metrics(folder: Path) -> int:
 def count_rounds_in_files(folder: Path) -> int:
     """Return the number of rounds in a run folder's metrics.csv or ledger, whichever has more.
 
-    Each command rewrites metrics.csv, but the ledger is replaced only when a run finishes.
+    The ledger is the file with each round's steps and bytes. It may have more rounds, because it is
+    replaced only when a run finishes, whereas each start or resume rewrites metrics.csv. A missing
+    file counts as 0 rounds.
 
     Raises:
         FileRefused: The ledger is damaged.

@@ -18,7 +18,12 @@ from fedlocal.utils.formats import parse_release
 def describe_method_corrections(
     sim: MethodSimulation, version: str | None, completed_rounds: int
 ) -> list[str]:
-    """Return a warning if `version` precedes 0.7, whose bug fixes may change the resumed run."""
+    """Return a list with one warning if the bug fixes of 0.7 may change a resumed `Method` run.
+
+    `version` is the fedlocal version that saved the run after `completed_rounds`, or None for a new
+    run. The list is empty unless the run is from before 0.7, is unfinished, and uses a feature that
+    was fixed.
+    """
     if version is None or parse_release(version) >= CORRECTED_IN or completed_rounds >= sim.rounds:
         return []
     return [describe_possible_change(completed_rounds)] if _is_affected_by_0_7_fixes(sim) else []
@@ -43,7 +48,11 @@ def describe_wrong_best_round(sim: MethodSimulation, stored: Progress) -> list[s
 
 
 def _is_affected_by_0_7_fixes(sim: MethodSimulation) -> bool:
-    """Return whether the run has hooks, a model or batches that version 0.7 may have corrected."""
+    """Return whether the bug fixes of version 0.7 may change the results of a `Method` run.
+
+    They concern methods that override the setup, training or aggregation hooks, some kinds of
+    batching and augmentation, and models with custom code, changing state or 16-bit parameters.
+    """
     if overrides_hook(sim.method, "setup_client", "setup_server", "train", "aggregate"):
         return True
     if has_corrected_batches(sim) or list_restored_fields(sim.data.augment):

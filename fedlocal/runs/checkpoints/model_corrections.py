@@ -20,12 +20,16 @@ _MODEL_PACKAGES = ("fedlocal", "timm", "torch", "torchvision", "transformers")
 def migrate_progress(
     sim: Simulation, progress: Progress, version: str | None
 ) -> tuple[Progress, list[str]]:
-    """Migrate progress from before 0.7; return it, and a warning if the results may change.
+    """Upgrade progress saved before fedlocal 0.7 by adding the model buffers that it did not store.
 
     Args:
         sim: The run.
-        progress: Progress of its checkpoint, or its start.
+        progress: The progress from the run's checkpoint, or the initial progress of a new run.
         version: Version that wrote the checkpoint or began the run's sweep, or None.
+
+    Returns:
+        The progress, which is unchanged for later versions, and a list that has one warning if the
+        bug fixes of 0.7 may change the run's results.
     """
     if version is None or parse_release(version) >= CORRECTED_IN:
         return progress, []
@@ -44,7 +48,11 @@ def migrate_progress(
 
 
 def can_trigger_legacy_bugs(model: nn.Module) -> bool:
-    """Return whether versions before 0.7 may have trained or scored a model wrongly."""
+    """Return whether versions before 0.7 may have trained or scored a model wrongly.
+
+    This concerns models with custom layers or hooks, with 16-bit parameters, or with state changes
+    that those versions missed, such as a forward pass that writes to parameters.
+    """
     writes = get_writes(model)
     if writes.late_buffers or writes.parameters or writes.sequential_reason:
         return True
@@ -55,7 +63,11 @@ def can_trigger_legacy_bugs(model: nn.Module) -> bool:
 
 
 def _has_custom_code(layer: nn.Module) -> bool:
-    """Return whether a layer has a class, a `forward` or a hook that no built-in model has."""
+    """Return whether a layer runs user code: a custom class, a replaced `forward` or a hook.
+
+    Classes from the packages of the built-in models, such as torch and transformers, do not count.
+    Neither do hooks and `forward` functions that fedlocal has added.
+    """
     if get_package(type(layer).__module__) not in _MODEL_PACKAGES:
         return True
     added = list_hooks(layer)
@@ -65,7 +77,11 @@ def _has_custom_code(layer: nn.Module) -> bool:
 
 
 def describe_possible_change(completed_rounds: int) -> str:
-    """Return the warning for a run that the corrections of version 0.7 may affect."""
+    """Return the warning that the bug fixes of version 0.7 may change an older run's results.
+
+    The text names `completed_rounds` as the round after which they may change. If that is 0, it
+    says that the run may differ from the earlier jobs of its sweep.
+    """
     change = "may differ from earlier jobs"
     if completed_rounds:
         change = f"may change after round {completed_rounds}"
