@@ -48,7 +48,7 @@ def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) ->
 
 
 def add_optimizer_state_if_small(
-    state: ClientState, strategy: Strategy, x: Tensor, count: int
+    state: ClientState, strategy: Strategy, x: Tensor, num_clients: int
 ) -> ClientState:
     """Add optimizer state to a client's initial state, if storing it for all clients is cheap.
 
@@ -59,10 +59,10 @@ def add_optimizer_state_if_small(
         state: The initial state of one client.
         strategy: The run's strategy.
         x: The initial shared parameters, [P].
-        count: Number of clients that would each store a copy.
+        num_clients: Number of clients that would each store a copy.
     """
     size = len(x) + sum(tensor.numel() for tensor in leaves(state.personal.params))
-    is_wanted = is_optimizer_state_reset(strategy) and not is_too_large_to_stack(count, size)
+    is_wanted = is_optimizer_state_reset(strategy) and not is_too_large_to_stack(num_clients, size)
     return add_optimizer_state(state, strategy.inner, x) if is_wanted else state
 
 

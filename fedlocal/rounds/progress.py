@@ -67,19 +67,19 @@ def add_new_columns(sim: Simulation, progress: Progress) -> Progress:
     )
 
 
-def is_finished(length: RunLength, progress: Progress) -> bool:
+def is_finished(limits: RunLength, progress: Progress) -> bool:
     """Return whether a run has reached its end: the last round, its goal, or a divergence."""
-    return progress.state.divergence != "" or has_all_rounds(length, progress.history)
+    return progress.state.divergence != "" or has_all_rounds(limits, progress.history)
 
 
-def has_all_rounds(length: RunLength, history: list[Row]) -> bool:
+def has_all_rounds(limits: RunLength, history: list[Row]) -> bool:
     """Return whether a run needs no further round, judging by its per-round metrics `history`.
 
-    This is so once it has reached the number of rounds, `max_steps` or the goal of `length`.
+    This is so once it has reached the number of rounds, `max_steps` or the goal of `limits`.
     """
-    if history and length.max_steps and history[-1]["local_steps"] >= length.max_steps:
+    if history and limits.max_steps and history[-1]["local_steps"] >= limits.max_steps:
         return True
-    return len(history) >= length.rounds or length.goal.met(history)
+    return len(history) >= limits.rounds or limits.goal.met(history)
 
 
 def expand_shared_rows(progress: Progress) -> Progress:

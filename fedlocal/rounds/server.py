@@ -350,14 +350,14 @@ def _aggregate_and_step(
     return next_state, message
 
 
-def _average_buffers(rows: Tree, weights: Tensor) -> Tree:
-    """Return the weighted mean of the clients' model buffers `rows` [S, B].
+def _average_buffers(buffers: Tree, weights: Tensor) -> Tree:
+    """Return the weighted mean of the clients' model buffers `buffers` [S, B].
 
     Float16 weights may not sum to 1 after rounding, so they are renormalized in float32.
     """
-    if weights.dtype != torch.float16 or not isinstance(rows, Tensor):
-        return weighted_mean(rows, weights)
-    return weighted_mean(rows.float(), weights.float() / weights.float().sum()).half()
+    if weights.dtype != torch.float16 or not isinstance(buffers, Tensor):
+        return weighted_mean(buffers, weights)
+    return weighted_mean(buffers.float(), weights.float() / weights.float().sum()).half()
 
 
 def _check_aggregation_result(
@@ -382,7 +382,7 @@ def _check_aggregation_result(
 
 
 def _encode_broadcast(
-    link: Compressor,
+    downlink: Compressor,
     state: Tree,
     server_step: Tensor,
     noise: Tensor,
@@ -393,7 +393,7 @@ def _encode_broadcast(
     """Compress the change of the A global models for the broadcast to the clients.
 
     Args:
-        link: The downlink compressor.
+        downlink: The downlink compressor.
         state: State of that compressor.
         server_step: The change that the server's optimizer has computed, [A, P].
         noise: Uniform random numbers for the compressor, [A, m].
@@ -405,13 +405,13 @@ def _encode_broadcast(
         The message, the compressor's next state, and the decoded change of the global models. The
         message is () if clients must receive the whole model.
     """
-    if isinstance(link, TracksDirection):
+    if isinstance(downlink, TracksDirection):
         lr_sum = info.lr * info.steps.mean()
-        state = link.with_step_sum(state, lr_sum.expand(len(server_step)))
-        message, next_state = map_rows(link.encode)(server_step, state, noise)
-        sent_message = () if link.needs_full_model(state) else message
-        return sent_message, next_state, link.compute_model_change(next_state)
-    message, next_state = map_rows(link.encode)(server_step, state, noise)
-    if isinstance(link, ForwardsUpdates):
-        message = link.insert_updates(message, updates, clients, info)
-    return message, next_state, link.decode_rows(message, noise, server_step.shape[1])
+        state = downlink.with_step_sum(state, lr_sum.expand(len(server_step)))
+        message, next_state = map_rows(downlink.encode)(server_step, state, noise)
+        sent_message = () if downlink.needs_full_model(state) else message
+        return sent_message, next_state, downlink.compute_model_change(next_state)
+    message, next_state = map_rows(downlink.encode)(server_step, state, noise)
+    if isinstance(downlink, ForwardsUpdates):
+        message = downlink.insert_updates(message, updates, clients, info)
+    return message, next_state, downlink.decode_rows(message, noise, server_step.shape[1])

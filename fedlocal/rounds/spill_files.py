@@ -15,10 +15,10 @@ from torch import Tensor
 from fedlocal.vectors.trees import Tree, tree_map
 
 
-def spill_rows(parts: Iterator[Tree], size: int, folder: Path) -> Tree:
+def spill_rows(parts: Iterator[Tree], num_rows: int, folder: Path) -> Tree:
     """Concatenate chunks of client states into tensors that are memory-mapped from temporary files.
 
-    Each of `parts` is a tree of tensors [n, ...], and `size` is their total number of rows.
+    Each of `parts` is a tree of tensors [n, ...], and `num_rows` is their total number of rows.
 
     A file lives as long as its tensor. The files are unlinked before this returns, so a killed
     process leaves nothing behind. They are filled by write() and not through the mapping, so that a
@@ -26,7 +26,7 @@ def spill_rows(parts: Iterator[Tree], size: int, folder: Path) -> Tree:
     """
 
     def map_file(t: Tensor, file: IO[bytes]) -> Tensor:
-        shape = size, *t.shape[1:]
+        shape = num_rows, *t.shape[1:]
         if t.numel() == 0:
             return torch.empty(shape, dtype=t.dtype)
         file.flush()

@@ -74,21 +74,21 @@ def train_streamed(
 
 def train_groups(
     cohort: BroadcastReceivers,
-    before: ClientTable,
+    old_states: ClientTable,
     work: CohortWork,
     put_uploads: Callable[[IntArray, tuple[Upload, Tensor]], None],
-    early: ClientTable | None = None,
+    early_messages: ClientTable | None = None,
 ) -> ClientTable:
     """Train clients a group at a time, and return the table with their new states.
 
     Args:
         cohort: The clients to train, with the server's broadcast.
-        before: Table of client states before the round.
+        old_states: Table of client states before the round.
         work: The clients' mini-batches, numbers of steps and learning rates.
         put_uploads: Called for each group with its indices in `cohort`, and a pair of its uploads
             and the compressor's random numbers.
-        early: The messages that were encoded before training to overlap communication, by index in
-            `cohort`; None if there are none.
+        early_messages: The messages that were encoded before training to overlap communication, by
+            index in `cohort`; None if there are none.
     """
     sim = cohort.sim
     members = cohort.plan.members
@@ -98,7 +98,7 @@ def train_groups(
     broadcast = expand_broadcast(cohort.build_start_broadcast(lazy=True))
     # From here on only the writer holds the states that were released.
     writer = TableWriter(
-        before if sim.once(list_old_state_readers) else before.released(),
+        old_states if sim.once(list_old_state_readers) else old_states.released(),
         sim.population.spill,
         pool,
     )
@@ -109,7 +109,11 @@ def train_groups(
 
     def take_states(indices: IntArray) -> ClientState:
         states = cohort.prepare_states(writer.take(members[indices]), broadcast.model, indices)
-        return states if early is None else states._replace(uplink=early.take(indices))
+        return (
+            states
+            if early_messages is None
+            else states._replace(uplink=early_messages.take(indices))
+        )
 
     states = LazyRows(np.arange(len(members)), take_states)
     with (

@@ -43,7 +43,7 @@ class ServerBytes(NamedTuple):
     exchanges_gradients: bool = False
 
 
-def count_round_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
+def count_round_traffic(sim: Simulation, plan: RoundPlan, upload_bytes: IntArray) -> Traffic:
     """Return the bytes sent and the bytes received in a round by each of the I sampled clients.
 
     In decentralized training, a client's model counts once for each neighbor that receives it.
@@ -51,20 +51,22 @@ def count_round_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> 
     Args:
         sim: The run.
         plan: Plan of the round.
-        uploads: Size in bytes of each client's upload, [I]; 0 for a client that sends none.
+        upload_bytes: Size in bytes of each client's upload, [I]; 0 for a client that sends none.
     """
     strategy = sim.strategy
     formats = sim.messages
     num_clients = len(sim.clients)
     links = strategy.mixing.links(plan.round_index, num_clients)
     if links is None:
-        return _count_centralized_traffic(sim, plan, uploads)
+        return _count_centralized_traffic(sim, plan, upload_bytes)
     # Clients send their models to their neighbors in the cohort, and their reports to a server.
     server_bytes = sim.once(measure_server_bytes)
     shortest = formats.upload.min_nbytes - (server_bytes.reports - server_bytes.optional)
-    report_bytes = np.clip(uploads - shortest, 0, server_bytes.reports)
-    cohort_links = links if len(uploads) == num_clients else links[plan.invited][:, plan.invited]
-    bytes_per_link = _count_encoded_bytes(sim, uploads - report_bytes)
+    report_bytes = np.clip(upload_bytes - shortest, 0, server_bytes.reports)
+    cohort_links = (
+        links if len(upload_bytes) == num_clients else links[plan.invited][:, plan.invited]
+    )
+    bytes_per_link = _count_encoded_bytes(sim, upload_bytes - report_bytes)
     if strategy.correction.needs_gradient_exchange and not server_bytes.exchanges_gradients:
         # The legacy count sends the gradients to the neighbors.
         bytes_per_link, _ = _add_gradient_traffic(sim, plan, bytes_per_link, bytes_per_link)
@@ -77,11 +79,11 @@ def count_round_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> 
     )
 
 
-def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
+def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, upload_bytes: IntArray) -> Traffic:
     """Return the bytes sent and received by clients that exchange models only with the server.
 
-    `uploads` holds the size in bytes of each sampled client's upload. Both returned arrays also
-    have one entry per sampled client.
+    `upload_bytes` holds the size in bytes of each sampled client's upload. Both returned arrays
+    also have one entry per sampled client.
     """
     strategy = sim.strategy
     formats = sim.messages
@@ -90,7 +92,7 @@ def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, uploads: IntArr
         # The first direction is zero.
         model_layout, _ = formats.whole.layout
         unsent += count_optional_bytes(model_layout, formats.model.sample.dtype)
-    up = _count_encoded_bytes(sim, uploads)
+    up = _count_encoded_bytes(sim, upload_bytes)
     down = formats.count_broadcast_bytes(plan.current) - unsent
     exchanges = strategy.correction.needs_gradient_exchange
     return _add_gradient_traffic(sim, plan, up, down) if exchanges else (up, down)

@@ -188,18 +188,22 @@ def _build_release_counter(
     return lambda last: spent + np.array([last - first])
 
 
-def _find_last_allowed_round(planned: Account, charged: Account, done: int, max_rounds: int) -> int:
+def _find_last_allowed_round(
+    planned: Account, charged: Account, completed_rounds: int, max_rounds: int
+) -> int:
     """Return the last round of a restarted run that its privacy budget allows.
 
     Args:
         planned: The account without restarts.
         charged: The account that includes the rounds which were computed twice.
-        done: Number of finished rounds.
+        completed_rounds: Number of finished rounds.
         max_rounds: Upper bound of the result.
     """
-    if planned.budget is None or max_rounds <= done:
+    if planned.budget is None or max_rounds <= completed_rounds:
         return max_rounds
     # A run that was made longer exceeds its budget by the user's choice.
     budget = max(planned.budget, planned.of_rounds(max_rounds) or 0.0)
-    further = range(done + 1, max_rounds + 1)
-    return done + bisect_left(further, True, key=lambda n: (charged.of_rounds(n) or 0.0) > budget)
+    further = range(completed_rounds + 1, max_rounds + 1)
+    return completed_rounds + bisect_left(
+        further, True, key=lambda n: (charged.of_rounds(n) or 0.0) > budget
+    )

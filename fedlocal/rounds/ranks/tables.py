@@ -41,13 +41,13 @@ def list_stored_clients(table: ClientTable) -> IntArray:
 
 
 def distribute_states(
-    table: ClientTable, stored: IntArray, ranks: Ranks, divides: bool, spill: str | None
+    table: ClientTable, stored_ids: IntArray, ranks: Ranks, divides: bool, spill: str | None
 ) -> ClientTable:
     """Send the client states from rank 0 to all ranks, and return this rank's new table of states.
 
     Args:
         table: On rank 0 the complete table; on the other ranks only its initial state is read.
-        stored: Ids of the clients that have a state in rank 0's table.
+        stored_ids: Ids of the clients that have a state in rank 0's table.
         ranks: The process group.
         divides: Whether each rank gets only the states of its own clients.
         spill: Folder for the states; None keeps them in memory.
@@ -55,10 +55,10 @@ def distribute_states(
     empty = ClientTable.of(table.fresh, len(table))
     if table.is_empty:
         return empty
-    targets: Iterable[tuple[int | None, IntArray]] = [(None, stored)]
+    targets: Iterable[tuple[int | None, IntArray]] = [(None, stored_ids)]
     if divides:
         empty = PartialTable(empty.fresh, (), empty.block, empty.row, ranks)
-        targets = enumerate(stored[share] for share in ranks.partition_clients(stored))
+        targets = enumerate(stored_ids[share] for share in ranks.partition_clients(stored_ids))
     pieces = (
         piece
         for target, ids in targets
@@ -129,17 +129,17 @@ def collect_states(
 
 
 def _exchange_states(
-    table: ClientTable, shares: list[IntArray], ranks: Ranks, target: int | None
+    table: ClientTable, ids_by_rank: list[IntArray], ranks: Ranks, target: int | None
 ) -> Iterator[StateChunk]:
     """Send every rank's client states to the rank `target`, or to all ranks if it is None.
 
-    `shares` holds, for each rank, the ids of the clients whose states it sends from its `table`.
-    All ranks must exhaust this generator.
+    `ids_by_rank` holds, for each rank, the ids of the clients whose states it sends from its
+    `table`. All ranks must exhaust this generator.
 
     Yields:
         The chunks (client ids, states) that this rank receives from other ranks.
     """
-    for source, ids in enumerate(shares):
+    for source, ids in enumerate(ids_by_rank):
         if source == target:
             continue
         for piece in _transfer_states(table, ids, ranks, source=source, target=target):
@@ -167,7 +167,7 @@ def _transfer_states(
 
 
 def _store_state_chunks(
-    table: ClientTable, pieces: Iterable[StateChunk], spill: str | None, pool: BufferPool
+    table: ClientTable, chunks: Iterable[StateChunk], spill: str | None, pool: BufferPool
 ) -> ClientTable:
     """Write chunks (client ids, states) to a table of client states, and return the new table.
 
@@ -175,7 +175,7 @@ def _store_state_chunks(
     for large states.
     """
     writer = TableWriter(table, spill, pool)
-    for ids, states in pieces:
+    for ids, states in chunks:
         writer.put(ids, _copy_to_table_device(states, table))
     return writer.flush()
 

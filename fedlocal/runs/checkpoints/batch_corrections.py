@@ -9,7 +9,7 @@ _CORRECTED_IN = (0, 8)
 
 
 def describe_batch_correction(
-    sim: AnySimulation, version: str | None, last_round: int
+    sim: AnySimulation, version: str | None, completed_rounds: int
 ) -> list[str]:
     """Return warnings that a run saved before fedlocal 0.8 may score differently once resumed.
 
@@ -19,12 +19,12 @@ def describe_batch_correction(
     Args:
         sim: The run.
         version: Version of fedlocal that wrote the checkpoint; None for a new run.
-        last_round: Number of rounds that the checkpoint has completed.
+        completed_rounds: Number of rounds that the checkpoint has completed.
     """
     if (
         version is None
         or parse_release(version) >= _CORRECTED_IN
-        or not 0 < last_round < sim.rounds
+        or not 0 < completed_rounds < sim.rounds
     ):
         return []
     task = sim.data.task if isinstance(sim, MethodSimulation) else sim.objective.task
@@ -45,7 +45,8 @@ def describe_batch_correction(
         if _has_client_models(sim) and is_token_likelihood(loss, task.targets):
             causes.append("the perplexity of several models was their mean, and not exp(mean loss)")
     return [
-        f"may report other scores after round {last_round}: before 0.8, {cause}" for cause in causes
+        f"may report other scores after round {completed_rounds}: before 0.8, {cause}"
+        for cause in causes
     ]
 
 
