@@ -24,10 +24,11 @@ log = get_logger(__name__)
 
 
 def mark_killed_attempt(checkpoint_folder: Path) -> None:
-    """Leave a marker file that says another fedlocal version was killed before any checkpoint.
+    """Write a marker file: a run of another fedlocal version was killed before any checkpoint.
 
-    Does nothing if the folder has a checkpoint. The only other evidence is that version's stale
-    lock, which this call replaces even if the resume is then refused.
+    Privacy accounting must count the rounds of that run. Their only other trace is a stale lock
+    file, which is replaced when the folder is locked again, even if the resume is then refused.
+    Nothing is written if the folder has a checkpoint.
     """
     if not has_checkpoint(checkpoint_folder):
         checkpoint_folder.mkdir(exist_ok=True)
@@ -39,12 +40,15 @@ def bound_rounds_after_checkpoint(
 ) -> int:
     """Return the last round that an interrupted private run may have reached past its checkpoint.
 
+    The rounds up to this bound are charged to the privacy budget when the run resumes.
+
     Args:
         sim: The run.
         saved: Its checkpoint.
         folder: Folder of the run.
-        every: Rounds between two checkpoints of this call, which an earlier call may have had too.
-        matches_record: Whether a stored record shows that the settings are unchanged.
+        every: Checkpoint interval, in rounds, of the resuming `simulate` call. If the checkpoint
+            fits it, the interrupted call is assumed to have had the same interval.
+        matches_record: Whether the stored `RunRecord` shows that the settings are unchanged.
 
     Raises:
         ValueError: The run's settings may differ, which would invalidate the privacy accounting.
@@ -75,9 +79,11 @@ def bound_rounds_after_checkpoint(
 
 
 def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
-    """Return whether another fedlocal version was killed in this folder before any checkpoint.
+    """Return whether another fedlocal version began this private run but saved no checkpoint.
 
-    In both cases, a warning states the assumption on which the privacy accounting rests.
+    The evidence is a marker file in the run's folder. The result is also False if the privacy
+    mechanism cannot restart with new noise. Either way, a warning states what the reported epsilon
+    assumes about earlier attempts.
     """
     if not ((folder / CHECKPOINT / KILLED).exists() and can_restart(sim)):
         log.warning(

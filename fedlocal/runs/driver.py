@@ -85,7 +85,14 @@ def drive_run(
 def _create_monitors(
     settings: RunSettings, label: str | None, warns: bool, estimates_duration: bool
 ) -> list[Callback]:
-    """Return the callbacks for warnings, progress and estimated duration; see `drive_run`."""
+    """Return the callbacks that report on a run while it trains.
+
+    Args:
+        settings: Settings of the run.
+        label: Name of the run in the progress display; None shows no progress.
+        warns: Whether to warn of a diverging loss and of clients that never reply.
+        estimates_duration: Whether to print the estimated duration of a long run.
+    """
     monitors: list[Callback] = []
     if warns:
         monitors += create_progress_checks(settings.guard.loss)
@@ -103,7 +110,11 @@ def _create_monitors(
 def _create_checkpoint_callbacks(
     trainer: Trainer, folder: Path | None, schedule: Checkpointing, pending_signals: Sequence[int]
 ) -> list[Callback]:
-    """Return the callbacks that first save checkpoints, and then stop the run after a signal."""
+    """Return the callbacks that save checkpoints and stop the run on an OS signal, in that order.
+
+    `pending_signals` is the list to which the signal handler appends. Without a `folder`, this
+    process writes no checkpoints.
+    """
     if isinstance(trainer, RankTrainer):
         rank_checkpoints = RankCheckpoints(trainer, folder, schedule, pending_signals)
         return [rank_checkpoints, StopAtSignal(rank_checkpoints.signals, folder)]

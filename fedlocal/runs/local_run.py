@@ -64,15 +64,15 @@ def run_to_result(
     progress_bar: bool,
     network: NetworkDescription | None = None,
 ) -> Result:
-    """Run to the last round, or to an interruption, and return the result.
+    """Run a `simulate` call to its last round, or until Ctrl-C, and return the result.
 
     Args:
         sim: The run.
         callbacks: Callbacks of the user.
         schedule: Rounds at which checkpoints are due; None saves ten in a run.
-        resume: Folder for the checkpoints; None saves none.
+        resume: Folder in which checkpoints are saved and from which the run resumes; None for none.
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
-        network: Description of the user's model, for the run record.
+        network: Description of the model's layers, which is compared when the run is resumed.
     """
     schedule = schedule or Checkpointing(every=ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS))
     is_distributed = has_multiple_ranks(sim)
@@ -137,7 +137,11 @@ def _print_divergence(progress: Progress) -> None:
 def _build_result_with_records(
     run: ActiveRun, scoring: ScoringRecord, record: RunRecord | None
 ) -> Result:
-    """Return the run's result, with the scoring and the run record that `Result.save` writes."""
+    """Build the run's result, and attach the metadata that `Result.save` writes.
+
+    `scoring` says how the metrics interpret the model's outputs. `record` describes the run's
+    settings, data, layers and code.
+    """
     result = run.trainer.build_result(run.progress)
     attach_scoring(result, scoring)
     for final_or_best in (result, result.best or result):
@@ -147,7 +151,7 @@ def _build_result_with_records(
 
 
 def _print_notice(line: str) -> None:
-    """Print to stderr, except in a notebook, where that would look like a warning."""
+    """Print a line to stderr, or as normal output in a notebook, where stderr looks alarming."""
     # rich takes 50 ms to import.
     from rich.console import Console
 
@@ -171,7 +175,8 @@ def _start_or_resume_run(
         exit_stack: Holds the folder's lock until the caller closes the stack.
 
     Returns:
-        The run and its record. A finished run keeps its stored record, which may be None.
+        The run, and the record that describes its settings, data, layers and code. For a finished
+        run this is the stored record, which may be None.
     """
     record = create_record(sim, network, reads_all=folder is not None)
     if folder is None:
@@ -206,11 +211,13 @@ def _start_or_resume_run(
 
 @dataclass(frozen=True)
 class _SimulateResumeRules(ResumeRules):
-    """The checks and messages for `simulate(resume=folder)`, whose folder stores no configuration.
+    """The checks and error messages with which `simulate(resume=folder)` resumes a run.
+
+    Unlike a run folder of the CLI, this folder has no configuration file to compare with.
 
     Attributes:
-        sim: The run.
-        checkpoint_every: Rounds between the checkpoints of this call.
+        sim: The simulation to resume.
+        checkpoint_every: Checkpoint interval of the resuming call, in rounds.
     """
 
     sim: AnySimulation
@@ -239,7 +246,8 @@ class _SimulateResumeRules(ResumeRules):
             compared = "and so are its method and settings"
         return (
             f"{self.folder} was begun with fedlocal {saved.version} and resumes with"
-            f" {identify_code()}; its data are the same, {compared}{describe_changed_sampling(saved, self.sim)}"
+            f" {identify_code()}; its data are the same, {compared}"
+            f"{describe_changed_sampling(saved, self.sim)}"
         )
 
     def check_resumable(self, saved: Checkpoint, has_same_settings: bool) -> None:
@@ -302,7 +310,11 @@ class _SimulateResumeRules(ResumeRules):
 
 @contextmanager
 def _lock_run_folder(folder: Path, sim: AnySimulation) -> Iterator[bool]:
-    """Lock the folder of a run, and yield whether the folder already existed."""
+    """Create and lock the folder of a run, and yield whether the folder already existed.
+
+    If a differentially private run finds another fedlocal version's stale lock but no checkpoint, a
+    marker file records that killed attempt for the privacy accounting.
+    """
     existed = folder.exists()
     was_killed = has_lock_of_other_version(folder)
     folder.mkdir(parents=True, exist_ok=True)
@@ -314,7 +326,7 @@ def _lock_run_folder(folder: Path, sim: AnySimulation) -> Iterator[bool]:
 
 @contextmanager
 def _keep_thread_count() -> Iterator[None]:
-    """Restore the caller's number of threads on exit, since a resume may change it."""
+    """Restore torch's thread count on exit, since a resume sets it to that of the checkpoint."""
     threads = torch.get_num_threads()
     try:
         yield

@@ -19,9 +19,9 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
     """Advance a run to its last round.
 
     Args:
-        run: The run; its progress is replaced after each round, and its lists are extended.
+        run: The run. After each round, `run.progress` has the new state, metrics and best round.
         after_round: Called with the progress after each round.
-        release: Whether a round may free the clients' earlier states; see `Trainer.step`.
+        release: Whether a round may free the clients' previous states to save memory.
     """
     settings = run.trainer.settings
     while not is_finished(settings, run.progress):
@@ -38,9 +38,10 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
 
 
 def _append_metrics(trainer: Trainer, history: list[Row], row: Row, state: State) -> None:
-    """Append a round's metrics to the history, so that all rows have the same columns.
+    """Append a round's metrics `row` to the history, and give all rows the same columns.
 
-    If the round reaches the goal without a full evaluation, `row` gets the missing metrics.
+    If early stopping ends the run in a round without a full evaluation, `state` is evaluated to
+    fill in the missing metrics.
     """
     settings = trainer.settings
     if history:
@@ -69,6 +70,12 @@ def _choose_best_round(
     """Return the better one of the best round so far and the one that has just finished.
 
     On a tie the earlier round is kept. A round without a finite value is never the best.
+
+    Args:
+        keep: The metric to compare and its direction; None if the best round is not tracked.
+        best: The best round so far, if there is one.
+        state: State after the new round.
+        row: Metrics of the new round.
     """
     if keep is None:
         return best

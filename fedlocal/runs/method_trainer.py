@@ -42,7 +42,7 @@ log = get_logger(__name__)
 
 
 class MethodTrainer(Trainer):
-    """Computes the rounds of a `fedlocal.Method` by calling its hooks."""
+    """Trainer for a `fedlocal.Method`, an algorithm written as client and server hook methods."""
 
     def __init__(self, sim: MethodSimulation) -> None:
         self.sim = sim
@@ -144,7 +144,7 @@ class MethodTrainer(Trainer):
 
 
 def create_trainer(sim: AnySimulation) -> MethodTrainer | SlotTrainer:
-    """Return the trainer that suits the simulation: that of a `Method` or of a `Strategy`."""
+    """Return a `MethodTrainer` for a `Method`'s simulation, or else a `SlotTrainer`."""
     return MethodTrainer(sim) if isinstance(sim, MethodSimulation) else SlotTrainer(sim)
 
 
@@ -158,14 +158,16 @@ def _check_stored_states_complete(state: MethodState) -> None:
 
 @cache
 def _warm_up_optimizer_imports() -> None:
-    """Create an optimizer before a round is timed: the first one imports modules for seconds."""
+    """Create a throwaway optimizer, so that torch's slow lazy imports precede round timing."""
     torch.optim.SGD([torch.zeros(1)])
 
 
 def _check_column_has_value(setting: str, column: str, history: list[Row]) -> None:
-    """Raise MethodError if the metric column that a setting names is empty after an evaluation.
+    """Raise MethodError if the metric `column` has had no value, even after an evaluation.
 
-    This cannot be checked earlier, because only the method's hooks know their columns.
+    `setting` is the option that names the metric, such as "goal.metric". The name cannot be checked
+    before training, because the user's hooks decide which metrics exist. The check is skipped if no
+    client replied in the last round.
     """
     if any(row.get(column) is not None for row in reversed(history)) or not history[-1]["answered"]:
         return

@@ -57,7 +57,10 @@ class _StartMessage(NamedTuple):
 
 @contextmanager
 def broadcast_start_error(sim: object) -> Iterator[None]:
-    """On rank 0, send an error of the enclosed setup to the waiting ranks, and raise it again."""
+    """Context manager for rank 0 that reports an exception to the other ranks and re-raises it.
+
+    It encloses the setup of a run, so that the other ranks do not keep waiting for its start.
+    """
     try:
         yield
     except Exception as error:
@@ -70,13 +73,13 @@ def broadcast_start_error(sim: object) -> Iterator[None]:
 def broadcast_run_start(
     run: ActiveRun | None, callbacks: Sequence[Any], returns_results: bool, sends_state: bool = True
 ) -> None:
-    """On rank 0, broadcast the starting point, and convert `run` in place to a distributed run.
+    """On rank 0, send the run's state to the other ranks, and make `run` distributed in place.
 
     Args:
         run: The run at its start or at its checkpoint; None if it is finished.
         callbacks: The user's callbacks on this rank.
         returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
-        sends_state: False lets each rank create the state before the first round itself.
+        sends_state: Whether to send the state; otherwise each rank creates the initial state.
     """
     if run is None:
         broadcast_from_rank_zero(_StartMessage(is_finished=True))
@@ -97,9 +100,15 @@ def broadcast_run_start(
 def receive_run_start(
     sim: Simulation, callbacks: Sequence[Any], returns_results: bool
 ) -> ActiveRun | None:
-    """On a rank other than 0, receive the starting point and return this rank's part of the run.
+    """On a rank other than 0, wait for rank 0 to start the run, and return this rank's run.
 
-    Returns None if the run is already finished. See `broadcast_run_start` for the arguments.
+    Args:
+        sim: The simulation as this rank has built it.
+        callbacks: The user's callbacks on this rank.
+        returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
+
+    Returns:
+        The run at the same round as on rank 0; None if the run is already finished.
 
     Raises:
         ValueError: Rank 0 cannot start the run.
@@ -122,7 +131,11 @@ def receive_run_start(
 
 
 def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool) -> None:
-    """Replace a run's trainer by a `RankTrainer`, and distribute the client states to the ranks."""
+    """Replace a run's trainer by a `RankTrainer`, and distribute the client states to the ranks.
+
+    All ranks must call this together. With `returns_results`, every rank will build a `Result`, not
+    only rank 0.
+    """
     assert isinstance(run.trainer, SlotTrainer)
     sim = run.trainer.sim
     ranks = find_ranks(sim.start.device)
@@ -149,9 +162,14 @@ def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], returns_results: b
 
 
 def _warn_of_simulated_savings(sim: Simulation, callbacks: list[str], has_states: bool) -> None:
-    """Warn if the ranks really send more bytes, or wait longer, than the simulation reports.
+    """Warn if an algorithm's communication savings are only simulated in a distributed run.
 
-    `callbacks` names the callbacks that may read the states of all clients.
+    The ranks then really send more bytes, or wait longer, than the run's metrics report.
+
+    Args:
+        sim: The run.
+        callbacks: Names of the callbacks that may read the states of all clients.
+        has_states: Whether the clients keep state between rounds.
     """
     if not isinstance(sim.cohort, DistributedRunner):
         log.warning("every rank trains all clients, because they share a component's attributes")
@@ -194,7 +212,13 @@ def _warn_of_differing_inputs(sim: Simulation, rank: int) -> None:
 
 
 def _restore_thread_counts(progress: Progress, rank: int, world_size: int) -> Progress:
-    """Restore this rank's stored thread count; return progress that records unequal counts."""
+    """Set torch's thread count to the one that the checkpoint stores for this rank, if any.
+
+    The count affects rounding, so a resumed run must keep it. All ranks must call this together.
+
+    Returns:
+        The progress, whose state stores every rank's current count unless all counts are equal.
+    """
     extensions = dict(progress.state.extensions)
     stored_counts = extensions.pop(THREAD_COUNTS_KEY, ())
     if len(stored_counts) == world_size:

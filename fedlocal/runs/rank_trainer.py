@@ -147,7 +147,10 @@ class RankTrainer(SlotTrainer):
 
 
 def _add_transfer_bytes(progress: Progress, nbytes: int) -> Progress:
-    """Return the progress with `nbytes` added to its count of traffic between ranks, if any."""
+    """Return the progress with `nbytes` added to its counter of bytes sent between ranks.
+
+    Progress without such a counter is returned unchanged.
+    """
     if not has_exchanged_bytes(progress.state):
         return progress
     return progress._replace(state=add_exchanged_bytes(progress.state, nbytes))
@@ -158,7 +161,11 @@ def _gather_client_states(
 ) -> Progress:
     """Return the progress with the client states of all ranks, gathered on rank `target`.
 
-    None gathers them on every rank. See `collect_states` for the other arguments.
+    Args:
+        progress: This rank's progress, which may hold only its own clients' states.
+        target: The receiving rank; None for all ranks. Other ranks keep their partial states.
+        file: Temporary storage on disk for large received states.
+        stay_mapped: Whether to mark those states as offloaded, so that they stay memory-mapped.
     """
 
     def collect(table: ClientTable) -> ClientTable:

@@ -28,14 +28,14 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class ResumeRules(ABC):
-    """The checks and messages of a resume that differ between the CLI and `simulate`.
+    """Interface for the checks and error messages that apply when a run is resumed.
 
-    They depend on the files that each caller stores next to the checkpoint.
+    The CLI and `simulate` each implement it, since they store different files with a checkpoint.
 
     Attributes:
         folder: Folder of the run.
-        stored_record: The record in the folder, if it has one.
-        record: The record of the run that would resume it.
+        stored_record: The stored description of the run's settings, data, layers and code, if any.
+        record: The same description of the run as it is configured now.
     """
 
     folder: Path
@@ -111,16 +111,17 @@ class ResumeRules(ABC):
 
 
 def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None = None) -> ActiveRun:
-    """Return the run at the folder's checkpoint, or at its start if there is none.
+    """Load the run from the checkpoint in `rules.folder`, or start it if there is none.
 
-    Sets torch's number of threads to that of the checkpoint. A private run that cannot repeat its
-    interrupted rounds exactly is charged for them, and continues with new noise.
+    Sets torch's number of threads to that of the checkpoint. If a differentially private run cannot
+    repeat its interrupted rounds exactly, they are charged to its privacy budget, and it continues
+    with new noise.
 
     Args:
-        trainer: Trainer of the run as it was built.
-        rules: The caller's checks, wording and bound on lost rounds.
-        sweep_version: Earlier version that began the run's sweep. A run without a checkpoint
-            behaves like the runs that this version began.
+        trainer: A new trainer for the run's current configuration.
+        rules: The run's folder, with the compatibility checks and messages of the caller.
+        sweep_version: The older fedlocal version that began the run's sweep, if any. A run without
+            a checkpoint keeps that version's behavior, like the sweep's other runs.
     """
     # Ranks copy their own clients' states from the file, so that none has to hold all.
     maps_clients = isinstance(trainer, SlotTrainer) and has_multiple_ranks(trainer.sim)
@@ -180,7 +181,10 @@ def _check_same_run(trainer: Trainer, saved: Checkpoint, rules: ResumeRules) -> 
 
 
 def _warn_of_unverified_split(folder: Path, has_partition: bool) -> None:
-    """Warn that no digest can show that the train/test split of a resumed run is unchanged."""
+    """Warn that the train/test split of a resumed run cannot be verified to be unchanged.
+
+    `has_partition` says that the folder stores a matching client partition; it affects the wording.
+    """
     log.warning(
         "%s: %s prove that the split into training and test rows is unchanged; if the data or"
         " their split have changed, the run is tested on rows that it has trained on",
@@ -206,10 +210,16 @@ def _warn_of_changed_transforms(
 def _resume_privacy_accounting(
     run: ActiveRun, previous_version: str, saved: Identity | None, rules: ResumeRules
 ) -> None:
-    """Update a resumed private run in place, and account for rounds that it cannot repeat exactly.
+    """Restore the privacy accounting of a resumed run in place; do nothing without privacy.
 
-    If `previous_version` is not the running version, or the run is on nodes, the interrupted rounds
-    are charged to the privacy budget and the run continues with new noise.
+    Interrupted rounds cannot be repeated exactly under another fedlocal version or on remote nodes.
+    They are then charged to the privacy budget, and the run continues with new noise.
+
+    Args:
+        run: The resumed run.
+        previous_version: The fedlocal version of the interrupted attempt.
+        saved: The checkpoint's digests of settings and data; None without a checkpoint.
+        rules: Gives the folder, the bound on the interrupted rounds, and the errors to raise.
     """
     # Only strategies can have a privacy guarantee.
     if not isinstance(run.trainer, SlotTrainer) or run.trainer.sim.account is None:

@@ -22,7 +22,7 @@ class ScoringRecord:
     """How a run's metrics interpret the model's outputs, and since which round.
 
     Attributes:
-        scoring: The task, the kind of outputs and the ignored target.
+        scoring: The task type, whether outputs are logits or probabilities, and `ignore_index`.
         first_round: First round whose metrics use this scoring; above 1 if a resume changed it.
     """
 
@@ -39,7 +39,9 @@ class ScoringRecord:
 
 
 def read_scoring(folder: Path) -> ScoringRecord | None:
-    """Return the scoring settings in a run folder; None for a run of a version up to 0.7.
+    """Read from a run folder how its metrics interpret the model's outputs.
+
+    Returns None if the file is missing, as with versions up to 0.7.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.
@@ -55,7 +57,11 @@ def read_scoring(folder: Path) -> ScoringRecord | None:
 
 
 def record_scoring(folder: Path, decision: Decision, completed_rounds: int) -> ScoringRecord:
-    """Write a run's scoring settings to its folder and return them; warn if they have changed."""
+    """Write to a run folder how its metrics interpret the model's outputs, and return the record.
+
+    `decision` holds the current interpretation, such as the task type. If a run resumes after
+    `completed_rounds` with a different one, this warns and records the first affected round.
+    """
     stored = read_scoring(folder) if completed_rounds else None
     first_round = min(stored.first_round, completed_rounds + 1) if stored else 1
     if completed_rounds and (change := _describe_change(stored, decision)):
@@ -73,13 +79,16 @@ def record_scoring(folder: Path, decision: Decision, completed_rounds: int) -> S
 
 
 def attach_scoring(result: Result, record: ScoringRecord) -> None:
-    """Attach the scoring to a result and its best round, since `Result` has no field for it."""
+    """Store on `result` and `result.best` how metrics interpret outputs, for their summaries."""
     for final_or_best in (result, result.best or result):
         vars(final_or_best)["scoring_record"] = record.to_dict()
 
 
 def warn_of_finished_scores(folder: Path, decision: Decision) -> None:
-    """Warn if a finished run keeps metrics that were computed with different scoring settings."""
+    """Warn if a finished run's stored metrics interpreted the model's outputs differently.
+
+    `decision` holds the current interpretation, such as the task type and logits or probabilities.
+    """
     if change := _describe_change(read_scoring(folder), decision):
         log.warning(
             "%s is finished and keeps its scores, although %s; run again in a new folder",
@@ -89,7 +98,11 @@ def warn_of_finished_scores(folder: Path, decision: Decision) -> None:
 
 
 def _describe_change(stored: ScoringRecord | None, decision: Decision) -> str:
-    """Return how the current scoring differs from the stored one; "" if it does not."""
+    """Describe how the metrics' interpretation of model outputs has changed; "" if it has not.
+
+    `decision` holds the current interpretation, and `stored` the one in the run folder, which is
+    None for runs of versions before 0.8.
+    """
     current = f"the scoring is now {describe_scoring(decision.scoring)}"
     if stored is None:
         cause = "versions before 0.8 read its outputs or targets differently"

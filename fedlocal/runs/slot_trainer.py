@@ -32,12 +32,15 @@ from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 
 
 class SlotTrainer(Trainer):
-    """Computes the rounds of a `Strategy`, an algorithm with one component in each slot.
+    """Trainer that computes the rounds of a `Strategy`.
+
+    A strategy is an algorithm composed of one component per role ("slot"), such as the client
+    optimizer, the compressor and the aggregation rule.
 
     Attributes:
-        sim: The simulation as it was built.
-        running_sim: The simulation that computes the rounds, with the clock and the byte counting of
-            the version that began the run. None before the first step.
+        sim: The simulation as configured.
+        running_sim: The simulation that computes the rounds. It counts simulated time and bytes
+            like the fedlocal version that began the run. None before the first round.
     """
 
     def __init__(self, sim: Simulation) -> None:
@@ -121,7 +124,7 @@ class SlotTrainer(Trainer):
 
 
 def ensure_trainer(source: Simulation | Trainer) -> Trainer:
-    """Return a trainer unchanged, or wrap a `Simulation`, which earlier releases passed instead."""
+    """Wrap a `Simulation` in a trainer, for backward compatibility; return a trainer unchanged."""
     return source if isinstance(source, Trainer) else SlotTrainer(source)
 
 
@@ -131,7 +134,14 @@ def run_to_completion(
     after_round: Callable[[Progress], None] = lambda progress: None,
     release: bool = False,
 ) -> Progress:
-    """Run a simulation to its last round without callbacks or files; see `run_rounds`."""
+    """Run a simulation's remaining rounds without writing files, and return the final progress.
+
+    Args:
+        sim: The run.
+        progress: The state and metrics to continue from.
+        after_round: Called with the progress after each round.
+        release: Whether a round may free the clients' previous states to save memory.
+    """
     active = ActiveRun(SlotTrainer(sim), progress)
     # The first state would stay in memory until the end.
     del progress

@@ -32,10 +32,11 @@ class RunSettings:
         rounds: Maximum number of rounds.
         device: Device to which a checkpoint is loaded.
         evaluate: The rounds that have an evaluation.
-        goal: Early stopping; every row must have its column.
-        keep_best: Column whose best round is kept, or None.
-        guard: The divergence guard, which sets the growth of the loss at which the run warns.
-        model_nbytes: Size of the model; a large model's freed memory is returned after the run.
+        goal: The early stopping criterion; every round's metrics must include its column.
+        keep_best: The metric that selects the best round; None if no best round is kept.
+        guard: Divergence settings, including the growth of the loss at which the run warns.
+        model_nbytes: Size of the model. If it is large, freed memory goes back to the OS at the
+            end.
         max_steps: Local steps after which no further round begins, or None.
         defers_scores: Whether the evaluations before the last round lack the clients' scores.
     """
@@ -57,13 +58,13 @@ class RunSettings:
 
 
 class Step(NamedTuple):
-    """The outcome of one round.
+    """The outcome of one federated round, as `Trainer.step` returns it.
 
     Attributes:
         state: State after the round.
-        row: Metrics of the round, with the columns of `rounds/metrics.py`. The driver's warnings
-            read `local_loss` and `answered`.
-        record: The round's entry in the ledger.
+        row: Metrics of the round by name (`rounds/metrics.py`). Warnings about the progress read
+            `local_loss` and `answered`, the number of clients that replied.
+        record: The bytes sent and the local steps taken in the round.
         executor: Description of how the clients were trained.
     """
 
@@ -74,7 +75,10 @@ class Step(NamedTuple):
 
 
 class Trainer(ABC):
-    """Computes the rounds of one run. It knows nothing of folders, callbacks or signals."""
+    """Interface that creates a run's initial state, computes its rounds and builds its result.
+
+    Run folders, callbacks and OS signals are left to the caller, `drive_run`.
+    """
 
     settings: RunSettings
 
@@ -124,12 +128,16 @@ class Trainer(ABC):
 
 @dataclass
 class ActiveRun:
-    """A trainer with its latest progress. Callers hold this object, so earlier states are freed.
+    """A run in progress: its trainer, and its latest state and metrics.
+
+    `progress` is replaced after each round. Callers hold this object instead of a `Progress`, so
+    that the states of earlier rounds can be freed.
 
     Attributes:
         trainer: The trainer.
         progress: Progress after the last completed round.
-        warnings: Effects of an upgrade, which are logged once the checkpoint has been accepted.
+        warnings: Messages on how a fedlocal upgrade affects a resumed run. They are logged once the
+            checkpoint has passed its checks.
     """
 
     trainer: Trainer

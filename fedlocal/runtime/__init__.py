@@ -24,7 +24,10 @@ __getattr__, __dir__ = create_lazy_exports(__name__, MODULE_BY_NAME)
 
 
 def resolve_runtime(runtime: "str | Runtime") -> "Runtime":
-    """Create the runtime with this name; return a runtime instance unchanged."""
+    """Create the runtime "vmapped", "loop" or "distributed"; return an instance unchanged.
+
+    A runtime determines how the clients' local training is executed.
+    """
     if hasattr(runtime, "runner") and not isinstance(runtime, type):
         return runtime  # type: ignore[return-value]
     if not isinstance(runtime, str) or runtime not in RUNTIMES:

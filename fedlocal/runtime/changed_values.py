@@ -38,7 +38,11 @@ _CHECK_SUBJECT = "that on_round leaves the local step unchanged; local steps are
 
 
 class ChangeDetector:
-    """Detects changes in user code by recomputing a local step at a fixed point."""
+    """Detects when an `on_round` callback changes Python values that local training reads.
+
+    A traced step would keep using the old values, such as a loss weight. The detector recomputes
+    one gradient and step on fixed parameters and examples, and stops tracing if the result changes.
+    """
 
     def __init__(self, sim: Simulation, model: nn.Module, loss: Loss) -> None:
         """Compute the reference gradient, with which later gradients are compared.

@@ -78,10 +78,10 @@ class Distributed:
 
 
 class DistributedRunner(TracingRunner):
-    """Trains a share of each cohort, and returns the results of all ranks.
+    """Splits each round's clients among the processes, and gives every process all results.
 
     Attributes:
-        inner: Runner of this process's clients.
+        inner: The runner that trains this process's share of the clients.
     """
 
     def __init__(self, inner: Runner) -> None:
@@ -139,7 +139,10 @@ class DistributedRunner(TracingRunner):
 
 
 def has_multiple_ranks(sim: object) -> bool:
-    """Return whether a run has several processes, and connect to them."""
+    """Return whether a simulation is distributed over several processes.
+
+    As a side effect, a distributed simulation joins its process group if it has not done so yet.
+    """
     if not isinstance(sim, Simulation) or not isinstance(sim.runtime, Distributed):
         return False
     sim.runtime.connect()
@@ -147,12 +150,12 @@ def has_multiple_ranks(sim: object) -> bool:
 
 
 def can_shard_clients(sim: Simulation) -> bool:
-    """Return whether a run has several ranks, each of which trains its own clients."""
+    """Return whether a run has several ranks and each needs only its own clients' states."""
     return has_multiple_ranks(sim) and not list_sharding_obstacles(sim)
 
 
 def list_sharding_obstacles(sim: Simulation) -> list[str]:
-    """Return the features for which every rank needs the states of all clients."""
+    """Name the run's features that force every rank to hold all clients' states; [] if none."""
     runner = sim.cohort
     if not isinstance(runner, DistributedRunner):
         return ["a component that changes its own attributes"]
@@ -164,13 +167,16 @@ def list_sharding_obstacles(sim: Simulation) -> list[str]:
 def _compute_across_ranks(
     compute_rows: Callable[[IntArray], Tree], count: int, ranks: Ranks
 ) -> Tree:
-    """Compute a share of `count` rows in each process, and return all of them in each."""
+    """Split the indices 0 to `count - 1` among the ranks, and all-gather their results.
+
+    Each rank calls `compute_rows` with its indices, which returns tensors with one row per index.
+    """
     shares = np.array_split(np.arange(count), ranks.size)
     return ranks.gather_rows(compute_rows(ranks.select_rows(shares)), shares)
 
 
 def _select_work_rows(plan: CohortWork, rows: IntArray) -> CohortWork:
-    """Return a cohort's work restricted to the clients at these positions."""
+    """Return a round's training inputs, such as mini-batches, for only the clients at `rows`."""
 
     def select_rows(field: Any) -> Any:
         if isinstance(field, list):

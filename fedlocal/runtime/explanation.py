@@ -31,7 +31,7 @@ _WORDINGS = (
 
 
 def explain_execution(about: str) -> str:
-    """Expand a runner's short description, `Runner.about`, into a line for the console.
+    """Reword the terse description of how clients are trained (`Runner.about`) for the console.
 
     >>> explain_execution("sequential: 3 clients; local steps run eagerly")
     'execution: 3 clients train one after another; local steps run without tracing'
@@ -42,12 +42,16 @@ def explain_execution(about: str) -> str:
 
 
 def explain_trace_failure(error: Exception, round_number: int, trained_round: int) -> TraceFailure:
-    """Return why an error stops tracing, and the rounds that may have used a wrong trace.
+    """Explain why an error makes a run fall back from traced to eager local steps.
 
     Args:
         error: The error from tracing a step, or from running or checking its trace.
         round_number: The current round, counted from 1.
-        trained_round: The last round in which a group of clients finished training.
+        trained_round: The latest round in which any clients finished training. It tells whether the
+            current round has already used the trace.
+
+    Returns:
+        The reason, and the range of rounds whose results may come from an incorrect trace.
     """
     if isinstance(error, NotTraceable):
         return f"they cannot be recorded: {error}", range(0)

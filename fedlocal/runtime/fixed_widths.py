@@ -21,7 +21,13 @@ _Scan = Callable[[Tree, Tree, Tree], Tree]
 
 
 def split_into_fixed_widths(clients: int, max_width: int) -> Iterator[tuple[slice, int]]:
-    """Split clients into batches of fixed widths; yield each batch's slice and width.
+    """Split `clients` clients into batches of at most three sizes, to limit the CUDA graphs needed.
+
+    A batch's width, its number of clients including padding, is `max_width`, the square root of
+    that rounded up, or 1.
+
+    Yields:
+        The slice of the clients in each batch, and the batch's width.
 
     >>> splits = [split_into_fixed_widths(n, 10) for n in (9, 8, 6)]
     >>> [[(rows.stop - rows.start, width) for rows, width in split] for split in splits]
@@ -35,13 +41,16 @@ def split_into_fixed_widths(clients: int, max_width: int) -> Iterator[tuple[slic
 
 
 def build_fixed_width_scan(inner: _Scan, max_width: int) -> _Scan:
-    """Wrap a loop over local steps so that it only sees three fixed numbers of clients.
+    """Wrap a loop over local steps so that it runs on client batches of at most three sizes.
 
-    The clients must be sorted by decreasing number of steps.
+    Each size needs its own CUDA graph. Clients drop out as they finish their steps, and must be
+    sorted by decreasing number of steps.
 
     Args:
-        inner: Takes steps of one batch. Its tensors are contiguous, and none is masked as finished.
-        max_width: The plan's number of clients in a group.
+        inner: The loop, (state, per-step inputs, constant inputs) -> state. It receives contiguous
+            tensors, and only clients that take all of the steps.
+        max_width: The largest number of clients in a batch. The other sizes are its square root and
+            1.
     """
 
     def scan(state: Tree, per_step: Tree, shared: Tree) -> Tree:
@@ -73,7 +82,16 @@ def build_fixed_width_scan(inner: _Scan, max_width: int) -> _Scan:
 def _scan_padded_batch(
     inner: _Scan, state: Tree, per_step: Tree, shared: Tree, rows: slice, width: int
 ) -> Tree:
-    """Run the steps of the clients at `rows`, padded to `width` clients; return their state."""
+    """Run the local steps of the clients at `rows`, and return their new state.
+
+    Args:
+        inner: The loop over the steps, (state, per_step, shared) -> state.
+        state: Training state of all G clients, every tensor [G, ...].
+        per_step: Mini-batches and learning rates, every tensor [steps, G, ...].
+        shared: Inputs that are the same in every step, every tensor [G, ...].
+        rows: The clients to train.
+        width: Number of clients that `inner` receives; the last client is repeated as padding.
+    """
     picked = rows
     count = rows.stop - rows.start
     if count < width:
@@ -84,7 +102,7 @@ def _scan_padded_batch(
 
 
 def _make_contiguous(tree: Tree) -> Tree:
-    """Return contiguous tensors; equal views, such as of the global model, are copied once."""
+    """Return a tree with all tensors contiguous; identical views of a tensor share one copy."""
     copies: dict[Hashable, Tensor] = {}
 
     def copy(tensor: Tensor) -> Tensor:
@@ -97,5 +115,5 @@ def _make_contiguous(tree: Tree) -> Tree:
 
 
 def _concatenate_parts(parts: list[Tree]) -> Tree:
-    """Concatenate trees along the first axis; a single tree is not copied."""
+    """Concatenate the matching tensors of several trees on axis 0; return a single tree as is."""
     return parts[0] if len(parts) == 1 else concatenate(parts)

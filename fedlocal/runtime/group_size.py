@@ -38,14 +38,14 @@ GPU_SHARE = 1 / 3
 def choose_group_size(
     executor: Executor, clients: int, step_bytes: Callable[[], int], like: Tensor
 ) -> int:
-    """Return how many of `clients` clients run at once.
+    """Return how many clients train at once under vmap.
 
     Args:
         executor: "vectorised" takes all, "sequential" one after another, "chunked" and "auto" as
             many as fit into memory.
         clients: Number of clients in a cohort.
         step_bytes: Function that measures the bytes of one client's step.
-        like: A model [P] on the device.
+        like: A tensor on the device whose memory budget applies.
     """
     if executor == "vectorised" or clients == 1:
         return clients
@@ -55,17 +55,17 @@ def choose_group_size(
 
 
 def choose_threaded_group_size(clients: int, flops: float) -> int | None:
-    """Return the size of groups that run in parallel threads; None if one thread is faster.
+    """Return how many clients each parallel thread trains at once; None if threads do not pay.
 
-    Larger groups need fewer operator calls, whose overhead matters if each operation is small.
-    Threads cannot make these calls at the same time.
+    Larger groups need fewer operator calls. The overhead of these calls matters for small
+    operations, and the GIL keeps threads from overlapping it.
 
     Args:
         clients: Number of clients in a cohort.
-        flops: FLOPs of a client's step, divided by its number of operations.
+        flops: Mean FLOPs per operation in one client's training step.
 
-    >>> choose_threaded_group_size(20, 1e5), choose_threaded_group_size(20, 4e5), choose_threaded_group_size(20, 3e6)
-    (4, 3, 1)
+    >>> [choose_threaded_group_size(20, cost) for cost in (1e5, 4e5, 3e6)]
+    [4, 3, 1]
     >>> choose_threaded_group_size(20, 1e4)
     """
     width = min(ceil(clients / MIN_THREADED_GROUPS), ceil(TARGET_FLOPS_PER_OP / max(flops, 1)))
@@ -86,11 +86,12 @@ def split_into_groups(rows: IntArray, most: int) -> list[IntArray]:
 
 
 def describe_groups(size: int, batchable_counts: Sequence[int]) -> str:
-    """Describe how the clients of a cohort are grouped.
+    """Describe how a round's clients are split into groups that train at once.
 
     Args:
         size: Maximum number of clients in a group.
-        batchable_counts: Numbers of clients that can share a group.
+        batchable_counts: Size of each set of clients whose mini-batch shapes let them share a
+            group.
 
     >>> describe_groups(64, [64]), describe_groups(16, [64]), describe_groups(1, [8])
     ('vectorised: 64 clients at once', 'chunked: 4 groups of 16 clients', 'sequential: 8 clients')
@@ -132,14 +133,14 @@ def estimate_peak_bytes(graph: GraphModule) -> int:
 
 
 def _find_memory_owner(node: Node) -> Node:
-    """Return the node whose memory holds this node's tensor."""
+    """Follow views and splits back to the graph node that owns the storage of a node's tensor."""
     while node.target in VIEW_OPS or _is_split_view(node):
         node = node.all_input_nodes[0]
     return node
 
 
 def _is_split_view(node: Node) -> bool:
-    """Return whether the node is a part of a split tensor; parts of other tuples own memory."""
+    """Return whether a graph node is a tensor split or one of its pieces, which are views."""
     return node.target in SPLIT_OPS or (
         node.target is getitem and node.all_input_nodes[0].target in SPLIT_OPS
     )

@@ -30,7 +30,7 @@ _CREATED_GROUPS: dict[Any, timedelta] = {}
 
 
 def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
-    """Connect to the other processes, once; a later call only sets the timeout of exchanges.
+    """Join the `torch.distributed` process group; later calls only update its timeout.
 
     Raises:
         ValueError: The tasks of srun or submitit have not found one another.
@@ -54,9 +54,10 @@ def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
 
 
 def find_ranks(device: torch.device) -> Ranks:
-    """Return the connected processes, and take this process's share of its GPU's memory.
+    """Set up communication between the ranks, and return this process's handle for it.
 
-    All processes must call this together.
+    NCCL is used if it is available and each rank has its own GPU. Ranks that share a `device` each
+    get an equal share of its memory budget. All processes must call this together.
     """
     device_ids = gather_values(_identify_device(device))
     os.environ[MEMORY_SHARE_VARIABLE] = str(1 / device_ids.count(_identify_device(device)))
@@ -74,9 +75,10 @@ def find_ranks(device: torch.device) -> Ranks:
 
 
 def _identify_device(device: torch.device) -> str:
-    """Return a name of a device that is the same in all processes that use it.
+    """Return an id of a device that all processes agree on: the host name and the GPU's UUID.
 
-    An index is not: a scheduler may show each process another GPU as number 0.
+    A GPU's index is used only if it has no UUID, since a scheduler may show each process a
+    different GPU as number 0.
     """
     properties = count_gpus(device) and torch.get_device_module(device).get_device_properties(
         device
@@ -105,8 +107,8 @@ def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
     except (OSError, dist.DistError) as error:
         raise ValueError(
             f"task {rank} of {size} has not met the other tasks at {host}:{port}; all of them must"
-            f" run the same command, and {MASTER_ADDRESS_VARIABLE} and {MASTER_PORT_VARIABLE} choose another address"
-            f" ({str(error).strip().splitlines()[0]})"
+            f" run the same command, and {MASTER_ADDRESS_VARIABLE} and {MASTER_PORT_VARIABLE}"
+            f" choose another address ({str(error).strip().splitlines()[0]})"
         ) from error
     finally:
         notice.cancel()

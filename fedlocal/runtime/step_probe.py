@@ -29,15 +29,18 @@ from fedlocal.vectors.trees import Tree, take, tree_map
 
 @dataclass(frozen=True, eq=False)
 class StepProbe:
-    """Traces and measures one local step, on the cohort's client with the largest batch.
+    """Traces one local training step and counts its FLOPs, to plan how a run is executed.
+
+    It uses the client with the largest mini-batch among a round's clients.
 
     Attributes:
-        client: The client's part of a round.
+        client: The client-side training logic.
         states: States of the cohort's clients.
         broadcast: What the clients receive.
-        plan: Work of the cohort.
+        plan: The clients' mini-batches, learning rates and other inputs for the round.
         can_pad: Returns whether batches of different sizes may be padded.
-        recordings: Receives the trace of `single_client_graph`, which the run can use.
+        recordings: Cache that receives the trace of one client's step, so that training can reuse
+            it.
     """
 
     client: ClientProtocol

@@ -17,7 +17,8 @@ SMALL_STEP_MULTIPLICATIONS = 4e6
 def set_thread_count(sim: AnySimulation) -> None:
     """Set torch's thread count: one for small MLPs, and the process's default otherwise.
 
-    The count follows from the configuration, since it affects the rounding of matrix products.
+    The choice uses only the configuration, not timings, so that results are reproducible: the
+    thread count affects the rounding of matrix products.
     """
     torch.set_num_threads(1 if _has_small_steps(sim) else _get_default_thread_count())
 
@@ -30,7 +31,7 @@ def share_cores(processes: int) -> None:
 
 @cache
 def _get_default_thread_count() -> int:
-    """Return the thread count before the first run: the number of cores, or OMP_NUM_THREADS."""
+    """Return torch's thread count at the first call: by default the cores, or OMP_NUM_THREADS."""
     return torch.get_num_threads()
 
 

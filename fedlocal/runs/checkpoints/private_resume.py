@@ -35,9 +35,11 @@ def list_restarts(progress: Progress) -> list[Restart]:
 
 
 def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
-    """Return the simulation with the legacy behaviors and privacy restarts that a state records.
+    """Return the simulation, adjusted to continue from the checkpointed `progress`.
 
-    Restarts change the random draws, and may reduce the number of rounds.
+    It keeps the behaviors of the older fedlocal version that began the run, and applies each
+    recorded restart, which is a resume of a differentially private run with new noise. Restarts
+    change the random numbers, and may reduce the number of rounds.
     """
     sim = restore_legacy_behavior(sim, progress.state.extensions)
     resumed = apply_restarts(sim, list_restarts(progress))
@@ -46,18 +48,19 @@ def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
 
 
 def restart_private_run(sim: Simulation, progress: Progress, until: int, folder: Path) -> Progress:
-    """Charge a private run's lost rounds to its privacy budget, and save before any new round.
+    """Prepare a differentially private run to resume with new noise, and save its checkpoint.
 
-    Lost rounds are those that the interrupted process may have computed after its checkpoint.
+    The interrupted process may have computed rounds after its checkpoint. These rounds are charged
+    to the privacy budget, and the charge is saved before any new round is computed.
 
     Args:
-        sim: The private run as it was built, without restarts.
+        sim: The simulation as configured, before earlier restarts are applied.
         progress: Progress of its checkpoint.
         until: Last round that the interrupted process may have computed.
         folder: Folder of the checkpoint.
 
     Returns:
-        The progress with the restart recorded, and the new epsilon in its last row.
+        The progress with the restart recorded, and the new epsilon in its last round's metrics.
 
     Raises:
         ValueError: The stored epsilon is larger than that of these settings, or the run has
@@ -92,7 +95,10 @@ def restart_private_run(sim: Simulation, progress: Progress, until: int, folder:
 
 
 def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
-    """Raise ValueError if the earlier version stored a larger epsilon than is computed now."""
+    """Raise ValueError if the last epsilon in `history` exceeds what `sim` gives for that round.
+
+    Resuming such a run would understate the privacy loss of its completed rounds.
+    """
     assert sim.account is not None
     stored = [row for row in history if row.get(EPSILON) is not None]
     if not stored:
@@ -107,7 +113,10 @@ def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
 
 
 def _update_last_row(sim: Simulation, progress: Progress) -> Row:
-    """Return the last round's metrics with the new epsilon, and an evaluation if the run ends."""
+    """Return the last completed round's metrics, with epsilon recomputed after a resume.
+
+    If that round is now the run's final round, its missing evaluation metrics are computed too.
+    """
     assert sim.account is not None
     completed_rounds = len(progress.history)
     row = progress.history[-1]
@@ -118,7 +127,11 @@ def _update_last_row(sim: Simulation, progress: Progress) -> Row:
 
 
 def _describe_restart(sim: Simulation, restart: Restart, planned_rounds: int) -> str:
-    """Return the warning that explains how a restart affects epsilon and the number of rounds."""
+    """Return the warning that a differentially private run resumes with new noise.
+
+    It says which rounds epsilon counts, and whether the privacy budget now ends the run before the
+    `planned_rounds` that were configured.
+    """
     saved_round, until, _ = restart
     if isinstance(sim.account, SiteAccount):
         return (

@@ -8,7 +8,15 @@ _CORRECTED_IN = (0, 8)
 
 
 def describe_8_bit_correction(sim: Simulation, version: str | None, done: int) -> list[str]:
-    """Return the warnings about lost 8-bit scales after `done` rounds under `version`."""
+    """Return a warning if a resumed run may be affected by a fixed bug in 8-bit layers, or [].
+
+    Before version 0.8, copies of 8-bit quantized layers lost their quantization scales.
+
+    Args:
+        sim: The run that is resumed.
+        version: The fedlocal version that wrote the checkpoint, if there is one.
+        done: Number of rounds in the checkpoint.
+    """
     is_earlier = version is not None and parse_release(version) < _CORRECTED_IN
     if not (is_earlier and done and find_8_bit_states(sim.objective.model)):
         return []

@@ -31,11 +31,14 @@ from fedlocal.utils.user_code import SCRIPT_NAMES, is_user_module
 def digest_code(
     definitions: Iterable[Any], paths: Iterable[str], packages: Collection[str]
 ) -> dict[str, str]:
-    """Return a digest for each of the user's files, and for each definition of a script.
+    """Return digests of the user's code that a run depends on, so that a resume detects edits.
+
+    There is one entry for each imported file, each function of a script or notebook, and each
+    constant variable that is collected from the code.
 
     Args:
         definitions: Classes and functions that the run uses.
-        paths: Dotted paths that its configuration names.
+        paths: Dotted import paths in the run's configuration.
         packages: Top-level packages that count as the user's code even if they are installed.
     """
     reader = _CodeReader(packages)
@@ -56,10 +59,12 @@ def digest_code(
 class _CodeReader:
     """Collects the user's code and variables that are reachable from classes and functions.
 
+    They are hashed to detect edits between a run and its resume.
+
     Attributes:
         modules: Names of the modules to digest as whole files.
-        texts: The digest of each script function and the value of each variable, by entry name.
-            Each is a set, because several lambdas have the same name.
+        texts: The source digests of each script function and the formatted values of each variable,
+            by name. They are sets because names can repeat, as for lambdas.
         variables: The name and value of each variable that the code reads.
     """
 
@@ -182,13 +187,13 @@ class _CodeReader:
 
 
 def _get_owner_type(value: Any) -> type:
-    """Return the class whose methods know a variable as `self` or `cls`."""
+    """Return a value's class: the value itself if it is a class, the owner's for a bound method."""
     owner = value.__self__ if isinstance(value, MethodType) else value
     return owner if isinstance(owner, type) else type(owner)
 
 
 def _list_functions(member: Any) -> list[FunctionType]:
-    """Return the functions behind a member of a class, the innermost one last."""
+    """Unwrap a method, property or decorated function into its plain functions, innermost last."""
     outer = [member] if isinstance(member, FunctionType) else []
     return outer + [
         function

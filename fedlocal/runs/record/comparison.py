@@ -15,14 +15,18 @@ _NO_LAYER = {CLASS_KEY: "none"}
 
 
 def compare_settings(stored: RunRecord, current: RunRecord) -> dict[str, str]:
-    """Return `old -> new` for each setting that differs; another version may have other keys."""
+    """Return a text "old -> new" for each setting that differs between two runs, by key.
+
+    Settings that only one record has are ignored, since fedlocal versions differ in their keys.
+    """
     return _compare_common_keys(stored.settings, current.settings)
 
 
 def compare_layers(stored: RunRecord, current: RunRecord) -> dict[str, str]:
-    """Return `old -> new` for each layer, or setting of a layer, that differs.
+    """Return a text "old -> new" for each model layer or layer setting that differs, by path.
 
-    An attribute that only one side has is a cache, or the result of an edit that `code` shows.
+    A layer attribute that only one record has is ignored: it is a cache, or it comes from a code
+    edit, which `compare_code` reports.
     """
     changes = dict[str, str]()
     for path in stored.layers | current.layers:
@@ -34,7 +38,7 @@ def compare_layers(stored: RunRecord, current: RunRecord) -> dict[str, str]:
 
 
 def compare_code(stored: RunRecord, current: RunRecord) -> list[str]:
-    """Return the entries of the user's code that were edited, added or removed."""
+    """Name the user's files, functions and variables that differ between two runs."""
     return [
         name
         for name in stored.code | current.code
@@ -67,8 +71,9 @@ def explain_resume_refusal(stored: RunRecord, current: RunRecord, computes: bool
 
     Args:
         stored: Record of the stored run.
-        current: Record of the run that would use it.
-        computes: Whether that run may compute further rounds.
+        current: Record of the run that would resume it.
+        computes: Whether further rounds would be trained. A differentially private run then allows
+            no code change at all.
     """
     if (layers := compare_layers(stored, current)) and _has_same_libraries(stored, current):
         data = ", and the data differ" if stored.data != current.data else ""
@@ -104,9 +109,10 @@ def _has_same_libraries(stored: RunRecord, current: RunRecord) -> bool:
 def record_resume_changes(
     folder: Path, stored: RunRecord, current: RunRecord, completed_rounds: int
 ) -> RunRecord:
-    """Warn that a run resumes with changed code, layers or settings.
+    """Record and warn of the changes in code, layers or settings with which a run resumes.
 
-    Returns the current record, whose `edits` hold the first round after each change.
+    Returns:
+        A copy of `current` whose `edits` map each changed item to the first round that it affects.
     """
     changes = [*compare_code(stored, current), *compare_layers(stored, current)]
     if stored.version != current.version:

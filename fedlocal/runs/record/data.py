@@ -37,7 +37,11 @@ def digest_run_data(sim: AnySimulation) -> str:
 
 
 def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
-    """Return a run's data digest, computed as by the version that wrote the identity `saved`."""
+    """Return a run's data digest in a form that can be compared with a checkpoint's digest.
+
+    `saved` holds the checkpoint's digests and fedlocal version, or is None without a checkpoint.
+    Older versions hashed some data differently, and their scheme is then used.
+    """
     data = digest_run_data(sim)
     if saved is None or saved.data == data:
         return data
@@ -54,7 +58,11 @@ def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
 
 
 def _digest_strategy_data(sim: Simulation, by_scans: bool) -> str:
-    """Return the data digest of a `Strategy`'s run; see `digest_with_partition` for `by_scans`."""
+    """Return the digest of all datasets and of the client partition of a `Strategy`'s run.
+
+    With `by_scans`, token files enter through their known fingerprints, instead of by hashing every
+    training sequence in them.
+    """
     clients = sim.clients
     server = sim.find(ServerTraining)
     sets = [sim.test, sim.validation, None if server is None else server.root]
@@ -69,9 +77,10 @@ def _digest_strategy_data(sim: Simulation, by_scans: bool) -> str:
 
 
 def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) -> str:
-    """Return the data digest of a `fedlocal.Method`'s run.
+    """Return the digest of all datasets and of the client partition of a `Method`'s run.
 
-    `known_digests` replaces the digests of some datasets, by role, such as "clients" or "test".
+    `known_digests` maps dataset names, such as "clients" or "test", to digests that are used
+    instead of hashing those datasets.
     """
     sets = {name: dataset for name in ("test", "validation") if (dataset := getattr(sim, name))}
     sources = {name: dataset.source for name, dataset in sets.items()}
@@ -97,7 +106,7 @@ def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) ->
 def _digest_training_data(sim: MethodSimulation, known_digest: str | None = None) -> str:
     """Return the digests of the training examples and of their partition, in one string.
 
-    `known_digest` replaces the digest of the examples.
+    If `known_digest` is given, it is used instead of hashing the examples.
     """
     # Examples on other machines are placeholders; only their number is known here.
     is_local = sim.clients.here is None
@@ -113,7 +122,7 @@ def _digest_split(clients: Clients, set_sizes: Sequence[int]) -> str:
 
     Args:
         clients: The clients; the result is "" unless their inputs are streamed.
-        set_sizes: Number of examples in each other set.
+        set_sizes: Number of examples in each of the run's other datasets, such as the test set.
     """
     if not isinstance(clients.x, StreamedInputs):
         return ""

@@ -36,7 +36,7 @@ def create_record(
         network: Description of the model as the user passed it.
         targets: The dotted import paths that the run's configuration names.
         strategy: The path among `targets` that creates the strategy.
-        reads_all: False omits all that needs a pass over weights or examples.
+        reads_all: Whether to include the expensive digests of weights, arrays and examples.
     """
     # The code must not depend on `reads_all`, since reports compare both kinds of record.
     reader = SettingsReader(reads_all=False)
@@ -85,7 +85,11 @@ def _digest_model(sim: AnySimulation) -> str:
 
 
 def _list_method_packages(definitions: list[Any]) -> set[str]:
-    """Return the top-level packages of the `Method` and `Component` classes, and of their bases."""
+    """Return the top-level packages that define the run's federated algorithm.
+
+    These are the packages of all subclasses of `Method` or `Component` among `definitions` and
+    their base classes.
+    """
     bases = {base for cls in definitions if isinstance(cls, type) for base in cls.__mro__}
     return {
         get_package(get_module_name(base)) for base in bases if issubclass(base, Method | Component)

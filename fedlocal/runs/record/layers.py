@@ -26,9 +26,12 @@ from fedlocal.utils.user_code import get_package, is_fedlocal_module, is_user_mo
 class NetworkDescription:
     """A description of a model's layers and their settings, taken before its first forward pass.
 
+    A resume compares it with the stored description to detect a changed model.
+
     Attributes:
         layers: The class and plain settings of each layer, by the layer's path.
-        private_attributes: The user's private attributes and small arrays, which may be settings or caches.
+        private_attributes: The text of the underscore attributes and small arrays of user-defined
+            layers, by path. They are kept apart because they may be caches and not settings.
         definitions: The classes, hooks and functions of the layers.
     """
 
@@ -77,8 +80,11 @@ def _list_attributes(
 ) -> Iterator[tuple[str, Any]]:
     """Yield a layer's attributes and their nested settings, as dotted names and values.
 
-    `mentions` holds the names that the layer's source code uses. `seen_ids` collects object
-    ids, so that a `config` that many layers share is listed only once.
+    Args:
+        layer: The layer.
+        mentions: Names in the source of a user-defined layer, which select its nested settings.
+        seen_ids: Ids of the values seen so far; updated in place, so that a `config` that many
+            layers share is expanded only once.
     """
     is_user_layer = is_user_module(get_module_name(type(layer)), ())
     for name, value in vars(layer).items():

@@ -16,7 +16,8 @@ from fedlocal.utils.user_code import is_user_module
 def find_mentioned_names(*definitions: Any) -> set[str]:
     """Return the attribute names and string literals in the source of user classes or functions.
 
-    The user's code that they refer to is searched too.
+    Other user code that the definitions refer to is searched too. The result approximates which
+    configuration keys the code may read.
     """
     mentions = set[str]()
     visited = dict[int, Any]()
@@ -39,7 +40,11 @@ def find_mentioned_names(*definitions: Any) -> set[str]:
 
 
 def _expand_user_module(value: Any, mentions: set[str], depth: int = 3) -> list[Any]:
-    """Return `[value]`, or for a user's Python module, its members that `mentions` names."""
+    """Return the members of a user's Python module whose names are in `mentions`.
+
+    Members that are user modules too are expanded in turn, down to `depth` levels. Any value other
+    than a user's module is returned as `[value]`.
+    """
     if not (depth and isinstance(value, ModuleType) and is_user_module(value.__name__)):
         return [value]
     members = [vars(value)[name] for name in mentions & vars(value).keys()]
@@ -47,7 +52,10 @@ def _expand_user_module(value: Any, mentions: set[str], depth: int = 3) -> list[
 
 
 def list_wrapped_definitions(value: Any) -> list[Any]:
-    """Return the definitions behind a method, a property or a decorated function."""
+    """Return the function that a method, property, `partial` or decorator wraps, in a list.
+
+    For a bound method, the list starts with its object's class. It is empty for any other value.
+    """
     if isinstance(value, MethodType):
         return [type(value.__self__), value.__func__]
     if isinstance(value, staticmethod | classmethod):

@@ -31,7 +31,7 @@ def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str,
     """Return the digest of each of the user's files that importing these dotted paths may run.
 
     Args:
-        paths: Modules, or names in modules.
+        paths: Dotted import paths of modules, or of objects in modules.
         packages: Top-level packages that count as the user's code even if they are installed.
     """
     digests = dict[str, str]()
@@ -57,7 +57,10 @@ def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str,
 
 
 def _list_package_modules(package: str, packages: Collection[str]) -> Iterator[str]:
-    """Yield all modules in one of the user's packages."""
+    """Yield the dotted names of all modules under `package`, if it is the user's code.
+
+    `packages` names top-level packages that count as the user's code even if they are installed.
+    """
     top, *inner = package.split(".")
     spec = _find_package(top)
     if spec is None:
@@ -72,7 +75,10 @@ def _list_package_modules(package: str, packages: Collection[str]) -> Iterator[s
 
 
 def _find_package(name: str) -> ModuleSpec | None:
-    """Return the import spec of a top-level module that may be the user's, or else None."""
+    """Return a top-level module's import spec; None if missing, a script or a core library.
+
+    Core libraries, such as torch and fedlocal itself, never count as the user's code.
+    """
     if is_core_library(name) or name in SCRIPT_NAMES:
         return None
     try:
@@ -82,7 +88,10 @@ def _find_package(name: str) -> ModuleSpec | None:
 
 
 def _locate_modules(path: str, packages: Collection[str]) -> Iterator[tuple[str, Path]]:
-    """Yield the name and file of each user package and module along a dotted path."""
+    """Yield (module name, file) for each prefix of a dotted path that is a module of the user.
+
+    `packages` names top-level packages that count as the user's code even if they are installed.
+    """
     module, *inner = path.split(".")
     spec = _find_package(module)
     if spec is None:
@@ -106,14 +115,20 @@ def _locate_modules(path: str, packages: Collection[str]) -> Iterator[tuple[str,
 
 
 def _is_file(path: str) -> bool:
-    """Return whether a file exists, checking the case of a name with capital letters."""
+    """Return whether a file exists; a name with capital letters must match in case exactly.
+
+    On a case-insensitive file system, the class `Net` would otherwise be taken for `net.py`.
+    """
     folder, name = os.path.split(path)
     # A file system may ignore the case that distinguishes a class from its module.
     return os.path.isfile(path) and (name.islower() or name in os.listdir(folder))
 
 
 def _analyze_file(file: Path) -> tuple[str, tuple[str, ...]]:
-    """Return the digest and the imports of a file."""
+    """Return the digest of a Python file's syntax tree, and the dotted paths that it imports.
+
+    A file that cannot be read or parsed gives `UNKNOWN_DIGEST` and no imports.
+    """
     with suppress(OSError):
         if file.suffix == ".py":
             return _analyze_source(file.read_bytes())
@@ -130,9 +145,11 @@ def _analyze_source(source: bytes) -> tuple[str, tuple[str, ...]]:
 
 
 def _combine_with_imported_digest(module: str, file: Path, digest: str) -> str:
-    """Return a file's digest, or a combined digest if the file was edited after its import.
+    """Return a file's current `digest`, combined with its earlier one if edited since its import.
 
-    The run may then execute either version: workers import the file again.
+    After such an edit, which causes a warning, a run may execute both versions: this process keeps
+    the old code, while workers import the new code. The earlier digest is remembered from the first
+    call after `module` was imported.
     """
     spec = getattr(sys.modules.get(module), "__spec__", None)
     known_spec, imported_digest = _digests_at_import.get(file, (None, digest))

@@ -56,7 +56,7 @@ def unwrap_config(value: Any) -> Any:
 
 
 def shorten_text(text: str) -> str:
-    """Return a short text unchanged, and otherwise its beginning with a digest."""
+    """Abbreviate a text of 100 or more characters to its first 30 characters and its digest."""
     return text if len(text) < _TEXT_LENGTH_LIMIT else f"{text[:30]}... {digest_text(text)}"
 
 
@@ -72,7 +72,10 @@ def get_module_name(definition: Any) -> str:
 
 
 def get_full_name(definition: Any) -> str:
-    """Return the dotted path of a class or function, without the inner modules of a library."""
+    """Return the dotted path of a class or function.
+
+    Submodules of torch, NumPy and the standard library are left out, as in "torch.Linear".
+    """
     # Our `strategies` has a longer name if a user's module hides it.
     module_name = get_module_name(definition).replace("fedlocal.strategies.", "strategies.")
     if get_package(module_name) in _LIBRARIES:
@@ -81,7 +84,10 @@ def get_full_name(definition: Any) -> str:
 
 
 def get_stable_name(definition: Any) -> str:
-    """Return a name that stays the same when fedlocal renames or moves its internal code.
+    """Return a name for a class or function that survives refactoring of fedlocal.
+
+    Public definitions of fedlocal get their bare name, and internal ones "built-in" or "part of"
+    their strategy. Definitions outside fedlocal get their dotted path.
 
     >>> from strategies import vrl_sgd
     >>> [get_stable_name(type(part)) for part in (vrl_sgd().inner, vrl_sgd().correction)]

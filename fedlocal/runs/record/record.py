@@ -25,17 +25,19 @@ _CHECKSUM = "checksum"
 
 @dataclass(frozen=True)
 class RunRecord:
-    """The description of a run, which resumes, sweeps and reports compare.
+    """A description of a run's settings, data, model and code, for detecting differences.
+
+    It is compared when a run is resumed or reused, and between the runs of a report.
 
     Attributes:
         version: The version of fedlocal, with the digest of its code.
         is_private: Whether the run has a privacy guarantee.
         settings: The text of each setting, by its dotted key.
-        data: The digest of the examples and their partition; "" for a call without a folder.
+        data: The digest of the examples and their partition; "" if `simulate` had no run folder.
         layers: The class and settings of each layer, by its path.
         libraries: The versions of the libraries that define the layers.
         code: A digest of each of the user's files, and of each definition in a script.
-        edits: The entries of `code` that changed at a resume, with the first round after it.
+        edits: The first affected round of each item that had changed when the run was resumed.
     """
 
     version: str
@@ -49,14 +51,14 @@ class RunRecord:
 
 
 def save_record(folder: Path, record: RunRecord) -> None:
-    """Write the record into a folder; only the owner can read that of a private run."""
+    """Write a run's record to a folder as JSON; owner-only if the run is differentially private."""
     content = {"format": FORMAT} | vars(record)
     text = json.dumps(content | {_CHECKSUM: _digest_content(content)}, indent=1)
     write_atomically(folder / RECORD, text + "\n", OWNER_ONLY_MODE if record.is_private else None)
 
 
 def load_record(folder: Path) -> RunRecord | None:
-    """Return the record in a folder; None for a run of a version up to 0.7.
+    """Read the run record in a folder; None if there is none, as with versions up to 0.7.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.

@@ -36,7 +36,7 @@ def list_settings(sim: AnySimulation) -> dict[str, Any]:
 
 
 def list_client_settings(sim: AnySimulation) -> dict[str, Any]:
-    """Return the settings of a client's round, on which a server and its nodes must agree."""
+    """Return the local training settings by name, on which server and clients must agree."""
     is_method = isinstance(sim, MethodSimulation)
     settings = _list_method_settings(sim) if is_method else _list_strategy_settings(sim)
     task = sim.data.task if is_method else sim.objective.task
@@ -53,7 +53,10 @@ def list_client_settings(sim: AnySimulation) -> dict[str, Any]:
 
 
 def list_model_state(sim: AnySimulation) -> dict[str, Any]:
-    """Return the initial model's tensors, and which of them are trained, by name."""
+    """Return the initial model's trainable and frozen tensors and its structure, for hashing.
+
+    The keys are readable labels, such as "the initial weights".
+    """
     if isinstance(sim, MethodSimulation):
         model = sim.create_model(0) if sim.model is None else sim.model
         tensors = model.state_dict(keep_vars=True)

@@ -33,7 +33,10 @@ def parse_source(source: str | bytes) -> ast.Module | None:
 
 
 def select_imported_statements(module: ast.Module) -> list[ast.AST]:
-    """Return a module's statements, without the blocks that an import skips."""
+    """Return the top-level statements that run when a module is imported.
+
+    The bodies of `if __name__ == "__main__"` and `if TYPE_CHECKING` are left out.
+    """
     statements = list[ast.AST]()
     for statement in module.body:
         if isinstance(statement, ast.If) and ast.unparse(statement.test) in _FALSE_AT_IMPORT:
@@ -44,7 +47,10 @@ def select_imported_statements(module: ast.Module) -> list[ast.AST]:
 
 
 def find_function_syntax(function: FunctionType) -> list[ast.AST]:
-    """Return a function's syntax: several trees if lambdas share a line, and none if unknown."""
+    """Return the syntax trees that may be a function's definition.
+
+    There is usually one tree, several if lambdas share a line, and none if the source is missing.
+    """
     code = function.__code__
     if id(code) not in _function_trees:
         file = inspect.getfile(function)
@@ -58,7 +64,7 @@ def find_function_syntax(function: FunctionType) -> list[ast.AST]:
 
 @lru_cache(maxsize=32)
 def _index_functions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
-    """Return the functions of a file by their names and first lines."""
+    """Return the syntax trees of all functions in the source, by (name, first line number)."""
     module = parse_source(source)
     functions = dict[tuple[str, int], list[ast.AST]]()
     for node in walk_trees([module] if module else []):
@@ -74,10 +80,9 @@ def walk_trees(trees: list[ast.AST]) -> Iterator[ast.AST]:
 
 
 def digest_trees(trees: list[ast.AST]) -> str:
-    """Return the digest of statements, without their docstrings.
+    """Return a digest of syntax trees that ignores docstrings, `pass` and the Python version.
 
-    `ast.dump` differs between versions of Python, which add optional fields. These are omitted
-    while they are empty.
+    Unlike `ast.dump`, it omits empty fields of nodes, since new Python versions add such fields.
     """
     tokens = list[str]()
     pending: list[Any] = [trees]
@@ -132,7 +137,10 @@ def list_imports(trees: list[ast.AST]) -> Iterator[str]:
 
 
 def _read_module_name(name: ast.expr) -> str:
-    """Return the module that an `import_module` argument names; a wildcard if it is computed."""
+    """Return the module name from the syntax of an `import_module` call's argument.
+
+    A name that is computed at run time gives a wildcard: `f"models.{x}"` gives "models.**".
+    """
     match name:
         case ast.Constant(str(text)):
             return text
@@ -169,7 +177,7 @@ def list_mentioned_names(trees: list[ast.AST]) -> Iterator[str]:
 
 
 def list_mutated_names(trees: list[ast.AST]) -> Iterator[str]:
-    """Yield the outer variables and the attributes that some code changes.
+    """Yield the names of the globals, nonlocals, attributes and containers that code may mutate.
 
     >>> sorted(list_mutated_names([ast.parse("seen['h'] = 1; self.log.append(2); stats.n += 3")]))
     ['seen', 'self.log', 'stats.n']

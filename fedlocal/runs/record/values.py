@@ -38,14 +38,16 @@ _ROUND_COUNT_KEY = re.compile(r"\b((?:\w+_)?rounds?)(?:'])?$")
 
 @dataclass
 class SettingsReader:
-    """Flattens nested settings into dotted keys and texts that are equal in every process.
+    """Flattens nested settings into a dict of dotted keys and strings, for comparing runs.
 
-    A component is described by the fields that its repr shows, so that it can hide caches. A
-    `Method` and a loss are described by all their attributes.
+    The strings are the same in every process. A fedlocal component, such as a compressor,
+    contributes only the fields in its repr, which excludes its caches. A `Method` and a loss
+    contribute all their attributes.
 
     Attributes:
         get_name: Returns the name of a class or function.
-        reads_all: False omits arrays, large containers and the contents of libraries' objects.
+        reads_all: Whether to include arrays, large containers and the members of third-party
+            objects.
         definitions: The classes and functions that the reader has met.
     """
 
@@ -162,7 +164,11 @@ def _is_component(value: Any) -> bool:
 
 
 def _list_members(value: Any, uses_repr: bool) -> dict[str, Any]:
-    """Return an object's attributes by name; with `uses_repr`, only what its repr shows."""
+    """Return the attributes that describe an object as a setting, by name.
+
+    An `nn.Module` gives its public attributes, tensors and submodules. With `uses_repr`, a
+    dataclass gives only the fields in its repr, and an object with a custom repr gives that text.
+    """
     if isinstance(value, nn.Module):
         attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
         public = {name: member for name, member in attributes.items() if not name.startswith("_")}
@@ -187,6 +193,7 @@ def _list_members(value: Any, uses_repr: bool) -> dict[str, Any]:
 
 
 def _get_attributes(value: Any) -> dict[str, Any]:
+    """Return a copy of an object's `__dict__`; {} if it has none."""
     return dict(getattr(value, "__dict__", {}))
 
 

@@ -34,10 +34,11 @@ _MAX_ITEMS = 32
 def walk_variable(
     name: str, value: Any, mentioned: Collection[str], depth: int = 4
 ) -> Iterator[tuple[str, Any]]:
-    """Yield a value and its members by dotted names.
+    """Yield (dotted name, value) for a variable and the nested members that user code may read.
 
-    A configuration also holds the number of rounds, which a resume may change. So only the members
-    that the user's code names (`mentioned`) count, down to `depth` levels.
+    `mentioned` holds the attribute names and strings in that code, and `depth` limits the nesting.
+    Unread members are skipped because a resume may change them, such as the number of rounds in a
+    configuration.
 
     >>> [*walk_variable("cfg", {"rounds": 9, "loss": {"mu": 1}}, {"loss", "mu"})][1:]
     [('cfg.loss', {'mu': 1}), ('cfg.loss.mu', 1)]
@@ -84,7 +85,10 @@ def _list_members(value: Any, mentioned: Collection[str], is_unpacked: bool) -> 
 
 
 def format_setting(name: str, value: Any) -> str | None:
-    """Return the text of a plain value or a small array; None for a path, a device or an object.
+    """Format a variable's value for comparison between runs; None if it is not to be compared.
+
+    Numbers, strings, their collections and small arrays are formatted. Other objects give None, as
+    do file paths and devices, which are recognized by the value or by the variable's `name`.
 
     >>> format_setting("mode", "sum"), format_setting("cache_dir", "a"), format_setting("x", "a/b")
     ("'sum'", None, None)

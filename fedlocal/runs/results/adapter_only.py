@@ -28,7 +28,10 @@ def request_adapter_only(model: nn.Module) -> None:
 def should_save_adapter_only(
     model: nn.Module, trained: Collection[str], is_requested: bool = False
 ) -> bool:
-    """Return whether to save only the adapters; warn of a request that would lose trained tensors.
+    """Return whether to save only a model's peft adapters instead of all its weights.
+
+    This holds if the base model can be reloaded by name, or if the user has asked for it. A request
+    is ignored with a warning if there is no single peft model, or if trained tensors would be lost.
 
     Args:
         model: The model.
@@ -65,7 +68,10 @@ def check_not_adapter_only(path: Path) -> None:
 
 
 def _find_peft_model(model: nn.Module) -> nn.Module | None:
-    """Return the peft model, unless there is none or a pretrained model lies outside it."""
+    """Return the peft model within `model`, which may be `model` itself.
+
+    Returns None if there is none, or if `model` has another peft or Transformers model outside it.
+    """
     pretrained = [module for module in model.modules() if hasattr(module, "save_pretrained")]
     is_single = (
         pretrained

@@ -12,7 +12,7 @@ from fedlocal.utils.run_layout import CLIENT_NAMES
 
 
 def write_client_names(folder: Path, names: Sequence[str] | None) -> None:
-    """Write the name of each client; None removes those that an earlier run has left."""
+    """Write the clients' names to a JSON file in the run folder; delete the file for None."""
     path = folder / CLIENT_NAMES
     if names is None:
         path.unlink(missing_ok=True)
@@ -21,7 +21,7 @@ def write_client_names(folder: Path, names: Sequence[str] | None) -> None:
 
 
 def read_client_names(folder: Path, count: int) -> list[str] | None:
-    """Return the names of `count` clients; None if the folder has none.
+    """Read the clients' names from a run folder, expecting `count`; None if none are stored.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.

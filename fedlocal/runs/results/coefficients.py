@@ -44,7 +44,7 @@ SEPARATION_NOTE = "separates the classes: no finite estimate"
 
 
 class DesignMatrix(NamedTuple):
-    """The design matrix of the logistic regression, which is read client by client.
+    """The design matrix of a logistic regression on all clients' examples, read in blocks.
 
     Attributes:
         clients: The clients with their examples.
@@ -67,7 +67,7 @@ class DesignMatrix(NamedTuple):
                 yield rows, x[:, self.columns], clients.y[rows].numpy(force=True)
 
     def compute_sums(self, at: FloatArray) -> LikelihoodSums:
-        """Return the log-likelihood, gradient and information matrix, summed over all clients."""
+        """Return the total log-likelihood, gradient and information matrix at coefficients `at`."""
         total = LikelihoodSums(0.0, 0 * at, np.zeros((len(at), len(at))))
         for _, x, y in self.iter_blocks():
             pairs: Any = zip(total, compute_likelihood_sums(x, y, at), strict=True)
@@ -85,7 +85,7 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
 
     Args:
         clients: The clients, whose targets are the classes 0 and 1.
-        terms: Meaning of each input.
+        terms: The table column, and the category or scaling, behind each input feature.
     """
     if len(terms) > MAX_INPUTS or len(clients.held) * len(terms) ** 2 > MAX_OPERATIONS:
         log.warning(
@@ -138,7 +138,17 @@ def _choose_reference_levels(terms: Sequence[Term], frequencies: FloatArray) -> 
 def _summarize_coefficient(
     fit: LogisticFit, fitted_columns: list[int], column: int, num_groups: int
 ) -> tuple[dict[str, Any], str]:
-    """Return the statistics of one column's coefficient, and a note on those that are None."""
+    """Return the odds ratio and related statistics of one logistic regression coefficient.
+
+    Args:
+        fit: The fitted regression.
+        fitted_columns: The design matrix column of each coefficient in `fit`.
+        column: The design matrix column to report.
+        num_groups: Number of clusters of examples, such as patients; 0 for independent examples.
+
+    Returns:
+        The statistics by name, and a note that explains why some of them are None, or "".
+    """
     if column not in fitted_columns:
         return dict.fromkeys(STATISTIC_COLUMNS), "is constant, or collinear with the columns above"
     index = fitted_columns.index(column)
@@ -152,7 +162,10 @@ def _summarize_coefficient(
 
 
 def _find_independent_inputs(gram: FloatArray, candidates: Sequence[int]) -> list[int]:
-    """Return the inputs that are linearly independent of the inputs before them."""
+    """Return the candidate columns of X that are not collinear with earlier candidates.
+
+    `gram` is proportional to X'X for the design matrix X, and `candidates` are column indices.
+    """
     residual = gram.copy()
     independent = list[int]()
     for index in candidates:
@@ -173,7 +186,10 @@ def _count_groups(clients: Clients) -> int:
 
 
 def _fit_model(design: DesignMatrix) -> LogisticFit:
-    """Fit the logistic regression, with a cluster-robust covariance if the examples have groups."""
+    """Fit a logistic regression by Newton's method.
+
+    The covariance is cluster-robust if examples belong to groups, such as the visits of a patient.
+    """
     fit = fit_by_newton(design.compute_sums, len(design.columns))
     ties = design.clients.ties
     if ties is None or not (groups := _count_groups(design.clients)):
@@ -190,7 +206,10 @@ def _fit_model(design: DesignMatrix) -> LogisticFit:
 
 
 def _unscale_fit(fit: LogisticFit, terms: Sequence[Term]) -> LogisticFit:
-    """Convert a fit on scaled inputs to the original units of the table."""
+    """Convert coefficients and covariance from standardized features to the original units.
+
+    `terms` has the mean and scale of each fitted feature, with the intercept first.
+    """
     transform = np.diag([1 / term.scale for term in terms])
     transform[0] -= [term.mean / term.scale for term in terms]
     separating = (transform != 0) @ fit.separating

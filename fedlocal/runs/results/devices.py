@@ -16,14 +16,17 @@ NODE_DEVICES_PATTERN = re.compile(r"\bdevice [^;]+; nodes: .+")
 
 @runtime_checkable
 class _NodePopulation(Protocol):
-    """Population whose nodes have reported their devices."""
+    """A set of clients that run on Flower nodes, which have reported their compute devices."""
 
     @property
     def node_devices(self) -> tuple[str, ...]: ...
 
 
 class DevicePlanner(ABC):
-    """An engine that knows the devices of its nodes before it starts them."""
+    """Interface of an execution engine that assigns devices to client processes (nodes).
+
+    It lets a run print the nodes' devices before the nodes have started.
+    """
 
     @abstractmethod
     def _plan_node_devices(self, server: torch.device) -> list[torch.device]:
@@ -31,14 +34,15 @@ class DevicePlanner(ABC):
 
 
 def get_node_devices(sim: AnySimulation) -> tuple[str, ...]:
-    """Return the device of each node, by partition id; () if the clients are in this process."""
+    """Return each Flower node's device, ordered by partition id; () for in-process clients."""
     return sim.population.node_devices if isinstance(sim.population, _NodePopulation) else ()
 
 
 def describe_devices(sim: AnySimulation, engine: object = None) -> str:
-    """Return a text such as "device cpu; nodes: 2 on cuda:0 (NVIDIA A100), 1 on cpu".
+    """Describe the compute devices of the server and of any client processes (nodes).
 
-    Until the nodes have reported their devices, the text has the engine's planned devices.
+    An example is "device cpu; nodes: 2 on cuda:0 (NVIDIA A100), 1 on cpu". Until the nodes have
+    reported their devices, the text has those that `engine` plans, if it is a `DevicePlanner`.
     """
     server = f"device {describe_device(get_device(sim))}"
     names = get_node_devices(sim)

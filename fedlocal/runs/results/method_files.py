@@ -21,7 +21,8 @@ def save_method_models(
 ) -> None:
     """Write the global model, if there is one, and each client's personalized model.
 
-    `suffix` is added to the names of the model's file and the clients' folder: "" or ".best".
+    `suffix` is added to the file and folder names: "" for the last round, ".best" for the best.
+    `adapter_only` asks for only the peft adapters of each model.
     """
     model_file = folder / insert_suffix(MODEL, suffix)
     model_file.unlink(missing_ok=True)
@@ -36,14 +37,17 @@ def save_method_models(
 
 
 def get_client_file(folder: Path, client: int, suffix: str = "") -> Path:
-    """Return the file of a client's personalized model in a run folder."""
+    """Return the path of a client's model in a run folder; `suffix` is "" or ".best"."""
     return folder / insert_suffix(CLIENT_MODELS, suffix) / f"{client}.safetensors"
 
 
 def export_method_models(
     model: nn.Module | None, client_models: Iterable[nn.Module], folder: Path
 ) -> Path:
-    """Write the models for peft or Transformers; see `Result.save_pretrained`."""
+    """Export a `Method`'s models in peft or Transformers format, and return `folder`.
+
+    The global `model`, if any, goes into `folder`, and each client's model into `clients/ID`.
+    """
     if model is not None:
         _export_model(model, folder)
     for client, client_model in enumerate(client_models):
@@ -57,7 +61,11 @@ def list_trained_names(model: nn.Module) -> list[str]:
 
 
 def _save_model(model: nn.Module, file: Path, adapter_folder: Path, adapter_only: bool) -> None:
-    """Write a model's tensors to `file`, or only its peft adapters to `adapter_folder`."""
+    """Write a model's tensors to `file`, or only its peft adapters to `adapter_folder`.
+
+    Only the adapters are written if the base model can be reloaded by name, or if that is
+    requested, as by `adapter_only`, and loses no trained tensor.
+    """
     statistics = [name for name, _ in model.named_buffers() if name.endswith("running_mean")]
     trained = list_trained_names(model) + statistics
     if should_save_adapter_only(model, trained, adapter_only):

@@ -18,9 +18,18 @@ from fedlocal.vectors.global_rng import seed_globals
 
 @torch.no_grad()
 def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Predictions | None:
-    """Return the final test predictions of a `fedlocal.Method`; see `compute_predictions`.
+    """Return the class predictions of a `Method`'s final models for each test example.
 
-    A method with a custom `evaluate` gets None, because it may derive its classes in another way.
+    Args:
+        sim: The run.
+        result: The run's result, with the models.
+        site: Name of a client whose examples form the global test set, which is then used. With "",
+            the clients' own test sets are preferred.
+
+    Returns:
+        The predictions, or None if they are unavailable: for example if the task has no classes,
+        the data are remote, the run has diverged, or a custom `evaluate` hook may derive classes in
+        another way.
     """
     source = sim.data.source
     if (

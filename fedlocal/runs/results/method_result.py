@@ -40,9 +40,10 @@ class _FinalClients:
     Attributes:
         count: Number of clients.
         load: Returns a client's model and state; None if the clients are on other machines.
-        kind: The kind of per-client models; see `Result.own_models`.
+        kind: "" if clients keep no models, "beside" if they keep models in addition to a global
+            model, and "parts" if there is no complete global model.
         size: Number of trained parameters of the first client's model.
-        directions: Whether higher is better, by custom metric; the summary's entry `DIRECTIONS_KEY`.
+        directions: Whether higher is better, for each custom metric whose name does not show it.
     """
 
     count: int
@@ -74,8 +75,9 @@ class _FinalClients:
 
 
 class MethodResult(Result):
-    """A `Result` in which `server_state` and `client_states` are the method's dicts.
+    """The `Result` of a run whose algorithm is a `fedlocal.Method`.
 
+    `server_state` and `client_states` are the state dicts that the algorithm's hooks have filled.
     `model` is None, and `params` is empty, if the run has no global model.
     """
 
@@ -152,7 +154,7 @@ class MethodResult(Result):
 
 
 def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: Progress) -> Result:
-    """Return the result of a run that ends with this progress."""
+    """Build the `Result` of a `Method`'s run from its state and metrics in `progress`."""
     state: MethodState = progress.state  # type: ignore[assignment]
     server_state = server.load(state.server)
     model = server.model if server.is_model_used() else None
@@ -217,7 +219,11 @@ def _collect_clients(
 
 
 def _deep_copy_state(value: Any) -> Any:
-    """Return a deep copy, also of pruned layers and of optimizers that skip their constructor."""
+    """Return a deep copy of models or their state, including objects that `deepcopy` mishandles.
+
+    These are non-leaf tensors, as in pruned layers, quantized weights, and optimizers that never
+    called `Optimizer.__init__`.
+    """
     parts = SetupObjects([("", value)]).by_path.values()
     memo = dict[int, Any]()
     memo |= {id(t): t.detach().clone() for t in parts if isinstance(t, Tensor) and not t.is_leaf}
@@ -234,7 +240,7 @@ def _deep_copy_state(value: Any) -> Any:
 
 
 def _load_client(load: Callable[..., Any], stored: Sequence[Any], client: int) -> Any:
-    """Return one client's model and state, restored by `load` from its stored state."""
+    """Return a client's (model, state dict) by calling `load(client, stored[client])`."""
     return load(client, stored[client])
 
 
@@ -248,13 +254,16 @@ def _rewind_to_best(progress: Progress) -> Progress:
 
 
 def _flatten_parameters(model: nn.Module, like: Tensor) -> Tensor:
-    """Return the trained parameters as one vector; the empty vector `like` if there are none."""
+    """Concatenate a model's trainable parameters into one detached vector.
+
+    `like` is an empty vector, which gives the dtype and device if there are no such parameters.
+    """
     trained = [param.detach().reshape(-1) for param in model.parameters() if param.requires_grad]
     return torch.cat([like, *trained])
 
 
 def _list_client_scores(sim: MethodSimulation, state: MethodState) -> tuple[dict[str, Any], ...]:
-    """Return a row of test metrics for each evaluated client; see `Result.client_scores`."""
+    """Return a dict for each evaluated client, with its id, example counts and test metrics."""
     if sim.client_test is None or not state.client_scores:
         return ()
     names = sim.clients.names

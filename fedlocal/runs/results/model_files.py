@@ -25,9 +25,14 @@ def save_models(
     guarantee: Guarantee | None = None,
     adapter_only: bool = False,
 ) -> None:
-    """Write the global model or its adapters, and the clients' personal tensors.
+    """Write the global model or its adapters, and the clients' personalized tensors.
 
-    `suffix` is added to the file names: "" or ".best".
+    Args:
+        models: The run's trained models.
+        folder: The run folder.
+        suffix: Added to the file names: "" for the last round, ".best" for the best round.
+        guarantee: Epsilon and delta of a private run, for the global model's metadata.
+        adapter_only: Whether the user asks for only the peft adapters of the global model.
     """
     if should_save_adapter_only(models.model, _list_trained_names(models), adapter_only):
         export_pretrained(models, folder / f"{ADAPTER}{suffix}", guarantee, omits_base=True)
@@ -51,7 +56,14 @@ def export_pretrained(
     guarantee: Guarantee | None = None,
     omits_base: bool = False,
 ) -> Path:
-    """Write the global model and the clients' adapters; see `Result.save_pretrained`."""
+    """Export the trained models in peft or Transformers format, and return `folder`.
+
+    Args:
+        models: The run's trained models.
+        folder: Receives the global model, and any personalized adapters under `clients/ID`.
+        guarantee: Epsilon and delta of a private run, for the global model's metadata.
+        omits_base: Whether to leave out frozen embeddings that peft would add to the adapters.
+    """
     save_pretrained(
         models.model,
         trained=_list_trained_names(models),

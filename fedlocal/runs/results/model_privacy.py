@@ -28,7 +28,7 @@ UNPROTECTED = Guarantee(inf, 0.0)
 
 
 def get_guarantee(report: Mapping[str, Any]) -> Guarantee | None:
-    """Return the guarantee in a privacy report; None for the empty report of a non-private run."""
+    """Return the (epsilon, delta) of a `Result.privacy` report; None if the run is not private."""
     if not report:
         return None
     epsilon = report.get(EPSILON_OF_RUN, report.get("epsilon"))
@@ -36,9 +36,10 @@ def get_guarantee(report: Mapping[str, Any]) -> Guarantee | None:
 
 
 def write_guarantee(draft: Path, guarantee: Guarantee | None) -> None:
-    """Add epsilon and delta, if given, to the metadata of a temporary safetensors file.
+    """Add epsilon and delta, if given, to the metadata of the temporary safetensors file `draft`.
 
-    The header is written here because safetensors orders its metadata at random.
+    The header is rewritten with sorted metadata to keep the file reproducible, because the
+    safetensors library orders metadata at random.
     """
     if guarantee is None:
         return
@@ -57,7 +58,7 @@ def write_guarantee(draft: Path, guarantee: Guarantee | None) -> None:
 
 
 def read_guarantee(path: Path) -> Guarantee | None:
-    """Return the guarantee that a file of weights states; None if it states none.
+    """Read the privacy (epsilon, delta) from a model file's metadata; None if it has none.
 
     Raises:
         FileRefused: The file or its guarantee is damaged.

@@ -17,12 +17,14 @@ _SETTINGS = ("weight_decay", "momentum", "nesterov", "dampening", "betas", "eps"
 
 
 class ParameterGroupRecorder:
-    """Records the parameter groups of each local client optimizer at its first step of a round.
+    """Records the optimizer parameter groups of a custom `Method.train`, for the run's summary.
+
+    Each client optimizer in this process is inspected at its first step of a round.
 
     Attributes:
-        groups: A description of each group with settings of its own, in the latest round that had
-            a step. Earlier rounds do not count, so that a resumed run has the same summary. None
-            until a step has been seen.
+        groups: A text such as "lr x 0.1" for each group that overrides its optimizer's defaults;
+            None until a step has been seen. Only the latest round with a step counts, so that a
+            resumed run has the same summary.
     """
 
     def __init__(self, sim: MethodSimulation) -> None:

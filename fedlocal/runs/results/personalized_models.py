@@ -39,9 +39,10 @@ NEW_CLIENT = "the new client"
 
 
 def strip_simulation(sim: Simulation) -> Simulation:
-    """Return the simulation that a result keeps for fine-tuning in this process.
+    """Return a single-process copy of a simulation without its datasets, for a `Result` to keep.
 
-    The examples are dropped, unless clients fine-tune personalized models on their examples.
+    The result needs it to fine-tune models later. The datasets stay if the clients' personalized
+    models are computed by training on their examples.
     """
     sim = derive_single_process_run(sim)
     if sim.adaptation is not None or isinstance(sim.strategy.companion, LearnsOnReceipt):
@@ -61,15 +62,15 @@ def compute_personalized_models(
     parts: LocalParts,
     run_length: RoundsAndSteps,
 ) -> tuple[Tensor, LocalParts]:
-    """Compute the clients' personalized models as an evaluation does, including fine-tuning.
+    """Compute S clients' final personalized models as an evaluation does, with any fine-tuning.
 
     Args:
         companion: The strategy's personalization component.
-        sim: The run; None where it is in another process.
-        ids: The clients, [S].
+        sim: The run, with the clients' examples; None if the result was pickled or copied.
+        ids: Client ids, [S].
         states: Their states, every tensor [S, ...].
         received: Shared parameters that each client would receive, [S, P].
-        parts: Other parts of the shared model, every tensor [S, ...].
+        parts: The personal parameters and buffers that complete `received`, every tensor [S, ...].
         run_length: Numbers of rounds and of local steps at the end of the run.
 
     Returns:
@@ -163,7 +164,12 @@ def adapt_model(
 def copy_model_with_params(
     model: nn.Module, layout: Layout, params: Tensor, parts: LocalParts
 ) -> nn.Module:
-    """Return a copy of a model, loaded with shared parameters [P] and any given local parts."""
+    """Return a copy of a model that is loaded with the values of flat vectors.
+
+    `params` holds the shared parameters, [P], and `parts` a client's personal parameters and
+    buffers, if any. `layout` maps the vectors to the model's tensors. Frozen parameters are shared
+    with `model`.
+    """
     return load_model_params(copy_model_for_loading(model, layout), layout, params, parts)
 
 
@@ -175,7 +181,11 @@ def copy_model_for_loading(model: nn.Module, layout: Layout) -> nn.Module:
 def load_model_params(
     model: nn.Module, layout: Layout, params: Tensor, parts: LocalParts
 ) -> nn.Module:
-    """Load shared parameters [P] and any given local parts into a model, and return it."""
+    """Load flat vectors into a model in place, and return the model.
+
+    `params` holds the shared parameters, [P], and `parts` a client's personal parameters and
+    buffers, if any. `layout` maps the vectors to the model's tensors.
+    """
     # The model may have cached values of its earlier parameters.
     with use_train_mode(model):
         for spec, values in zip_parts_with_specs(layout, params, parts):
@@ -186,9 +196,11 @@ def load_model_params(
 def zip_parts_with_specs(
     layout: Layout, params: Tree, parts: LocalParts
 ) -> Iterator[tuple[ParamSpec, Tensor]]:
-    """Yield (spec, flat values) for the shared parameters, personal parameters and buffers.
+    """Yield each flat vector of a model with its tensor names and shapes, as (spec, vector).
 
-    Absent parts are skipped, and so are class means, which are not in the user's model.
+    The vectors are the shared `params`, and the personal parameters and buffers in `parts`. Those
+    that are () are skipped. So are the class prototypes that some algorithms exchange, which are
+    not in the user's model.
     """
     for spec, values in zip(layout, (params, *parts), strict=True):
         if is_present(values) and spec.names != (CLASS_MEANS,):
@@ -198,7 +210,8 @@ def zip_parts_with_specs(
 def add_tied_names(named: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
     """Return named tensors with an added entry for every alias of a tied weight in the model.
 
-    `load_state_dict` copies into a tied tensor once for each name, and the last value stays.
+    `load_state_dict` writes a tied tensor once for each of its names, so an outdated value under
+    one alias could overwrite the trained value.
     """
     tensors = dict(model.named_parameters(remove_duplicate=False))
     tensors |= dict(model.named_buffers(remove_duplicate=False))

@@ -29,16 +29,20 @@ Models = tuple[Tensor, LocalParts] | LazyRows
 
 
 def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Predictions | None:
-    """Return the predictions for the clients' own test examples, or else for the test set.
+    """Return the class predictions of a run's final models for each test example.
 
-    Returns None if batches are not pairs of inputs and class labels, the run is private or has
-    diverged, examples or models are remote, or an ordinary test set has more than two classes.
+    The clients' own test sets are used if there are any, and otherwise the global test set.
 
     Args:
         sim: The run.
         result: Its result.
-        site: Name of a client whose examples are the test set. If it is given, the test set is used
-            even if the clients have their own test examples.
+        site: Name of a client whose examples form the global test set. If it is given, that set is
+            used even if the clients have their own test sets.
+
+    Returns:
+        The predictions. None if batches are not pairs of inputs and class labels, the run is
+        private or has diverged, examples or models are remote, or the global test set is used
+        without `site` and has more than two classes.
     """
     if sim.objective.task is not None:
         return None
@@ -72,7 +76,10 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
 
 
 def count_classes(decision: Decision, y: Tensor) -> int:
-    """Return the number of classes among the targets; 0 unless each example has one class."""
+    """Return the number of classes in the targets `y`; 0 unless each example has one class label.
+
+    `decision` says whether the task is classification, and whether the targets are one-hot.
+    """
     if not decision.has_classes:
         return 0
     if y.numel() == len(y):
@@ -92,7 +99,15 @@ def _predict_sets(
     set_names: Sequence[str],
     models: dict[str, Models | None],
 ) -> Predictions | None:
-    """Return the predictions of each owner's models on the test sets; see `build_predictions`."""
+    """Run models on test sets and return their class predictions; None if they yield no classes.
+
+    Args:
+        sim: The run.
+        sets: The test sets.
+        set_names: The name of each test set.
+        models: Parameters with one row per test set, or None for a missing model. The key is "" for
+            the run's main model, or the name of a client that trained its model alone.
+    """
     targets = torch.cat([examples.y for examples in sets])
     evaluated = {
         owner: interpret_model_outputs(
@@ -111,11 +126,12 @@ def build_predictions(
     set_names: Sequence[str],
     sizes: Sequence[int],
 ) -> Predictions | None:
-    """Return the predictions of some models; None unless their outputs give a class per target.
+    """Convert model outputs to `Predictions`; None unless they give a class for every target.
 
     Args:
-        models: The outputs of each owner's model on all sets; None if it has no model.
-        targets: The targets of all sets, [n].
+        models: Each model's outputs on the concatenated test sets, or None for a missing model. The
+            key is "" for the run's main model, or the name of a client that trained alone.
+        targets: The targets of the concatenated test sets, [n].
         set_names: The name of each set.
         sizes: The number of examples in each set.
     """
@@ -145,7 +161,10 @@ def build_predictions(
 
 
 def _compute_outputs(sim: Simulation, sets: list[Examples], models: Models) -> Tensor:
-    """Return the concatenated outputs of each test set's model; lazy models are built in blocks."""
+    """Apply model i to test set i, and return the outputs of all sets, concatenated.
+
+    Models given as `LazyRows` are built a few at a time to limit memory.
+    """
     if not isinstance(models, LazyRows):
         return torch.cat(compute_client_outputs(sim, sets, *models))
     blocks = split_row_indices(len(sets), len(sim.start))
@@ -155,7 +174,10 @@ def _compute_outputs(sim: Simulation, sets: list[Examples], models: Models) -> T
 
 
 def _extract_classes_and_logits(evaluated: Evaluated) -> tuple[IntArray, FloatArray]:
-    """Return the predicted classes [n], and the logits of class 1: [n], or [0] for more classes."""
+    """Return the predicted class [n] and the log-odds of class 1 [n] for each example.
+
+    The log-odds array is empty if there are more than two classes.
+    """
     assert evaluated.rule is not None
     scores = evaluated.scores()[0].cpu().double()
     if scores.ndim == 2:

@@ -18,10 +18,10 @@ MAX_LISTED_CLIENTS = 20
 
 
 class Predictions(NamedTuple):
-    """Predictions of M models for n examples.
+    """Class predictions of M models for n test examples, as stored in predictions.npz.
 
-    The first model is the one that each example's client uses. The others are those of clients
-    that train alone.
+    Row 0 predicts each example with the model that its client uses, global or personalized. If
+    clients train without collaboration, further rows apply each client's model to all examples.
 
     Attributes:
         names: Names of the test sets: one per client, or a single test set, [C].
@@ -29,7 +29,7 @@ class Predictions(NamedTuple):
         target: True class of each example, [n].
         owners: The client that owns each model; "" for the first model, [M].
         predicted: Predicted classes, [M, n].
-        logit: Log-odds of class 1 against class 0, [M, n]; [0, n] for more classes.
+        logit: Log-odds of class 1 against class 0, [M, n]; empty with more than two classes.
     """
 
     names: NDArray[np.str_]

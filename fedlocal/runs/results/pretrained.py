@@ -24,7 +24,7 @@ CLIENTS_FOLDER = "clients"
 
 
 def has_stored_base(model: nn.Module) -> bool:
-    """Return whether the base model is stored elsewhere, so that only adapters need saving."""
+    """Return whether a model's pretrained base can be reloaded by name, and need not be saved."""
     return isinstance(model, CausalLM) and model.has_stored_base
 
 
@@ -34,7 +34,16 @@ def has_adapters(model: nn.Module) -> bool:
 
 
 def compute_merged_deltas(spec: ParamSpec, start: Tensor, end: Tensor) -> dict[str, Tensor]:
-    """Return each merged layer's weight change, [outputs, inputs], between two vectors [P]."""
+    """Return the weight change of each layer into which training has merged LoRA updates.
+
+    Args:
+        spec: Names and shapes of the tensors in the flat parameter vectors.
+        start: Parameters before training, [P].
+        end: Parameters after training, [P].
+
+    Returns:
+        The change of each base weight, [outputs, inputs], by layer name.
+    """
     changes = spec.named(end - start) if spec.held else {}
     merged = (adapter for adapter in spec.adapters if adapter.merged)
     return {a.layer: changes[a.base].T if a.transposed else changes[a.base] for a in merged}
@@ -52,8 +61,9 @@ def save_pretrained(
 
     Args:
         model: A peft or Transformers model, or a module that contains one.
-        trained: Names of the tensors that the run has changed.
-        changes: The weight change that was merged into each layer; see `compute_merged_deltas`.
+        trained: Names of the tensors that the run has changed; a warning reports unsaved ones.
+        changes: Weight changes that training has merged into the base model, by layer name. They
+            are saved as full-rank adapters.
         folder: The output directory, which is created if needed.
         guarantee: Epsilon and delta of a private run's model.
         omits_base: Whether to leave out frozen embeddings that peft would add to the adapters.
@@ -138,9 +148,11 @@ def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]
 
 
 def _set_ranks_and_alphas(config: Any, layers: Mapping[str, tuple[int, float]]) -> None:
-    """Write the rank and alpha of each layer into peft's configuration.
+    """Write each layer's LoRA (rank, alpha) into a peft configuration, in place.
 
-    vLLM ignores the patterns: it needs the largest rank as `r`, and scales all by `lora_alpha / r`.
+    The largest pair becomes `r` and `lora_alpha`, and other pairs go into `rank_pattern` and
+    `alpha_pattern`. This suits vLLM, which ignores the patterns, needs the largest rank as `r`, and
+    scales all layers by `lora_alpha / r`.
     """
     default = max(layers.values())
     config.r, config.lora_alpha = default

@@ -227,7 +227,7 @@ class Result:
         return self._models.gather_personal_tensors(np.arange(len(self._models.client_params)))
 
     def evaluated_models(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
-        """Return the shared parameters [S, P] and the local parts of these clients' models."""
+        """Return these clients' shared parameters [S, P], and personal parameters and buffers."""
         return self._models.stack_client_models(clients)
 
     def summary(self) -> dict[str, Any]:
@@ -358,7 +358,7 @@ class Result:
 
 
 def attach_warnings(result: Result) -> None:
-    """Give a result the current run's warnings, including later ones, for `Result.save`."""
+    """Attach the run's live collection of warnings to a result, so that `save` can write them."""
     vars(result)["stored_warnings"] = get_warning_log().messages
 
 
@@ -369,9 +369,9 @@ def _get_module(result: Result) -> nn.Module:
 
 
 def get_averaged_buffers(result: Result) -> Tree:
-    """Return the model buffers that the server averaged, [B]; () if it averages none.
+    """Return the server's average of model buffers, such as BatchNorm statistics, [B], or ().
 
-    Unlike `result.server_state.buffers`, this does not expand the state's deduplicated tensors.
+    This equals `result.server_state.buffers`, but avoids materializing the whole server state.
     """
     return vars(result)["server_state"].buffers
 

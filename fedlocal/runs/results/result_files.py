@@ -45,15 +45,16 @@ OPTIONAL_FILES = (
 
 
 def refuse_cli_run_folder(folder: Path) -> None:
-    """Raise ValueError if a folder holds a run of the CLI, whose files must stay consistent."""
+    """Raise ValueError if a folder holds a CLI run, which the Python API must not overwrite."""
     if (folder / ORIGIN).exists():
         raise ValueError(f"{folder} holds a run of the command fedlocal; give another folder")
 
 
 def replace_non_finite(summary: dict[str, Any]) -> dict[str, Any]:
-    """Return a summary with None for NaN and infinity, and with the added flag `diverged`.
+    """Return a run's summary with None in place of NaN and infinity, and with a flag `diverged`.
 
-    An infinite epsilon is kept.
+    The flag is True if a value was replaced or the run was stopped for divergence. An infinite
+    privacy epsilon is valid, and is kept.
     """
     non_finite = [
         key
@@ -65,14 +66,14 @@ def replace_non_finite(summary: dict[str, Any]) -> dict[str, Any]:
 
 
 def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
-    """Write the checksums of the run's files, and then its summary, which marks it as finished."""
+    """Write the checksums of a run's files, then the summary file that marks the run finished."""
     text = _format_summary(summary)
     write_checksums(folder, {SUMMARY: text.encode()})
     write_atomically(folder / SUMMARY, text, OWNER_ONLY_MODE if summary.get("privacy") else None)
 
 
 def replace_summary(folder: Path, summary: Mapping[str, Any]) -> None:
-    """Replace the summary of a run that has just finished; a crash leaves the run readable."""
+    """Overwrite a finished run's summary file and update the checksums, in a crash-safe order."""
     # Reports accept a folder without checksums, but not one with outdated checksums.
     (folder / CHECKSUMS).unlink(missing_ok=True)
     write_atomically(
@@ -88,7 +89,9 @@ def _format_summary(summary: Mapping[str, Any]) -> str:
 
 
 def read_divergence(folder: Path) -> str:
-    """Return why the guard ended the run in this folder; "" if it did not, or the run continues.
+    """Read from a run's summary file why it was stopped for divergence.
+
+    Returns "" if the run did not diverge, or has no summary yet.
 
     Raises:
         ValueError: The summary is damaged.
@@ -102,7 +105,7 @@ def read_divergence(folder: Path) -> str:
 
 
 def find_last_defined(history: Sequence[Row], key: str) -> Any:
-    """Return the last defined value of a column, None if there is none."""
+    """Return the latest value of the metric `key` that is not None; None if there is none."""
     return next((row[key] for row in reversed(history) if row[key] is not None), None)
 
 
@@ -130,7 +133,11 @@ def format_csv(rows: Sequence[Mapping[str, Any]]) -> str:
 def save_tensors(
     tensors: Mapping[str, Tensor], path: Path, guarantee: Guarantee | None = None
 ) -> None:
-    """Save tensors by name; tied tensors under each name, and complex128 as complex64."""
+    """Write named tensors to a safetensors file atomically.
+
+    Tied tensors are stored under each name, and complex128 as complex64. The epsilon and delta of a
+    privacy `guarantee` go into the file's metadata.
+    """
 
     def write(draft: Path) -> None:
         save_file(prepare_for_safetensors(tensors, path), draft)

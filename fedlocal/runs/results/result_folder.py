@@ -32,10 +32,13 @@ from fedlocal.utils.run_layout import (
 
 
 def clear_run_folder(folder: Path, model: nn.Module) -> None:
-    """Create the folder for `Result.save`, and delete the optional files of an earlier result.
+    """Prepare a folder for `Result.save`: create it, and delete leftovers of an earlier result.
+
+    Leftovers are files that the new result might not overwrite, such as best-round and per-client
+    models. `model` is the model to be saved, and only affects which old adapters are deleted.
 
     Raises:
-        ValueError: The folder holds a run of the command.
+        ValueError: The folder holds a run of the `fedlocal` command.
     """
     refuse_cli_run_folder(folder)
     folder.mkdir(parents=True, exist_ok=True)
@@ -53,7 +56,7 @@ def clear_run_folder(folder: Path, model: nn.Module) -> None:
 
 
 def save_tables(ledger: Ledger, client_scores: Sequence[Row], folder: Path) -> None:
-    """Write `ledger.npz`, and `clients.csv` where clients were evaluated."""
+    """Write per-round bytes and steps to `ledger.npz`, and any client scores to `clients.csv`."""
     write_atomically(folder / LEDGER, partial(save_ledger, ledger))
     if client_scores:
         write_atomically(folder / CLIENT_SCORES, format_csv(client_scores))
@@ -62,7 +65,10 @@ def save_tables(ledger: Ledger, client_scores: Sequence[Row], folder: Path) -> N
 def save_metrics(
     history: Sequence[Row], summary: dict[str, Any], settings: Mapping[str, Any], folder: Path
 ) -> None:
-    """Write `metrics.csv` of a run from Python, and then the summary that marks it as finished."""
+    """Write `metrics.csv` for `Result.save`, and then the summary file that marks a finished run.
+
+    `settings` holds the user's labels for the run, which the summary stores as its name and config.
+    """
     write_atomically(folder / METRICS_CSV, format_csv(history))
     overrides = [f"{key}={value}" for key, value in settings.items()]
     metadata = {

@@ -23,9 +23,9 @@ def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
     """Recompute the simulated seconds at the end of each round under another clock, [R].
 
     Args:
-        ledger: Ledger of a run whose course did not depend on its clock, as it does with a deadline
-            or an asynchronous strategy, for example.
-        clock: The new clock.
+        ledger: The bytes and local steps of the run's R rounds. Training must not have depended on
+            simulated time, which excludes deadlines and asynchronous strategies, for example.
+        clock: The new timing model, which converts bytes and steps to seconds.
         seed: Random seed of the run.
 
     Raises:

@@ -24,7 +24,14 @@ def save_rows(
     path: Path,
     guarantee: Guarantee | None = None,
 ) -> None:
-    """Write tensors [count, ...] to a safetensors file, from consecutive blocks of their rows."""
+    """Write tensors to a safetensors file block by block, without holding all rows in memory.
+
+    Args:
+        blocks: Consecutive slices of all tensors along their first axis, by tensor name.
+        count: Total number of rows of each tensor.
+        path: The output file.
+        guarantee: Privacy epsilon and delta for the file's metadata, if any.
+    """
 
     def write(draft: Path) -> None:
         with draft.open("wb") as file:

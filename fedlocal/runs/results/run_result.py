@@ -35,11 +35,11 @@ from fedlocal.vectors.trees import is_present, load_flat_vector
 
 
 def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True) -> Result:
-    """Return the result of a run that ends with this progress.
+    """Build the `Result` of a `Strategy`'s run: its models, metrics and final states.
 
     Args:
         sim: The run.
-        progress: Its progress.
+        progress: The state and metrics after the last completed round.
         evaluate: Whether to compute the clients' test scores if the last round did not.
     """
     state = progress.state
@@ -80,7 +80,10 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
 
 
 def _build_ledger(sim: Simulation, progress: Progress) -> Ledger:
-    """Return the ledger; it has no example counts if the run uses an earlier version's clock."""
+    """Return the run's ledger, the log of bytes sent and local steps taken in each round.
+
+    It includes the clients' batch sizes, unless the run keeps an older version's timing model.
+    """
     records = tuple(progress.records)
     if not progress.state.present_clock:
         return Ledger(records)
@@ -112,7 +115,12 @@ def build_consensus_model(sim: Simulation, state: RunState) -> nn.Module:
 
 
 def _classify_separate_models(sim: Simulation, state: RunState) -> Separate:
-    """Return whether clients have separate models "beside" or "instead" of a global one, or ""."""
+    """Return how the clients' models relate to the global model, for `Result.separate`.
+
+    Returns:
+        "" if all clients have the same shared parameters. Otherwise "beside" if there is also a
+        global model, as with gossip, or "instead" if there is none, as with local-only training.
+    """
     if not can_client_models_differ(sim, state):
         return ""
     return "instead" if sim.hooks.suits_clients else "beside"
@@ -134,9 +142,10 @@ def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) 
 def _list_client_scores(
     sim: Simulation, state: RunState, models: Tensor | LazyRows, evaluate: bool
 ) -> tuple[dict[str, Any], ...]:
-    """Return a row of test metrics for each evaluated client; see `Result.client_scores`.
+    """Return a dict for each evaluated client, with its id, example counts and test metrics.
 
-    With `evaluate`, the metrics are computed if the state has none.
+    With `evaluate`, the metrics are computed if `state` has none. `models` holds each client's
+    parameters, [K, P], from which a clustered run finds the client's cluster.
     """
     scores = state.client_scores
     if sim.client_test is None or (scores is None and not evaluate):

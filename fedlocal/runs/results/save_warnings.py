@@ -28,7 +28,11 @@ def warn_of_stale_scores(history: Sequence[Row]) -> None:
 
 
 def warn_of_unsaved_broadcast_model(received: Tensor, saved: Tensor) -> None:
-    """Warn if clients were evaluated with another model [P] than the saved one, as in FedACG."""
+    """Warn if the model that clients were evaluated with differs from the saved model.
+
+    `received` and `saved` are the flat parameters of these two models. They differ in algorithms
+    such as FedACG, which broadcasts a look-ahead model.
+    """
     if saved.isfinite().all() and not torch.equal(received, saved):
         log.warning(
             "client_* and clients.csv are scores of the model that clients receive; the method"
@@ -37,7 +41,11 @@ def warn_of_unsaved_broadcast_model(received: Tensor, saved: Tensor) -> None:
 
 
 def warn_of_unsaved_personal_parts() -> None:
-    """Warn that personalized models are saved instead of the global model's personal parts."""
+    """Warn that the saved files cannot reproduce the global model's train and test scores.
+
+    This applies if each client has both a separate personalized model, which is saved, and its own
+    parameters or buffers within the global model, which are not.
+    """
     log.warning(
         "the personalized models are saved, which give client_*; train_* and test_* are scores of"
         " the global model with each client's personal parts, and these parts are not saved"
@@ -45,7 +53,10 @@ def warn_of_unsaved_personal_parts() -> None:
 
 
 def warn_of_lost_buffers(trained: Sequence[str], saved: Collection[str], path: Path) -> None:
-    """Warn if training changes buffers that are not in the model's `state_dict`."""
+    """Warn if the model file at `path` lacks non-persistent buffers that training has changed.
+
+    `trained` names the changed buffers, and `saved` the tensors in the file.
+    """
     if lost := [name for name in trained if name not in saved]:
         log.warning(
             "%s lacks buffers that training changes (%s), and so is not the evaluated model;"

@@ -22,7 +22,9 @@ log = get_logger(__name__)
 
 
 class SharedModel:
-    """A result's model while it still shares the frozen parameters of the run.
+    """Wraps a trained model whose frozen parameters still share memory with the initial model.
+
+    A `Result` holds this wrapper to defer copying them until the user reads `result.model`.
 
     Attributes:
         module: The model; it must not be written to.
@@ -51,7 +53,11 @@ def unshare_model(model: nn.Module | SharedModel) -> nn.Module:
 
 
 def unshare_frozen_parameters(model: nn.Module) -> nn.Module:
-    """Return the model with private copies of its frozen parameters, if the memory allows."""
+    """Return a deep copy of a model, so that no other model shares its frozen parameters.
+
+    A model without frozen parameters is returned as it is. If memory is short, the copy still
+    shares them, and a warning says so.
+    """
     if not (frozen := find_frozen(model)):
         return model
     if can_copy(frozen.values()):

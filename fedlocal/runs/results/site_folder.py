@@ -21,10 +21,10 @@ from fedlocal.utils.run_layout import ADAPTER, MODEL, SITE_MODEL
 
 @dataclass(frozen=True)
 class SiteModelInfo:
-    """Description of the model in a site's folder.
+    """Metadata stored with a trained model at a site, a participating machine of a deployment.
 
     Attributes:
-        run: Token of the run.
+        run: Identifier of the run.
         site: Name of the site.
         clients: Ids of the clients that use this model.
         round: Number of rounds that it was trained for.
@@ -51,15 +51,15 @@ def write_site_model(
     description: SiteModelInfo,
     guarantee: Guarantee | None = None,
 ) -> None:
-    """Write a complete model or its adapters, with the preprocessing of its inputs.
+    """Save a trained model or its adapters at a deployment site, with all that prediction needs.
 
     Args:
         folder: The folder, which is created if needed.
         model: The model.
         trained: Names of its trained tensors.
-        merged: The weight change that was merged into each layer; see `Result.merged`.
-        inputs: The files that describe the preprocessing, by name.
-        description: Description of the model.
+        merged: LoRA weight changes that training has merged into the base model, by layer name.
+        inputs: The text of each file that describes the input preprocessing, by file name.
+        description: Metadata of the model, which is written as JSON.
         guarantee: Epsilon and delta of a private run's model.
     """
     folder.mkdir(parents=True, exist_ok=True)
@@ -84,7 +84,7 @@ def write_site_model(
 
 
 def read_site_model(folder: Path) -> SiteModelInfo | None:
-    """Return the description of the model in a site's folder; None for any other folder.
+    """Read the metadata of a model that a deployment site has saved; None if the folder has none.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.

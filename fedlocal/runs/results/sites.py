@@ -20,7 +20,10 @@ from fedlocal.vectors.lazy_rows import LazyRows
 
 
 class SitePopulation(ABC):
-    """Interface of a client population that runs at the remote sites of a deployment."""
+    """Interface for a run's set of clients when they are on remote machines (sites).
+
+    It supplies the site names and the summary entries that the run's result reports.
+    """
 
     @abstractmethod
     def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
@@ -44,7 +47,10 @@ def defer_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
 
 
 def fetch_client_models(result: Result) -> Result:
-    """Fetch a result's deferred client models, since sites keep no state of earlier rounds."""
+    """Download a result's lazily loaded remote client parameters now, and return the result.
+
+    A result that is built during a run needs this, because remote clients keep no earlier state.
+    """
     rows = vars(result)["client_params"]
     if isinstance(rows, _RemoteClientParams):
         vars(result)["client_params"] = rows[:]
@@ -52,7 +58,10 @@ def fetch_client_models(result: Result) -> Result:
 
 
 def get_client_sites(sim: AnySimulation) -> tuple[str, ...] | None:
-    """Return the name of each client's site, [K]; None if unnamed or named like the clients."""
+    """Return the name of the remote machine (site) that hosts each client.
+
+    Returns None if there are no named sites, or if their names only repeat the clients' names.
+    """
     names = (
         sim.population._get_site_names(sim) if isinstance(sim.population, SitePopulation) else None
     )
@@ -60,7 +69,7 @@ def get_client_sites(sim: AnySimulation) -> tuple[str, ...] | None:
 
 
 def summarize_sites(sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
-    """Return the summary's entries on the sites; {} if the clients are in this process."""
+    """Return the run summary's entries about remote client machines; {} for in-process clients."""
     return (
         sim.population._summarize_sites(sim, ledger)
         if isinstance(sim.population, SitePopulation)

@@ -16,7 +16,10 @@ _SCORE_PREFIXES = ("test_", "validation_", "client_", "global_client_")
 
 
 def find_declared_directions(sim: Simulation | None, history: list[Row]) -> dict[str, bool]:
-    """Return whether higher is better, for each custom metric whose name does not show it."""
+    """Return whether higher is better, by metric column, as the run's metrics declare it.
+
+    Columns are omitted if their direction can be inferred from their name, as for "test_loss".
+    """
     if sim is None:
         return {}
     # Only the history knows the columns of a `ModelMetric`.
@@ -40,9 +43,10 @@ def summarize_best_round(row: Row) -> dict[str, Any]:
 
 
 def summarize_scoring(scoring: dict[str, Any] | None, history: list[Row]) -> dict[str, Any]:
-    """Return a summary's entry `scoring`, and the last metrics computed under that scoring.
+    """Return the run summary's latest evaluation metrics, and their settings under "scoring".
 
-    `scoring` is `ScoringRecord.to_dict()`. If a resume changed it, earlier rounds are ignored.
+    `scoring` is `ScoringRecord.to_dict()`, which says how metrics interpret the model's outputs;
+    None gives {}. If a resume changed these settings, the rounds before the change are ignored.
     """
     if scoring is None:
         return {}
@@ -52,7 +56,7 @@ def summarize_scoring(scoring: dict[str, Any] | None, history: list[Row]) -> dic
 
 
 def format_last_metrics(history: list[Row]) -> str:
-    """Return ", name=value" for each of the main metrics of the last round."""
+    """Format the last round's main metrics as ", name=value" items, for the repr of a `Result`."""
     row = history[-1] if history else {}
     values = {key: row[key] for key in REPR_METRICS if row.get(key) is not None}
     return "".join(

@@ -31,13 +31,21 @@ Separate = Literal["", "beside", "instead"]
 
 @dataclass(frozen=True, eq=False, repr=False)
 class TrainedModels:
-    """The global model of a run, and the tensors in which the clients' models differ from it.
-
-    `Result` documents the attributes that are not listed here.
+    """A run's final global model and client states, from which each client's model is assembled.
 
     Attributes:
-        client_params: `Result.client_params`, [K, P]; `LazyRows` computes only the rows that are read.
+        model: The global model.
+        layout: Names and shapes of its shared parameters, personal parameters and buffers.
+        params: The global model's shared parameters as a flat vector, [P].
+        client_params: Each client's shared parameters, [K, P], possibly computed on demand.
         averaged_buffers: The buffers of the global model, [B]; () if the server averages none.
+        merged: LoRA weight changes that training has merged into the base model, by layer name.
+        clients: The clients' states; a `ClientTable` if they are in this process.
+        companion: The component that trains additional personalized models, if there is one.
+        separate: "" if all clients have the same shared parameters. Otherwise "beside" if there is
+            also a global model, or "instead" if there is none.
+        sim: The simulation for fine-tuning; None after the result was pickled.
+        history: The metrics of each round.
     """
 
     model: nn.Module
@@ -96,7 +104,7 @@ class TrainedModels:
         return named
 
     def stack_client_models(self, clients: IntArray) -> tuple[Tensor, LocalParts]:
-        """Return the shared parameters [S, P] and the local parts of these clients' models."""
+        """Return these clients' shared parameters [S, P], and personal parameters and buffers."""
         averaged = expand(self.averaged_buffers, len(clients))
         if not self.client_model_kind:
             return expand(self.params, len(clients)), LocalParts((), averaged)
@@ -106,7 +114,10 @@ class TrainedModels:
         return params, parts
 
     def iter_client_models(self) -> Iterator[nn.Module]:
-        """Yield one reused module with each client's personalized model; nothing if not local."""
+        """Yield each client's personalized model; nothing if there are none in this process.
+
+        The same module is reused, so each model is valid only until the next one is yielded.
+        """
         if not self.has_local_client_models:
             return
         model = copy_model_for_loading(self.model, self.layout)

@@ -17,21 +17,24 @@ from fedlocal.slots.inner.around import OptimizerWrapper
 
 
 def attach_protocol(result: Result, sim: AnySimulation) -> Result:
-    """Store a run's `describe_protocol` on its result for `Result.save`, and return the result.
+    """Attach the run's optimizer, clipping and aggregation settings to a result, and return it.
 
-    `Result` has no field for it.
+    `Result.save` writes them to the summary as "protocol".
     """
     vars(result)["training_protocol"] = describe_protocol(sim)
     return result
 
 
 def get_protocol(result: Result) -> dict[str, Any]:
-    """Return the optimizer, clipping and weighting settings that are attached to a result."""
+    """Return a result's training protocol: its optimizer, clipping and aggregation settings."""
     return vars(result)["training_protocol"]
 
 
 def describe_protocol(sim: AnySimulation) -> dict[str, Any]:
-    """Return a run's client optimizer, gradient clipping and aggregation weights, where known."""
+    """Return a run's training protocol: client optimizer, clipping and aggregation weights.
+
+    Reports compare these settings between runs. Values that only user code knows are left out.
+    """
     if isinstance(sim, MethodSimulation):
         return _describe_method(sim)
     protocol = _describe_optimizer(sim.strategy.inner)
@@ -46,7 +49,8 @@ def describe_protocol(sim: AnySimulation) -> dict[str, Any]:
 def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
     """Return the optimizer, clipping and weighting settings that a `Method` is known to use.
 
-    These are the settings that a default hook applies, and those that a custom hook had to use.
+    If `train` is overridden, the optimizer and clipping are included only if a setting requires the
+    hook to use `client.optimizer()`. If `aggregate` is overridden, the weights are left out.
     """
     protocol = sim.protocol
     settings = _describe_optimizer(protocol.inner) | {"clip_norm": float(protocol.clip_norm or 0)}
@@ -62,7 +66,7 @@ def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
 
 
 def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:
-    """Return the name of a client optimizer, and the settings of a built-in one."""
+    """Return a client optimizer's name and, if it is built in, hyperparameters such as momentum."""
     if not is_builtin(type(inner)):
         return {"optimizer": type(inner).__name__}
     if isinstance(inner, OptimizerWrapper):
@@ -81,7 +85,11 @@ def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:
 
 
 def _describe_weights(mixing: Mixing, reads_losses: bool) -> dict[str, str]:
-    """Return {"weights": name} for how the aggregation weighs the clients; {} if unknown."""
+    """Return how the aggregation rule `mixing` weights clients, as {"weights": name}.
+
+    The name is "examples", "batch_size" or "uniform"; any other or unknown weighting gives {}.
+    `reads_losses` says that the strategy uses the clients' losses, which rules out "uniform".
+    """
     if not is_builtin(type(mixing)):
         return {}
     if (weights := getattr(mixing, "weights", "")) in ("examples", "batch_size"):

@@ -28,7 +28,8 @@ _CHEAP_COMPRESSORS = (Contractive, ErrorFeedback, Identity, PerLayer)
 def summarize_workload(sim: AnySimulation) -> dict[str, Any]:
     """Return the summary's entry on a run's computation and traffic per round (`Workload`).
 
-    If a clock that is fitted to measured runs cannot time this run, the entry holds the reason.
+    A timing model that is fitted to measured runs predicts durations from this entry. For a run
+    that such a model does not support, such as an asynchronous one, the entry is the reason.
     """
     if not isinstance(sim, Simulation):
         obstacle = "a fedlocal.Method"
@@ -87,6 +88,7 @@ def _describe_workload(sim: Simulation) -> Workload:
 
 
 def _count_bytes(tree: Tree) -> int:
+    """Return the total size in bytes of all tensors in a nested structure."""
     return sum(tensor.nbytes for tensor in leaves(tree))
 
 
@@ -100,7 +102,11 @@ def _describe_model(sim: Simulation) -> str:
 
 
 def _list_step_parts(sim: Simulation) -> Iterator[str]:
-    """Yield the class names of the components in a local step, and "privacy" for DP-SGD."""
+    """Yield the names of the components that determine the cost of a local training step.
+
+    These are the class names of the optimizer, the gradient corrections and the personalization
+    component, and "privacy" for DP-SGD.
+    """
     strategy = sim.strategy
     yield type(strategy.inner).__name__
     for part in (*Chain(strategy.correction).parts, strategy.companion):
@@ -111,7 +117,10 @@ def _list_step_parts(sim: Simulation) -> Iterator[str]:
 
 
 def _list_compressors(compressor: Compressor) -> Iterator[str]:
-    """Yield the class names of a compressor and those that it wraps, except the cheap ones."""
+    """Yield the class names of a compressor and of the compressors nested in it.
+
+    Those with negligible compute time, such as `Identity` and `ErrorFeedback`, are left out.
+    """
     if type(compressor) not in _CHEAP_COMPRESSORS:
         yield type(compressor).__name__
     for name in getattr(compressor, "__dataclass_fields__", ()):

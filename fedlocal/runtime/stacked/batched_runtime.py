@@ -23,11 +23,11 @@ from fedlocal.utils.run_warnings import get_warning_log
 
 @dataclass(frozen=True, eq=False)
 class BatchedRuntime:
-    """Runtime whose cohorts `SweepBatcher` may run together with those of other runs.
+    """Runtime for one run of a sweep, whose clients train in one vmap batch with other runs'.
 
     Attributes:
-        alone: Runtime for a cohort that is not batched with other runs.
-        objective: The run's objective; runs of one batch have the same data.
+        alone: The runtime that is used when the run cannot be batched with other runs.
+        objective: The run's model, loss and examples; runs of one batch must have the same data.
         group_key: Settings, by name, that must be equal for runs to share a batch.
         name: Name of the run in messages.
     """
@@ -44,13 +44,13 @@ class BatchedRuntime:
 
 @dataclass(eq=False)
 class BatchedRunner(TracingRunner):
-    """The runner of `BatchedRuntime`, which submits each cohort to the sweep's shared batch.
+    """Trains a run's clients by submitting them to a batch shared with other runs of a sweep.
 
     Attributes:
         runtime: The runtime that created this runner.
-        client: The client's part of a round.
-        run_size: Size of the run.
-        fallback: Runner for cohorts that are not batched with other runs, as outside a stacked sweep.
+        client: The client-side training logic.
+        run_size: The run's approximate numbers of clients and steps, and its batch size.
+        fallback: The runner that is used when the run is not batched with other runs.
         was_stacked: Whether the run has shared a batch with other runs.
         unstacked_reasons: Reasons why the run could not share a batch.
     """
@@ -111,7 +111,7 @@ class BatchedRunner(TracingRunner):
 
 
 class CohortTraining(NamedTuple):
-    """A run's request to train its cohort of S clients.
+    """A run's request to `SweepBatcher` to train the S clients of its current round.
 
     Attributes:
         runner: The requesting runner.

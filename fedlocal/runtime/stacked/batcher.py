@@ -35,11 +35,14 @@ _UNSTACKED = "run one by one, slower but with the same results"
 
 @dataclass(frozen=True, eq=False)
 class StackedClient:
-    """A `Client` for several runs at once, whose state is (hyperparameters, client state).
+    """Wraps a `Client` so that clients of runs with different hyperparameters share a vmap batch.
+
+    Each client's state is a pair: its run's hyperparameter values, and its ordinary state.
 
     Attributes:
-        client: Client of one of the runs.
-        paths: Paths of the varying hyperparameters in its strategy.
+        client: The client-side training logic of one run, which serves as the template.
+        paths: Attribute paths of the differing hyperparameters in the strategy, such as ("inner",
+            "lr").
     """
 
     client: Client
@@ -93,14 +96,15 @@ class StackedClient:
 
 @dataclass
 class SweepBatcher:
-    """Trains the cohorts of several runs with a `BatchedRuntime` in shared batches.
+    """Trains the clients of compatible runs of a sweep together, in one vmap batch.
 
     Attributes:
-        runners: Runner of each known kind of batch; None where runs train one by one.
-        objectives: One objective for each distinct dataset.
+        runners: Cached runner for each combination of settings; None if its runs cannot be batched.
+        objectives: One run's model, loss and examples for each distinct dataset.
         dataset_indices: Index of each run's dataset among these objectives.
         logged_keys: Messages and groupings already reported, which are not logged again.
-        unstacked_names: Names of the runs found in this turn to train by themselves, by reason.
+        unstacked_names: Names of the runs that must train separately, by reason. They are logged
+            and cleared at the end of each `train` call.
     """
 
     runners: dict[Hashable, VmappedRunner | None] = field(default_factory=dict)
@@ -222,7 +226,11 @@ class SweepBatcher:
 def _create_stacked_runner(
     members: Sequence[BatchedRunner], paths: tuple[FieldPath, ...]
 ) -> VmappedRunner:
-    """Create the runner for a batch of runs whose hyperparameters at `paths` differ."""
+    """Create a runner that trains the clients of several runs in one vmap batch.
+
+    `members` has each run's own runner. `paths` are the attribute paths of the strategy's
+    hyperparameters that differ between the runs.
+    """
     longest = max((member.run_size for member in members), key=lambda ahead: ahead.steps)
     ahead = longest._replace(clients=sum(member.run_size.clients for member in members))
     runner = members[0].runtime.alone.runner(StackedClient(members[0].client, paths), ahead)
@@ -231,7 +239,7 @@ def _create_stacked_runner(
 
 
 def build_group_key(training: CohortTraining) -> GroupKey:
-    """Return the batching key of a run; runs with equal keys can share a batch."""
+    """Return the (name, value) pairs that must match for runs of a sweep to train in one batch."""
     one = take((training.states, training.broadcast, training.work.noise), 0)
     return (
         *training.runner.group_key.items(),
@@ -243,7 +251,7 @@ def build_group_key(training: CohortTraining) -> GroupKey:
 
 
 def _list_differing_keys(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
-    """Return the dotted keys whose values differ, except those nested in another such key."""
+    """Return the keys whose values differ between two mappings; omit "a.b" if "a" differs too."""
     both = [*one, *(name for name in other if name not in one)]
     differ = [name for name in both if name not in one or one[name] != other.get(name)]
     return [name for name in differ if not any(name.startswith(f"{o}.") for o in differ)]
@@ -263,7 +271,10 @@ def _has_same_data(a: Objective, b: Objective) -> bool:
 def _train_stacked_cohorts(
     runner: Runner, trainings: list[CohortTraining], values: list[list[float]]
 ) -> list[TrainingResult]:
-    """Train the cohorts as one batch; `values` holds each run's varying hyperparameters."""
+    """Train several runs' clients as one batch, and return each run's (client states, uploads).
+
+    `values[i]` holds the values, for `trainings[i]`, of the hyperparameters that differ by run.
+    """
     counts = [len(training.work.clients) for training in trainings]
     like = trainings[0].broadcast.model
     rows = torch.tensor(values, dtype=like.dtype).to(like.device)
@@ -279,7 +290,7 @@ def _train_stacked_cohorts(
 
 
 def _concatenate_work(plans: list[CohortWork]) -> CohortWork:
-    """Concatenate the work of several cohorts."""
+    """Concatenate several runs' round inputs, such as mini-batches, along the client axis."""
     longest = max(plan.rates.shape[1] for plan in plans)
     return CohortWork(
         clients=np.concatenate([plan.clients for plan in plans]),
@@ -299,5 +310,5 @@ def _concatenate_work(plans: list[CohortWork]) -> CohortWork:
 
 
 def _pad_to_length(rows: np.ndarray, length: int) -> np.ndarray:
-    """Pad learning rates or keys [S, h] with unused columns; empty arrays stay empty."""
+    """Zero-pad a 2D array on the right to `length` columns; an empty array stays empty."""
     return np.pad(rows, ((0, 0), (0, length - rows.shape[1]))) if rows.size else rows

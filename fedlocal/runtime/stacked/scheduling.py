@@ -16,15 +16,18 @@ T = TypeVar("T")
 def run_in_lockstep(
     runs: Sequence[Callable[[], T]], answer: Callable[[list[Any]], list[Any]]
 ) -> list[T]:
-    """Run functions in lockstep, answer their requests together, and return their results.
+    """Run functions as coroutines whose requests are served together, and return their results.
+
+    Each function runs until it calls `submit_and_wait` or returns. All pending requests are then
+    answered in one call, and the functions continue. This lets a sweep batch its runs' training.
 
     Args:
-        runs: Functions that call `submit_and_wait`.
-        answer: Returns the answers to what the unfinished runs have asked, in order. An exception
-            is raised where the run waits.
+        runs: The functions to run.
+        answer: Maps the list of pending requests to their answers. An answer that is an exception
+            is raised in the waiting function.
 
     Raises:
-        BaseException: Exception of a run; the others end where they wait.
+        BaseException: Any exception of a function; the other functions are then aborted.
     """
     stacks = [_create_greenlet(run) for run in runs]
     results: dict[int, T] = {}
@@ -47,7 +50,10 @@ def run_in_lockstep(
 
 
 def submit_and_wait(request: Any) -> Any:
-    """Suspend the current run until its request is answered; None outside `run_in_lockstep`."""
+    """Pass a request to `run_in_lockstep`, suspend the caller, and return the answer.
+
+    An answer that is an exception is raised. Outside `run_in_lockstep`, None is returned at once.
+    """
     scheduler = getcurrent().parent
     answer = None if scheduler is None else scheduler.switch(request)
     if isinstance(answer, Exception):

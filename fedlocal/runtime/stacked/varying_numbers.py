@@ -23,7 +23,10 @@ CLIENT_SLOTS = ("inner", "correction", "uplink", "mixing", "companion")
 
 
 class ClientFields(NamedTuple):
-    """A strategy's client-side fields, by path.
+    """A strategy's client-side settings, split by whether runs that train together may differ.
+
+    A sweep can train the clients of several runs in one vmap batch. The keys are attribute paths in
+    the strategy, such as ("inner", "lr").
 
     Attributes:
         varying: Hyperparameters that may differ between the runs of a batch.
@@ -35,7 +38,9 @@ class ClientFields(NamedTuple):
 
 
 def split_client_fields(strategy: Strategy) -> ClientFields:
-    """Split a strategy's client-side fields by whether they may vary within a batch.
+    """Split a strategy's client-side settings into varying hyperparameters and fixed values.
+
+    Runs of a sweep can train their clients in one vmap batch only if their fixed values are equal.
 
     >>> from strategies import fedprox
     >>> split_client_fields(fedprox(lr=0.1, mu=0.5)).varying
@@ -54,14 +59,21 @@ def split_client_fields(strategy: Strategy) -> ClientFields:
 def replace_hyperparameters(
     strategy: Strategy, paths: Sequence[FieldPath], values: Sequence[Tensor]
 ) -> Strategy:
-    """Return the strategy with scalar tensors at these paths, without validation."""
+    """Return a copy of a strategy in which the attribute at `paths[i]` is the tensor `values[i]`.
+
+    This lets vmap vary hyperparameters. The components' checks expect numbers, and are bypassed.
+    """
     for path, value in zip(paths, values, strict=True):
         strategy = _replace_nested_field(strategy, path, value)
     return strategy
 
 
 def _iter_nested_fields(owner: Any, path: FieldPath) -> Iterator[tuple[FieldPath, Any, bool]]:
-    """Yield (path, value, may vary between runs) for a dataclass's type and nested fields."""
+    """Yield (attribute path, value, may_vary) for each field of a dataclass, recursively.
+
+    Each dataclass first yields its own type; `path` is the path of `owner`. `may_vary` is True for
+    a component's `batched_fields`, which may differ between runs that train in one batch.
+    """
     yield path, type(owner), False
     if owner is None:
         return
@@ -87,7 +99,10 @@ def _list_attributes(owner: Any) -> list[str]:
 
 
 def _fingerprint_value(value: Any) -> Hashable:
-    """Return a hashable key of a whole value; a repr omits weights, digits and array entries."""
+    """Return a hashable key for comparing values, with the full contents of arrays and modules.
+
+    A repr alone would omit weights, digits and array entries.
+    """
     if isinstance(value, Tensor):
         raw = value.detach().cpu().contiguous().flatten().view(torch.uint8)
         return str(value.dtype), tuple(value.shape), raw.numpy().tobytes()

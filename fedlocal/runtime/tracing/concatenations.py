@@ -12,10 +12,10 @@ aten = torch.ops.aten
 
 
 def hoist_ops_before_concats(graph: GraphModule) -> None:
-    """Apply elementwise operations to the parts of a concatenation [G, P] and join the results.
+    """Rewrite `op(cat(parts, 1))` as `cat([op(part), ...], 1)` for elementwise operations.
 
-    A compiler then fuses each part's operations with the computation of that part of the gradient.
-    Results are bit-identical. A graph that writes into a tensor stays as it is.
+    The parts are typically per-layer gradients, and a compiler can then fuse each layer's update
+    with its gradient. Results are bit-identical. A graph with in-place operations is not changed.
     """
     if has_in_place_ops(graph):
         return
@@ -38,7 +38,10 @@ def hoist_ops_before_concats(graph: GraphModule) -> None:
 
 
 def _find_part_sizes(node: Node) -> list[int] | None:
-    """Return the part widths of the concatenation that an elementwise node reads, or None."""
+    """For an elementwise operation on `cat(parts, 1)`, return each part's number of columns.
+
+    Returns None for any other node, and if the operands cannot be split in the same way.
+    """
     if torch.Tag.pointwise not in getattr(node.target, "tags", ()):
         return None
     shape = node.meta["val"].shape
@@ -56,6 +59,7 @@ def _find_part_sizes(node: Node) -> list[int] | None:
 
 
 def _is_column_concat(node: Node) -> bool:
+    """Return whether a graph node concatenates tensors along dimension 1."""
     return node.target is aten.cat.default and node.args[1:] == (1,)
 
 
@@ -65,7 +69,11 @@ def _get_concat_inputs(node: Node) -> list[Node]:
 
 
 def _split_argument(argument: Any, sizes: list[int]) -> list[Any]:
-    """Split an operand into column ranges of these sizes; repeat a scalar or broadcast operand."""
+    """Split an elementwise operation's operand into column blocks of these sizes.
+
+    Slice nodes are added to the graph as needed. A scalar or broadcast operand is repeated for each
+    block instead.
+    """
     if not isinstance(argument, Node) or argument.meta["val"].shape[-1:] != (sum(sizes),):
         return [argument] * len(sizes)
     if (

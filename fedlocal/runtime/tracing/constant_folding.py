@@ -39,8 +39,8 @@ MAX_CONSTANT_BYTES = 1 << 20
 def fold_constants(graph: GraphModule) -> None:
     """Precompute small constants, such as the ones and zeros that start each backward pass.
 
-    Results are bit-identical. A graph that writes into a tensor stays as it is: it might write
-    into a constant.
+    The graph is rewritten in place, with bit-identical results. It is left unchanged if it has
+    in-place operations, which might overwrite a constant.
     """
     if has_in_place_ops(graph):
         return
@@ -61,7 +61,11 @@ def fold_constants(graph: GraphModule) -> None:
 
 
 def _is_constant(node: Node, values: dict[Node, Tensor]) -> bool:
-    """Return whether a node is small and depends only on shapes or on the folded `values`."""
+    """Return whether a graph node's result is a small tensor that can be precomputed.
+
+    The node must be a factory such as `zeros`, or a deterministic view or elementwise operation on
+    the already precomputed nodes in `values`.
+    """
     value = node.meta.get("val")
     if not isinstance(value, Tensor) or value.nbytes > MAX_CONSTANT_BYTES:
         return False

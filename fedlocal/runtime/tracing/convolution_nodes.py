@@ -24,8 +24,8 @@ class Geometry(NamedTuple):
     """The shapes and options of a 2D convolution.
 
     Attributes:
-        output: Shape of the output, [B, O, H, W].
-        weight: Shape of the weight, [O, C, h, w].
+        output: Shape of the output, [batch, output channels, height, width].
+        weight: Shape of the weight, [output channels, input channels, height, width].
         stride: Vertical and horizontal stride.
         padding: Vertical and horizontal padding.
     """
@@ -42,14 +42,18 @@ def replace_convolutions(
     convolve: Callable[..., Tensor],
     differentiate: Callable[..., ConvolutionGradients],
 ) -> None:
-    """Replace ordinary convolutions of images; later passes do not recognize them.
+    """Replace a graph's 2D convolutions and their backward operations by another implementation.
+
+    Grouped, dilated and transposed convolutions are kept. Later graph passes no longer recognize
+    the replaced nodes as convolutions.
 
     Args:
         graph: The graph to rewrite; unchanged if it has in-place operations or depends on strides.
-        is_faster: Returns whether to replace a convolution.
-        convolve: Takes (x, weight, bias, layout, stride, padding).
-        differentiate: Takes (grad, x, weight, wanted, layout, stride, padding). Both functions
-            return images in the memory format `layout`.
+        is_faster: Returns whether the replacement is faster for a convolution of these shapes.
+        convolve: The new forward function of (x, weight, bias, layout, stride, padding).
+        differentiate: The new backward function of (grad, x, weight, wanted, layout, stride,
+            padding), where `wanted` selects among the gradients of x, weight and bias. Both
+            functions return images in the memory format `layout`.
     """
     if has_in_place_ops(graph) or depends_on_strides(graph):
         return
@@ -74,7 +78,10 @@ def replace_convolutions(
 def _read_geometry(
     output: Node, weight: Node, stride: Pair, padding: Pair, dilation: Pair, transposed: bool
 ) -> Geometry | None:
-    """Return the geometry of an ordinary convolution of images; None for any other."""
+    """Return the shapes, stride and padding of a convolution in a traced graph.
+
+    Returns None unless the convolution is 2D, float32 or float64, undilated and not transposed.
+    """
     images: Tensor = output.meta["val"]
     is_ordinary = (
         images.dim() == 4
@@ -90,7 +97,11 @@ def _read_geometry(
 
 
 def _choose_layout(x: Node, result: Node) -> torch.memory_format:
-    """Return the memory format that torch's convolution would give; group norm relies on it."""
+    """Return the memory format, channels-last or contiguous, for a replaced convolution's result.
+
+    It is the format that torch would give the `result` for the input `x`, on which a following
+    group norm relies.
+    """
     # The traced values do not show the layout that `optimize_cpu_layouts` has chosen.
     is_channels_last = x.kwargs.get("memory_format") == torch.channels_last
     is_channels_last = is_channels_last or not result.meta["val"].is_contiguous()

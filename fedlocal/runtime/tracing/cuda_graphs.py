@@ -47,10 +47,12 @@ class _CapturedStep(NamedTuple):
 
 
 class CapturedScan:
-    """Runs `TracedFunction.scan` by CUDA graph replays, or without them if capture is impossible.
+    """Callable that runs a sequence of local training steps by replaying a CUDA graph per step.
+
+    If the step cannot be captured, it falls back to the ordinary loop, `TracedFunction.scan`.
 
     Attributes:
-        obstacle: Why a step was not captured; "" if all could be.
+        obstacle: Why a step was not captured as a CUDA graph; "" if all could be.
     """
 
     def __init__(self, step: TracedFunction, device: torch.device) -> None:
@@ -72,7 +74,10 @@ class CapturedScan:
 
     @torch.no_grad()
     def __call__(self, state: Tree, per_step: Tree, shared: Tree) -> Tree:
-        """See `TracedFunction.scan`. All tensors are contiguous, and the result is in new tensors."""
+        """Take one step per row of `per_step`, and return the final state in new tensors.
+
+        `shared` holds the inputs that are the same in every step. All tensors must be contiguous.
+        """
         trees = state, take(per_step, 0), shared
         step, is_due = self._step.prepare_step(trees)
         # Work on another GPU than the current one would not be captured.
@@ -152,9 +157,11 @@ class CapturedScan:
 
 
 def _is_replay_close(replayed: Tensor, expected: Tensor, before: Tensor) -> bool:
-    """Return whether a replay has the result of the step in most of the entries that change.
+    """Return whether a CUDA graph replay has updated a tensor about as an ordinary step does.
 
-    Atomic additions round differently at each call, and Adam amplifies that in gradients near zero.
+    An entry of `replayed` is wrong if its error exceeds 1 % of the update `expected - before`. Up
+    to half as many entries as were updated may be wrong, because atomic additions round differently
+    at each call, and Adam amplifies that in gradients near zero.
     """
     replayed, expected, before = (t.float().nan_to_num() for t in (replayed, expected, before))
     change = (expected - before).abs()
@@ -192,7 +199,10 @@ def _replay_steps(
 
 @contextmanager
 def _use_stream(cuda: Any, stream: Any) -> Iterator[None]:
-    """Run on another stream, in order with the current one; also if a capture fails."""
+    """Run the enclosed code on a CUDA `stream`, synchronized with the current stream at both ends.
+
+    The final synchronization also happens after an error. `cuda` is a module such as `torch.cuda`.
+    """
     current = cuda.current_stream()
     stream.wait_stream(current)
     try:
@@ -204,7 +214,10 @@ def _use_stream(cuda: Any, stream: Any) -> Iterator[None]:
 
 @contextmanager
 def _pause_garbage_collection() -> Iterator[None]:
-    """Collect garbage, then pause collection: freeing an earlier run's graph breaks a capture."""
+    """Collect garbage, then disable the collector while the enclosed code captures a CUDA graph.
+
+    Freeing an earlier run's CUDA graph during a capture would break the capture.
+    """
     was_enabled = gc.isenabled()
     gc.collect()
     gc.disable()

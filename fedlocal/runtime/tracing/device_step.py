@@ -34,15 +34,17 @@ _PLAIN_LINALG = (aten.linalg_vector_norm.default, aten.linalg_cross.default)
 
 @dataclass(frozen=True, eq=False)
 class DeviceStep(InPlaceStep):
-    """A traced local step on a GPU; result i is the next value of argument i.
+    """A traced local training step on a GPU, in an out-of-place and an in-place form.
+
+    Both take a flat list of tensors, of which the first `result_count` are the training state.
 
     Attributes:
-        forward: Returns the results, and changes no argument.
-        advance: Writes the results into the arguments, which are contiguous and share no memory.
-        result_count: Number of results.
+        forward: Returns the next state, and changes no argument.
+        advance: Overwrites the state arguments, which must be contiguous and share no memory.
+        result_count: Number of state tensors.
         read_mask: Whether the step reads each argument.
         constants: Other tensors that it reads, such as the examples and frozen parameters.
-        obstacle: Why the step cannot be captured; "" if no reason is known.
+        obstacle: Why the step cannot be captured as a CUDA graph; "" if no reason is known.
     """
 
     forward: FlatFunction
@@ -76,7 +78,10 @@ def build_device_step(graph: GraphModule, compiled: FlatFunction | None) -> Devi
 
 
 def _build_step_variants(graph: GraphModule) -> tuple[FlatFunction, FlatFunction]:
-    """Optimize a graph, and return its pure and its in-place step function."""
+    """Optimize a traced training step for a GPU, and return two functions that run it.
+
+    The first leaves its inputs unchanged. The second overwrites its state inputs where it can.
+    """
     pin_layouts(graph)
     remove_convolution_copies(graph)
     hoist_ops_before_splits(graph)
@@ -90,7 +95,7 @@ def _build_step_variants(graph: GraphModule) -> tuple[FlatFunction, FlatFunction
 
 
 def _step_in_place(step: FlatFunction, *tensors: Tensor) -> None:
-    """Take a step, and copy each result into its argument unless it is there already."""
+    """Call `step(*tensors)`, and copy result i into `tensors[i]` unless it is there already."""
     results = step(*tensors)
     state = {tensor.untyped_storage().data_ptr() for tensor in tensors[: len(results)]}
     copies = [
@@ -104,7 +109,10 @@ def _step_in_place(step: FlatFunction, *tensors: Tensor) -> None:
 
 
 def _update_in_place(graph: GraphModule) -> None:
-    """Let elementwise results overwrite their arguments, which saves a copy of the model."""
+    """Rewrite a step's graph so that elementwise updates write into the old state, using `out=`.
+
+    This saves a copy of the model. A graph that already has in-place operations is not changed.
+    """
     if has_in_place_ops(graph):
         return
     order = {node: place for place, node in enumerate(graph.graph.nodes)}
@@ -124,7 +132,11 @@ def _update_in_place(graph: GraphModule) -> None:
 
 
 def _can_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:
-    """Return whether no entry of `old` is read after the elementwise `new` has written to it."""
+    """Return whether the elementwise node `new` can safely write its result into the input `old`.
+
+    Their memory layouts must match, and no later node may read `old` or a view of it. `order` gives
+    each node's position in the graph.
+    """
     views = find_aliases(old)
     is_last = all(order[user] <= order[new] for view in views for user in view.users)
     operands = views.intersection(new.all_input_nodes)
@@ -163,9 +175,10 @@ def _find_capture_obstacle(graph: GraphModule) -> str:
 
 
 def _uses_host(node: Node) -> bool:
-    """Return whether a node copies between host and device, or is a variable on the host.
+    """Return whether a node involves CPU memory in a way that prevents CUDA graph capture.
 
-    A single number may be an operand on the host, but a graph keeps the value of its capture.
+    This holds for copies between CPU and GPU, for non-scalar CPU operands of GPU operations, and
+    for CPU inputs other than literals, whose values a CUDA graph would freeze at capture.
     """
     if node.op != "call_function":
         is_literal = all(user.target is aten.lift_fresh_copy.default for user in node.users)
@@ -176,5 +189,6 @@ def _uses_host(node: Node) -> bool:
 
 
 def _is_on_host(node: Node) -> bool:
+    """Return whether a graph node's result is a tensor on the CPU."""
     value = node.meta.get("val")
     return isinstance(value, Tensor) and value.device.type == "cpu"
