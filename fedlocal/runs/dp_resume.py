@@ -101,12 +101,12 @@ def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
     return True
 
 
-def bound_rounds_without_checkpoint(sim: Simulation, folder: Path, every: int) -> int:
+def bound_rounds_without_checkpoint(sim: Simulation, folder: Path, interval_rounds: int) -> int:
     """Return the last round that an interrupted private run without a checkpoint may have reached.
 
-    The bound assumes that the run saved every `every` rounds, or on the default schedule.
+    The bound assumes that the run saved every `interval_rounds` rounds, or on the default schedule.
     """
-    intervals = every, ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)
+    intervals = interval_rounds, ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)
     first_checkpoint = max(find_next_checkpoint(0, interval, sim.rounds) for interval in intervals)
     return max(first_checkpoint, count_rounds_in_files(folder))
 

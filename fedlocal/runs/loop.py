@@ -65,23 +65,25 @@ def _backfill_new_columns(history: list[Row]) -> None:
 
 
 def _choose_best_round(
-    keep: KeepBest | None, best: BestRound | None, state: State, row: Row
+    criterion: KeepBest | None, best: BestRound | None, state: State, row: Row
 ) -> BestRound | None:
     """Return the better one of the best round so far and the one that has just finished.
 
     On a tie the earlier round is kept. A round without a finite value is never the best.
 
     Args:
-        keep: The metric to compare and its direction; None if the best round is not tracked.
+        criterion: The metric to compare and its direction; None if the best round is not tracked.
         best: The best round so far, if there is one.
         state: State after the new round.
         row: Metrics of the new round.
     """
-    if keep is None:
+    if criterion is None:
         return best
-    value = row[keep.column]
+    value = row[criterion.column]
     if value is None or not isfinite(value):
         return best
-    if best is not None and (value <= best.value if keep.mode == "max" else value >= best.value):
+    if best is not None and (
+        value <= best.value if criterion.mode == "max" else value >= best.value
+    ):
         return best
     return BestRound(value, state)

@@ -161,14 +161,16 @@ def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], returns_results: b
     run.progress = map_client_tables(progress, distribute)
 
 
-def _warn_of_simulated_savings(sim: Simulation, callbacks: list[str], has_states: bool) -> None:
+def _warn_of_simulated_savings(
+    sim: Simulation, callback_names: list[str], has_states: bool
+) -> None:
     """Warn if an algorithm's communication savings are only simulated in a distributed run.
 
     The ranks then really send more bytes, or wait longer, than the run's metrics report.
 
     Args:
         sim: The run.
-        callbacks: Names of the callbacks that may read the states of all clients.
+        callback_names: Names of the callbacks that may read the states of all clients.
         has_states: Whether the clients keep state between rounds.
     """
     if not isinstance(sim.cohort, DistributedRunner):
@@ -176,7 +178,7 @@ def _warn_of_simulated_savings(sim: Simulation, callbacks: list[str], has_states
         return
     obstacles = list_sharding_obstacles(sim)
     exchange = Exchange("states", overlaps=False) if obstacles else choose_exchange(sim)
-    readers = obstacles + [f"the callback {name}" for name in callbacks]
+    readers = obstacles + [f"the callback {name}" for name in callback_names]
     if line := describe_simulated_savings(sim, exchange, readers if has_states else []):
         log.warning("%s", line)
 

@@ -30,25 +30,27 @@ _WORDINGS = (
 )
 
 
-def explain_execution(about: str) -> str:
+def explain_execution(description: str) -> str:
     """Reword the terse description of how clients are trained (`Runner.about`) for the console.
 
     >>> explain_execution("sequential: 3 clients; local steps run eagerly")
     'execution: 3 clients train one after another; local steps run without tracing'
     """
     for short, wording in _WORDINGS:
-        about = re.sub(short, wording, about)
-    return f"execution: {about}"
+        description = re.sub(short, wording, description)
+    return f"execution: {description}"
 
 
-def explain_trace_failure(error: Exception, round_number: int, trained_round: int) -> TraceFailure:
+def explain_trace_failure(
+    error: Exception, round_number: int, last_trained_round: int
+) -> TraceFailure:
     """Explain why an error makes a run fall back from traced to eager local steps.
 
     Args:
         error: The error from tracing a step, or from running or checking its trace.
         round_number: The current round, counted from 1.
-        trained_round: The latest round in which any clients finished training. It tells whether the
-            current round has already used the trace.
+        last_trained_round: The latest round in which any clients finished training. It tells
+            whether the current round has already used the trace.
 
     Returns:
         The reason, and the range of rounds whose results may come from an incorrect trace.
@@ -58,6 +60,6 @@ def explain_trace_failure(error: Exception, round_number: int, trained_round: in
     if not isinstance(error, TraceMismatch):
         return f"a trace failed in round {round_number}: {shorten_error(error)}", range(0)
     # In the first round, each finished group has just had its own graphs checked.
-    affected = range(error.first_affected, round_number + (1 < round_number == trained_round))
+    affected = range(error.first_affected, round_number + (1 < round_number == last_trained_round))
     reason = f"the traced and the eager result for {error} differ in round {round_number}"
     return reason + describe_affected_rounds(affected), affected

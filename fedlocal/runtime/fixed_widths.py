@@ -20,8 +20,8 @@ MAX_PADDING_RATIO = 1.125
 _Scan = Callable[[Tree, Tree, Tree], Tree]
 
 
-def split_into_fixed_widths(clients: int, max_width: int) -> Iterator[tuple[slice, int]]:
-    """Split `clients` clients into batches of at most three sizes, to limit the CUDA graphs needed.
+def split_into_fixed_widths(count: int, max_width: int) -> Iterator[tuple[slice, int]]:
+    """Split `count` clients into batches of at most three sizes, to limit the CUDA graphs needed.
 
     A batch's width, its number of clients including padding, is `max_width`, the square root of
     that rounded up, or 1.
@@ -35,8 +35,8 @@ def split_into_fixed_widths(clients: int, max_width: int) -> Iterator[tuple[slic
     """
     first = 0
     for width in (max_width, ceil(sqrt(max_width)), 1):
-        while first < clients and first + width <= MAX_PADDING_RATIO * clients:
-            yield slice(first, min(first + width, clients)), width
+        while first < count and first + width <= MAX_PADDING_RATIO * count:
+            yield slice(first, min(first + width, count)), width
             first += width
 
 

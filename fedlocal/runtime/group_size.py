@@ -54,22 +54,24 @@ def choose_group_size(
     return max(1, min(clients, get_step_memory_budget(like.device) // max(step_bytes(), 1)))
 
 
-def choose_threaded_group_size(clients: int, flops: float) -> int | None:
+def choose_threaded_group_size(num_clients: int, flops_per_op: float) -> int | None:
     """Return how many clients each parallel thread trains at once; None if threads do not pay.
 
     Larger groups need fewer operator calls. The overhead of these calls matters for small
     operations, and the GIL keeps threads from overlapping it.
 
     Args:
-        clients: Number of clients in a cohort.
-        flops: Mean FLOPs per operation in one client's training step.
+        num_clients: Number of clients in a cohort.
+        flops_per_op: Mean FLOPs per operation in one client's training step.
 
     >>> [choose_threaded_group_size(20, cost) for cost in (1e5, 4e5, 3e6)]
     [4, 3, 1]
     >>> choose_threaded_group_size(20, 1e4)
     """
-    width = min(ceil(clients / MIN_THREADED_GROUPS), ceil(TARGET_FLOPS_PER_OP / max(flops, 1)))
-    return width if width * flops >= MIN_FLOPS_PER_OP else None
+    width = min(
+        ceil(num_clients / MIN_THREADED_GROUPS), ceil(TARGET_FLOPS_PER_OP / max(flops_per_op, 1))
+    )
+    return width if width * flops_per_op >= MIN_FLOPS_PER_OP else None
 
 
 def get_step_memory_budget(device: torch.device) -> int:
@@ -77,12 +79,12 @@ def get_step_memory_budget(device: torch.device) -> int:
     return CPU_BYTES if device.type == "cpu" else int(GPU_SHARE * get_gpu_memory_budget(device))
 
 
-def split_into_groups(rows: IntArray, most: int) -> list[IntArray]:
-    """Split client positions into the fewest groups of at most `most` clients.
+def split_into_groups(rows: IntArray, max_size: int) -> list[IntArray]:
+    """Split client positions into the fewest groups of at most `max_size` clients.
 
     The sizes are nearly equal, since each distinct size is traced separately.
     """
-    return [rows] if len(rows) <= most else np.array_split(rows, -(-len(rows) // most))
+    return [rows] if len(rows) <= max_size else np.array_split(rows, -(-len(rows) // max_size))
 
 
 def describe_groups(size: int, batchable_counts: Sequence[int]) -> str:

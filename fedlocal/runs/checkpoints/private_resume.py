@@ -47,7 +47,9 @@ def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
     return sim if resumed is sim else resumed.with_runner_of(sim)
 
 
-def restart_private_run(sim: Simulation, progress: Progress, until: int, folder: Path) -> Progress:
+def restart_private_run(
+    sim: Simulation, progress: Progress, last_lost_round: int, folder: Path
+) -> Progress:
     """Prepare a differentially private run to resume with new noise, and save its checkpoint.
 
     The interrupted process may have computed rounds after its checkpoint. These rounds are charged
@@ -56,7 +58,7 @@ def restart_private_run(sim: Simulation, progress: Progress, until: int, folder:
     Args:
         sim: The simulation as configured, before earlier restarts are applied.
         progress: Progress of its checkpoint.
-        until: Last round that the interrupted process may have computed.
+        last_lost_round: Last round that the interrupted process may have computed.
         folder: Folder of the checkpoint.
 
     Returns:
@@ -71,17 +73,17 @@ def restart_private_run(sim: Simulation, progress: Progress, until: int, folder:
     earlier_restarts = list_restarts(progress)
     _check_stored_epsilon(apply_restarts(sim, earlier_restarts), progress.history)
     if isinstance(sim.account, SiteAccount) and sim.account.requested is not None:
-        until = max(completed_rounds, sim.account.requested.last_round)
+        last_lost_round = max(completed_rounds, sim.account.requested.last_round)
         if completed_rounds >= sim.rounds > 0:
             # A budget has ended the run, which computes no further round.
             last_row = _update_last_row(sim, progress)
             return progress._replace(history=[*progress.history[:-1], last_row])
-    restarts = [*earlier_restarts, Restart(completed_rounds, until, __version__)]
+    restarts = [*earlier_restarts, Restart(completed_rounds, last_lost_round, __version__)]
     resumed = apply_restarts(sim, restarts)
     if resumed.rounds == 0:
         raise ValueError(
-            f"the run has no checkpoint, and the {format_count(until, 'round')} that it may have"
-            f" computed spend its privacy budget; {RESUME_ADVICE}"
+            f"the run has no checkpoint, and the {format_count(last_lost_round, 'round')} that it"
+            f" may have computed spend its privacy budget; {RESUME_ADVICE}"
         )
     # Plain tuples: a checkpoint opens without this module.
     extensions = {**dict(state.extensions), RESTARTS_KEY: tuple(map(tuple, restarts))}

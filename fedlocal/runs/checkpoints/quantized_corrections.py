@@ -7,7 +7,9 @@ from fedlocal.utils.formats import parse_release
 _CORRECTED_IN = (0, 8)
 
 
-def describe_8_bit_correction(sim: Simulation, version: str | None, done: int) -> list[str]:
+def describe_8_bit_correction(
+    sim: Simulation, version: str | None, completed_rounds: int
+) -> list[str]:
     """Return a warning if a resumed run may be affected by a fixed bug in 8-bit layers, or [].
 
     Before version 0.8, copies of 8-bit quantized layers lost their quantization scales.
@@ -15,14 +17,14 @@ def describe_8_bit_correction(sim: Simulation, version: str | None, done: int) -
     Args:
         sim: The run that is resumed.
         version: The fedlocal version that wrote the checkpoint, if there is one.
-        done: Number of rounds in the checkpoint.
+        completed_rounds: Number of rounds in the checkpoint.
     """
     is_earlier = version is not None and parse_release(version) < _CORRECTED_IN
-    if not (is_earlier and done and find_8_bit_states(sim.objective.model)):
+    if not (is_earlier and completed_rounds and find_8_bit_states(sim.objective.model)):
         return []
     wrong = "scores" if sim.objective.task else "scores and trained weights"
     return [
-        f"may have wrong {wrong} up to round {done}, and a wrong best round: before 0.8, copies of"
-        f" 8-bit layers lost their scales. This is corrected from round {done + 1} on; run again in"
-        " a new folder to correct all rounds"
+        f"may have wrong {wrong} up to round {completed_rounds}, and a wrong best round: before"
+        " 0.8, copies of 8-bit layers lost their scales. This is corrected from round"
+        f" {completed_rounds + 1} on; run again in a new folder to correct all rounds"
     ]

@@ -56,10 +56,10 @@ def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str,
     return digests
 
 
-def _list_package_modules(package: str, packages: Collection[str]) -> Iterator[str]:
+def _list_package_modules(package: str, user_packages: Collection[str]) -> Iterator[str]:
     """Yield the dotted names of all modules under `package`, if it is the user's code.
 
-    `packages` names top-level packages that count as the user's code even if they are installed.
+    `user_packages` names top-level packages that count as user code even if they are installed.
     """
     top, *inner = package.split(".")
     spec = _find_package(top)
@@ -67,7 +67,7 @@ def _list_package_modules(package: str, packages: Collection[str]) -> Iterator[s
         return
     for root in spec.submodule_search_locations or ():
         folder = Path(root, *inner)
-        if not is_user_file(folder / "__init__.py", packages):
+        if not is_user_file(folder / "__init__.py", user_packages):
             continue
         for file in folder.rglob("*.py"):
             parts = file.relative_to(folder).with_suffix("").parts
@@ -87,17 +87,17 @@ def _find_package(name: str) -> ModuleSpec | None:
         return None
 
 
-def _locate_modules(path: str, packages: Collection[str]) -> Iterator[tuple[str, Path]]:
+def _locate_modules(path: str, user_packages: Collection[str]) -> Iterator[tuple[str, Path]]:
     """Yield (module name, file) for each prefix of a dotted path that is a module of the user.
 
-    `packages` names top-level packages that count as the user's code even if they are installed.
+    `user_packages` names top-level packages that count as user code even if they are installed.
     """
     module, *inner = path.split(".")
     spec = _find_package(module)
     if spec is None:
         return
     if spec.has_location and spec.origin:
-        if not is_user_file(spec.origin, packages):
+        if not is_user_file(spec.origin, user_packages):
             return
         yield module, Path(spec.origin)
     folders = [*(spec.submodule_search_locations or ())]
@@ -110,7 +110,7 @@ def _locate_modules(path: str, packages: Collection[str]) -> Iterator[tuple[str,
             for candidate in (os.path.join(base, "__init__.py"), f"{base}.py")
         )
         file = next(filter(_is_file, files), None)
-        if file is not None and is_user_file(file, packages):
+        if file is not None and is_user_file(file, user_packages):
             yield module, Path(file)
 
 

@@ -20,7 +20,7 @@ from fedlocal.utils.atomic import write_atomically
 
 def save_rows(
     blocks: Iterable[Mapping[str, Tensor]],
-    count: int,
+    total_rows: int,
     path: Path,
     guarantee: Guarantee | None = None,
 ) -> None:
@@ -28,7 +28,7 @@ def save_rows(
 
     Args:
         blocks: Consecutive slices of all tensors along their first axis, by tensor name.
-        count: Total number of rows of each tensor.
+        total_rows: Total number of rows of each tensor.
         path: The output file.
         guarantee: Privacy epsilon and delta for the file's metadata, if any.
     """
@@ -43,7 +43,7 @@ def save_rows(
                     memoryview(save(prepare_for_safetensors(block, path))),
                     first_row=rows_written,
                     num_rows=rows,
-                    total_rows=count,
+                    total_rows=total_rows,
                 )
                 rows_written += rows
         write_guarantee(draft, guarantee)
