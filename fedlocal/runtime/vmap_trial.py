@@ -104,10 +104,10 @@ def find_vmap_obstacle(gradient: Callable[..., Tree], inputs: Tree, precision: s
     return ""
 
 
-def _is_close(a: Tensor, b: Tensor, precision: str) -> bool:
+def _is_close(actual: Tensor, expected: Tensor, precision: str) -> bool:
     """Return whether two gradients differ by rounding only, relative to the largest entry."""
-    compute_dtype = {"bf16": torch.bfloat16, "tf32": torch.float16}.get(precision, a.dtype)
-    if not a.numel() or not bool(torch.isfinite(b).all()):
+    compute_dtype = {"bf16": torch.bfloat16, "tf32": torch.float16}.get(precision, actual.dtype)
+    if not actual.numel() or not bool(torch.isfinite(expected).all()):
         return True
-    tolerance = torch.finfo(compute_dtype).eps ** 0.5 * max(float(b.abs().max()), 1e-30)
-    return bool(((a - b).abs() <= tolerance).all())
+    tolerance = torch.finfo(compute_dtype).eps ** 0.5 * max(float(expected.abs().max()), 1e-30)
+    return bool(((actual - expected).abs() <= tolerance).all())

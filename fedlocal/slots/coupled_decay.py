@@ -17,8 +17,8 @@ def sum_coupled_decay(strategy: Strategy) -> float:
     return optimizer_decay + sum(map(decay_of, corrections))
 
 
-def _get_lars_decay(inner: InnerOptimiser) -> float:
+def _get_lars_decay(optimizer: InnerOptimiser) -> float:
     """Return LARS's weight decay, or 0; exposing it as `decay_of_loss` would change SAM steps."""
-    while isinstance(inner, OptimizerWrapper):
-        inner = inner.inner
-    return inner.weight_decay if isinstance(inner, LARS) else 0.0
+    while isinstance(optimizer, OptimizerWrapper):
+        optimizer = optimizer.inner
+    return optimizer.weight_decay if isinstance(optimizer, LARS) else 0.0

@@ -57,22 +57,25 @@ def _find_state_input(result: Node, inputs: list[Node]) -> Node | None:
     return holders[0] if len(holders) == 1 else None
 
 
-def _can_overwrite(old: Node, call: Node, blocks: BlockwiseUpdate, index: int) -> bool:
-    """Return whether no entry of an input is read after result `index` has overwritten it."""
+def _can_overwrite(
+    state_input: Node, call: Node, update: BlockwiseUpdate, result_index: int
+) -> bool:
+    """Return whether no entry of an input is read after result `result_index` has overwritten it."""
     if (
-        not _is_contiguous_with_size(old, blocks.size)
-        or old.meta["val"].dtype != blocks.dtypes[index]
+        not _is_contiguous_with_size(state_input, update.size)
+        or state_input.meta["val"].dtype != update.dtypes[result_index]
     ):
         return False
     parts, vectors, numbers = call.args
-    views = find_aliases(old)
+    views = find_aliases(state_input)
     nodes = list(call.graph.nodes)
     # A factor of a gradient's product may be a parameter, and every block reads it.
     read: list[Node] = []
     map_arg((parts, numbers), read.append)
     read += [one for node in nodes[nodes.index(call) + 1 :] for one in node.all_input_nodes]
     return views.isdisjoint(read) and all(
-        _is_contiguous_with_size(vector, blocks.size) and place not in blocks.read_after[index]
+        _is_contiguous_with_size(vector, update.size)
+        and place not in update.read_after[result_index]
         for place, vector in enumerate(vectors)  # type: ignore[arg-type]
         if vector in views
     )

@@ -46,16 +46,18 @@ def pin_layouts(graph: GraphModule) -> None:
     graph.recompile()
 
 
-def _choose_layout_restorer(node: Node, traced: Tensor | None) -> Callable[[Tensor], Tensor] | None:
+def _choose_layout_restorer(
+    node: Node, traced_input: Tensor | None
+) -> Callable[[Tensor], Tensor] | None:
     """Return the function that gives an input the traced layout, if the node relies on that."""
-    if traced is None or traced.dim() == 0:
+    if traced_input is None or traced_input.dim() == 0:
         return None
     name = str(node.target)
     if any(part in name for part in _DETERMINANTS):
-        return aten.contiguous.default if traced.is_contiguous() else _to_column_major
-    if any(part in name for part in _CONTIGUOUS_KERNELS) and traced.is_contiguous():
+        return aten.contiguous.default if traced_input.is_contiguous() else _to_column_major
+    if any(part in name for part in _CONTIGUOUS_KERNELS) and traced_input.is_contiguous():
         return _to_default_strides
-    if any(part in name for part in _DENSE_ROW_KERNELS) and traced.stride(-1) == 1:
+    if any(part in name for part in _DENSE_ROW_KERNELS) and traced_input.stride(-1) == 1:
         return _to_contiguous_rows
     return None
 

@@ -56,10 +56,10 @@ def _merge_clients(images: Node, layout: torch.memory_format) -> Node:
     return _add_node(aten.contiguous.default, merged, memory_format=layout)
 
 
-def _unmerge_clients(pooled: Node, clients_and_size: torch.Size) -> None:
+def _unmerge_clients(pooled: Node, leading_shape: torch.Size) -> None:
     """Reshape pooled images [B, K C, H, W] back to [K B, C, H, W] for the node's users."""
     before = pooled.meta["val"]
-    clients, size = clients_and_size
+    clients, size = leading_shape
     channels, *area = before.shape[1:]
     pooled.meta["val"] = before.new_empty(size, clients * channels, *area)
     with pooled.graph.inserting_before(pooled.next):

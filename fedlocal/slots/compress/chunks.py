@@ -47,8 +47,8 @@ class Tiling(NamedTuple):
         return grid.transpose(1, 2).flatten()
 
 
-def compute_tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
-    """Divide each layer into the largest equal chunks whose sides are at most `chunk`.
+def compute_tilings(shapes: Shapes, max_side: int, size: int) -> list[Tiling]:
+    """Divide each layer into the largest equal chunks whose sides are at most `max_side`.
 
     A layer is a matrix with its first dimension as rows; a vector is one column.
 
@@ -64,7 +64,7 @@ def compute_tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
             " chunking already works layer by layer, so leave PerLayer out (per_layer=false)"
         )
     return [
-        Tiling(*_divide_evenly(prod(s[:1]), chunk), *_divide_evenly(prod(s[1:]), chunk))
+        Tiling(*_divide_evenly(prod(s[:1]), max_side), *_divide_evenly(prod(s[1:]), max_side))
         for s in shapes
     ]
 

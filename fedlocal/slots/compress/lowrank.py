@@ -125,11 +125,11 @@ def _factorize_matrix(matrix: Tensor, query: Tensor) -> tuple[Factors, Tensor]:
     return Factors(left.reshape(-1), scale * right.reshape(-1)), _orthonormalize(right)
 
 
-def _reconstruct_layer(message: Factors | Dense, columns: int) -> Tensor:
-    """Decode one layer's message to a flat tensor; `columns` is the rank of the factors."""
+def _reconstruct_layer(message: Factors | Dense, rank: int) -> Tensor:
+    """Decode one layer's message to a flat tensor; `rank` is the rank of the factors."""
     if isinstance(message, Dense):
         return message.values
-    left, right = (factor.reshape(-1, columns) for factor in message)
+    left, right = (factor.reshape(-1, rank) for factor in message)
     return (left @ right.T).reshape(-1)
 
 

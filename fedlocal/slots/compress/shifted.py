@@ -140,11 +140,11 @@ class ShiftedBroadcast(Shifted, TracksDirection):
         return state.step_sum.unsqueeze(1) * state.shift
 
 
-def build_receiver_copy(downlink: Compressor, anchor: Tensor, state: Tree) -> Tree:
+def build_receiver_copy(downlink: Compressor, global_model: Tensor, sender_state: Tree) -> Tree:
     """Return the receivers' copy of the global models [..., P], given the sender's state."""
     if isinstance(downlink, ShiftedBroadcast):
-        return _pack_model_and_shift(anchor, state.shift)
-    return anchor
+        return _pack_model_and_shift(global_model, sender_state.shift)
+    return global_model
 
 
 def build_receiver_layout(downlink: Compressor, size: int) -> Tree:
@@ -180,15 +180,15 @@ def strip_error_feedback(compressor: Compressor) -> Compressor:
     return compressor.compressor if type(compressor) is ErrorFeedback else compressor
 
 
-def require_unbiased(method: str, compressor: Compressor) -> Compressor:
+def require_unbiased(strategy_name: str, compressor: Compressor) -> Compressor:
     """Strip plain error feedback from a compressor; raise ValueError if the result is biased.
 
-    `method` names the strategy in the error message.
+    `strategy_name` names the strategy in the error message.
     """
     stripped = strip_error_feedback(compressor)
     if not _is_unbiased(stripped):
         raise ValueError(
-            f"{method} needs an unbiased compressor, which states its variance, got {stripped};"
+            f"{strategy_name} needs an unbiased compressor, which states its variance, got {stripped};"
             " take uplink=qsgd, randomk, natural or terngrad, or strategy=ef21"
         )
     return stripped

@@ -143,15 +143,15 @@ class RandomK(Sparsifier):
         return torch.argsort(noise, stable=True)[: self.kept(size)]
 
 
-def keep_largest(v: Tensor, ranked: Tensor, k: int) -> Sparse:
-    """Return the entries of v [P] at the k largest magnitudes of `ranked` [P]."""
+def keep_largest(v: Tensor, scores: Tensor, k: int) -> Sparse:
+    """Return the entries of v [P] at the k largest magnitudes of `scores` [P]."""
     # For k << P, torch returns descending order; `find_top_indices` does too, and is much faster.
     # They differ only in the order of ties, which torch does not specify.
     few = is_long_cpu_vector(v) and 64 * k <= v.shape[0]
     indices = (
-        find_top_indices(torch.abs, ranked, k)
+        find_top_indices(torch.abs, scores, k)
         if few
-        else ranked.abs().topk(k, sorted=False).indices
+        else scores.abs().topk(k, sorted=False).indices
     )
     return Sparse(v.gather(0, indices), indices)
 

@@ -27,9 +27,9 @@ def shift_model(
     return x
 
 
-def compute_step_lengths(inner: InnerOptimiser, correction: Correction, rates: Tensor) -> Tensor:
+def compute_step_lengths(optimizer: InnerOptimiser, correction: Correction, lrs: Tensor) -> Tensor:
     """Return how far a constant correction of 1 moves the model in each step, [H].
 
-    `inner` is the client optimizer, and `rates` are the learning rates of the round, [H].
+    `optimizer` is the client optimizer, and `lrs` are the learning rates of the round, [H].
     """
-    return rates if has_post_step_shift(correction) else inner.effective(rates)
+    return lrs if has_post_step_shift(correction) else optimizer.effective(lrs)

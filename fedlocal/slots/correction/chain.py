@@ -199,21 +199,21 @@ class Chain(Correction, Delegates):
         return zip(self.parts, *(tree or nothing for tree in trees), strict=True)
 
 
-def _is_no_correction(part: Correction) -> bool:
+def _is_no_correction(correction: Correction) -> bool:
     """Return whether the type is exactly `NoCorrection`; raise ValueError for a non-correction."""
-    if not isinstance(part, Correction):
+    if not isinstance(correction, Correction):
         raise ValueError(
-            f"a chain is made of corrections, got {part!r}; write Chain(Proximal(0.1))"
+            f"a chain is made of corrections, got {correction!r}; write Chain(Proximal(0.1))"
         )
-    return type(part) is NoCorrection
+    return type(correction) is NoCorrection
 
 
-def _get_correction_family(part: Correction) -> type[Correction]:
+def _get_correction_family(correction: Correction) -> type[Correction]:
     """Return the class under which a chain detects duplicate corrections.
 
     All sharpness-aware corrections count as one class, because two would perturb the model twice.
     """
-    return SharpnessAware if isinstance(part, SharpnessAware) else type(part)
+    return SharpnessAware if isinstance(correction, SharpnessAware) else type(correction)
 
 
 def _join_trees(trees: Any) -> Tree:
@@ -223,19 +223,21 @@ def _join_trees(trees: Any) -> Tree:
 
 
 def _apply_correction(
-    part: Correction, grad: Tensor, x: Tensor, state: Tree, view: View
+    correction: Correction, grad: Tensor, x: Tensor, state: Tree, view: View
 ) -> tuple[Tensor, Tree]:
     """Apply one correction to a gradient; return the step direction [P] and the next state."""
-    corrected = part.correct(grad, x, state, view)
-    updates_state = view_as_base(part).updates_state
+    corrected = correction.correct(grad, x, state, view)
+    updates_state = view_as_base(correction).updates_state
     if isinstance(corrected, tuple) != updates_state:
         raise ValueError(
-            f"{type(part).__name__}.correct returned {type(corrected).__name__}, and its"
+            f"{type(correction).__name__}.correct returned {type(corrected).__name__}, and its"
             f" updates_state is {updates_state}; change one of the two"
         )
     return corrected if isinstance(corrected, tuple) else (corrected, state)
 
 
-def _compute_corrected_gradient(part: Correction, state: Tree, view: View, point: Tensor) -> Tensor:
-    """Return the gradient at `point` after applying the correction `part`, [P]."""
-    return _apply_correction(part, view.gradient(point), point, state, view)[0]
+def _compute_corrected_gradient(
+    correction: Correction, state: Tree, view: View, point: Tensor
+) -> Tensor:
+    """Return the gradient at `point` after applying the correction `correction`, [P]."""
+    return _apply_correction(correction, view.gradient(point), point, state, view)[0]

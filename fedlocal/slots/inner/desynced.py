@@ -100,14 +100,14 @@ class Desynced(OptimizerWrapper, ReadsSums):
         )
 
 
-def get_sync_periods(inner: InnerOptimiser) -> tuple[int, ...]:
+def get_sync_periods(optimizer: InnerOptimiser) -> tuple[int, ...]:
     """Return the averaging interval, in rounds, of each tensor of an optimizer's state.
 
     The result is () for an optimizer whose report is sent in every round.
     """
-    if isinstance(inner, Desynced):
-        return inner.every
-    return get_sync_periods(inner.inner) if isinstance(inner, OptimizerWrapper) else ()
+    if isinstance(optimizer, Desynced):
+        return optimizer.every
+    return get_sync_periods(optimizer.inner) if isinstance(optimizer, OptimizerWrapper) else ()
 
 
 def _pack_if_due(due: Tensor, tensor: Tensor) -> OptionalField:

@@ -137,35 +137,35 @@ class LinearRate(Rate):
         return self.last + (self.lr - self.last) * (1 - progress)
 
 
-def find_decay_end(inner: InnerOptimiser) -> float:
+def find_decay_end(optimizer: InnerOptimiser) -> float:
     """Return the round at which an optimizer's learning rate has decayed; infinity for never."""
-    decays = (part for part in walk_fields(inner) if isinstance(part, CosineRate | LinearRate))
+    decays = (part for part in walk_fields(optimizer) if isinstance(part, CosineRate | LinearRate))
     return min((decay.rounds for decay in decays), default=np.inf)
 
 
-def _check_decay_schedule(rate: CosineRate | LinearRate, name: str) -> None:
+def _check_decay_schedule(schedule: CosineRate | LinearRate, name: str) -> None:
     """Raise ValueError for an invalid setting of a decay schedule, called `name` in messages."""
-    check_lr(rate.lr)
-    check_number(f"rounds of the {name}", rate.rounds, least=1)
-    check_number("last", rate.last)
-    if not 0 <= rate.last <= rate.lr:
-        raise ValueError(f"last must be between 0 and lr = {rate.lr}, got {rate.last}")
-    check_integer("after", rate.after, 0, f"; it counts the local steps before the {name}")
+    check_lr(schedule.lr)
+    check_number(f"rounds of the {name}", schedule.rounds, least=1)
+    check_number("last", schedule.last)
+    if not 0 <= schedule.last <= schedule.lr:
+        raise ValueError(f"last must be between 0 and lr = {schedule.lr}, got {schedule.last}")
+    check_integer("after", schedule.after, 0, f"; it counts the local steps before the {name}")
 
 
 def _measure_progress(
-    rate: CosineRate | LinearRate, round_index: int, first_step: int, steps: int
+    schedule: CosineRate | LinearRate, round_index: int, first_step: int, steps: int
 ) -> NDArray[np.float64]:
     """Return the share of the decay that precedes each step of a round, in [0, 1), [steps]."""
-    rounds_per_step = 1 if rate.by_round else 1 / steps
-    step_indices = _list_step_indices(steps, rate.by_round)
+    rounds_per_step = 1 if schedule.by_round else 1 / steps
+    step_indices = _list_step_indices(steps, schedule.by_round)
     elapsed_rounds = round_index + rounds_per_step * step_indices
     # Estimate the rounds of the first `after` steps from the mean period; exact when they end.
-    delay_rounds = rate.after * elapsed_rounds / np.maximum(first_step + step_indices, 1)
+    delay_rounds = schedule.after * elapsed_rounds / np.maximum(first_step + step_indices, 1)
     # Stops before the end, where the learning rate may be zero.
-    capped_rounds = np.minimum(elapsed_rounds, rate.rounds - rounds_per_step)
+    capped_rounds = np.minimum(elapsed_rounds, schedule.rounds - rounds_per_step)
     decay_rounds = np.maximum(capped_rounds - delay_rounds, 0)
-    return decay_rounds / np.maximum(rate.rounds - delay_rounds, rounds_per_step)
+    return decay_rounds / np.maximum(schedule.rounds - delay_rounds, rounds_per_step)
 
 
 @dataclass(frozen=True)

@@ -114,23 +114,25 @@ class Cooperative(OwnModels):
         return move[: len(anchor)], AuxiliaryModels(state.models + move[len(anchor) :])
 
 
-def _stack_node_models(anchor: Tensor, state: AuxiliaryModels) -> Tensor:
+def _stack_node_models(client_models: Tensor, state: AuxiliaryModels) -> Tensor:
     """Return the models of all nodes, [K + v, P]; without auxiliary ones no copy is needed."""
-    return torch.cat([anchor, state.models]) if len(state.models) else anchor
+    return torch.cat([client_models, state.models]) if len(state.models) else client_models
 
 
-def _check_equal_influence(graph: Graph, nodes: int, num_clients: int) -> None:
+def _check_equal_influence(graph: Graph, num_nodes: int, num_clients: int) -> None:
     """Raise ValueError unless all clients have equal weight in the limit of repeated mixing.
 
     Mixing preserves influence @ X, where influence @ W = influence. Columns that sum to 1 give
     all nodes the same influence; only other matrices need a computation of O(n^3) time.
     """
-    turns = range(graph.rounds(nodes))
-    if all(np.allclose(get_sparse_matrix(graph, t, nodes).sum(0), 1, 0, TOLERANCE) for t in turns):
+    turns = range(graph.rounds(num_nodes))
+    if all(
+        np.allclose(get_sparse_matrix(graph, t, num_nodes).sum(0), 1, 0, TOLERANCE) for t in turns
+    ):
         return
-    matrices = graph.cycle(nodes)
-    system = np.vstack([matrices.mean(0).T - np.eye(nodes), np.ones(nodes)])
-    influence = np.linalg.lstsq(system, np.eye(nodes + 1)[nodes], rcond=None)[0]
+    matrices = graph.cycle(num_nodes)
+    system = np.vstack([matrices.mean(0).T - np.eye(num_nodes), np.ones(num_nodes)])
+    influence = np.linalg.lstsq(system, np.eye(num_nodes + 1)[num_nodes], rcond=None)[0]
     is_stationary = np.abs(influence @ matrices - influence).max() < TOLERANCE
     if not is_stationary or np.ptp(influence[:num_clients]) > TOLERANCE:
         raise ValueError(
