@@ -13,7 +13,7 @@ class ReadsSums(ABC):  # noqa: B024 - most components use the default weights
 
     Such a component never reads a single client's update. In a large cohort its `mix` or `combine`
     receives `RunningSums` instead of each stacked tensor [S, ...], so the server need not keep the
-    updates in memory. The component may pass the sums to `weighted_mean` and `length`. The same
+    updates in memory. The component may pass the sums to `weighted_mean` and `l2_norm`. The same
     holds for `combine_gradients`, with the weights that it is given.
 
     Add this mixin to the bases of the class that defines `mix` or `combine`. A subclass that
@@ -40,17 +40,20 @@ class ReadsSums(ABC):  # noqa: B024 - most components use the default weights
 
 
 class ReadsMeanSquare(ABC):  # noqa: B024 - a marker
-    """Marks a `ReadsSums` aggregation rule that needs only the mean squared norm of the updates.
+    """Marks an aggregation rule that needs the updates' mean squared norm, but no single norm.
 
-    The squared norms are weighted like the updates. With secure aggregation, `length` returns the
-    root of their mean for every client.
+    Such a rule, for example FedExP's, can run under secure aggregation, where the server sees only
+    sums. `l2_norm` then returns the root of the mean squared norm for every client. The squared
+    norms are weighted like the updates. Use this marker together with `ReadsSums`.
     """
 
 
 class ReadsClippedSum(ABC):
-    """A screening aggregation rule that reads only the sum of the clipped updates, and their norms.
+    """Mixin for an aggregation rule that needs only the sum of the clipped updates, and the norms.
 
-    This applies only to classes that list the mixin as a direct base, and not to their subclasses.
+    Differentially private means are such rules. The server can then clip each client update as it
+    arrives and keep a running sum, instead of storing all updates. This applies only to classes
+    that list the mixin as a direct base, and not to their subclasses.
     """
 
     @abstractmethod

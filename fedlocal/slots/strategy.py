@@ -38,7 +38,9 @@ BROKEN_BY_LOSSY_LINK = {
 
 @dataclass(frozen=True)
 class Strategy:
-    """A federated learning algorithm, with one component per slot. The defaults give local SGD.
+    """A federated learning algorithm, composed of exchangeable components.
+
+    Each component fills one attribute, called a slot. The defaults give local SGD.
 
     Attributes:
         inner: Client optimizer, which takes the local steps.
@@ -219,7 +221,11 @@ class Strategy:
 
 
 def _advise_on_undeclared(guarantees: frozenset[Guarantee]) -> str:
-    """Return advice for a component that does not declare whether it breaks these guarantees."""
+    """Return the fix to suggest in a warning that two strategy components may be incompatible.
+
+    `guarantees` are properties of training that one component relies on, such as equal client
+    weights, and for which the other component does not declare whether it preserves them.
+    """
     if Guarantee.SCREENED_UPDATES in guarantees:
         return (
             "if it is a robust rule, one Byzantine client still decides the result; inherit from"
@@ -229,7 +235,13 @@ def _advise_on_undeclared(guarantees: frozenset[Guarantee]) -> str:
 
 
 def _describe_occupied_slot(slot: str, new: Component, current: Component) -> str:
-    """Return the error message for a component that would replace one the strategy depends on."""
+    """Return the error message for an attempt to replace an essential component of a strategy.
+
+    Args:
+        slot: Name of the `Strategy` attribute, such as "mixing".
+        new: The component that the user asked for.
+        current: The component that the strategy already has in this attribute.
+    """
     return (
         f"{slot}={new} would replace {current}, which is part of this method; take a method that"
         " averages models, for example local_sgd, fedavg, scaffold or slowmo"
@@ -237,15 +249,17 @@ def _describe_occupied_slot(slot: str, new: Component, current: Component) -> st
 
 
 def check_links(strategy: Strategy, x: Tensor) -> None:
-    """Check that each link encodes a vector of zeros as its layout declares.
+    """Check that the uplink and downlink compressors produce the message format they declare.
+
+    Each compressor encodes a vector of zeros, and the result is compared with its `layout`.
 
     Args:
         strategy: Strategy, bound to the model's layers.
-        x: Model, [P].
+        x: The model's flat parameter vector, [P].
 
     Raises:
-        ValueError: A tensor differs from its `Field` in length or floating-point type, or the ends
-            of a link would keep different shifts.
+        ValueError: An encoded tensor has another length or floating-point type than declared, or a
+            `Shifted` compressor lacks the matching aggregation rule.
 
     >>> from strategies import local_sgd
     >>> check_links(local_sgd(), torch.zeros(3))
@@ -262,13 +276,16 @@ def check_links(strategy: Strategy, x: Tensor) -> None:
 
 
 def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
-    """Raise ValueError if the aggregation rule ranks coordinates of which most are not sent.
+    """Raise ValueError if uploads are too sparse for coordinate-wise robust aggregation.
+
+    If the uplink compressor zeroes more than half of the values, an aggregation rule such as the
+    coordinate-wise median returns mostly zeros.
 
     The check sends a random normal vector over the uplink, and counts the nonzero decoded values.
 
     Args:
         strategy: Strategy, bound to the model's layers.
-        x: Model, [P].
+        x: The model's flat parameter vector, [P].
     """
     uplink = strategy.uplink
     mixing = strategy.mixing
@@ -289,7 +306,14 @@ def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
 
 
 def _check_message_tensor(name: str, tensor: Tensor, field: Field, dtype: torch.dtype) -> None:
-    """Raise ValueError if a message tensor differs from its `Field` in length or float dtype."""
+    """Raise ValueError if an encoded tensor has another length or float dtype than declared.
+
+    Args:
+        name: Description of the compressor, for the error message.
+        tensor: One tensor of a message that the compressor has encoded.
+        field: The wire format that the compressor declares for this tensor.
+        dtype: The model's dtype, in which floating-point values must be sent.
+    """
     if tensor.numel() != field.length:
         raise ValueError(
             f"{name} encodes {tensor.numel()} values where its layout declares {field.length};"
@@ -306,7 +330,16 @@ def _check_message_tensor(name: str, tensor: Tensor, field: Field, dtype: torch.
 def _pair_tensors_with_fields(
     name: str, message: Tree, layout: Tree
 ) -> Iterator[tuple[Tensor, Field]]:
-    """Yield each tensor of a message with its `Field`; `name` labels the link in errors."""
+    """Yield each tensor of a compressor's message together with its declared wire format.
+
+    Args:
+        name: Description of the compressor, for the error message.
+        message: The encoded message, a tensor or nested tuples of tensors.
+        layout: The same nesting, with a `Field` (length and bit width) in place of each tensor.
+
+    Raises:
+        ValueError: `message` and `layout` are nested differently.
+    """
     if isinstance(layout, Field) and isinstance(message, Tensor):
         yield message, layout
         return

@@ -20,7 +20,11 @@ FINAL_FRAGMENT_TYPES = (1, 4)
 
 
 def read_earlier_rows(folder: Path, completed_rounds: int) -> list[dict[str, Any]]:
-    """Return the first `completed_rounds` rows of metrics.csv, which precede the resume."""
+    """Return the metrics of the rounds that a run had completed before it was resumed.
+
+    These are the first `completed_rounds` rows of metrics.csv in the run's `folder`, or [] if there
+    is no such file. Trackers use them to log rounds that they missed in a crash.
+    """
     return (
         read_rows(folder)[:completed_rounds]
         if completed_rounds and (folder / METRICS_CSV).exists()
@@ -29,7 +33,10 @@ def read_earlier_rows(folder: Path, completed_rounds: int) -> list[dict[str, Any
 
 
 def read_last_step(folder: Path) -> int:
-    """Return the step of the last event in TensorBoard's files; 0 if there is none."""
+    """Return the step of the last complete event in a folder's newest TensorBoard event file.
+
+    The step is a round number. The result is 0 if there is no such event.
+    """
     from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore[reportAttributeAccessIssue]
 
     files = sorted(folder.glob("events.out.tfevents.*"))
@@ -48,7 +55,7 @@ def read_last_step(folder: Path) -> int:
 
 
 def read_offline_rounds(folder: Path, run_id: str) -> set[int]:
-    """Return the rounds in the logs that W&B has written offline for this run."""
+    """Return the round numbers recorded in the offline logs of W&B run `run_id` under `folder`."""
     from wandb.proto.wandb_internal_pb2 import Record  # pyright: ignore[reportAttributeAccessIssue]
 
     paths = folder.glob(f"wandb/offline-run-*-{run_id}/*.wandb")
@@ -65,7 +72,10 @@ def read_offline_rounds(folder: Path, run_id: str) -> set[int]:
 
 
 def _parse_wandb_records(log: bytes) -> Iterator[bytes]:
-    """Yield the complete records of a W&B log, which may be truncated."""
+    """Yield each serialized protobuf record in the contents of a binary .wandb log file.
+
+    An incomplete last record, as a crash may leave it, is skipped.
+    """
     offset = FILE_HEADER_BYTES
     record = b""
     while offset + FRAGMENT_HEADER_BYTES <= len(log):

@@ -157,7 +157,11 @@ def _get_or_create_experiment(client: Any, name: str) -> str:
 
 
 def _batch_values(values: dict[str, Any], max_length: int) -> Iterator[list[tuple[str, str]]]:
-    """Yield batches of (key, truncated text) pairs within MLflow's limits."""
+    """Split parameters or tags into lists of (key, text) pairs, each small enough for one request.
+
+    A list has at most `MAX_BATCH_SIZE` pairs, which is MLflow's limit. Each value is converted to a
+    string and truncated to `max_length` characters.
+    """
     texts = [(key, str(value)[:max_length]) for key, value in values.items()]
     for start in range(0, len(texts), MAX_BATCH_SIZE):
         yield texts[start : start + MAX_BATCH_SIZE]

@@ -9,7 +9,7 @@ from fedlocal.tracking.wandb import WandbTracker
 def several(
     use: list[str], wandb: WandbTracker, tensorboard: TensorBoardTracker, mlflow: MlflowTracker
 ) -> list[Service]:
-    """Return the trackers that `use` names, without duplicates.
+    """Select several experiment trackers for one run: return those named in `use`, each once.
 
     Args:
         use: Names of the trackers to use: "wandb", "tensorboard" or "mlflow".

@@ -13,7 +13,7 @@ ROUND = "round "
 
 @dataclass(frozen=True)
 class StdoutTracker(Service):
-    """Tracker that prints evaluated rounds.
+    """Tracker that prints one line of metrics and speed after each round with an evaluation.
 
     Attributes:
         rounds: Number of rounds of the run.
@@ -34,6 +34,10 @@ class StdoutTracker(Service):
 
 
 def _format_local_loss(row: dict[str, Any]) -> str:
-    """Return the clients' local training loss as text, if `train_loss` is not measured."""
+    """Format the clients' mean loss during their local steps, for a round's progress line.
+
+    `row` holds the round's metrics. The result is "" if it has no `local_loss`, or if it has a
+    `train_loss` from an evaluation, which the line shows instead.
+    """
     measured = row["train_loss"] is not None or row["local_loss"] is None
     return "" if measured else f"local loss {row['local_loss']:.4g}  "

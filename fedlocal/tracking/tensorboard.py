@@ -60,7 +60,7 @@ class TensorBoardTracker:
 
 
 def _format_as_code_block(config: dict[str, Any]) -> str:
-    """Return the configuration indented, which Markdown shows verbatim."""
+    """Return the configuration as JSON in an indented Markdown code block, for TensorBoard."""
     lines = json.dumps(config, indent=2).splitlines()
     return "\n".join(f"    {line}" for line in lines)
 
@@ -74,7 +74,11 @@ def _to_hparams(config: dict[str, Any]) -> dict[str, bool | int | float | str]:
 
 
 def read_last_logged_round(folder: Path) -> int:
-    """Return the highest round in all event files of a run, one per start or resume; else 0."""
+    """Return the highest round number in the TensorBoard event files of the run in `folder`.
+
+    A run writes a new event file whenever it starts or resumes, and all of them are read. The
+    result is 0 if there are no events, or if TensorBoard is not installed.
+    """
     files = [*(folder / TENSORBOARD).glob("events.out.tfevents.*")]
     if not files or find_spec("tensorboard") is None:
         return 0

@@ -60,18 +60,21 @@ class NoTracker(Service):
 
 
 def save_run_id(folder: Path, service: str, run_id: str) -> None:
-    """Save a run's id at a tracking service; a crash leaves either the old or the new file."""
+    """Record in a run's folder the id that a tracking service, such as "wandb", uses for the run.
+
+    A resumed run reads the id to continue the same log. The file is replaced atomically.
+    """
     run_ids = _load_run_ids(folder) | {service: run_id}
     write_atomically(folder / TRACKING_IDS, json.dumps(run_ids, indent=2) + "\n")
 
 
 def load_run_id(folder: Path, service: str) -> str | None:
-    """Return the run's saved id at a tracking service; None if there is none."""
+    """Read from a run's folder the id that a tracking service uses for the run; None if unsaved."""
     return _load_run_ids(folder).get(service)
 
 
 def delete_run_ids(folder: Path) -> None:
-    """Delete a folder's saved tracking ids, before another run starts in the folder."""
+    """Delete the W&B and MLflow run ids saved in a folder, so that a new run cannot reuse them."""
     (folder / TRACKING_IDS).unlink(missing_ok=True)
 
 

@@ -65,13 +65,21 @@ class TrackerGroup(Tracker):
 
 
 def _is_shared_wandb_tracker(service: Service) -> TypeGuard[WandbTracker]:
-    """Return whether the service's W&B run can stay open for the user's code."""
+    """Return whether a tracker is a `WandbTracker` that does not override `finish`.
+
+    Such a tracker can send its results first and close its W&B run later. The user's callbacks
+    share the W&B run, and can still call `wandb.log` in between.
+    """
     # An overridden `finish` cannot be split into sending and closing.
     return isinstance(service, WandbTracker) and type(service).finish is WandbTracker.finish
 
 
 def _summarize_error(error: Exception) -> str:
-    """Return an error's first line; for a pydantic error, the two lines after the error count."""
+    """Return a one-line summary of a tracker's exception, for a warning.
+
+    This is the first line of the message, or the exception's class name if the message is empty.
+    For a pydantic validation error it is the first invalid field and the reason.
+    """
     first, *others = str(error).strip().split("\n")
     if "validation error" in first and others:
         return ": ".join(line.strip().partition(" [type=")[0] for line in others[:2])

@@ -143,7 +143,10 @@ class WandbTracker:
 
 
 def send_results(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
-    """Send the summary and files of a finished run, and leave its W&B run open."""
+    """Upload a finished run's summary and, if enabled, its artifacts, without closing the W&B run.
+
+    Nothing is sent if `summary` is None, which means that training failed or was interrupted.
+    """
     if summary is not None:
         tracker._run.summary.update({k: v for k, v in summary.items() if k != "config"})
         if tracker.artifacts:
@@ -156,9 +159,16 @@ def close_run(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
 
 
 def _choose_run_id(folder: Path, sweep: str | None, resumed: int) -> str | None:
-    """Return the id of a job's run; None lets W&B draw one.
+    """Return the W&B run id to use for a training run, or None to let W&B generate one.
 
-    An agent sets `WANDB_RUN_ID` for a whole command. In a sweep, only job 0 gets it unchanged.
+    A resumed run normally keeps its saved id. A W&B sweep agent sets one `WANDB_RUN_ID` for a whole
+    command, which may start several jobs. A single run or job 0 uses that id, and the other jobs
+    append a hash of their folder to it.
+
+    Args:
+        folder: The run's output folder.
+        sweep: Name of the fedlocal sweep to which the run belongs, if any.
+        resumed: Number of rounds completed before a resume; 0 for a new run.
     """
     agent_id = os.environ.get("WANDB_RUN_ID")
     saved_id = load_run_id(folder, "wandb") if resumed else None
@@ -170,9 +180,12 @@ def _choose_run_id(folder: Path, sweep: str | None, resumed: int) -> str | None:
 
 
 def _find_sent_rounds(run: Any, folder: Path, has_steps: bool) -> set[int]:
-    """Return the rounds that the W&B server has, and those that wait in offline logs.
+    """Return the round numbers already logged to W&B, which a resumed run must not log again.
 
-    `has_steps` is False in W&B's modes without a step counter.
+    Args:
+        run: The reopened W&B run, whose summary tells which rounds the W&B server has.
+        folder: The run's output folder. Rounds in its offline W&B logs count as logged too.
+        has_steps: Whether `run.step` is usable; False in W&B's "disabled" and "shared" modes.
     """
     last = run.summary.get(LOGGED_ROUND)
     if last is None:
@@ -182,7 +195,10 @@ def _find_sent_rounds(run: Any, folder: Path, has_steps: bool) -> set[int]:
 
 
 def _filter_valid_tags(tags: list[str]) -> list[str]:
-    """Return the valid tags and warn of the others, for which W&B would refuse the whole run."""
+    """Return the tags of 1 to `MAX_TAG_LENGTH` characters, and warn of each other tag.
+
+    W&B would refuse to start a run that has a tag of any other length.
+    """
     refused = [tag for tag in tags if not 0 < len(str(tag)) <= MAX_TAG_LENGTH]
     for tag in refused:
         warn(

@@ -23,8 +23,8 @@ class SharedHistory:
 
     Args:
         run: The W&B run.
-        sent: Rounds that W&B has from before a resume.
-        has_steps: False in W&B's modes without a step counter.
+        sent: Round numbers that were logged before a resume, and are not logged again.
+        has_steps: Whether `run.step` is usable; False in W&B's "disabled" and "shared" modes.
     """
 
     def __init__(self, run: Any, sent: Collection[int], has_steps: bool) -> None:
@@ -89,14 +89,19 @@ class SharedHistory:
 
 
 def has_open_runs() -> bool:
-    """Return whether a job of this process has an unfinished W&B run."""
+    """Return whether fedlocal has started a W&B run in this process and not yet finished it."""
     return bool(_open_histories)
 
 
 def _log_to_current_run(
     data: Mapping[str, Any], step: int | None = None, commit: bool | None = None
 ) -> None:
-    """Replace `wandb.log`: forward the call to the W&B run of the calling job."""
+    """Log the user's metrics to the W&B run of the training job from which the call comes.
+
+    This function is installed in place of `wandb.log` and takes the same arguments, because several
+    jobs of a sweep may have open W&B runs in one process. A call from a thread that the user
+    started goes to the run that was opened last.
+    """
     # A thread that the user's code started does not inherit the context variable.
     history = _current_history.get() or _open_histories[-1]
     history.log_user_row(data, step, commit)

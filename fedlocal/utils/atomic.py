@@ -17,7 +17,10 @@ DRAFT_PREFIX = ".draft-"
 
 
 def remove_drafts(folder: Path) -> None:
-    """Remove unfinished files of a killed process. The caller must hold the folder's lock."""
+    """Delete the temporary `.draft-*` folders that interrupted atomic writes left under `folder`.
+
+    The caller must hold the folder's lock, so that no other process is still writing to them.
+    """
     for draft in folder.glob(f"**/{DRAFT_PREFIX}*"):
         shutil.rmtree(draft, ignore_errors=True)
 
@@ -68,9 +71,10 @@ def sync_folder(folder: Path) -> None:
 
 
 def apply_umask(drafts: Path) -> None:
-    """Reset all files in a private temporary folder to the default permissions of a new file.
+    """Give all files under a temporary folder the default permissions of a newly created file.
 
-    Libraries such as safetensors rename a temporary file, which only its owner may read.
+    Libraries such as safetensors write through a temporary file, and so leave a result that only
+    its owner may read. The folder must be private to the caller.
     """
     # Reading the umask would change it for all threads, and would miss a folder's default ACL.
     probe = drafts / f"{DRAFT_PREFIX}mode"

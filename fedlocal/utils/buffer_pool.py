@@ -114,13 +114,17 @@ class BufferPool:
 
 
 def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
-    """Return a large uninitialized tensor on the CPU, from the active pool if there is one."""
+    """Return an uninitialized CPU tensor, reusing memory of the active `BufferPool`, if any."""
     pool = next(reversed(_ACTIVE_POOLS), None)
     return pool.allocate(shape, dtype) if pool else torch.empty(shape, dtype=dtype, device="cpu")
 
 
 def release_zero_pages(tensor: Tensor) -> Tensor:
-    """Return an equal tensor; a large one of zeros takes no memory unless it is written to."""
+    """Return a large all-zero CPU tensor as a copy that takes no physical memory until written to.
+
+    The copy is backed by a fresh anonymous memory map. A tensor that is small, has a nonzero value
+    or is not on the CPU is returned unchanged.
+    """
     if not tensor.is_cpu or tensor.nbytes < MIN_POOLED_BYTES or tensor.any():
         return tensor
     array = np.frombuffer(_map_zero_pages(tensor.nbytes), np.uint8)

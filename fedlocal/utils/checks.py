@@ -9,7 +9,9 @@ from typing import Any
 
 
 def check_integer(key: str, value: Any, least: int | None = None, advice: str = "") -> None:
-    """Raise ValueError unless `value` is a whole number, and at least `least` if given.
+    """Raise ValueError unless `value` is an integer, and at least `least` if that is given.
+
+    The error message begins with `key`, the name of the option, and ends with `advice`.
 
     >>> check_integer("rounds", 1.5, 1)
     Traceback (most recent call last):
@@ -37,7 +39,7 @@ def check_number(
     least: float | None = None,
     infinite: bool = False,
 ) -> None:
-    """Raise ValueError unless `value` is a number: no string, no boolean.
+    """Raise ValueError unless `value` is a number (not a string or boolean) within the bounds.
 
     Args:
         key: Name of the option.
@@ -67,7 +69,9 @@ def check_number(
 
 
 def check_types(**arguments: tuple[Any, type]) -> None:
-    """Raise ValueError unless each `name=(value, class)` has None or an instance as its value.
+    """Raise ValueError if an argument is neither None nor an instance of its expected class.
+
+    Each keyword is the name of an argument to check, given as `name=(value, expected_class)`.
 
     >>> check_types(clock=(1.0, dict))
     Traceback (most recent call last):
@@ -82,7 +86,12 @@ def check_types(**arguments: tuple[Any, type]) -> None:
 
 
 def _guess_intended_class(value: Any, kind: type) -> type:
-    """Return the subclass of `kind` that a user passed uninstantiated or by name; else `kind`."""
+    """Guess which class a user meant to instantiate, for the hint in a wrong-type error.
+
+    `value` is what the user passed instead of an instance of `kind`, such as a class or a string.
+    The result is the subclass of `kind` with the same name, ignoring case and the underscores in
+    `value`, or `kind` itself if there is none.
+    """
     name = getattr(value, "__name__", str(value)).replace("_", "").lower()
     classes = [kind]
     for each in classes:

@@ -10,12 +10,13 @@ from fedlocal.utils.run_layout import CHECKSUMS, CLIENT_MODELS, EVENTS, WARNINGS
 
 
 def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
-    """Write the checksums of all files in the folder, except for hidden ones and the logs.
+    """Write a SHA256SUMS file for the files in a run's folder, except hidden files and logs.
 
     Args:
-        folder: The folder; its subfolders are left out, except for those of adapters and of
-            the clients' models.
-        planned: Contents of files that will be written afterwards, by name.
+        folder: The run's folder. Of its subfolders, only those with LoRA adapters or with the
+            clients' models are covered.
+        planned: Contents of files that the caller will write afterwards, by file name. Their
+            checksums are computed from these bytes.
     """
     paths = [*folder.glob("[!.]*"), *folder.glob("adapter*/adapter_*")]
     paths += folder.glob(f"{CLIENT_MODELS}*/*")
@@ -28,7 +29,10 @@ def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
 
 
 def renew_checksums(folder: Path, names: Collection[str]) -> None:
-    """Renew the checksums of files that were written again; all others stay as they are."""
+    """Recompute the entries of the named files in a folder's SHA256SUMS, after rewriting them.
+
+    Other entries stay unchanged, and none are added. Without a SHA256SUMS file, nothing happens.
+    """
     path = folder / CHECKSUMS
     if not path.exists():
         return
@@ -44,10 +48,10 @@ def renew_checksums(folder: Path, names: Collection[str]) -> None:
 
 
 def check_unchanged(path: Path) -> None:
-    """Compare a file with its checksum; a folder without checksums has nothing to compare.
+    """Verify a file against the SHA256SUMS in its folder; do nothing if there is no SHA256SUMS.
 
     Raises:
-        FileRefused: The file has changed.
+        FileRefused: The file is missing, is not listed, or does not match its checksum.
     """
     sums = path.with_name(CHECKSUMS)
     if not sums.exists():
@@ -64,5 +68,6 @@ def check_unchanged(path: Path) -> None:
 
 
 def _hash_file(path: Path) -> str:
+    """Return the SHA-256 digest of a file's contents, in hexadecimal."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

@@ -8,7 +8,7 @@ from torch.backends import cudnn
 
 @contextmanager
 def use_cudnn_mode(deterministic: bool | None) -> Iterator[None]:
-    """Set cuDNN's flags, which belong to the process; restore them afterwards.
+    """Set cuDNN's process-wide `deterministic` and `benchmark` flags inside the context.
 
     A CUDA graph keeps the kernels of its capture, so a run has one mode from beginning to end.
 

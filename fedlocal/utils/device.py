@@ -75,7 +75,12 @@ def _explain_unused_gpu() -> str:
 
 
 def _select_assigned_gpu(device: torch.device) -> torch.device:
-    """Resolve an unindexed device to this process's GPU, and export its job's memory share."""
+    """Return the GPU that this process should use, for a device without an index such as "cuda".
+
+    If a sweep's launcher has assigned a GPU, that GPU is used, and the allowed fraction of its
+    memory is stored in the environment variable `FEDLOCAL_MEMORY_SHARE`. Otherwise `LOCAL_RANK`
+    selects the GPU. Without either, or for an indexed, CPU or MPS device, `device` is returned.
+    """
     rank = os.environ.get("LOCAL_RANK")
     assigned = read_assigned_gpu()
     if (rank, assigned) == (None, None) or device.index is not None or not count_gpus(device):
@@ -112,7 +117,11 @@ def describe_device(device: torch.device) -> str:
 
 
 def get_gpu_memory_budget(device: torch.device) -> int:
-    """Return this process's share of a GPU's total memory, in bytes."""
+    """Return the bytes of GPU memory that this process may plan to use.
+
+    This is the GPU's total memory times the fraction in `FEDLOCAL_MEMORY_SHARE` (by default 1),
+    which is smaller when parallel jobs share the GPU.
+    """
     if device.type == "mps":
         total = torch.mps.recommended_max_memory()
     else:
@@ -147,16 +156,20 @@ def _explain_cuda_error(error: Exception) -> str:
     built = f"this torch is built for CUDA {torch.version.cuda}"
     if old := _OLD_DRIVER.search(str(error)):
         supported = f"supports only CUDA {old[1]}.{int(old[2]) // 10}" if old[1] else "is too old"
-        return f"the NVIDIA driver {supported}, and {built}; update the driver, or {_INSTALL_ADVICE}=auto"
+        return (
+            f"the NVIDIA driver {supported}, and {built}; update the driver, or"
+            f" {_INSTALL_ADVICE}=auto"
+        )
     if _NO_KERNELS in str(error):
         return (
-            f"{built} and has no kernels for this GPU; {_INSTALL_ADVICE}=cu126 for an older GPU such as a"
-            " V100, or with --torch-backend=auto for a newer one"
+            f"{built} and has no kernels for this GPU; {_INSTALL_ADVICE}=cu126 for an older GPU"
+            " such as a V100, or with --torch-backend=auto for a newer one"
         )
     return str(error).partition("\n")[0].removesuffix(".")
 
 
 def _explain_device_error(device: str, error: Exception) -> str:
+    """Return the user-facing message, with a remedy, for a device name on which torch failed."""
     kind, _, index = device.partition(":")
     if kind == "cuda":
         count = torch.cuda.device_count()

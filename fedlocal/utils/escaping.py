@@ -2,13 +2,13 @@ r"""Escape users' text for the terminal, table or page in which it is shown.
 
 | place | function | what it changes |
 |---|---|---|
-| a line on the terminal, a message, a log | `escape_controls` | control characters become `\x1b`, `\n` |
+| a terminal line, a message, a log | `escape_controls` | control characters become `\x1b`, `\n` |
 | a table or a progress bar of rich | `escape_rich` | the same; brackets and colons are no markup |
 | a cell of a Markdown table | `escape_markdown` | the same; backslashes or entities for markup |
 | LaTeX | `escape_latex` | the same; commands for characters with a meaning |
-| a figure of matplotlib | `escape_matplotlib` | the same for what the font lacks, too; no formulas |
+| a matplotlib figure | `escape_matplotlib` | the same for what the font lacks, too; no formulas |
 | a page, a figure of plotly | `escape_html` | the same; entities for markup |
-| a cell of a CSV file | `escape_csv_cell` | a quote before what a spreadsheet would run as a formula |
+| a CSV cell | `escape_csv_cell` | a quote before what a spreadsheet would run as a formula |
 
 Text is made safe once, where it is written; everywhere else it stays as it was typed.
 """
@@ -63,7 +63,10 @@ def escape_controls(text: str) -> str:
 
 
 def escape_rich(text: str) -> "Text":
-    """Convert text to a rich `Text`, since rich parses markup in plain strings."""
+    """Return a `Text` that the rich library prints literally, with control characters escaped.
+
+    In a plain string, rich would interpret brackets as markup.
+    """
     from rich.text import Text
 
     return Text(escape_controls(text))
@@ -127,7 +130,7 @@ def escape_csv_cell(text: str) -> str:
 
 
 def is_number(text: str) -> bool:
-    """Return whether a text is a number."""
+    """Return whether `float` can parse the text, which includes "nan" and "inf"."""
     try:
         float(text)
     except ValueError:

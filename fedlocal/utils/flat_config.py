@@ -5,7 +5,7 @@ from typing import Any
 
 
 def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return all values that are not mappings, under their dotted command-line keys.
+    """Flatten a nested configuration to a dict with dotted keys, each preceded by `prefix`.
 
     >>> flatten({"K": 2, "partition": {"alpha": 0.1, "sizes": [1, 2]}})
     {'K': 2, 'partition.alpha': 0.1, 'partition.sizes': [1, 2]}
@@ -20,7 +20,10 @@ def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def is_gpu_selection(key: str, value: Any) -> bool:
-    """Return whether a setting only selects a GPU, which does not change a run's identity.
+    """Return whether a configuration entry sets `device` to anything other than the CPU.
+
+    Runs that differ only in such an entry count as the same experiment. For example, a run may be
+    resumed on another GPU.
 
     >>> [is_gpu_selection("device", name) for name in ("auto", "cuda", "cuda:1", "cpu")]
     [True, True, True, False]

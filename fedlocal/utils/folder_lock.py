@@ -21,7 +21,10 @@ log = get_logger(__name__)
 
 @contextmanager
 def lock_folder(folder: Path) -> Iterator[None]:
-    """Hold the lock of a folder. The system releases it when the process ends, however it ends.
+    """Lock a run's folder inside the context, so that no second run writes to it.
+
+    The operating system releases the lock even if the process is killed. Where file locks are not
+    supported, a warning is logged and the context runs without a lock.
 
     Raises:
         BlockingIOError: Another process holds it; the message names that process.
@@ -50,7 +53,11 @@ def lock_folder(folder: Path) -> Iterator[None]:
 
 
 def has_lock_of_other_version(folder: Path) -> bool:
-    """Return whether another version of fedlocal holds the lock, or was killed holding it."""
+    """Return whether a folder has a lock file that a different version of fedlocal wrote.
+
+    Any difference in the source code counts as a different version. The process that wrote the file
+    may still be running, or may have been killed.
+    """
     try:
         owner = (folder / LOCK).read_bytes()
     except FileNotFoundError:
@@ -59,7 +66,10 @@ def has_lock_of_other_version(folder: Path) -> bool:
 
 
 def read_lock_version(folder: Path) -> str:
-    """Return the fedlocal version and code digest in a folder's lock file; "" if unknown."""
+    """Return the fedlocal version that wrote a folder's lock file, or "" if it is unknown.
+
+    The version includes a hash of the source code, as in "0.6.0+3f2a9c41d07e".
+    """
     try:
         owner = (folder / LOCK).read_text(encoding="utf-8", errors="replace")
     except FileNotFoundError:
@@ -68,7 +78,10 @@ def read_lock_version(folder: Path) -> str:
 
 
 def _format_version_suffix() -> str:
-    """Return the end of the text in the lock file; versions before 0.5 did not write it."""
+    """Return " (fedlocal VERSION+HASH)", which follows the owner's process and host in a lock file.
+
+    Lock files of versions before 0.5 lack this suffix.
+    """
     return f" (fedlocal {identify_code()})"
 
 
@@ -93,7 +106,11 @@ def is_in_use(folder: Path) -> bool:
 
 
 def _open_and_lock(path: Path) -> int | None:
-    """Open and exclusively lock a file; return its descriptor, or None if locks are unsupported."""
+    """Open and exclusively lock a file; return its descriptor, or None if locks are unsupported.
+
+    Raises:
+        BlockingIOError: Another process holds the lock.
+    """
     while fcntl is not None:
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:

@@ -12,7 +12,9 @@ ASSIGNED_GPU = "FEDLOCAL_ASSIGNED_GPU"
 
 
 class GpuShare(NamedTuple):
-    """A job's share of a GPU, which applies if its `device` has no index.
+    """The GPU and the fraction of its memory that are assigned to one parallel job of a sweep.
+
+    The assignment is ignored if the job names a specific GPU, as with `device=cuda:1`.
 
     Attributes:
         gpu: Index of the GPU.
@@ -34,10 +36,13 @@ def read_assigned_gpu() -> GpuShare | None:
 
 
 class GpuPool:
-    """The GPUs of a sweep. Each takes a fixed number of jobs at once, which divide its free memory.
+    """Assigns a machine's GPUs to the jobs of a sweep that run in parallel.
+
+    Each GPU gets a fixed number of concurrent jobs, according to the fraction of its memory that is
+    free. These jobs split the free memory equally.
 
     Attributes:
-        shares: One share for each job that runs at the same time.
+        shares: The GPU index and memory fraction for each of the concurrent jobs.
 
     >>> [share.gpu for share in GpuPool([1.0, 1.0], 3).shares]
     [0, 1, 0]
@@ -82,6 +87,7 @@ def measure_free_memory() -> list[float]:
 
 
 def _measure_free_fraction(gpu: int) -> float:
+    """Return the free fraction of a GPU's memory, rounded to tenths; 0 if the query fails."""
     try:
         free, total = torch.get_device_module(_find_accelerator()).mem_get_info(gpu)
     except RuntimeError:
@@ -91,6 +97,7 @@ def _measure_free_fraction(gpu: int) -> float:
 
 
 def _find_accelerator() -> torch.device | None:
+    """Return the available accelerator as a device without an index, preferring CUDA; else None."""
     if torch.cuda.is_available():
         return torch.device("cuda")
     return torch.accelerator.current_accelerator(check_available=True)

@@ -2,4 +2,7 @@
 
 
 class HookError(ValueError):
-    """A hook returned an invalid result; the command prints the message without a traceback."""
+    """Raised when a method that a user's class overrides returns a result that is invalid.
+
+    The command line prints the message without a traceback.
+    """

@@ -32,9 +32,10 @@ class Interrupted(KeyboardInterrupt):
 
 @contextmanager
 def defer_signals(signals: Sequence[signal.Signals] = INTERRUPT_SIGNALS) -> Iterator[list[int]]:
-    """Collect signals in the yielded list instead of acting; a second one ends the run at once.
+    """Record `signals` in the yielded list, so that the caller can finish its round first.
 
-    A signal in `SCHEDULER_SIGNALS` is passed on to its previous handler afterwards.
+    A second one of `signals` raises KeyboardInterrupt immediately. SIGUSR1 and SIGUSR2, which job
+    schedulers send, are also deferred if they have a handler, and reach it when the context ends.
 
     Threads other than the main one receive no signals, so nothing is deferred there.
     """

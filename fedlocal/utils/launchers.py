@@ -41,17 +41,21 @@ class TaskGroup(NamedTuple):
 
 
 def get_rank() -> int:
-    """Return the index of this process among those of its run; only rank 0 writes files."""
+    """Return this process's distributed rank (`RANK`, else 0); only rank 0 writes files."""
     return int(os.environ.get(RANK_VARIABLE, "0"))
 
 
 def count_ranks() -> int:
-    """Return the number of processes of the run."""
+    """Return the number of processes in a distributed run (`WORLD_SIZE`, else 1)."""
     return int(os.environ.get(WORLD_SIZE_VARIABLE, "1"))
 
 
 def find_task_group() -> TaskGroup | None:
-    """Return this process's srun or submitit task group; None under torchrun or a batch script."""
+    """Read this process's rank and group size from the environment of Slurm's srun or submitit.
+
+    The result is None if neither of them launched the process, as in a plain Slurm batch script, or
+    if `RANK` is already set, as under torchrun.
+    """
     env = os.environ
     if RANK_VARIABLE in env:
         return None
@@ -74,7 +78,11 @@ def find_task_group() -> TaskGroup | None:
 
 
 def export_torchrun_variables() -> None:
-    """Give a task of srun or submitit the variables of torchrun; leave other processes alone."""
+    """Set torchrun's environment variables in a process that Slurm's srun or submitit launched.
+
+    `torch.distributed` needs them: `RANK`, `WORLD_SIZE`, `LOCAL_RANK` and, unless already set,
+    `MASTER_ADDR` and `MASTER_PORT`. In any other process, nothing changes.
+    """
     if (tasks := find_task_group()) is None:
         return
     ranks = {

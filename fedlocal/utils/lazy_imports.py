@@ -10,13 +10,14 @@ from typing import Any
 def create_lazy_exports(
     package: str, homes: Mapping[str, str]
 ) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
-    """Return a package's `__getattr__`, which imports a submodule at first use, and its `__dir__`.
+    """Return the module-level `__getattr__` and `__dir__` for a package with lazy imports.
 
-    So commands that do not need torch start without importing it.
+    A public name is imported only when it is first accessed, so commands that do not need torch
+    start without importing it.
 
     Args:
         package: The package's `__name__`.
-        homes: Submodule of each public name.
+        homes: Maps each public name to the submodule that defines it.
     """
 
     def import_attribute(name: str) -> Any:
@@ -33,4 +34,5 @@ def create_lazy_exports(
 
 
 def _has_subpackage(package: str, name: str) -> bool:
+    """Return whether an imported package has a subpackage `name`, without importing the latter."""
     return Path(sys.modules[package].__path__[0], name, "__init__.py").is_file()

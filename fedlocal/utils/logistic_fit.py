@@ -8,8 +8,8 @@ from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import FloatArray
 
-# Iteration stops once the predicted likelihood gain is below `MIN_GAIN`. A coefficient without a finite
-# estimate then still grows by about 1 per step, while the others have converged.
+# Iteration stops once the predicted likelihood gain is below `MIN_GAIN`. A coefficient without a
+# finite estimate then still grows by about 1 per step, while the others have converged.
 MAX_NEWTON_STEPS = 100
 MIN_GAIN = 1e-8
 DIVERGING_STEP_SIZE = 1e-2
@@ -49,14 +49,18 @@ def sigmoid(logits: FloatArray) -> FloatArray:
 
 
 def compute_residuals(logits: FloatArray, y: NDArray[np.integer]) -> FloatArray:
-    """Return y - probability, without cancellation."""
+    """Return y - sigmoid(logits) for 0/1 labels, accurately even for probabilities near 1."""
     return np.where(y == 1, sigmoid(-logits), -sigmoid(logits))
 
 
 def compute_likelihood_sums(
     x: FloatArray, y: NDArray[np.integer], coefficients: FloatArray
 ) -> LikelihoodSums:
-    """Return log-likelihood, gradient and information for inputs [n, d] and 0/1 labels [n]."""
+    """Return a logistic regression's log-likelihood, gradient and Fisher information.
+
+    All three are evaluated at `coefficients` [d], and summed over the examples with the features
+    `x` [n, d] and the 0/1 labels `y` [n].
+    """
     logits = x @ coefficients
     weights = sigmoid(logits) * sigmoid(-logits)
     likelihood = -float(np.logaddexp(0, np.where(y == 1, -logits, logits)).sum())
@@ -64,11 +68,13 @@ def compute_likelihood_sums(
 
 
 def fit_by_newton(compute_sums: Callable[[FloatArray], LikelihoodSums], size: int) -> LogisticFit:
-    """Return the maximum-likelihood coefficients, for inputs of about unit size.
+    """Fit a logistic regression by Newton's method; return the coefficients and their covariance.
+
+    The features must be linearly independent, and scaled to a magnitude of about 1.
 
     Args:
-        compute_sums: Returns the `LikelihoodSums` over all examples at given coefficients. The inputs
-            must be linearly independent.
+        compute_sums: Function that maps coefficients to the log-likelihood, its gradient and the
+            Fisher information, each summed over all examples.
         size: Number d of coefficients.
 
     >>> x, y = np.ones((4, 1)), np.array([0, 1, 1, 1])

@@ -30,34 +30,37 @@ _CGROUP_FILES = {
 
 @cache  # glibc keeps the threshold, and later blocks of this size are filled with zeros
 def retain_freed_memory() -> None:
-    """Make glibc keep freed memory for the next step, from the first call on.
+    """Make glibc's malloc keep freed memory for reuse, for the rest of the process.
 
-    Otherwise it returns the memory to the system at every step and gets it back page by page,
-    filled with zeros: up to a quarter of a small model's round. The effect is that of allocating
-    and freeing one block of 31 MiB; other C libraries ignore it.
+    Otherwise glibc returns the memory to the system after every training step, and the resulting
+    page faults take up to a quarter of a small model's round. This function allocates and frees one
+    block of 31 MiB, which raises glibc's adaptive thresholds. Other C libraries are not affected.
     """
     bytes(LARGEST_BLOCK_BYTES)
 
 
 @cache
 def keep_large_blocks() -> None:
-    """Make glibc keep freed blocks above `LARGEST_BLOCK_BYTES` too, until `release_freed_memory`.
+    """Make glibc's malloc keep even very large freed blocks (above 31 MiB) for reuse.
 
-    A round of a ResNet-18 otherwise spends a quarter of its time on fresh pages. Other C libraries
-    are left alone.
+    Otherwise they go back to the system at once, and a round of a ResNet-18 spends a quarter of its
+    time on page faults. `release_freed_memory` returns the kept memory to the system. Other C
+    libraries are not affected.
     """
     _configure_malloc(_ONE_HEAP | {_MMAP_MAX: 0})
 
 
 def keep_one_heap() -> None:
-    """Make glibc keep all freed blocks up to `LARGEST_BLOCK_BYTES` in one heap, until `release_freed_memory`.
+    """Make glibc's malloc use one heap for all threads, and keep freed blocks up to 31 MiB in it.
 
-    This suits processes whose threads pass large messages in parts.
+    One thread can then reuse what another has freed, which suits processes whose threads pass large
+    messages in chunks. `release_freed_memory` returns the kept memory to the system.
     """
     _configure_malloc(_ONE_HEAP | {_MMAP_THRESHOLD: LARGEST_BLOCK_BYTES})
 
 
 def _configure_malloc(settings: dict[int, int]) -> None:
+    """Call glibc's `mallopt` with each parameter and value; do nothing with another C library."""
     if (glibc := _load_glibc()) is not None:
         for setting, value in settings.items():
             glibc.mallopt(setting, value)
@@ -84,18 +87,25 @@ def release_freed_memory() -> None:
 
 
 def _load_glibc() -> ctypes.CDLL | None:
-    """Return the process's C library if it is glibc. On Windows, `CDLL(None)` raises an error."""
+    """Return a ctypes handle of glibc, or None if the process uses another C library.
+
+    The library is identified before it is loaded, because `CDLL(None)` fails on Windows.
+    """
     return ctypes.CDLL(None) if libc_ver()[0] == "glibc" else None
 
 
 def read_available_memory() -> int:
-    """Return the bytes available to this process under its machine, container and `ulimit`."""
+    """Return the bytes of RAM that this process can still allocate.
+
+    This is the minimum of the machine's available memory and what is left under the container's
+    (cgroup) limits and under `ulimit`.
+    """
     free = [psutil.virtual_memory().available, *_read_ulimit_headroom(), *_read_cgroup_headroom()]
     return max(min(free), 0)
 
 
 def read_available_memory_with_swap() -> int:
-    """Return `read_available_memory` plus the unused swap space, which does not lift a `ulimit`."""
+    """Return the bytes that this process can still allocate in RAM and swap, within `ulimit`."""
     return max(
         min([read_available_memory() + psutil.swap_memory().free, *_read_ulimit_headroom()]), 0
     )

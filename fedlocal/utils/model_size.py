@@ -15,7 +15,10 @@ _MIN_CHECKED_BYTES = 1 << 26
 
 
 def check_model_fits(nbytes: int, copies: int = 1) -> None:
-    """Raise MemoryError unless this many further copies of the parameters fit into memory."""
+    """Raise MemoryError unless `copies` more copies of a model fit into the free RAM and swap.
+
+    `nbytes` is the size of the model's parameters. Models of up to 64 MiB are not checked.
+    """
     if nbytes > _MIN_CHECKED_BYTES:
         _check_copies_fit(nbytes, copies, read_available_memory_with_swap())
 
@@ -55,6 +58,7 @@ def refuse_oversized_models() -> Iterator[None]:
 
 
 def _describe_size(nbytes: int) -> str:
+    """Return the clause that states the size of a model's parameters in an out-of-memory error."""
     return f"the model's parameters take at least {decimal(nbytes)}"
 
 

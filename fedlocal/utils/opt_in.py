@@ -6,10 +6,20 @@ Hook = TypeVar("Hook")
 
 
 def find_opted_in_class(value: object, method: str, hook: type[Hook]) -> type[Hook] | None:
-    """Return the class that defines `method` for `value` if `hook` is its direct base; else None.
+    """Return the class that implements an object's method, if that class directly inherits a mixin.
 
-    A subclass that overrides the method does not inherit the hook, which describes the code that
-    the subclass has replaced.
+    A class lists a mixin such as `ReadsSums` among its bases to promise something about its own
+    implementation of a method. A subclass that overrides the method may break that promise, so it
+    must list the mixin again.
+
+    Args:
+        value: The object to inspect.
+        method: Name of the method.
+        hook: The mixin class.
+
+    Returns:
+        The first class in the object's method resolution order that defines the method, or None if
+        `hook` is not one of that class's direct bases.
     """
     owner = next((kind for kind in type(value).__mro__ if method in vars(kind)), object)
     return owner if hook in owner.__bases__ else None  # type: ignore[return-value]

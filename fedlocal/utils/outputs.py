@@ -24,7 +24,10 @@ class ErrorIgnoringFile(io.FileIO):
 
 
 class OneLine(logging.Formatter):
-    """Formatter that keeps a fedlocal log message on one line, even if it quotes users' text."""
+    """Log formatter that keeps each fedlocal message on one line, by escaping control characters.
+
+    A message may quote a user's text with newlines. Messages of other libraries are not escaped.
+    """
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         """Format a record, escaping control characters if it comes from fedlocal."""
@@ -45,7 +48,10 @@ class DuplicateLogFilter:
             yield
 
     def is_new(self, text: str) -> bool:
-        """Record a text, and return whether it is new; always True outside of `suppress_duplicates`."""
+        """Record a text, and return whether it has not been seen before.
+
+        Outside of `suppress_duplicates`, the result is always True.
+        """
         if self._file is None or self._file.closed:
             return True
         digest = sha256(text.encode(errors="replace")).digest()
@@ -63,7 +69,11 @@ NOTICES = DuplicateLogFilter()
 
 
 def ignore_stdio_errors() -> None:
-    """Let the process continue if its standard output or error stream is closed."""
+    """Replace `sys.stdout` and `sys.stderr` with streams that ignore write errors.
+
+    A run then survives a closed terminal or pipe. A stream that another program has already
+    replaced, as notebooks do, is left alone.
+    """
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         # Other programs, such as notebooks, put streams of their own in these places.

@@ -2,7 +2,9 @@
 
 
 def format_count(count: int, noun: str, spec: str = "") -> str:
-    """Return a count in the format `spec`, with a regular noun in the singular or the plural.
+    """Return a count followed by a noun, which gets a plural "s" unless the count is 1.
+
+    `spec` is a Python format specification for the count.
 
     >>> format_count(1, "round"), format_count(0, "round"), format_count(60000, "example", ",")
     ('1 round', '0 rounds', '60,000 examples')

@@ -11,7 +11,7 @@ STATISTICS = ("last", "best", "smoothed", "rounds_to_target")
 
 @dataclass(frozen=True)
 class PublishedResult:
-    """A published number, and how to compute the corresponding number from a run's metrics.
+    """A result reported in a paper, and how to compute the comparable value from a run's metrics.
 
     Attributes:
         source: Name of the publication.

@@ -2,4 +2,7 @@
 
 
 class RankError(RuntimeError):
-    """Another rank has ended or does not reply. The command prints it without a traceback."""
+    """Raised in a distributed run when another process (rank) has exited or does not reply.
+
+    The command line prints the message without a traceback.
+    """

@@ -40,14 +40,18 @@ _LFS_ENTRIES = 2000
 
 
 class FileRefused(ValueError):
-    """A one-line error about a file, which `explain_parse_errors` passes on unchanged."""
+    """Raised when an input file cannot be used, for example because it is malformed or too large.
+
+    The message is one line that is ready to show to the user, so `explain_parse_errors` does not
+    wrap it again.
+    """
 
 
 def require_regular_file(path: Path) -> Path:
-    """Return the path of an existing regular file, or of a link to one.
+    """Check that `path` is a regular file or a symbolic link to one, and return `path` unchanged.
 
     Raises:
-        FileNotFoundError: Nothing is there.
+        FileNotFoundError: `path` does not exist.
         FileRefused: It is a folder, a pipe, a device or a Git LFS pointer.
     """
     if not path.is_file():
@@ -59,15 +63,19 @@ def require_regular_file(path: Path) -> Path:
 
 
 def check_lfs_pointer(path: Path) -> None:
-    """Raise FileRefused for the placeholder that a clone without Git LFS has for a large file."""
+    """Raise FileRefused if the file is a Git LFS pointer instead of the actual data.
+
+    A repository that was cloned without Git LFS has such placeholders for its large files.
+    """
     if _is_lfs_pointer(path):
         raise FileRefused(explain_lfs_pointer(path))
 
 
 def explain_lfs_pointer(path: Path) -> str:
-    """Return the advice for a Git LFS pointer at `path` or in that folder; "" if there is none.
+    """Return a message that advises `git lfs pull` if `path` is or contains a Git LFS pointer.
 
-    A folder may hold pointers to files that nobody needs, so ask only after a failure to read it.
+    A folder is searched two levels deep. The result is "" if no pointer is found. A folder may hold
+    pointers to files that nobody needs, so call this only after reading the folder has failed.
     """
     with suppress(OSError, RuntimeError, ValueError):
         path = path.expanduser()
@@ -81,6 +89,7 @@ def explain_lfs_pointer(path: Path) -> str:
 
 
 def _is_lfs_pointer(path: Path) -> bool:
+    """Return whether a file is a Git LFS placeholder for a large file; False if unreadable."""
     with suppress(OSError):
         if 0 < path.stat().st_size < _LFS_BYTES and path.is_file():
             return path.read_bytes().startswith(_LFS_START)
@@ -98,7 +107,7 @@ def explain_memory_errors(path: Path, advice: str = "") -> Iterator[None]:
 
     Args:
         path: The file.
-        advice: What needs less memory, for the message.
+        advice: End of the error message, which suggests a way to use less memory.
 
     Raises:
         FileRefused: The memory did not suffice.
@@ -113,6 +122,7 @@ def explain_memory_errors(path: Path, advice: str = "") -> Iterator[None]:
 
 
 def _describe_oversized_file(path: Path, advice: str = "") -> str:
+    """Return the error message for a file that does not fit into memory, followed by `advice`."""
     size = path.stat().st_size / 1e9
     return f"{path} has {size:.3g} GB, more than fits into memory" + f"; {advice}" * bool(advice)
 
@@ -157,17 +167,17 @@ def check_unpacked_size(
     min_limit: int = SMALL_ARRAY_BYTES,
     times: int = MAX_EXPANSION_RATIO,
 ) -> None:
-    """Reject a file whose content takes far more memory than its size on disk.
+    """Reject a file whose unpacked content is far larger than the file, as in a decompression bomb.
 
     Args:
         path: The file.
-        size: Bytes that its content takes.
-        advice: What to do if the size is right.
-        min_limit: Bytes that a file of any size may take.
-        times: Largest ratio of memory to file size for larger files.
+        size: Bytes that the unpacked content takes in memory.
+        advice: End of the error message, which tells the user how to load a legitimate file.
+        min_limit: Unpacked size in bytes that is always allowed, however small the file is.
+        times: Largest allowed ratio of unpacked size to file size, above `min_limit`.
 
     Raises:
-        FileRefused: `size` is above both `min_limit` and `times` times the file's size.
+        FileRefused: `size` exceeds both limits.
     """
     packed = path.stat().st_size
     if size > max(min_limit, times * packed):
@@ -178,17 +188,17 @@ def check_unpacked_size(
 
 
 def read_modification_time(path: Path) -> int:
-    """Return when a file was written, in nanoseconds; 0 if there is none."""
+    """Return a file's modification time in nanoseconds, or 0 if the file does not exist."""
     return path.stat().st_mtime_ns if path.exists() else 0
 
 
 def read_bytes(path: Path) -> bytes:
-    """Read a whole file, unpacked in memory if it is gzipped, whatever its name ends in.
+    """Read a whole file, and decompress it if its content is gzipped, regardless of its suffix.
 
     Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: No regular file, one larger than the memory, a damaged gzip file, or one that
-            unpacks to far too much.
+        FileNotFoundError: `path` does not exist.
+        ValueError: The file is not a regular file, does not fit into memory, is a damaged gzip
+            file, or decompresses to an implausibly large size.
     """
     from psutil import virtual_memory
 
@@ -212,15 +222,17 @@ def read_bytes(path: Path) -> bytes:
 
 
 def read_text(path: Path, zeros_are_text: bool = False) -> str:
-    """Read a whole text file, gzipped or not; every line ends with one newline character.
+    """Read a whole text file, gzipped or not, detecting its encoding and normalizing line endings.
 
     Args:
         path: A file in UTF-8, in UTF-16, which is the "Unicode text" of spreadsheets, or in UTF-32.
-        zeros_are_text: True for running text, which may hold any character; see `find_encoding`.
+        zeros_are_text: Whether zero bytes are NUL characters, which a text corpus may contain. By
+            default, many zero bytes are taken as a sign of UTF-16.
 
     Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: As `read_bytes`, or in another encoding.
+        FileNotFoundError: `path` does not exist.
+        ValueError: The file is not a regular file, is too large, is a damaged gzip file, or has
+            another encoding.
     """
     content = read_bytes(path)
     mark, encoding = find_encoding(content, zeros_are_text=zeros_are_text)
@@ -247,8 +259,9 @@ def read_numbers(path: Path) -> list[list[float]]:
     have a decimal comma. `#` begins a comment, and lines without numbers do not count.
 
     Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: As `read_text`; other content, named by its line; lines of different lengths.
+        FileNotFoundError: `path` does not exist.
+        ValueError: The file cannot be read as text, a cell is not a number, or the rows differ in
+            length.
     """
     rows: list[list[float]] = []
     for number, line in enumerate(read_text(path).split("\n"), start=1):
@@ -279,8 +292,8 @@ def read_toml(path: Path) -> dict[str, Any]:
     """Read a TOML file.
 
     Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: As `read_text`, or no TOML.
+        FileNotFoundError: `path` does not exist.
+        ValueError: The file cannot be read as text, or is not valid TOML.
     """
     text = read_text(path)
     with explain_parse_errors(path, "TOML"):
@@ -291,8 +304,8 @@ def read_json(path: Path) -> Any:
     """Read a JSON file.
 
     Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: As `read_text`, or no JSON.
+        FileNotFoundError: `path` does not exist.
+        ValueError: The file cannot be read as text, or is not valid JSON.
     """
     text = read_text(path)
     with explain_parse_errors(path, "JSON"):
@@ -303,8 +316,8 @@ def read_npy(path: Path) -> "NDArray[Any]":
     """Read the array of numbers in a .npy file.
 
     Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: No such file, or an array of anything but real numbers.
+        FileNotFoundError: `path` does not exist.
+        ValueError: The file is not a valid .npy file, or its values are not real numbers.
     """
     import numpy as np
 
@@ -323,9 +336,8 @@ def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
     """Read the named arrays of a .npz file, or all arrays if no names are given.
 
     Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: No such file of plain arrays, one of them is missing, or they unpack to far too
-            much.
+        ValueError: The file is missing or not a valid .npz file, a requested array is missing or
+            pickled, or the content decompresses to an implausibly large size.
     """
     import numpy as np
 
@@ -342,7 +354,12 @@ def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
 
 
 def _validate_array(member: Any) -> "NDArray[Any]":
-    """Return a loaded value as an array; raise ValueError if it has rows but no data."""
+    """Return a value loaded from a .npy or .npz file as an array, after a check of its shape.
+
+    Raises:
+        ValueError: The array has rows that hold no bytes, as with the shape [n, 0]. A tiny file
+            could otherwise claim any number of examples.
+    """
     import numpy as np
 
     # A member that is no array comes as bytes.
@@ -356,8 +373,7 @@ def check_npz(path: Path) -> None:
     """Refuse a file that is not a .npz file, or that unpacks to far more than its size.
 
     Raises:
-        FileNotFoundError: Nothing at `path`.
-        ValueError: The file is refused.
+        FileRefused: The file is missing, is not a zip archive, or is a likely decompression bomb.
     """
     with (
         explain_parse_errors(path, "a .npz", _SAVEZ_ADVICE),

@@ -17,21 +17,28 @@ BLOCK = 1 << 18
 
 
 def blocks(count: int) -> Iterator[slice]:
-    """Yield consecutive parts of 0..count-1."""
+    """Yield consecutive slices of at most `BLOCK` indices that together cover `range(count)`.
+
+    Processing a large array slice by slice keeps the temporary arrays small.
+    """
     return (slice(first, min(first + BLOCK, count)) for first in range(0, count, BLOCK))
 
 
 def _choose_index_dtype(count: int) -> type[np.signedinteger[Any]]:
+    """Return int32 if it suffices to index `count` rows, and otherwise int64."""
     return np.int32 if count < 2**31 else np.int64
 
 
 def make_row_indices(count: int) -> Rows:
-    """Return 0..count-1."""
+    """Return the array of indices 0 to `count` - 1, as int32 if possible, to save memory."""
     return np.arange(count, dtype=_choose_index_dtype(count))
 
 
 def rows_where(mask: NDArray[np.bool_]) -> Rows:
-    """Return the indices at which a mask [n] is true, in increasing order."""
+    """Return the indices at which a mask [n] is true, in increasing order.
+
+    Unlike `np.flatnonzero`, this returns int32 where that suffices, to save memory.
+    """
     rows = np.empty(np.count_nonzero(mask), _choose_index_dtype(len(mask)))
     filled = 0
     for part in blocks(len(mask)):
@@ -42,7 +49,11 @@ def rows_where(mask: NDArray[np.bool_]) -> Rows:
 
 
 def encode_groups(column: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int64]]:
-    """Return each example's group as 0..G-1 in a small type, [n], and the groups' sizes, [G].
+    """Encode a column of n group labels as integers, and count the examples of each group.
+
+    Returns:
+        Each example's index among the G sorted distinct labels, [n], in a small unsigned dtype; and
+        the number of examples with each label, [G].
 
     >>> [each.tolist() for each in encode_groups(np.array([7, 5, 7]))]
     [[1, 0, 1], [1, 2]]

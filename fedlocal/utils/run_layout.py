@@ -82,7 +82,7 @@ FAILED = "failed.txt"
 
 
 def insert_suffix(name: str, suffix: str) -> str:
-    """Return the name of a model's file or folder with a suffix, which is "" or ".best".
+    """Insert a suffix such as ".best" before a file name's extension, or append it without one.
 
     >>> insert_suffix(MODEL, ".best"), insert_suffix(ADAPTER, ".best")
     ('model.best.safetensors', 'adapter.best')

@@ -40,11 +40,12 @@ if sys.platform != "win32":
 
 
 class WarningLog:
-    """A bounded collection of distinct warnings.
+    """The distinct warning messages of a run, limited in number and length.
 
     Attributes:
-        messages: The category of each message, in the order of their first occurrence.
-        on_change: Called after messages were added.
+        messages: Maps each message text to its category, in order of first occurrence. The category
+            is the name of the warning class, or "log" for a message that is not a Python warning.
+        on_change: Optional function that is called after new messages were added.
     """
 
     def __init__(self, messages: Mapping[str, str] | None = None) -> None:
@@ -86,7 +87,13 @@ class WarningLog:
 
 
 class _CollectionContext(NamedTuple):
-    """An active `collect_warnings` context: its log, the enclosing log and its thread."""
+    """The record of one active `with collect_warnings()` block.
+
+    Attributes:
+        log: The collection that receives the warnings issued inside the block.
+        enclosing: The collection of the surrounding block, or None if the block is not nested.
+        thread: The thread that entered the block.
+    """
 
     log: WarningLog
     enclosing: WarningLog | None
@@ -94,7 +101,12 @@ class _CollectionContext(NamedTuple):
 
 
 class _ThreadRouter:
-    """Chooses the log for a thread that a run has started, since threads inherit no context."""
+    """Decides which run's `WarningLog` receives a warning that a worker thread issues.
+
+    The current log is held in a context variable, which new threads do not inherit. This class
+    therefore tracks the active `collect_warnings` blocks and the threads started inside them. It
+    chooses a log only if the thread cannot belong to another run.
+    """
 
     def __init__(self) -> None:
         self._blocks: list[_CollectionContext] = []
@@ -152,7 +164,10 @@ class _CollectingHandler(logging.Handler):
 
 
 class RecordingLogger(logging.LoggerAdapter[logging.Logger]):
-    """A logger whose warnings are recorded even if a level or a filter of logging hides them."""
+    """A logger that also stores each warning in the current run's `WarningLog`.
+
+    The warning is stored even if the logging level or a filter keeps it from being shown.
+    """
 
     def warning(self, msg: object, *args: object, stacklevel: int = 1, **kwargs: Any) -> None:
         """Add a warning to the current `WarningLog`, and log it as `logging.Logger` does."""
@@ -182,14 +197,21 @@ _install_collecting_handler()
 
 
 def take_pending_warnings() -> WarningLog:
-    """Return and forget the warnings that were given outside of any run, such as a partition's."""
+    """Return the warnings that were issued while no run was active, and clear their buffer.
+
+    The next run thus keeps the warnings about its setup, such as the partitioning of its data. Each
+    message gets the prefix "before the run: ".
+    """
     taken = {f"before the run: {text}": category for text, category in _pending.messages.items()}
     _pending.clear()
     return WarningLog(taken)
 
 
 def has_output_handler(logger: logging.Logger) -> bool:
-    """Return whether a logger's records reach a handler other than that of this module."""
+    """Return whether a logger, or an ancestor that it propagates to, has a handler for output.
+
+    Every handler counts except fedlocal's own, which collects warnings for the current run.
+    """
     if any(handler is not _COLLECTOR for handler in logger.handlers):
         return True
     return logger.propagate and logger.parent is not None and has_output_handler(logger.parent)
@@ -199,9 +221,14 @@ def has_output_handler(logger: logging.Logger) -> bool:
 def collect_warnings(
     into: WarningLog | None = None, is_private: bool = False
 ) -> Iterator[WarningLog]:
-    """Send the warnings of a block to a log, by default a new one, and to no enclosing log.
+    """Collect the warnings that fedlocal issues inside the context, and yield their `WarningLog`.
 
-    `is_private` keeps the warnings of the block's threads from all other logs, also after its end.
+    The warnings are still shown. If contexts are nested, only the innermost one collects them.
+
+    Args:
+        into: The log to add to; None creates a new one.
+        is_private: Whether the enclosed run uses differential privacy. Warnings from its worker
+            threads then never reach another run's log, even after the context has ended.
     """
     # Hydra's configuration of logging may have removed it.
     _install_collecting_handler()
@@ -217,18 +244,26 @@ def collect_warnings(
 
 
 def get_warning_log() -> WarningLog:
-    """Return the current log; outside of `collect_warnings`, an empty one that nothing reads."""
+    """Return the `WarningLog` that currently collects warnings, or a throwaway one if none does."""
     return _find_current_log() or WarningLog()
 
 
 def _find_current_log() -> WarningLog | None:
-    """Return the warning log of this context, or else of this thread's run; None without one."""
+    """Return the `WarningLog` of the innermost active `collect_warnings` block, or None.
+
+    A worker thread without a block of its own gets the log of the active run, provided that the
+    thread cannot belong to another run.
+    """
     with LOG_LOCK:
         return _current.get() or _router.find_log()
 
 
 def record_warnings(messages: Mapping[str, str]) -> None:
-    """Add messages with their categories to the current log, without showing them."""
+    """Store warnings, given as {message: category name}, for the current run without showing them.
+
+    If no run is active, the main thread's warnings are kept for the next run. Inside
+    `suppress_warnings`, only messages of the category "log" are stored.
+    """
     if _is_suppressed.get():
         messages = {
             text: category for text, category in messages.items() if category == LOG_CATEGORY
@@ -241,15 +276,18 @@ def record_warnings(messages: Mapping[str, str]) -> None:
 
 
 def record_warning(message: str, category: type[Warning] | None = None) -> None:
-    """Add a message to the current log, without showing it."""
+    """Store a warning in the current run's `WarningLog`, without showing it.
+
+    `category` is the class of a Python warning, or None for a logged or printed message.
+    """
     record_warnings({message: LOG_CATEGORY if category is None else category.__name__})
 
 
 def warn(message: str, category: type[Warning] = UserWarning, stacklevel: int = 1) -> None:
-    """Record and issue a Python warning; the arguments are those of `warnings.warn`.
+    """Issue a warning as `warnings.warn` does, and also store it in the current run's `WarningLog`.
 
-    Scripts often ignore all warnings in order to silence other libraries. A run then logs the
-    message instead.
+    Scripts often ignore all Python warnings in order to silence other libraries. During a run, the
+    message is then shown through `logging` instead.
     """
     collected = get_warning_log()
     count = len(collected.messages)
@@ -260,7 +298,10 @@ def warn(message: str, category: type[Warning] = UserWarning, stacklevel: int = 
 
 
 def _has_blanket_filter(message: str, category: type[Warning]) -> bool:
-    """Return whether all warnings are ignored, and no filter of higher priority names this one."""
+    """Return whether this warning is hidden by a catch-all such as `simplefilter("ignore")`.
+
+    The result is False if a filter for this particular message or category takes precedence.
+    """
     for action, pattern, filtered, module, _ in warnings.filters:
         if not module and issubclass(category, filtered) and re.match(pattern or "", message):
             return action == "ignore" and filtered is Warning and not pattern
@@ -268,13 +309,17 @@ def _has_blanket_filter(message: str, category: type[Warning]) -> bool:
 
 
 def print_warning(message: str) -> None:
-    """Record a warning, and print it on standard error."""
+    """Print a warning on standard error, and store it in the current run's `WarningLog`."""
     record_warning(message)
     print(f"fedlocal: {message}", file=sys.stderr)
 
 
 def log_once(logger: RecordingLogger, message: str) -> None:
-    """Log a warning once per process, and record it for every run."""
+    """Show a warning through `logger` only once per process.
+
+    Every call still stores the message in the current run's `WarningLog`, so later runs in the same
+    process have it too.
+    """
     record_warning(message)
     if logger.isEnabledFor(logging.WARNING):
         _log_unless_cached(logger.logger, message)
@@ -282,13 +327,16 @@ def log_once(logger: RecordingLogger, message: str) -> None:
 
 @lru_cache(maxsize=MAX_MESSAGES)
 def _log_unless_cached(logger: logging.Logger, message: str) -> None:
-    """Log a warning; `lru_cache` suppresses repeats of the same message."""
+    """Log a warning, unless this function's `lru_cache` has seen the same logger and message."""
     logger.warning("%s", message)
 
 
 @contextmanager
 def suppress_warnings() -> Iterator[None]:
-    """Neither show nor record Python warnings inside the context, such as a trial step."""
+    """Hide Python warnings inside the context, and keep them out of the run's `WarningLog`.
+
+    This is used, for example, while testing whether a model works under `vmap`.
+    """
     token = _is_suppressed.set(True)
     try:
         with warnings.catch_warnings(action="ignore"):
@@ -299,7 +347,10 @@ def suppress_warnings() -> Iterator[None]:
 
 @contextmanager
 def show_warnings_once() -> Iterator[None]:
-    """Show each Python warning of a block once; `catch_warnings` clears Python's own record."""
+    """Show each distinct Python warning only once inside the context.
+
+    Python's own deduplication does not suffice, since every `warnings.catch_warnings` resets it.
+    """
     show = warnings.showwarning
     shown = set[tuple[str, Any]]()
     is_active = True

@@ -42,15 +42,20 @@ FILES_WITH_SEED = (
 
 
 def is_private(config: Mapping[Any, Any]) -> bool:
-    """Return whether a configuration, of any version, selects differential privacy."""
+    """Return whether a run configuration enables differential privacy.
+
+    Configurations that earlier versions of fedlocal saved are recognized too.
+    """
     privacy = config.get("privacy")
     return isinstance(privacy, Mapping) and not str(privacy.get("_target_")).endswith(".nothing")
 
 
 def protect_seed_files(folder: Path, names: Iterable[str] = FILES_WITH_SEED) -> None:
-    """Make the files that may reveal a private run's seed accessible to their owner only.
+    """Make the files that may reveal a differentially private run's seed owner-only.
 
-    Files get mode 600. Subfolders get 700, which also protects files that are added later.
+    Anyone who knows the seed could subtract the noise. `names` are the files and subfolders of
+    `folder` to protect. Files get mode 600. Subfolders get 700, which also protects files that are
+    added later. Missing files, symbolic links and failures of `chmod` are skipped silently.
     """
     for place in (folder / name for name in names):
         for path in (place, *place.rglob("*")):
@@ -61,14 +66,21 @@ def protect_seed_files(folder: Path, names: Iterable[str] = FILES_WITH_SEED) -> 
 
 
 def inherit_file_mode(*records: Path) -> int | None:
-    """Return mode 600 if any of these files has it; otherwise None, for the default permissions."""
+    """Return the permissions for a new file that must be as protected as the given existing files.
+
+    The result is 0o600 (owner only) if any of the files has that mode, as in a differentially
+    private run. Otherwise it is None, which stands for the default permissions.
+    """
     modes = (S_IMODE(path.stat().st_mode) for path in records if path.exists())
     return OWNER_ONLY_MODE if OWNER_ONLY_MODE in modes else None
 
 
 @contextmanager
 def use_owner_only_umask() -> Iterator[None]:
-    """Give new files mode 600 in the context. All threads are affected, so use it only in a CLI."""
+    """Make the files and folders created inside the context accessible only to their owner.
+
+    The umask applies to all threads of the process, so use this only in command-line programs.
+    """
     before = os.umask(0o077)
     try:
         yield

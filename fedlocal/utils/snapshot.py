@@ -106,9 +106,16 @@ class Snapshot:
 
 
 def _track_contents(value: Any, path: str, largest: int) -> _ChangeTracker | None:
-    """Return a change tracker for a container, array or generator; None for other values.
+    """Record the state of a container, array or random generator, to detect and undo changes.
 
-    A value with more than `largest` elements is only sampled, and cannot be restored.
+    Args:
+        value: The object to watch.
+        path: Attribute path under which a change is reported, such as "self.history".
+        largest: Maximum number of elements to copy. Of a larger value only a sample is compared,
+            and its changes cannot be undone.
+
+    Returns:
+        The functions that detect and undo a change, or None if the type is not supported.
     """
 
     def record(
@@ -144,7 +151,14 @@ def _track_contents(value: Any, path: str, largest: int) -> _ChangeTracker | Non
 
 
 def _track_array(array: Any, path: str, largest: int) -> _ChangeTracker:
-    """Return a change tracker for a tensor or array; above `largest` elements it keeps a sample."""
+    """Copy an array's values, and return the functions that detect and undo later changes to it.
+
+    Args:
+        array: A tensor or NumPy array. Sparse, meta and nested tensors never report a change.
+        path: Attribute path under which a change is reported, such as "self.weights".
+        largest: Maximum number of elements to copy. Of a larger array only an evenly spaced sample
+            is compared, and its changes cannot be undone.
+    """
     is_tensor = isinstance(array, Tensor)
     if is_tensor and (array.layout != torch.strided or array.is_meta or array.is_nested):
         return _ChangeTracker(lambda: "", lambda: None)
@@ -169,7 +183,7 @@ def _track_array(array: Any, path: str, largest: int) -> _ChangeTracker:
 
 
 def _has_same_values(a: Any, b: Any) -> bool:
-    """Return whether two tensors or arrays are identical in shape, dtype and values, even NaN."""
+    """Return whether two tensors or arrays have equal shape, dtype and values; NaN equals NaN."""
     if (a.shape, a.dtype) != (b.shape, b.dtype):
         return False
     if not isinstance(a, Tensor):
@@ -179,13 +193,19 @@ def _has_same_values(a: Any, b: Any) -> bool:
 
 
 def _refill_container(container: Any, fill: Callable[[Any], object], items: Any) -> None:
-    """Clear a container in place, and add `items` with its method `fill`."""
+    """Replace a container's contents with `items`, in place.
+
+    `fill` is the container's bound method for adding items, such as its `extend` or `update`.
+    """
     container.clear()
     fill(items)
 
 
 def _is_same(a: Any, b: Any) -> bool:
-    """Return whether two values are one object, equal plain values, or tuples of such."""
+    """Compare two values for change detection: immutable scalars by value, others by identity.
+
+    Numbers, strings and bytes must also have the same type. Tuples are compared element by element.
+    """
     if a is b:
         return True
     if isinstance(a, tuple) and isinstance(b, tuple):
@@ -205,7 +225,7 @@ def _list_changed_keys(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> l
 
 @cache
 def _is_trackable_type(kind: type) -> bool:
-    """Return whether to track the attributes of a type's instances.
+    """Return whether a snapshot should look for changes in the attributes of this type's instances.
 
     Loggers, files, functions and other objects of the standard library are not tracked.
     """
@@ -214,7 +234,11 @@ def _is_trackable_type(kind: type) -> bool:
 
 
 def _read_attributes(owner: Any) -> dict[str, Any]:
-    """Return the attributes of an object, or the plain attributes of a class."""
+    """Return an object's attributes by name, from its `__dict__` and `__slots__`, for a snapshot.
+
+    Cached properties and a torch module's `training` flag are left out. If `owner` is a class, the
+    result is its class variables, without methods, properties and dunder names.
+    """
     if isinstance(owner, type):
         members = vars(owner).items()
         return {n: v for n, v in members if not n.startswith("__") and not hasattr(v, "__get__")}
@@ -237,7 +261,12 @@ def _restore_attributes(owner: Any, values: dict[str, Any]) -> None:
 
 @cache
 def _classify_members(kind: type) -> tuple[list[str], set[str]]:
-    """Return a class's `__slots__` names, and the names to ignore, such as cached properties."""
+    """Find the attributes of a class's instances that a snapshot must treat specially.
+
+    Returns:
+        The names of the `__slots__` attributes, which are missing from `__dict__`; and the names
+        whose changes do not count, which are cached properties and a torch module's `training`.
+    """
     members = [item for base in kind.__mro__ for item in vars(base).items()]
     slots = [n for n, v in members if isinstance(v, MemberDescriptorType) and n[:2] != "__"]
     ignored = {name for name, value in members if isinstance(value, cached_property)}

@@ -16,7 +16,10 @@ FEDLOCAL_PACKAGES = ("fedlocal", "strategies", "partitions")
 
 
 def hash_sources(place: Path) -> Iterator[tuple[str, str]]:
-    """Yield the name and digest of a source file, or of each one in a package's folder."""
+    """Yield (relative path, SHA-256 digest) for one file, or for each .py file under a folder.
+
+    The paths are relative to the parent of `place`.
+    """
     for path in sorted(place.rglob("*.py")) if place.is_dir() else [place]:
         name = path.relative_to(place.parent).as_posix()
         yield name, hashlib.sha256(path.read_bytes()).hexdigest()
@@ -32,10 +35,11 @@ def hash_fedlocal_sources() -> Mapping[str, str]:
 
 @cache
 def identify_code() -> str:
-    """Return the version with a digest of the code, such as `0.6.0+3f2a9c41d07e`.
+    """Return fedlocal's version plus a hash of its source files, such as `0.6.0+3f2a9c41d07e`.
 
-    A process whose files have changed since it imported fedlocal, such as a notebook after
-    `git pull`, runs unknown code. Its digest equals that of no other process.
+    If the files have changed since this process imported fedlocal, as in a notebook after `git
+    pull`, the running code is unknown. The hash then includes the import time, so that it matches
+    no other process.
     """
     sources = hash_fedlocal_sources()
     changed_at = [(INSTALL_ROOT / name).stat().st_mtime_ns for name in sources]
@@ -46,7 +50,9 @@ def identify_code() -> str:
 
 
 def strip_digest(code: str) -> str:
-    """Return the version in a result of `identify_code`; versions before 0.6 stored no digest.
+    """Remove the "+HASH" suffix, which identifies the source code, from a fedlocal version string.
+
+    Versions before 0.6 stored no such suffix, and are returned unchanged.
 
     >>> strip_digest("0.6.0+3f2a9c41d07e"), strip_digest("0.4.0")
     ('0.6.0', '0.4.0')
@@ -55,7 +61,7 @@ def strip_digest(code: str) -> str:
 
 
 def list_edited_files() -> set[str]:
-    """Return the source files that differ from the commit of fedlocal's clone, or are not in it.
+    """Return the paths of fedlocal's own .py files that have uncommitted changes or are untracked.
 
     The set is empty if fedlocal does not run from a clone, or if git cannot be run.
     """
@@ -68,7 +74,10 @@ def list_edited_files() -> set[str]:
 
 
 def is_fedlocal_project(home: Path) -> bool:
-    """Return whether the folder is fedlocal's project, and not one that it was installed into."""
+    """Return whether the folder has a pyproject.toml whose project name is "fedlocal".
+
+    This tells fedlocal's own source tree from a user's project into which it was installed.
+    """
     try:
         settings = tomllib.loads((home / "pyproject.toml").read_text(encoding="utf-8"))
     except (OSError, ValueError):
@@ -77,7 +86,10 @@ def is_fedlocal_project(home: Path) -> bool:
 
 
 def run_git(home: Path, *arguments: str) -> str:
-    """Return the output of a git command in the clone `home`; "" if it is no clone."""
+    """Run git with these arguments in the repository root `home`, and return its standard output.
+
+    Failures are not raised. The result is "" if git is missing or the folder is not a repository.
+    """
     # `--git-dir` keeps git from using the repository of a parent folder.
     command = ["git", "--git-dir=.git", "--no-optional-locks", *arguments]
     try:

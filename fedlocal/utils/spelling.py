@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class _AliasedFunction(Protocol[P, R]):
-    """The type of a function that also accepts `optimizer=` for its British keyword."""
+    """The static type of a decorated function that accepts `optimizer=` as well as `optimiser=`."""
 
     @overload
     def __call__(self, *args: Any, optimizer: str, **named: Any) -> R: ...
@@ -34,7 +34,10 @@ class _AliasedFunction(Protocol[P, R]):
 
 
 def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
-    """Let a function also take its British keyword arguments in the American spelling."""
+    """Decorate a function so that it also accepts American spellings of its keyword arguments.
+
+    For example, `optimizer=` is passed on as `optimiser=`. Giving both raises TypeError.
+    """
     aliases = [
         alias
         for alias in STORED_SPELLINGS
@@ -54,24 +57,34 @@ def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
 
 
 def accept_field_aliases(kind: type[T]) -> type[T]:
-    """Let a dataclass's constructor also take British field names in the American spelling."""
+    """Decorate a dataclass so that its constructor also accepts American spellings of its fields.
+
+    For example, `optimizer=` sets the field `optimiser`.
+    """
     kind.__init__ = accept_aliases(kind.__init__)  # pyright: ignore[reportAttributeAccessIssue]
     ACCEPTED_ALIASES[kind] = ACCEPTED_ALIASES[kind.__init__]
     return kind
 
 
 def describe_clash(first: str, second: str) -> str:
-    """Return the error message for a setting that is given in both spellings."""
+    """Return the error message for a setting given in both American and British spelling."""
     return f"{first} and {second} are two spellings of one setting; give only one"
 
 
 def to_stored_spelling(text: str) -> str:
-    """Replace American aliases in a text by the British spellings under which they are stored."""
+    """Convert the American option names in a text to the British ones that saved runs use.
+
+    Only the whole words in `STORED_SPELLINGS` change, such as "optimizer" to "optimiser".
+    """
     return ALIAS_PATTERN.sub(lambda found: STORED_SPELLINGS[found[0]], text)
 
 
 def match_spelling(name: str, known: Collection[str]) -> str:
-    """Return a name's British spelling if only that is in `known`; otherwise the name itself."""
+    """Return the spelling of `name` that occurs among the valid names in `known`.
+
+    For example, "optimizer" becomes "optimiser" if only the British form is valid. A name that is
+    valid as it is, or in neither spelling, is returned unchanged.
+    """
     return (
         to_stored_spelling(name)
         if name not in known and to_stored_spelling(name) in known

@@ -10,9 +10,10 @@ _STORED_NAMES: dict[type, str] = {}
 
 
 def stable_repr(self: Any) -> str:
-    """Return a dataclass's repr without the keyword-only fields that have their defaults.
+    """Return a dataclass's repr, omitting the keyword-only fields that have their default values.
 
-    The digest of a run is taken over reprs, and stored runs must keep their digests.
+    Assign this function as `__repr__`. A saved run is identified by a hash of its components'
+    reprs, which must not change when a later release adds an optional field.
     """
     shown = [
         f"{each.name}={getattr(self, each.name)!r}"
@@ -23,7 +24,10 @@ def stable_repr(self: Any) -> str:
 
 
 def stored_as(name: str) -> Callable[[type[Value]], type[Value]]:
-    """Return a decorator that makes a renamed dataclass show its legacy `name` in its repr."""
+    """Return a class decorator that makes a renamed dataclass keep its old `name` in its repr.
+
+    A saved run is identified by a hash of its components' reprs, which a rename must not change.
+    """
 
     def decorate(kind: type[Value]) -> type[Value]:
         _STORED_NAMES[kind] = name
@@ -34,5 +38,8 @@ def stored_as(name: str) -> Callable[[type[Value]], type[Value]]:
 
 
 def get_stored_name(value: object) -> str:
-    """Return the name that stored runs have for the class of a value."""
+    """Return the class name under which an object appears in checkpoints.
+
+    This is the old name for a renamed class that has `@stored_as`, and otherwise the current name.
+    """
     return _STORED_NAMES.get(type(value), type(value).__name__)

@@ -23,7 +23,10 @@ class Encoding(NamedTuple):
 
 
 def find_encoding(start: bytes, given: str | None = None, zeros_are_text: bool = False) -> Encoding:
-    r"""Return the encoding that a byte order mark names, else `given`, else UTF-16 or UTF-8.
+    r"""Detect a text file's encoding, and the length of its byte order mark, from its first bytes.
+
+    A byte order mark takes precedence, followed by `given`. Without either, the encoding is UTF-16
+    if there are many zero bytes, and otherwise UTF-8.
 
     Args:
         start: The content of the file, or at least its first `SAMPLE_BYTES`.

@@ -36,7 +36,12 @@ TOPOLOGIES: dict[str, Callable[[int], "csr_array"]] = {
 
 @dataclass(frozen=True)
 class Graph(ABC):
-    """A communication graph: mixing matrices for any number of clients, or for a fixed number."""
+    """Base class of communication graphs, which define who averages with whom in gossip.
+
+    A graph provides a mixing matrix W [K, K] for each round, where K is the number of clients. W[i,
+    j] is the weight that client i gives to the model of client j. Some graphs exist for any number
+    of clients, others only for a fixed number.
+    """
 
     def __init_subclass__(cls) -> None:
         """Let the subclass have fields named like members that were added to `Graph` later."""
@@ -77,7 +82,11 @@ class Graph(ABC):
 
 @dataclass(frozen=True)
 class Linked(Graph):
-    """Base class of graphs with sparse mixing matrices, whose memory grows with the links."""
+    """Base class of communication graphs whose mixing matrices are built in sparse form.
+
+    A mixing matrix holds the weights with which clients average their neighbors' models. In sparse
+    form its memory grows with the number of edges, not with the number of client pairs.
+    """
 
     @abstractmethod
     def weighed(self, turn: int, num_clients: int) -> "csr_array":
@@ -97,13 +106,22 @@ class Linked(Graph):
 # Cached: every round needs a matrix, and some take longer to build than to apply.
 @lru_cache(maxsize=16)
 def _build_mixing_matrix(graph: Linked, turn: int, num_clients: int) -> "csr_array":
-    """Build the sparse mixing matrix for round `turn` of the graph's cycle."""
+    """Build and cache a graph's sparse matrix of gossip weights for one round.
+
+    A time-varying graph repeats a fixed sequence of matrices. `turn` is the index in that sequence,
+    and is 0 for a static graph.
+    """
     return view_as_base(graph).weighed(turn, num_clients)
 
 
 @dataclass(frozen=True)
 class Named(Linked):
-    """A static graph with a named topology, such as a ring or a torus."""
+    """A static communication graph whose topology is selected by name.
+
+    Attributes:
+        name: A key of `TOPOLOGIES`, such as "ring" or "torus".
+        weights: Scheme of the averaging weights, "metropolis" or "uniform".
+    """
 
     name: str
     weights: WeightScheme = field(default="metropolis", kw_only=True)
@@ -130,7 +148,10 @@ class Named(Linked):
 
 @dataclass(frozen=True)
 class OnePeerExponential(Linked):
-    """Each node sends to one node: 1 place further in the first round, then 2, 4, ..., repeating.
+    """A time-varying communication graph in which each node sends to one peer per round.
+
+    Node i sends to node i + 1 in the first round, then to i + 2, i + 4, ..., modulo the number of
+    nodes. The sequence restarts when the offset would reach the number of nodes.
 
     Reference: Assran et al. 2019. https://arxiv.org/abs/1811.10792
     """
@@ -150,14 +171,17 @@ class OnePeerExponential(Linked):
 
 @dataclass(frozen=True)
 class ErdosRenyi(Linked):
-    """Each pair is linked with probability p; drawn again until the graph is connected.
+    """A random communication graph in which each pair of clients is linked with probability p.
+
+    The graph is redrawn until it is connected, and then stays the same in all rounds.
 
     Attributes:
         p: Probability of each link.
         seed: Random seed. The same seed and number of clients give the same graph.
         directed: Whether the two directions of a pair are drawn independently.
-        weights: Scheme of the mixing weights, "metropolis" or "uniform"; see
-            `fedlocal.slots.mixing.topology.compute_mixing_weights`.
+        weights: Scheme of the averaging weights. An undirected link gets 1 / (1 + d), where d is
+            the larger degree of its two nodes ("metropolis") or the graph's largest degree
+            ("uniform").
     """
 
     p: float = 0.5
@@ -183,7 +207,10 @@ class ErdosRenyi(Linked):
 
 @dataclass(frozen=True)
 class RandomPairs(Graph):
-    """Random pairs of nodes that average, redrawn each round; an odd node out stays unpaired.
+    """A communication graph that pairs the clients at random, anew in every round.
+
+    The two clients of a pair average their models. If the number of clients is odd, one client
+    stays unpaired.
 
     Attributes:
         seed: Seed of the random pairing.
@@ -222,7 +249,10 @@ class RandomPairs(Graph):
 
 @dataclass(frozen=True)
 class Given(Graph):
-    """User-supplied mixing matrices [T, K, K], which are used in turn and then repeated.
+    """A communication graph defined by mixing matrices that the user supplies.
+
+    Each of the T matrices [K, K] holds the averaging weights of K clients. Round t uses matrix t
+    modulo T.
 
     Attributes:
         entries: The T matrices as nested tuples; `Given.of` builds them from an array.
@@ -262,5 +292,6 @@ class Given(Graph):
 
 
 def _check_weight_scheme(weights: str) -> None:
+    """Raise ValueError unless a graph's weight scheme is "metropolis" or "uniform"."""
     if weights not in get_args(WeightScheme):
         raise ValueError(f"weights of a graph must be metropolis or uniform, got {weights!r}")

@@ -8,13 +8,13 @@ from fedlocal.utils.arrays import IntArray
 
 
 def cluster_by_direction(changes: Tensor, count: int) -> Tensor:
-    """Return a cluster index from 0 for each update, [S]; there are at most `count` clusters.
+    """Cluster S client updates by direction; return each update's cluster index from 0, [S].
 
     The clustering is agglomerative, and ignores the norms of the updates.
 
     Args:
         changes: Changes of the clients' models, [S, P].
-        count: Number of groups.
+        count: Maximum number of clusters.
 
     >>> cluster_by_direction(torch.tensor([[1.0, 0.0], [0.0, 2.0], [9.0, 1.0]]), 2).tolist()
     [0, 1, 0]

@@ -21,11 +21,12 @@ if TYPE_CHECKING:
 
 
 class NodeMemory(NamedTuple):
-    """The state that a gossip client keeps between rounds.
+    """The state that a client keeps between rounds when it computes its own gossip messages.
 
     Attributes:
-        model: The client's model before the server's reply, [P].
-        state: The client's part of the gossip rule's state.
+        model: The client's flat parameters [P], before it applies the combination of its neighbors'
+            messages that the server returns.
+        state: Further state that the gossip algorithm keeps on this client; () if there is none.
     """
 
     model: Tensor
@@ -34,12 +35,15 @@ class NodeMemory(NamedTuple):
 
 @dataclass(frozen=True)
 class OnClients(OwnModels, RunsOnClients):
-    """Base class of gossip rules whose clients compute their messages themselves.
+    """Base class of gossip algorithms whose clients compute their messages themselves.
 
-    Each row of `anchor` is the server's reply to one client.
+    Each client keeps its model and uploads only the message for its neighbors. The server returns a
+    combination of the neighbors' messages to each client. These replies are the rows of `anchor`,
+    the tensor that the server sends at the start of a round.
 
     Attributes:
-        rule: The form that runs on the server, which holds the settings.
+        rule: The server-side implementation of the same algorithm, which holds the graph and the
+            hyperparameters.
     """
 
     rule: OnGraph
@@ -71,9 +75,13 @@ class OnClients(OwnModels, RunsOnClients):
 def place_gossip_rule(
     strategy: Strategy, client_form: type[OnClients], on_clients: bool
 ) -> Strategy:
-    """Return the strategy, with its gossip rule moved to the clients if `on_clients` is true.
+    """Return a strategy whose gossip algorithm runs on the clients or on the server, as asked.
 
-    `client_form` is the class that implements the strategy's rule on the clients.
+    Args:
+        strategy: A strategy in which the server computes the gossip step for all clients.
+        client_form: The class that implements the same gossip algorithm on the clients.
+        on_clients: True replaces the strategy's `mixing` and `uplink` with the client-side
+            implementation. False returns the strategy unchanged.
     """
     if not isinstance(on_clients, bool):
         raise ValueError(f"on_clients must be true or false, got {on_clients!r}")

@@ -30,9 +30,13 @@ MESSAGE_STREAM = 1
 
 @dataclass(frozen=True)
 class OnGraph(OwnModels):
-    """Base class of gossip rules that the server computes for all nodes of a graph at once.
+    """Base class of gossip algorithms that the server simulates for all nodes of a graph at once.
 
-    Each row of `anchor` is one node's model, and each message is one vector.
+    The server holds every node's model, as one row of the tensor `anchor`, and receives the exact
+    result of the node's local steps. A message between neighbors counts as one vector.
+
+    Attributes:
+        graph: The communication graph, with one node per client.
     """
 
     graph: Graph
@@ -73,11 +77,18 @@ class OnGraph(OwnModels):
 
 @dataclass(frozen=True)
 class EncodedOnGraph(OnGraph, EncodesMessages):
-    """Base class of gossip rules that encode their messages themselves, not with the uplink."""
+    """Base class of server-simulated gossip algorithms that compress their own messages.
+
+    The strategy's uplink compressor does not encode the messages between neighbors. A subclass
+    declares their wire format in `layout`, from which the sent bytes are counted.
+    """
 
 
 def check_static_graph(graph: Graph, num_clients: int, strategy: str) -> None:
-    """Raise ValueError if the graph changes from round to round."""
+    """Raise ValueError if the communication graph changes from round to round.
+
+    `strategy` is the name of the algorithm that needs a static graph, for the error message.
+    """
     if graph.rounds(num_clients) > 1:
         raise ValueError(
             f"graph={graph} changes from round to round, and {strategy} builds on the messages of"
@@ -86,12 +97,15 @@ def check_static_graph(graph: Graph, num_clients: int, strategy: str) -> None:
 
 
 def recover_direction(change: Tensor, lr: Tensor) -> Tensor:
-    """Return the direction of a step that makes this change at learning rate lr []; 0 if lr = 0."""
+    """Return -change / lr, the gradient for which an SGD step changes the model by `change`.
+
+    `lr` is the learning rate, a scalar tensor. If it is 0, the result is all zeros.
+    """
     return torch.where(lr > 0, -change / lr, 0.0)
 
 
 def check_gossip_step(step: float) -> None:
-    """Raise ValueError unless 0 < step <= 1."""
+    """Raise ValueError unless the step size of gossip averaging is in (0, 1]."""
     check_number("gossip_step", step)
     if not 0 < step <= 1:
         raise ValueError(
@@ -100,7 +114,15 @@ def check_gossip_step(step: float) -> None:
 
 
 def draw_shared_uniforms(shape: tuple[int, ...], info: Round, like: Tensor) -> Tensor:
-    """Return a round's uniform random numbers in [0, 1), which all nodes derive from the seed."""
+    """Draw uniform random numbers in [0, 1) that all gossip nodes can reproduce in this round.
+
+    Randomized compression uses them, so that the numbers need not be sent.
+
+    Args:
+        shape: Shape of the result.
+        info: The current round, whose seed and index determine the numbers.
+        like: A tensor with the dtype and device of the result.
+    """
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
     rng = create_generator(info.seed, Purpose.NEIGHBOUR, MESSAGE_STREAM, info.round_index)
     return torch.from_numpy(rng.random(shape, dtype=dtype)).to(like)

@@ -18,12 +18,14 @@ from fedlocal.vectors.trees import Tree, select, tree_map
 
 
 class PartialClientState(NamedTuple):
-    """The state that a `PartialMean` client keeps between rounds; each field is [P].
+    """A client's state between rounds when only a part of the model is synchronized per round.
+
+    Each field has one entry per model parameter, [P].
 
     Attributes:
         own: The client's model after its last step.
         held: The global model that the client last received.
-        sent: 1 at the coordinates that the client has sent.
+        sent: 1 for the parameters that the client uploaded in its last round, and 0 elsewhere.
     """
 
     own: Tensor
@@ -33,13 +35,15 @@ class PartialClientState(NamedTuple):
 
 @dataclass(frozen=True)
 class PartialMean(WeightedMean, KeepsLocalModel):
-    """Average only the coordinates in a mask; clients merge the result into their local models.
+    """Aggregation that synchronizes only a subset of the model's parameters in each round.
 
-    A client that was absent also merges what has changed in the meantime.
+    The server averages the selected parameters. Each client merges these averages into its local
+    model, and keeps its other parameters. A client that was absent also merges the parameters that
+    have changed in the meantime.
 
     Attributes:
-        mask: The mask of the uplink and the downlink.
-        kept: Weight of the client's local value in a merge.
+        mask: Selects the parameters that are uploaded and broadcast in each round.
+        kept: Weight of the client's local value in a merge; the server's value gets 1 - `kept`.
         delay: Local steps that a client takes after its upload, while the messages are in transit.
         evaluates_anchor: Whether to evaluate the global model instead of the clients' mean model.
     """
@@ -75,7 +79,17 @@ class PartialMean(WeightedMean, KeepsLocalModel):
     def remember(
         self, x: Tensor, held: Tensor, uplink: Compressor, noise: Tensor
     ) -> PartialClientState:
-        """Return the memory after a round, instead of `end`; raise ValueError if masks differ."""
+        """Return the client's state after a round; this method is called instead of `end`.
+
+        Args:
+            x: The client's model after its last step, [P].
+            held: The global model that the client last received, [P].
+            uplink: The strategy's uplink compressor.
+            noise: The uplink's random input, which identifies the round's selected parameters.
+
+        Raises:
+            ValueError: The uplink does not use this aggregation rule's mask.
+        """
         if not isinstance(uplink, Masked) or uplink.mask != self.mask:
             raise ValueError(
                 f"uplink={uplink} does not send {self.mask}, which this method averages; give the"
@@ -89,7 +103,14 @@ class PartialMean(WeightedMean, KeepsLocalModel):
 
 @dataclass(frozen=True)
 class PartialStep(OuterOptimiser):
-    """A server step on the masked coordinates; all others keep their values and momentum."""
+    """A server optimizer wrapper that updates only the parameters synchronized in this round.
+
+    All other parameters keep their values and their optimizer state, such as momentum.
+
+    Attributes:
+        mask: Selects the parameters that are synchronized in each round.
+        outer: The wrapped server optimizer.
+    """
 
     mask: Mask
     outer: OuterOptimiser
@@ -122,7 +143,11 @@ class PartialStep(OuterOptimiser):
 
 
 def restrict_to_mask(strategy: Strategy, mixing: PartialMean) -> Strategy:
-    """Restrict a strategy's links, server step and aggregation to each round's mask."""
+    """Return a copy of the strategy that synchronizes only some parameters in each round.
+
+    `mixing` becomes the aggregation rule, and `mixing.mask` selects the parameters. The uplink, the
+    downlink and the server optimizer are wrapped so that they handle only these parameters.
+    """
     return replace(
         strategy,
         uplink=Masked(mixing.mask, strategy.uplink),

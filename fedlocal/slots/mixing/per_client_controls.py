@@ -9,7 +9,10 @@ from fedlocal.vectors.trees import Tree, repeat, tree_map
 
 
 class PerClient(NamedTuple):
-    """A per-client part of a correction's control, which is sent with the client's model.
+    """Marks a control variate that differs between clients, among those that the server sends.
+
+    A gradient correction's control variates are normally the same for all clients. Of a tensor in
+    this wrapper, each client receives only its own row, together with its model.
 
     Attributes:
         value: One client's tensor [...] in `Correction.control` and on a client. On the server it
@@ -20,7 +23,10 @@ class PerClient(NamedTuple):
 
 
 def has_per_client_part(control: Tree) -> bool:
-    """Return whether a correction's broadcast contains a value that differs between clients."""
+    """Return whether any control variate is marked `PerClient`, as differing between clients.
+
+    `control` is the tree of tensors that the server sends for the clients' gradient correction.
+    """
     if isinstance(control, PerClient):
         return True
     return isinstance(control, tuple) and any(map(has_per_client_part, control))
@@ -32,13 +38,17 @@ def map_per_client_parts(
     *rest: Tree,
     common: Callable[[Tensor], Tensor] = lambda tensor: tensor,
 ) -> Tree:
-    """Map a function over the `PerClient` parts of a correction's broadcast.
+    """Map one function over the client-specific control variates, and another over the rest.
 
     Args:
-        per_client: Function that receives the matching `PerClient` tensors of all trees.
-        control: The broadcast, a tree of tensors.
+        per_client: Function for the tensors that are wrapped in `PerClient`. It receives the tensor
+            of `control` and the matching tensor of each tree in `rest`.
+        control: The tree of tensors that the server sends for the clients' gradient correction.
         *rest: Further trees with the same structure.
-        common: Function that is applied to the other tensors of `control`.
+        common: Function for the other tensors of `control`, which all clients share.
+
+    Returns:
+        The functions' results, in a tree with the structure of `control`.
     """
     if isinstance(control, PerClient):
         return tree_map(per_client, control, *rest)
@@ -52,7 +62,16 @@ def map_per_client_parts(
 
 
 def expand_per_client_parts(control: Tree, anchor: Tensor, num_clients: int) -> Tree:
-    """Repeat `PerClient` parts for all clients; raise ValueError if they share one model."""
+    """Return the control variates with each `PerClient` tensor repeated once for every client.
+
+    Args:
+        control: The tree of tensors that one client needs for its gradient correction.
+        anchor: The models that the server holds: one row in total, or one row per client.
+        num_clients: Size of the new first dimension of each `PerClient` tensor.
+
+    Raises:
+        ValueError: There are `PerClient` tensors, but the server has no separate model per client.
+    """
     if has_per_client_part(control) and len(anchor) != num_clients:
         raise ValueError(
             "the correction sends each client its own control variate, but all clients share one"

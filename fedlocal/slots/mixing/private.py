@@ -105,7 +105,7 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
     2021. https://papers.nips.cc/paper/2021/hash/91cff01af640a24e7f9f7a5ab407889f-Abstract.html
 
     Attributes:
-        clip: C in the first round.
+        clip: C, the maximum norm of a client's update, in the first round.
         noise: z, the noise multiplier that gives the privacy cost of both releases together.
         expected: Expected number of clients in a round.
         num_clients: Number of clients of the run.
@@ -184,9 +184,9 @@ class TreeMean(PrivateMean, ReadsClippedSum):
     """A private mean by tree aggregation, for clients that take part once per epoch, in any order.
 
     Noise is added to the running sum over the epoch's rounds, and not to each round separately:
-    after t rounds the model's noise consists of as many draws as t has ones in binary. The cohorts
-    therefore need not be secret. This is DP-FTRL without momentum, which a server optimizer may
-    add.
+    after t rounds the model's noise consists of as many Gaussian vectors as t has ones in binary.
+    The cohorts therefore need not be secret. This is DP-FTRL without momentum, which a server
+    optimizer may add.
 
     Kairouz, McMahan, Song, Thakkar, Thakurta, Xu. Practical and Private (Deep) Learning without
     Sampling or Shuffling. 2021. https://arxiv.org/abs/2103.00039
@@ -221,7 +221,10 @@ class TreeMean(PrivateMean, ReadsClippedSum):
 
 
 def find_covering_nodes(rounds: int) -> frozenset[tuple[int, int]]:
-    """Return the nodes (level, first round) of DP-FTRL's tree that cover the first `rounds`.
+    """Return the nodes of DP-FTRL's binary tree whose ranges make up rounds 0 to `rounds` - 1.
+
+    A node (level, first round) stands for 2**level consecutive rounds. The noise of a running sum
+    over the rounds is the sum of these nodes' noise.
 
     >>> sorted(find_covering_nodes(6))
     [(1, 4), (2, 0)]
@@ -231,9 +234,10 @@ def find_covering_nodes(rounds: int) -> frozenset[tuple[int, int]]:
 
 
 def sum_clipped_rows(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
-    """Return factor times the sum of rows [S, P], each scaled down to the norm `clip`, [P].
+    """Clip each row [S, P] to the L2 norm `clip`, and return `factor` times their sum, [P].
 
-    A row that is not finite counts as zero. `RunningSums` must come from `clip_rows`.
+    A row that is not finite counts as zero. If `rows` is a `RunningSums`, which keeps only sums,
+    the rows must have been clipped with `clip_rows` before they were added.
 
     >>> sum_clipped_rows(torch.tensor([[3.0, 4.0], [0.6, 0.8], [-1.0, 0.0]]), clip=2)
     tensor([0.8000, 2.4000])
@@ -251,13 +255,23 @@ def sum_clipped_rows(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
 
 
 def clip_rows(rows: Tensor, norms: Tensor, clip: float) -> Tensor:
-    """Clip each row [n, P] to the norm `clip`, given the `norms` [n]; zero non-finite rows."""
+    """Return the rows [n, P], each scaled down to an L2 norm of at most `clip`.
+
+    `norms` [n] are the rows' precomputed norms. A row whose norm is not finite becomes zeros.
+    """
     scales = (clip / norms.clamp(min=clip)).to(rows.dtype)
     return (scales.unsqueeze(1) * rows).masked_fill_(~norms.isfinite().unsqueeze(1), 0)
 
 
 def draw_standard_normal(like: Tensor, seed: int, stream: int, round_index: int) -> Tensor:
-    """Draw standard normal noise [P] for rows `like` [S, P], identically on every machine."""
+    """Draw a standard normal vector [P] for differential privacy, identically on every machine.
+
+    Args:
+        like: A matrix [S, P] that gives the length, dtype and device of the result.
+        seed: Seed of the noise.
+        stream: Id that keeps different uses independent, such as the levels of DP-FTRL's tree.
+        round_index: The round to which the noise belongs.
+    """
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
     rng = create_generator(seed, Purpose.PRIVACY, stream, round_index)
     return torch.from_numpy(rng.standard_normal(like.shape[1], dtype=dtype)).to(like)

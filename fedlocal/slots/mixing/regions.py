@@ -17,11 +17,12 @@ from fedlocal.vectors.trees import Tree
 class InRegions(Mixing):
     """Base class of hierarchical aggregation through G regional servers.
 
-    `anchor` has a row for each client: the model of the client's region.
+    Clients report to their region's server, and the regional servers to a global server. The tensor
+    `anchor` of models to send has a row for each client: the model of the client's region.
 
     A message between a region and the global server is an uncompressed vector [P]. The run counts
-    and times these messages from `sent`. In synchronous rounds the global server waits for all
-    messages of a round, and answers each.
+    and times these messages from the counts that the method `sent` returns. In synchronous rounds
+    the global server waits for all messages of a round, and answers each.
 
     Attributes:
         regions: Number of regions, each a block of consecutive clients; or a list whose entry i
@@ -76,8 +77,9 @@ class InRegions(Mixing):
 class MixesRegions(ABC):
     """Mixin for hierarchical aggregation that can work on one model per region, not per client.
 
-    A large run then stores each region's model once. This applies only to classes that list
-    `MixesRegions` as a direct base, and not to their subclasses.
+    A region is a group of clients under one regional server. With this mixin, a large run stores
+    each region's model once instead of copying it for every client. This applies only to classes
+    that list `MixesRegions` as a direct base, and not to their subclasses.
     """
 
     @abstractmethod
@@ -89,9 +91,11 @@ class MixesRegions(ABC):
 
 @dataclass(frozen=True)
 class AsynchronousRegions(InRegions):
-    """Regions that continue training while their message and its reply are in transit.
+    """Base class of hierarchical aggregation whose regional servers work asynchronously.
 
-    The state holds the messages in transit. A region sends nothing more until it has the answer.
+    A regional server and its clients continue training while its update travels to the global
+    server and the reply travels back. It sends no further update until the reply has arrived. The
+    aggregation state holds the messages in transit.
     """
 
     @property

@@ -16,11 +16,12 @@ from fedlocal.vectors.trees import Tree, tree_map
 
 @dataclass(frozen=True)
 class Screening(Mixing):
-    """An aggregation rule whose result replaces every client's update for all components.
+    """Base class of robust and private aggregation rules, which hide individual client updates.
 
-    The rule reduces the clients' updates to one vector. Whatever a component computes from the
-    updates, for example a control variate, it then computes from that vector. No client can
-    influence the server's state in any other way.
+    The rule reduces the clients' updates to one vector, which replaces every client's update.
+    Whatever another component of the strategy computes from the updates, for example a control
+    variate, it then computes from that vector. No client can influence the server's state in any
+    other way.
 
     Attributes:
         weights: How the rule weights the clients. A client reports its own number of examples, so

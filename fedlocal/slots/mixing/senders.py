@@ -15,7 +15,10 @@ MeanOver = Literal["clients", "senders"]
 
 @dataclass(frozen=True)
 class MeanOverSenders(WeightedMean):
-    """Averages each coordinate over the clients whose update is not zero there."""
+    """Aggregation of sparse updates that averages each coordinate over the clients that sent it.
+
+    A client counts as having sent a coordinate if its update is nonzero there.
+    """
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
@@ -29,7 +32,10 @@ class MeanOverSenders(WeightedMean):
 
 
 def average_over_senders(rows: Tensor, weights: Tensor) -> Tensor:
-    """Return the weighted mean of the nonzero values in each column of rows [S, P], [P].
+    """Average sparse client updates, counting in each coordinate only the nonzero values.
+
+    `rows` [S, P] are the updates of S clients, and `weights` [S] their aggregation weights. The
+    result [P] is 0 in the coordinates for which no client sent a nonzero value.
 
     >>> average_over_senders(torch.tensor([[1.0, 4.0, 0.0], [3.0, 0.0, 0.0]]), torch.ones(2) / 2)
     tensor([2., 4., 0.])
@@ -39,6 +45,10 @@ def average_over_senders(rows: Tensor, weights: Tensor) -> Tensor:
 
 
 def check_mean_over(mean_over: str) -> None:
-    """Raise ValueError unless mean_over is "clients" or "senders"."""
+    """Raise ValueError unless the option `mean_over` is "clients" or "senders".
+
+    The option chooses whether a coordinate of sparse updates is averaged over all clients of the
+    round, or only over those that sent a nonzero value for it.
+    """
     if mean_over not in ("clients", "senders"):
         raise ValueError(f"mean_over must be clients or senders, got {mean_over!r}")

@@ -17,7 +17,11 @@ from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 @dataclass(frozen=True)
 class ShiftedMean(Mixing, ReadsSums):
-    """Aggregation for a `Shifted` uplink: step along the mean shift plus the mean message.
+    """Aggregation for clients that upload compressed differences, as in DIANA and EF21.
+
+    Each client keeps a running estimate of its update direction, called its shift, and sends only
+    the difference from that estimate. The server moves the global model along the mean shift plus
+    the mean of the received differences.
 
     The server's state is h, the mean of all clients' shifts, [P].
 
@@ -57,7 +61,13 @@ class ShiftedMean(Mixing, ReadsSums):
 
 
 def check_shifts(uplink: Compressor, downlink: Compressor, mixing: Mixing) -> None:
-    """Raise ValueError if sender and receiver of a `Shifted` link would track different shifts."""
+    """Raise ValueError if the compressors and the aggregation disagree on shifted compression.
+
+    Shifted compression sends the difference from a running estimate, the shift, which sender and
+    receiver must update identically. A `Shifted` uplink and a `ShiftedMean` built on that uplink
+    must therefore be used together. A shifted downlink must be a `ShiftedBroadcast`, and also needs
+    `ShiftedMean`.
+    """
     if isinstance(uplink, ShiftedBroadcast) or (
         isinstance(downlink, Shifted) and not isinstance(downlink, ShiftedBroadcast)
     ):

@@ -1,7 +1,8 @@
 """Graph topologies as sparse SciPy arrays [n, n], True where the row's node sends to the column's.
 
-`compute_mixing_weights` turns links into a mixing matrix [n, n], in which a row holds the weights with which its
-node averages its own and the received models. Both arrays store only the links, not all pairs.
+`compute_mixing_weights` turns links into a mixing matrix [n, n], in which a row holds the weights
+with which its node averages its own and the received models. Both arrays store only the links, not
+all pairs.
 """
 
 from math import isqrt
@@ -30,7 +31,10 @@ MAX_DRAWS = 1000
 def build_links(
     nodes: int, senders: IntArray, receivers: IntArray, both_ways: bool = False
 ) -> "csr_array":
-    """Return the sparse adjacency matrix that links senders[i] to receivers[i], without loops."""
+    """Return the sparse adjacency matrix with an edge from each senders[i] to receivers[i].
+
+    Self-loops are dropped. With `both_ways`, the reverse of every edge is added.
+    """
     from scipy.sparse import csr_array
 
     is_distinct = senders != receivers
@@ -40,7 +44,9 @@ def build_links(
 
 
 def build_circulant(nodes: int, hops: list[int]) -> "csr_array":
-    """Link every node to those at these distances further around a circle.
+    """Return the adjacency matrix in which node i sends to node i + h for each h in `hops`.
+
+    Node indices wrap around, modulo the number of nodes.
 
     >>> build_circulant(3, [1]).toarray().astype(int).tolist()
     [[0, 1, 0], [0, 0, 1], [1, 0, 0]]
@@ -51,19 +57,23 @@ def build_circulant(nodes: int, hops: list[int]) -> "csr_array":
 
 
 def build_complete_graph(nodes: int) -> "csr_array":
-    """Link all nodes to each other."""
+    """Return the adjacency matrix in which every node is linked to every other node."""
     from scipy.sparse import csr_array
 
     return csr_array(~np.eye(nodes, dtype=bool))
 
 
 def build_ring(nodes: int) -> "csr_array":
-    """Link every node to both neighbors on a circle."""
+    """Return the adjacency matrix that links every node to its two neighbors on a circle."""
     return build_circulant(nodes, [1, -1])
 
 
 def choose_torus_shape(nodes: int) -> tuple[int, int]:
-    """Return the height and the width of the grid of a torus, as square as possible."""
+    """Return the (height, width) of the most nearly square grid with exactly this many nodes.
+
+    Raises:
+        ValueError: The number of nodes is a prime above 3.
+    """
     height = next(h for h in range(isqrt(nodes), 0, -1) if nodes % h == 0)
     if height == 1 and nodes > 3:
         raise ValueError(
@@ -74,7 +84,7 @@ def choose_torus_shape(nodes: int) -> tuple[int, int]:
 
 
 def build_torus(nodes: int) -> "csr_array":
-    """Link the nodes of a grid, as square as possible, whose rows and columns are rings."""
+    """Return the adjacency matrix of a 2D grid that wraps around and is as square as possible."""
     height, width = choose_torus_shape(nodes)
     node_ids = np.arange(nodes)
     row, column = np.divmod(node_ids, width)
@@ -84,19 +94,19 @@ def build_torus(nodes: int) -> "csr_array":
 
 
 def build_star(nodes: int) -> "csr_array":
-    """Link node 0 to all other nodes."""
+    """Return the adjacency matrix of an undirected star, with node 0 at its center."""
     others = np.arange(1, nodes)
     return build_links(nodes, np.zeros_like(others), others, both_ways=True)
 
 
 def build_chain(nodes: int) -> "csr_array":
-    """Link every node to the next: a ring without its last link."""
+    """Return the adjacency matrix of an undirected path, which links node i and node i + 1."""
     others = np.arange(1, nodes)
     return build_links(nodes, others - 1, others, both_ways=True)
 
 
 def build_binary_tree(nodes: int) -> "csr_array":
-    """Link node i to the nodes 2 i + 1 and 2 i + 2."""
+    """Return the adjacency matrix of an undirected tree; node i has children 2i + 1 and 2i + 2."""
     others = np.arange(1, nodes)
     return build_links(nodes, (others - 1) // 2, others, both_ways=True)
 
@@ -111,12 +121,19 @@ def list_powers_of_two(nodes: int) -> list[int]:
 
 
 def build_exponential_graph(nodes: int) -> "csr_array":
-    """Link every node to those 1, 2, 4, ... places further, in this direction only."""
+    """Return the directed adjacency matrix in which node i sends to i + 1, i + 2, i + 4, ...
+
+    The offsets are the powers of two below the number of nodes, and node indices wrap around.
+    """
     return build_circulant(nodes, list_powers_of_two(nodes))
 
 
 def build_hypercube(nodes: int) -> "csr_array":
-    """Link nodes whose numbers differ in one binary digit."""
+    """Return the adjacency matrix that links nodes whose indices differ in exactly one bit.
+
+    Raises:
+        ValueError: The number of nodes is not a power of two.
+    """
     if nodes & (nodes - 1):
         raise ValueError(
             f"a hypercube needs a power of two of nodes, got {nodes}; use another number of"
@@ -128,7 +145,11 @@ def build_hypercube(nodes: int) -> "csr_array":
 
 
 def draw_random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_array":
-    """Link each pair with probability p, independently; drawn again until connected."""
+    """Return the adjacency matrix of a connected Erdos-Renyi graph with edge probability `p`.
+
+    A graph that is not connected is redrawn; after `MAX_DRAWS` attempts, ValueError is raised. With
+    `directed`, the two directions of a pair of nodes are drawn independently.
+    """
     # This stream is otherwise unused: client sampling draws from keys, not from a generator.
     rng = create_generator(seed, Purpose.SAMPLING)
     for _ in range(MAX_DRAWS):
@@ -147,7 +168,10 @@ def draw_random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_a
 
 
 def find_unreachable_pair(links: "csr_array") -> tuple[int, int] | None:
-    """Return two nodes with no path from the first to the second; None if there are none."""
+    """Return two nodes (source, target) such that no path leads from the source to the target.
+
+    `links` is the graph's adjacency matrix. The result is None if the graph is strongly connected.
+    """
     from scipy.sparse.csgraph import breadth_first_order
 
     # All pairs have a path if node 0 reaches all and all reach node 0.
@@ -163,9 +187,10 @@ def find_unreachable_pair(links: "csr_array") -> tuple[int, int] | None:
 def compute_mixing_weights(
     links: "csr_array", weighing: WeightScheme = "metropolis"
 ) -> "csr_array":
-    """Return the mixing matrix [n, n] of the adjacency matrix `links`.
+    """Return the gossip averaging weights W [n, n] for a graph with the adjacency matrix `links`.
 
-    Metropolis-Hastings: 1 / (1 + the larger degree of the two nodes). Uniform: 1 / (1 + the largest
+    W[i, j] is the weight that node i gives to the model of node j. With "metropolis", an edge gets
+    1 / (1 + the larger degree of its two nodes). With "uniform", it gets 1 / (1 + the largest
     degree of any node). Metropolis weights do not exist for directed links: every sender then
     splits its weight evenly, so columns sum to 1 but rows may not. The remainder of a column is the
     sender's weight for itself.
@@ -190,7 +215,10 @@ def compute_mixing_weights(
 
 
 def read_networkx_links(graph: Any) -> "csr_array":
-    """Return the links of a networkx graph in the order of `graph.nodes`, without weights."""
+    """Convert a networkx graph to a boolean adjacency matrix, in the order of `graph.nodes`.
+
+    Edge weights and self-loops are ignored.
+    """
     index = {node: i for i, node in enumerate(graph.nodes)}
     pairs = np.array([(index[one], index[other]) for one, other in graph.edges()], dtype=np.int64)
     senders, receivers = pairs.reshape(-1, 2).T
@@ -198,7 +226,7 @@ def read_networkx_links(graph: Any) -> "csr_array":
 
 
 def read_matrix(path: Path) -> Matrix:
-    """Read the numbers of a .npy, .csv or .txt file."""
+    """Read a user's matrix of gossip weights from a .npy file or a text file such as a CSV."""
     if path.suffix == ".npy":
         return read_npy(path)
     return np.array(read_numbers(path), ndmin=2)

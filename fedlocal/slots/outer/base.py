@@ -44,10 +44,11 @@ class OuterOptimiser(Component):
 
 
 class OuterState(NamedTuple):
-    """State of `OuterSGD`.
+    """The momentum state of the server optimizer `OuterSGD`.
 
     Attributes:
-        velocity: Sum of decayed pseudo-gradients, [A, P].
+        velocity: Exponentially decayed sum of the pseudo-gradients (negated aggregated updates),
+            [A, P], for A server-side models (usually 1) of P parameters.
     """
 
     velocity: Tensor
@@ -55,10 +56,11 @@ class OuterState(NamedTuple):
 
 @dataclass(frozen=True)
 class OuterSGD(OuterOptimiser):
-    """Server SGD on the pseudo-gradient d; with the defaults the global model becomes the mean.
+    """Server optimizer: SGD with optional momentum. The defaults give plain model averaging.
 
-    v <- momentum v + d, and the global model moves by -lr v; with `nesterov` it moves by -lr (d +
-    momentum v).
+    The pseudo-gradient d is the global model minus the aggregate of the clients' models. Each round
+    sets v <- momentum v + d, and the global model moves by -lr v; with `nesterov` it moves by -lr
+    (d + momentum v).
 
     Attributes:
         lr: Server learning rate.
@@ -103,11 +105,12 @@ class OuterSGD(OuterOptimiser):
 
 
 class SlowState(NamedTuple):
-    """State of `SlowMomentum`.
+    """The momentum state of the server optimizer `SlowMomentum` (SlowMo).
 
     Attributes:
-        slow: u_t, the slow momentum, in gradient units so that a change of lr does not rescale it,
-            [A, P].
+        slow: u_t, the server's momentum, [A, P], for A server-side models (usually 1) of P
+            parameters. It accumulates updates divided by the local learning rate, so a change of
+            that learning rate does not rescale it.
     """
 
     slow: Tensor
@@ -115,9 +118,11 @@ class SlowState(NamedTuple):
 
 @dataclass(frozen=True)
 class SlowMomentum(OuterOptimiser):
-    """Slow momentum (SlowMo): u <- beta u + (before - after) / gamma, x <- x - alpha gamma u.
+    """SlowMo's server optimizer, which applies momentum to the averaged update of each round.
 
-    x is the global model, and gamma is the local learning rate.
+    The step is u <- beta u + (x - y) / gamma, then x <- x - alpha gamma u. Here x is the global
+    model, y the mean of the clients' trained models, u the momentum, and gamma the local learning
+    rate.
 
     Reference: Wang, Tantia, Ballas, Rabbat. SlowMo. 2020. https://arxiv.org/abs/1910.00643
 

@@ -12,7 +12,12 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Scheduled(OuterOptimiser):
-    """Scales a server optimizer's update by a learning-rate schedule, with one step per round."""
+    """A server optimizer wrapper that multiplies each update by a scheduled learning rate.
+
+    Attributes:
+        outer: The wrapped server optimizer.
+        rate: The learning rate schedule, which advances by one step per round.
+    """
 
     outer: OuterOptimiser
     rate: Rate
@@ -28,7 +33,7 @@ class Scheduled(OuterOptimiser):
 def build_outer_sgd(
     lr: float | Rate, momentum: float = 0.0, nesterov: bool = False
 ) -> OuterOptimiser:
-    """Return `OuterSGD` with a constant learning rate or a learning-rate schedule."""
+    """Return an SGD server optimizer; `lr` is a constant learning rate or a per-round schedule."""
     if isinstance(lr, Rate):
         return Scheduled(OuterSGD(1.0, momentum, nesterov), lr)
     return OuterSGD(lr, momentum, nesterov)

@@ -13,7 +13,10 @@ from fedlocal.utils.checks import check_number
 
 
 class AdaCommState(NamedTuple):
-    """State of `AdaComm`; before the first loss only the period is set.
+    """State of `AdaComm`, which adapts the number of local steps per round to the loss.
+
+    A block is a stretch of rounds with the same number of local steps. Until the first loss is
+    observed, all fields except `period` are 0.
 
     Attributes:
         period: tau_l, the number of local steps per round in the current block of rounds.
@@ -32,7 +35,10 @@ class AdaCommState(NamedTuple):
 
 @dataclass(frozen=True)
 class AdaComm(Period):
-    """AdaComm's period: tau_l = ceil(sqrt((eta_0 / eta_l)^p F_l / F_0) tau_0) in block l.
+    """A schedule that reduces the local steps per round (the period) as the training loss falls.
+
+    Training is divided into blocks of rounds. With the loss F_l and the learning rate eta_l at the
+    start of block l, its period is tau_l = ceil(sqrt((eta_0 / eta_l)^p F_l / F_0) tau_0).
 
     If that is not below tau_{l-1}, tau_l = ceil(gamma tau_{l-1}), unless the learning rate has
     changed, which may lengthen the period. The first round measures F_0; blocks count from its end.

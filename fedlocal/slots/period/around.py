@@ -1,7 +1,7 @@
 """Wrappers of a period whose steps or end depend on the simulated clock.
 
-A period does not see the clock. The round finds these wrappers with `find_period`, and applies their
-rules.
+A period does not see the clock. The round finds these wrappers with `find_period`, and applies
+their rules.
 """
 
 from collections.abc import Iterator
@@ -25,7 +25,14 @@ Kind = TypeVar("Kind")
 
 @dataclass(frozen=True)
 class PeriodWrapper(Period):
-    """A wrapper that delegates steps, state and guarantees to `period`, a `Period` or a number."""
+    """Base class of wrappers that add clock-dependent behavior to a schedule of local steps.
+
+    For example, `Quorum` ends a round once enough clients have finished. By default, the step
+    counts, the state and the compatibility requirements are those of the wrapped schedule.
+
+    Attributes:
+        period: The wrapped schedule, or a constant number of local steps per round.
+    """
 
     period: int | Period
 
@@ -104,7 +111,7 @@ class BySpeed(PeriodWrapper, ScalesSteps):
 
 @dataclass(frozen=True)
 class Grace(PeriodWrapper, GroupsArrivals):
-    """A grace period: asynchronous clients that arrive within `seconds` restart together.
+    """A grace period in asynchronous training: clients that finish close in time restart together.
 
     The grace period begins with the first arrival, and ends after `seconds` or when all clients
     have arrived. The clients then receive the model that includes all of their updates. In
@@ -176,12 +183,16 @@ class Quorum(PeriodWrapper, EndsAtQuorum):
 
 
 def walk_periods(period: Period) -> Iterator[Period]:
-    """Yield a period and the periods that it wraps, the outermost first."""
+    """Yield a schedule of local steps and each schedule that it wraps, the outermost first."""
     yield period
     if isinstance(period, PeriodWrapper):
         yield from walk_periods(period.within)
 
 
 def find_period(period: Period, kind: type[Kind]) -> Kind | None:
-    """Return the outermost instance of `kind` among a period and those that it wraps, or None."""
+    """Return the outermost schedule of local steps that is an instance of `kind`, or None.
+
+    Schedules can be nested, as in `Quorum(BySpeed(10))`. The search covers `period` itself and
+    every schedule that it wraps.
+    """
     return next((each for each in walk_periods(period) if isinstance(each, kind)), None)

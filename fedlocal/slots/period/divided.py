@@ -13,6 +13,9 @@ from fedlocal.vectors.trees import Tree
 class Divided(Period):
     """A schedule that spreads `period` local steps evenly over every `parts` consecutive rounds.
 
+    Streaming DiLoCo uses it to synchronize one fragment of the model in each of these rounds. The
+    example shows the cumulative number of steps.
+
     >>> [Divided(10, 4).steps_in(rounds) for rounds in range(5)]
     [0, 2, 5, 7, 10]
     """

@@ -20,7 +20,7 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class SwitchPeriod(Period):
-    """A period that switches from `before` to `after` at round `at` (counted from 0).
+    """A schedule that changes the number of local steps once, at round `at` (counted from 0).
 
     Attributes:
         before: Number of local steps per round before the switch.
@@ -48,7 +48,7 @@ class SwitchPeriod(Period):
 
 @dataclass(frozen=True)
 class Epochs(Period, DrawsEpochs):
-    """A number of epochs over each client's own data; large clients take more steps.
+    """A schedule that sets local training in epochs, so clients with more data take more steps.
 
     Attributes:
         epochs: Number of epochs per round, which may be fractional; the steps are rounded up.
@@ -99,7 +99,7 @@ _LATER_FIELDS = LaterFields(Epochs, ("steps",))
 
 @dataclass(frozen=True)
 class StepPeriod(Period):
-    """A period that advances to the next of `periods` at each round of `at` (counted from 0).
+    """A piecewise constant schedule of the number of local steps; rounds are counted from 0.
 
     Attributes:
         periods: Numbers of local steps per round, in the order in which they apply.
@@ -136,7 +136,7 @@ class StepPeriod(Period):
 
 @dataclass(frozen=True)
 class GapSet(Period):
-    """Explicit numbers of local steps, one per round; the last one is repeated.
+    """A schedule that lists the number of local steps of each round; the last number is repeated.
 
     Reference: Stich. Local SGD Converges Fast and Communicates Little. 2019 (the set I_T).
     https://arxiv.org/abs/1805.09767

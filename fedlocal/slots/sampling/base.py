@@ -35,7 +35,8 @@ class Candidates(NamedTuple):
         round_index: Index of the round.
         counts: Number of examples of every client, [K].
         weigh: Function that returns the aggregation weights of the given clients, which sum to 1.
-        asked: Ids of the clients that `Sampling.ask` returned, [D].
+        asked: Ids of the clients that were polled for their loss before the selection, as requested
+            by `Sampling.ask`, [D].
         losses: Loss of the round's model on all examples of each client in `asked`, [D].
     """
 
@@ -150,7 +151,11 @@ class Sampling(Component):
 
 @dataclass(frozen=True)
 class Choice(Sampling):
-    """Base class of client selection rules that are defined by `choose`."""
+    """Base class of client selection rules that choose among the currently available clients.
+
+    A subclass implements only `choose`, which receives the available clients and returns the ids of
+    those that train in this round. Such rules cannot be used in asynchronous runs.
+    """
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -183,7 +188,7 @@ class Choice(Sampling):
 
 @dataclass(frozen=True)
 class UniformSampling(Sampling):
-    """Uniform sampling without replacement.
+    """Select each round's clients uniformly at random, without replacement.
 
     The random numbers are keyed by client id, so that a cohort does not depend on the order of
     calls.
@@ -218,6 +223,7 @@ def _sample_uniformly(clients: IntArray, count: int, seed: int, round_index: int
 
 
 def _build_equal_weights(clients: IntArray) -> FloatArray:
+    """Return the aggregation weight 1 / n for each of the n given clients."""
     return np.full(len(clients), 1 / len(clients))
 
 
@@ -250,7 +256,10 @@ def smallest(keys: NDArray[np.generic], clients: IntArray, count: int) -> IntArr
 
 
 def draw_client_exponentials(clients: IntArray, candidates: Candidates) -> FloatArray:
-    """Return an exponential random number of mean 1 for each client, monotonic in its key.
+    """Draw an exponential random number of mean 1 for each client id in `clients`.
+
+    A number depends only on the client's id and on the seed and round index in `candidates`. It
+    increases with the client's number from `draw_client_uniforms`.
 
     If the numbers are divided by weights, the clients with the smallest results are a weighted
     sample without replacement.
@@ -261,6 +270,9 @@ def draw_client_exponentials(clients: IntArray, candidates: Candidates) -> Float
 
 
 def draw_client_uniforms(clients: IntArray, candidates: Candidates) -> FloatArray:
-    """Draw a uniform number in [0, 1) per client, from the seed and round of `candidates`."""
+    """Draw a uniform random number in [0, 1) for each client id in `clients`, for client selection.
+
+    A number depends only on the client's id and on the seed and round index in `candidates`.
+    """
     keys = derive_client_keys(candidates.seed, Purpose.SAMPLING, clients, candidates.round_index)
     return map_to_unit_interval(keys)

@@ -70,7 +70,9 @@ class Importance(Choice, IgnoresSeconds):
 
 
 def optimize_probabilities(weighted_norms: FloatArray, size: int) -> FloatArray:
-    """Return the probabilities [K] that minimize the update's variance for `size` clients.
+    """Return the client selection probabilities [K] that minimize the aggregate's variance.
+
+    They are proportional to `weighted_norms`, but capped at 1.
 
     Args:
         weighted_norms: Aggregation weight times update norm of each client, [K].

@@ -18,8 +18,8 @@ class Fixed(Sampling):
     """Select the same clients in every round; an unavailable client is not replaced.
 
     Attributes:
-        clients: Ids of the clients. The first S of them take part, or all of them if participation
-            is 1. None stands for all clients.
+        clients: Ids of the clients. As many as the cohort size take part, from the start of the
+            list, or all of them if participation is 1. None stands for all clients.
     """
 
     clients: Sequence[int] | None = None
@@ -65,7 +65,10 @@ class Fixed(Sampling):
 
 @dataclass(frozen=True)
 class RoundRobin(Choice):
-    """Select the next S clients in each round, in order of id, and skip unavailable clients."""
+    """Select clients cyclically in order of id, advancing by one cohort size in each round.
+
+    An unavailable client is skipped, and the next available client takes its place.
+    """
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
         count = candidates.num_clients

@@ -24,14 +24,16 @@ PACER_STEP = 5.0
 
 
 class OortState(NamedTuple):
-    """State of `Oort`: the client statistics from earlier rounds.
+    """The statistics from earlier rounds by which `Oort` selects among the K clients.
 
     Attributes:
-        utility: Each client's utility in its last round, [K]; NaN if it has not taken part.
-        seconds: Duration of that round, [K].
-        last: Number of that round, counted from 1, [K].
-        means: Mean utility of the cohorts of the last rounds, [2 `PACER_WINDOW`].
-        percentile: Percentile of all durations that is the preferred duration.
+        utility: Each client's example count times its mean loss, in the last round in which it
+            trained, [K]; NaN if it has never trained.
+        seconds: Simulated seconds that each client needed in its last round, [K].
+        last: Number of each client's last round, counted from 1, [K].
+        means: Mean utility of the participants in each of the last 2 * `PACER_WINDOW` rounds.
+        percentile: Clients slower than this percentile of `seconds` are penalized. It is raised
+            when the mean utility stagnates.
     """
 
     utility: FloatArray
@@ -138,12 +140,18 @@ class Oort(Choice):
 
 
 def compute_statistical_utility(examples: IntArray, losses: FloatArray) -> FloatArray:
-    """Return each client's example count times its mean loss; the paper uses the RMS loss."""
+    """Return Oort's estimate of each client's value for training: example count times mean loss.
+
+    The Oort paper uses the root mean square of the losses instead of their mean.
+    """
     return examples * losses
 
 
 def compute_speed_factor(seconds: FloatArray, preferred: float, penalty: float) -> FloatArray:
-    """Return the utility factors [S] that penalize slow clients; 1 up to `preferred` seconds.
+    """Return the factor by which Oort lowers each client's selection score for being slow.
+
+    The factor is min(1, preferred / seconds) ** penalty, where `seconds` holds each client's round
+    duration, and `preferred` is the longest duration that is not penalized.
 
     >>> compute_speed_factor(np.array([5.0, 20.0]), 10.0, 2.0)
     array([1.  , 0.25])

@@ -12,7 +12,7 @@ from fedlocal.vectors.rng import Purpose, derive_client_keys
 
 @dataclass(frozen=True)
 class PoissonSampling(Sampling):
-    """Each client takes part with the same probability, independently of all others.
+    """Select each client with the same probability in every round, independently of all others.
 
     So the size of a cohort varies, and a cohort may be empty.
 

@@ -28,8 +28,8 @@ class PowerOfChoice(Choice, IgnoresSeconds):
 
     Candidates are drawn in proportion to their dataset sizes. The selection is deliberately biased
     toward clients on which the model performs badly: the loss falls faster, but toward a point that
-    is not quite the optimum of the mean loss. With d = S this is plain sampling, and with d = K it
-    is greedy.
+    is not quite the optimum of the mean loss. If d is the cohort size this is plain sampling, and
+    if d is the number of clients it is greedy.
 
     Reference: Cho, Wang, Joshi. 2020. https://arxiv.org/abs/2010.01243
 

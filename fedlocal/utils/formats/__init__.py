@@ -84,7 +84,7 @@ LEGACY_SETTING_NAMES = frozenset(
 
 
 def check_format(path: Path, number: int) -> None:
-    """Refuse a file that a later version has written.
+    """Check that this version of fedlocal can read a file with the stored format version `number`.
 
     Raises:
         FileRefused: Its format is newer than this program.
@@ -110,7 +110,9 @@ def parse_release(version: str) -> tuple[int, ...]:
 
 
 def infer_writer_version(stated: str, number: int) -> str:
-    """Return the version of fedlocal that wrote a file, given its stated version and its format.
+    """Return the version of fedlocal that really wrote a file, correcting a wrongly recorded one.
+
+    `stated` is the fedlocal version recorded in the file, and `number` is its file format version.
 
     Releases up to 0.4 stated the version of the installed metadata, which may be that of later
     code. Release 0.n wrote format n, and releases from 0.5 on write format 5 or later.
@@ -122,7 +124,7 @@ def infer_writer_version(stated: str, number: int) -> str:
 
 
 def update_target_paths(config: Any) -> Any:
-    """Return a stored configuration with each legacy `_target_` replaced by its current path.
+    """Return a saved Hydra configuration with outdated `_target_` import paths brought up to date.
 
     >>> update_target_paths({"law": {"_target_": "fedlocal.clock.Pareto", "shape": 2}})
     {'law': {'_target_': 'fedlocal.rounds.clock.Pareto', 'shape': 2}}
@@ -137,7 +139,10 @@ def update_target_paths(config: Any) -> Any:
 
 
 def apply_legacy_settings(config: Any, version: str) -> Any:
-    """Return a stored configuration with the settings that reproduce the behavior of `version`.
+    """Return a saved run configuration plus the options that restore an older release's behavior.
+
+    `version` is the fedlocal version that began the run. In the example, the option `reading`
+    selects the version of the data loader that this release had.
 
     >>> apply_legacy_settings({"dataset": {"_target_": "fedlocal.data.npz"}}, "0.2.0")
     {'dataset': {'_target_': 'fedlocal.data.npz', 'reading': 1}}
@@ -150,10 +155,15 @@ def apply_legacy_settings(config: Any, version: str) -> Any:
 
 
 def has_legacy_client_tests(config: Any, version: str) -> bool:
-    """Return whether a run of `version` may have used other client test sets than it would now.
+    """Return whether an old run may have given its clients other test sets than current code would.
 
-    Before 0.8, only `partition=natural` used the test examples of named clients, and `ri_sgd` added
-    those of a client's copies.
+    This concerns runs before 0.8 that evaluate each client on a dataset with client ids. There,
+    only `partition=natural` gave a client the test examples with its id, and the strategy `ri_sgd`
+    added the test examples for the data that a client had copied from others.
+
+    Args:
+        config: The run's saved configuration.
+        version: The fedlocal version that began the run.
     """
     if parse_release(version) >= (0, 8) or not isinstance(config, dict):
         return False
@@ -171,9 +181,10 @@ def has_legacy_client_tests(config: Any, version: str) -> bool:
 
 
 def find_missing_legacy_settings(config: Any) -> dict[str, Any]:
-    """Return the `LEGACY_SETTINGS` that a stored configuration lacks, by their dotted keys.
+    """Return the backward-compatibility options that a saved configuration lacks, by dotted key.
 
-    Each value reproduces the behavior from before the setting was first added.
+    Each value reproduces the behavior from before the option was first added. In the example,
+    `reading` is the version of the data loader.
 
     >>> find_missing_legacy_settings({"dataset": {"_target_": "fedlocal.data.leaf"}})
     {'dataset.reading': 1}
@@ -186,12 +197,14 @@ def find_missing_legacy_settings(config: Any) -> dict[str, Any]:
 def _add_legacy_settings(
     config: Any, later: Sequence[Mapping[str, Mapping[str, Any]]], group: str = ""
 ) -> Any:
-    """Return a configuration with legacy settings added to each component, recursively.
+    """Return a saved configuration with options added that restore an older release's behavior.
 
     Args:
-        config: A stored configuration, or a node of it.
-        later: The `LEGACY_SETTINGS` of the versions after the run's version, oldest first.
-        group: The node's key in its parent, under which custom components are looked up.
+        config: A run's saved Hydra configuration, or a nested part of it.
+        later: One table for each release after the one that began the run, oldest first. A table
+            maps a component's `_target_` path to the option values that undo the release's changes.
+        group: The key of `config` in its parent, such as "loss". A user-defined component is looked
+            up in the tables by this key instead of its `_target_`.
     """
     if isinstance(config, list):
         return [_add_legacy_settings(each, later) for each in config]
@@ -211,9 +224,10 @@ def _add_legacy_settings(
 
 
 def mask_diverged_metrics(row: dict[str, Any]) -> dict[str, Any]:
-    """Return a row of metrics whose accuracy is NaN if the model had diverged.
+    """Return a round's metrics with all test or validation values NaN if that split's loss is NaN.
 
-    Formats 1 and 2 gave a model whose parameters are not finite the accuracy of the first class.
+    This corrects runs saved in file formats 1 and 2, which scored a diverged model as if it always
+    predicted the first class.
 
     >>> mask_diverged_metrics({"test_loss": nan, "test_accuracy": 0.9})
     {'test_loss': nan, 'test_accuracy': nan}

@@ -106,7 +106,10 @@ class RobustRule(Screening):
 
 
 def parse_pre_aggregation(step: Any) -> Blend:
-    """Return the pre-aggregation step of this name; a step object is returned unchanged.
+    """Convert a name to the step that preprocesses client updates before robust aggregation.
+
+    `step` is "bucketing", "bucketing:SIZE", "nearest_neighbor_mixing", or a step object, which is
+    returned unchanged. Any other value raises ValueError.
 
     >>> parse_pre_aggregation("bucketing:3")
     Bucketing(size=3)

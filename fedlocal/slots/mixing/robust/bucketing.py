@@ -21,10 +21,11 @@ from fedlocal.vectors.trees import weighted_mean
 
 @dataclass(frozen=True)
 class Bucketing(Blend):
-    """Average random groups of `size` clients before the rule; groups are redrawn every round.
+    """Average client updates in random groups, before a robust aggregation rule combines them.
 
-    One Byzantine client corrupts its whole group, so the rule tolerates as many Byzantine clients
-    as it tolerates corrupted groups. The last group may be smaller, and then has less weight.
+    The groups are redrawn every round. One Byzantine client corrupts its whole group, so the rule
+    tolerates as many Byzantine clients as it tolerates corrupted groups. The last group may be
+    smaller, and then has less weight.
 
     Attributes:
         size: Number of clients in a group; 1 changes nothing.

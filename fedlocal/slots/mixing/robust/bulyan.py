@@ -19,7 +19,10 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class Bulyan(RobustRule):
-    """Select S - 2 f updates by Krum, then average the S - 4 f values nearest to each median.
+    """Bulyan, a robust aggregation rule that follows Krum with a coordinate-wise trimmed mean.
+
+    Krum selects S - 2 f of the round's S client updates. In each coordinate, the S - 4 f selected
+    values that are nearest to their median are then averaged.
 
     Krum runs again on the remaining updates after each selection. Bulyan does not support client
     weights.

@@ -25,10 +25,11 @@ from fedlocal.vectors.trees import weighted_mean
 
 
 class ClippingCenter(NamedTuple):
-    """State of `CenteredClipping`.
+    """State of `CenteredClipping`: the point around which the next round's updates are clipped.
 
     Attributes:
-        centre: v, the last aggregate divided by the sum of the learning rates, [P].
+        centre: v, the previous round's aggregated update, [P]. It is divided by the clients' mean
+            sum of learning rates over their local steps, so it has the scale of a gradient.
     """
 
     centre: Tensor
@@ -36,7 +37,10 @@ class ClippingCenter(NamedTuple):
 
 @dataclass(frozen=True)
 class CenteredClipping(RobustRule):
-    """Centered clipping: iterate v <- v + mean of (m_i - v) min(1, tau / |m_i - v|).
+    """Robust aggregation that clips each client update's distance from a center, then averages.
+
+    The center v starts at the previous round's aggregate. With the client updates m_i, each
+    iteration sets v <- v + mean of (m_i - v) min(1, tau / |m_i - v|).
 
     Attributes:
         f: Expected number of Byzantine clients per round. The rule itself does not use it: `f` is

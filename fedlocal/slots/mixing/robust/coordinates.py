@@ -11,10 +11,10 @@ WEIGHT_TOLERANCE = 1e-6
 
 
 def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
-    """Return the weighted median of each column of rows [S, ...], which is [...].
+    """Return the coordinate-wise median [...] of `rows` [S, ...], weighted by `weights` [S].
 
-    It is the first value at which the sum of the weights reaches one half, and its mean with the
-    next value where the sum is exactly one half.
+    The median is the first value, in ascending order, at which the cumulative weight reaches half
+    of the total. If it is exactly half there, that value is averaged with the next one.
 
     >>> weighted_median(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4))
     tensor([3.])
@@ -46,10 +46,14 @@ def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
 
 
 def _sort_columns(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
-    """Sort each column of rows [S, ...]; return the values and their normalized weights.
+    """Sort each column of `rows` [S, ...], and reorder the rows' `weights` [S] to match.
 
-    Equal weights are [S, 1, ...]. Both are on the CPU if the rows' device lacks float64: in float32
-    the error of a sum of many weights exceeds `WEIGHT_TOLERANCE`, and an outlier would keep some weight.
+    Both results are on the CPU if the rows' device lacks float64: in float32 the error of a sum of
+    many weights exceeds `WEIGHT_TOLERANCE`, and an outlier would keep some weight.
+
+    Returns:
+        The values in ascending order [S, ...], and the weight of each value, normalized to sum to 1
+        per column. If all weights are equal, they have the broadcastable shape [S, 1, ...].
     """
     rows = rows if has_float64(rows.device) else rows.cpu()
     shares = _normalize_weights(weights).to(rows.device)

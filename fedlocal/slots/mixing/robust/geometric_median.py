@@ -36,7 +36,9 @@ MAX_STEPS = 200
 
 @dataclass(frozen=True)
 class GeometricMedian(RobustRule):
-    """The weighted geometric median.
+    """Robust aggregation by the weighted geometric median of the client updates.
+
+    This is the point with the smallest weighted sum of Euclidean distances to the updates.
 
     Attributes:
         f: Expected number of Byzantine clients per round. The rule itself does not use it: `f` is
@@ -97,7 +99,9 @@ class GeometricMedian(RobustRule):
 def _take_vardi_zhang_step(
     point: Tensor, weiszfeld_point: Tensor, rows: Tensor, pulls: Tensor, point_weight: Tensor
 ) -> Tensor:
-    """Return the next iterate from a point at one of the rows, where a Weiszfeld step would stall.
+    """Take one step toward the geometric median from an iterate that coincides with a data point.
+
+    Weiszfeld's algorithm would stall at such an iterate; this modified step can leave it.
 
     Reference: Vardi, Zhang. 2000. https://doi.org/10.1073/pnas.97.4.1423
 
@@ -209,9 +213,10 @@ class _MedianObjective:
 
 
 def _embed_rows(start: Tensor, rows: Tensor) -> Tensor:
-    """Embed the rows as points [S, D], preserving distances, with `start` at the origin.
+    """Return low-dimensional coordinates [S, D] of `rows` [S, P] that preserve all distances.
 
-    Non-finite rows map to NaN.
+    D is at most S, which makes the search for the geometric median cheap for large models. The
+    point `start` [P] maps to the zero vector. Non-finite rows get non-finite coordinates.
     """
     if rows.shape[1] <= len(rows):
         return (to_float64(rows) - to_float64(start)).cpu()

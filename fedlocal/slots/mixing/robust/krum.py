@@ -19,7 +19,10 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 @dataclass(frozen=True)
 class Krum(RobustRule):
-    """Krum: select the update with the smallest sum of squared distances to its S - f - 2 nearest.
+    """Krum, a robust aggregation rule that selects the client update closest to its neighbors.
+
+    Each of the round's S updates is scored by the sum of its squared distances to the S - f - 2
+    nearest other updates. The update with the smallest score is the result.
 
     Attributes:
         f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
@@ -52,7 +55,9 @@ class Krum(RobustRule):
 
 @dataclass(frozen=True)
 class MultiKrum(Krum):
-    """The weighted mean of the m updates with the smallest Krum scores; m is S - f by default.
+    """Robust aggregation by the weighted mean of the m updates with the smallest Krum scores.
+
+    A client update's Krum score is the sum of its squared distances to its nearest neighbors.
 
     Attributes:
         f: Number of Byzantine clients per round to tolerate; None uses the largest possible number.
@@ -79,10 +84,12 @@ class MultiKrum(Krum):
 
 
 def compute_krum_scores(distances: Tensor, f: int) -> Tensor:
-    """Return each row's sum of its S - f - 2 (at least 1) smallest distances to others, [S].
+    """Return the Krum score of each of S client updates, [S]; outliers get large scores.
+
+    The score is the sum of an update's distances to its max(1, S - f - 2) nearest other updates.
 
     Args:
-        distances: A power of the distance of each pair, [S, S].
+        distances: Pairwise distances of the updates, already raised to a power (usually 2), [S, S].
         f: Number of Byzantine clients.
     """
     others = distances.sort(dim=1).values[:, 1:]

@@ -21,7 +21,9 @@ MAX_TRIM_FRACTION = 0.5 - 1e-5
 
 @dataclass(frozen=True)
 class Median(RobustRule):
-    """The coordinate-wise weighted median; two middle values are averaged.
+    """Robust aggregation by the coordinate-wise weighted median of the client updates.
+
+    If a coordinate has two middle values, they are averaged.
 
     Attributes:
         f: Expected number of Byzantine clients per round. The rule itself does not use it: `f` is
@@ -43,7 +45,7 @@ class Median(RobustRule):
 
 @dataclass(frozen=True)
 class TrimmedMean(RobustRule):
-    """The mean of each coordinate without its f smallest and its f largest values.
+    """Robust aggregation: average each coordinate without its f smallest and f largest values.
 
     With weights, such as those of buckets of unequal size, each side is trimmed by the total weight
     of the f heaviest updates, so that f Byzantine values at one end have no effect. If f is None,

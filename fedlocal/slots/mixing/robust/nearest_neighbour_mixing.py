@@ -16,7 +16,11 @@ from fedlocal.slots.mixing.robust.pre_aggregation import Blend
 
 @dataclass(frozen=True)
 class NearestNeighbourMixing(Blend):
-    """Replace each of the S updates by the weighted mean of the S - f updates nearest to it."""
+    """Average each client update with its nearest neighbors, before robust aggregation.
+
+    With S updates, of which f may be Byzantine, each update is replaced by the weighted mean of the
+    S - f updates nearest to it, including itself.
+    """
 
     def most(self, clients: int) -> int:
         return (clients - 1) // 2

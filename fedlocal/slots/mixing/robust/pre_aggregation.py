@@ -10,7 +10,11 @@ from fedlocal.slots.guarantees import Round
 
 @dataclass(frozen=True)
 class Blend(ABC):
-    """A pre-aggregation step. It makes updates more alike, so that a robust rule drops fewer."""
+    """Base class of pre-aggregation steps, such as bucketing, which precede robust aggregation.
+
+    A step replaces the client updates with means of several updates. These means are more alike, so
+    the robust aggregation rule discards less of the honest clients' work as outliers.
+    """
 
     def rows(self, clients: int) -> int:
         """Return the number of updates that this step produces from `clients` updates."""
