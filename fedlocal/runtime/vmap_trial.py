@@ -26,22 +26,25 @@ VMAP_ERRORS = (RuntimeError, ValueError, TypeError, AttributeError, AssertionErr
 
 
 class NotBatchable(Exception):
-    """Raised if the clients of several runs cannot share a batch, though each run works alone."""
+    """Raised if vmap cannot train the clients of several runs of a sweep in one batch.
+
+    The runs must then be executed separately.
+    """
 
 
 def find_batching_obstacle(
     client: ClientProtocol, states: ClientState, broadcast: Broadcast, work: PaddedWork
 ) -> str:
-    """Return why clients cannot run as one batch; "" if they can.
+    """Try a one-step round under `torch.vmap`; return why it fails, or "" if it works.
 
     Args:
-        client: The client's round.
-        states: States of one or two clients, every tensor [G, ...].
-        broadcast: What the clients receive.
-        work: The clients' work; per-step tensors are [steps, G, ...].
+        client: The client-side computations of a round.
+        states: States of the G test clients (one or two), every tensor [G, ...].
+        broadcast: The models and other values that these clients receive from the server.
+        work: Their mini-batches and learning rates; per-step tensors are [steps, G, ...].
 
     Raises:
-        Exception: The round of a single client fails.
+        Exception: Any error that computing a client's gradient raises without vmap.
     """
     try:
         with suppress_warnings():
@@ -82,12 +85,13 @@ def _run_short_round(
 
 @use_full_precision()
 def find_vmap_obstacle(gradient: Callable[..., Tree], inputs: Tree, precision: str) -> str:
-    """Return why `torch.vmap` cannot compute these gradients; "" if it can.
+    """Return why `torch.vmap(gradient)` fails or disagrees with a plain loop; "" if it agrees.
 
     Args:
-        gradient: Gradient of a client.
-        inputs: Its arguments for each client, every tensor [G, ...]; the first is the model.
-        precision: See `Gradients`.
+        gradient: Function that computes one client's gradient.
+        inputs: Its arguments for G clients, every tensor [G, ...]; the first is the model.
+        precision: Precision of the computation ("full", "tf32" or "bf16"), which sets the
+            tolerance.
     """
     sequential = [gradient(*take(inputs, row)) for row in range(len(inputs[0]))]
     try:
@@ -105,7 +109,11 @@ def find_vmap_obstacle(gradient: Callable[..., Tree], inputs: Tree, precision: s
 
 
 def _is_close(actual: Tensor, expected: Tensor, precision: str) -> bool:
-    """Return whether two gradients differ by rounding only, relative to the largest entry."""
+    """Return whether two gradients differ by rounding only, relative to the largest entry.
+
+    `precision` ("full", "tf32" or "bf16") sets the tolerance. The result is also True if `expected`
+    has a non-finite entry.
+    """
     compute_dtype = {"bf16": torch.bfloat16, "tf32": torch.float16}.get(precision, actual.dtype)
     if not actual.numel() or not bool(torch.isfinite(expected).all()):
         return True

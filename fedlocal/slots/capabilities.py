@@ -46,10 +46,11 @@ class KeepsLocalModel(ABC):
 
 
 class SendsStartModel(ABC):  # noqa: B024 - most rules need no setting
-    """Mixin for an aggregation rule whose `transmitted_model` does not read the trained model.
+    """Mixin for an aggregation rule whose clients send the model from before their local steps.
 
-    With `Timing.OVERLAPPED`, the ranks of `runtime=distributed` then send the message during the
-    local steps. Add the mixin to the bases of the class that defines `transmitted_model`.
+    It declares that `transmitted_model` does not read the trained model. With `Timing.OVERLAPPED`,
+    the processes of `runtime=distributed` then send the message during the local steps. Add the
+    mixin to the bases of the class that defines `transmitted_model`.
     """
 
     def sends_start_model(self) -> bool:
@@ -58,7 +59,10 @@ class SendsStartModel(ABC):  # noqa: B024 - most rules need no setting
 
 
 class EncodesMessages(ABC):
-    """An aggregation rule that encodes its own messages; their size counts as the uplink bytes."""
+    """Mixin for a gossip aggregation rule that itself encodes the messages between neighbors.
+
+    The run counts uploaded bytes from the message format that the rule's `layout` declares.
+    """
 
     @abstractmethod
     def layout(self, size: int) -> Tree:
@@ -66,14 +70,17 @@ class EncodesMessages(ABC):
 
 
 class LocalRound(NamedTuple):
-    """The inputs and results of a client's local steps, passed to a `RunsOnClients` rule.
+    """The inputs and results of a client's local steps, from which its upload is computed.
+
+    It is passed to `compute_message` of an aggregation rule with the `RunsOnClients` mixin.
 
     Attributes:
         start: The model before the local steps, [P].
         trained: The model after the local steps, [P].
         lr: Mean learning rate of the local steps, [].
-        incoming: The second vector that the rule's `Mixing.begin` returned, [P].
-        control: The client's part of the result of `compute_controls`.
+        incoming: The second vector that the rule's `Mixing.begin` returned, [P]. In gossip, this is
+            by default the received combination of the neighbors' messages.
+        control: Additional values that the server sent to this client, from `compute_controls`.
     """
 
     start: Tensor
@@ -103,7 +110,11 @@ class RunsOnClients(ABC):
 
 
 class SharesNoise(ABC):
-    """A compressor whose first random numbers are equal for all messages of a round."""
+    """Mixin for a compressor that needs the same random numbers for all messages of a round.
+
+    An example is a coordinate mask that all clients share. The numbers from `shared_noise` form the
+    start of the `noise` argument of `encode` and `decode`.
+    """
 
     @abstractmethod
     def shared_noise(self, seed: int, round_index: int, size: int) -> IntArray | FloatArray:
@@ -111,7 +122,10 @@ class SharesNoise(ABC):
 
 
 class ForwardsUpdates(ABC):
-    """A downlink whose message consists of the clients' updates, so the server keeps them all."""
+    """Mixin for a downlink compressor that broadcasts the clients' individual updates.
+
+    The server must then keep every update of the round, and not only their sum.
+    """
 
     @abstractmethod
     def insert_updates(self, message: Tree, received: Tensor, clients: Tensor, info: Round) -> Tree:
@@ -122,9 +136,10 @@ class ForwardsUpdates(ABC):
 
 
 class TracksDirection(ABC):
-    """A downlink whose server and clients track a direction along which the global model moves.
+    """Mixin for a downlink compressor whose messages update an estimate of the descent direction.
 
-    The direction is zero before the first round.
+    The server and the clients each keep the estimate, which starts at zero. In every round they
+    move the global model by the estimate times the sum of the round's learning rates.
     """
 
     @abstractmethod
@@ -141,17 +156,19 @@ class TracksDirection(ABC):
 
 
 class WeighsExamples(ABC):  # noqa: B024 - a marker
-    """Marks a correction whose server keeps a mean of all clients, weighted by example count.
+    """Marks a gradient correction that weights clients by their numbers of examples.
 
-    With it, `Round.fraction` is the cohort's share of all examples, so that `fraction` times
+    An example is SCAFFOLD with a weighted mean of all clients' control variates. `Round.fraction`
+    is then the participating clients' share of all examples, so that `fraction` times
     `Round.weights` is each client's share. Aggregation with other weights is rejected.
     """
 
 
 class CorrectsAfterStep(ABC):
-    """A correction that moves the model after the optimizer's step, and so bypasses its momentum.
+    """Mixin for a correction that is applied to the model after each optimizer step.
 
-    With it, `step_sum` and `Round.step_sums` are plain sums of the learning rates.
+    Unlike a correction of the gradient, it bypasses the optimizer's momentum. The total step length
+    of a round (`step_sum`, `Round.step_sums`) is therefore the plain sum of its learning rates.
     """
 
     @abstractmethod
@@ -160,10 +177,11 @@ class CorrectsAfterStep(ABC):
 
 
 class LearnsOnReceipt(ABC):
-    """A personalized model that trains on local data before each round and each evaluation.
+    """Mixin for a personalized model (`Companion`) that trains whenever a global model arrives.
 
-    An evaluation draws the batches of the next round, and discards the state. The gradients have no
-    privacy noise, so the companion must also set `reads_all_data`.
+    `learn` runs on the client's data before each round and each evaluation. For an evaluation, it
+    gets the next round's mini-batches, and the learned state is not kept. Its gradients have no
+    differential privacy noise, so the class must also set `reads_all_data`.
     """
 
     @abstractmethod
@@ -172,7 +190,7 @@ class LearnsOnReceipt(ABC):
 
 
 class ScalesSteps(ABC):
-    """A period whose number of local steps depends on the speed of each client."""
+    """Mixin for a schedule of local steps (`Period`) that scales them by each client's speed."""
 
     @abstractmethod
     def scaled(self, steps: IntArray, speeds: FloatArray) -> IntArray:
@@ -180,9 +198,11 @@ class ScalesSteps(ABC):
 
 
 class DrawsEpochs(ABC):
-    """A period that shortens each client's epochs at random; `steps` alone gives the upper bound.
+    """Mixin for a schedule of local steps (`Period`) that shortens clients' epochs at random.
 
-    This applies only to the `steps` of a class that lists `DrawsEpochs` as a direct base.
+    In each round, a client's number of batches per epoch is multiplied by a factor from
+    `drawn_shares`. Without these factors, `Period.steps` gives an upper bound. They are applied
+    only if the class that defines `steps` lists `DrawsEpochs` as a direct base.
     """
 
     @abstractmethod
@@ -191,7 +211,9 @@ class DrawsEpochs(ABC):
 
 
 class GroupsArrivals(ABC):
-    """A period under which asynchronous clients that arrive close together restart together.
+    """Mixin for a schedule of local steps (`Period`) that groups uploads in asynchronous runs.
+
+    Clients whose uploads arrive within a time window start their next local steps together.
 
     Attributes:
         seconds: Simulated seconds for which the server waits after the first arrival.
@@ -201,7 +223,9 @@ class GroupsArrivals(ABC):
 
 
 class EndsAtQuorum(ABC):
-    """A period that stops all clients once enough of them have finished.
+    """Mixin for a schedule of local steps (`Period`) that ends a round without waiting for all.
+
+    All clients stop training as soon as enough of them have finished their steps.
 
     Attributes:
         clients: Number of clients that must finish, if it is fixed.
@@ -218,9 +242,11 @@ class EndsAtQuorum(ABC):
 
 
 class Delegates(ABC):
-    """A component whose server methods only call those of other components.
+    """Mixin for a wrapper component whose server-side methods only call the wrapped components.
 
-    The promise covers only the methods of a class that lists `Delegates` as a direct base.
+    To decide whether the server needs individual uploads or only their sums, the run then inspects
+    the wrapped components instead of the wrapper. This applies only to methods defined in a class
+    that lists `Delegates` as a direct base.
     """
 
     @abstractmethod
@@ -229,9 +255,8 @@ class Delegates(ABC):
 
 
 class IgnoresSeconds(ABC):  # noqa: B024 - a marker
-    """Marks a client selection rule whose `observe` does not read simulated seconds.
+    """Marks a client sampler whose choices do not depend on the simulated duration of rounds.
 
-    The times of its runs can therefore be recomputed with another clock.
-
-    The promise covers only the `observe` of a class that lists `IgnoresSeconds` as a direct base.
+    A finished run's times can then be recomputed for other client or network speeds. The marker
+    counts only if the class that defines the sampler's `observe` lists it as a direct base.
     """

@@ -12,14 +12,17 @@ from fedlocal.vectors.trees import ParamSpec
 
 @dataclass(frozen=True)
 class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
-    """Base class of all components, which declare the guarantees that they require and break.
+    """Base class of the exchangeable parts of a strategy, such as optimizers and compressors.
+
+    A component declares which properties of a run (`Guarantee`, such as full participation) it
+    `requires` and which it `breaks`, so that incompatible combinations are rejected.
 
     Attributes:
         batched_fields: Names of numeric fields that client-side code never branches on: it only
             computes with them, or does not read them. Runs of a batched sweep that differ in these
             fields share a batch, in which each field is a scalar tensor with the run's own value.
-        switches: Optional capability flags, which few components change. This released tuple gains
-            no flags; a new capability is a base class in `fedlocal.slots.capabilities`.
+        switches: Optional capability flags, which few components change. The set of flags is fixed;
+            further capabilities are mixins in `fedlocal.slots.capabilities`.
     """
 
     batched_fields: ClassVar[tuple[str, ...]] = ()

@@ -16,17 +16,20 @@ _WORDINGS = {
 
 
 def describe_guarantee(guarantee: Guarantee) -> str:
-    """Return the text of a guarantee in messages."""
+    """Return the phrase with which error messages explain a required property of a run."""
     return _WORDINGS.get(guarantee, guarantee.value)
 
 
 def advise_on_defaults(broken: Guarantee, needing: Component, breaking: Component | None) -> str:
-    """Return advice for a user's class whose inherited default causes a conflict, or "".
+    """Return advice to append to the error about two incompatible components of a strategy.
+
+    If a user's class causes the conflict through a `requires` or `breaks` that it inherits by
+    default, the advice says how to override that member. Otherwise the result is "".
 
     Args:
-        broken: The guarantee.
+        broken: The property of the run that is both required and violated.
         needing: The component that requires it.
-        breaking: The component that breaks it; None if the timing does.
+        breaking: The component that violates it; None if the strategy's `timing` does.
     """
     sides = (
         (needing, "requires", "does not need this guarantee"),
@@ -42,6 +45,10 @@ def advise_on_defaults(broken: Guarantee, needing: Component, breaking: Componen
 
 
 def _find_default_owner(cls: type, member: str) -> type | None:
-    """Return the slot's base class if a class inherits a member from it; else None."""
+    """Return the base class from which a component class inherits the default of `member`.
+
+    Only direct subclasses of `Component`, such as `Mixing` or `Correction`, count. The result is
+    None if the member comes from any other class, or from `cls` itself.
+    """
     owner = next(base for base in cls.__mro__ if member in vars(base))
     return owner if owner is not cls and Component in owner.__bases__ else None

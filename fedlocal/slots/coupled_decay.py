@@ -10,7 +10,11 @@ from fedlocal.slots.strategy import Strategy
 
 
 def sum_coupled_decay(strategy: Strategy) -> float:
-    """Return the decay that the client optimizer and built-in corrections add to the gradients."""
+    """Return the total coefficient of the L2 weight decay that a strategy adds to its gradients.
+
+    The client optimizer and built-in gradient corrections count. Decoupled weight decay, as in
+    AdamW, and corrections that a user wrote do not.
+    """
     # `decay_of` calls a correction on a dummy vector, which a user's code need not accept.
     corrections = (part for part in Chain(strategy.correction).parts if is_builtin(type(part)))
     optimizer_decay = Hooks(strategy).decay_of_loss or _get_lars_decay(strategy.inner)
@@ -18,7 +22,11 @@ def sum_coupled_decay(strategy: Strategy) -> float:
 
 
 def _get_lars_decay(optimizer: InnerOptimiser) -> float:
-    """Return LARS's weight decay, or 0; exposing it as `decay_of_loss` would change SAM steps."""
+    """Return the weight decay of a possibly wrapped LARS optimizer; 0 for other optimizers.
+
+    Unlike SGD, LARS does not report its decay in `decay_of_loss`, because sharpness-aware
+    minimization reads that property and would take different steps.
+    """
     while isinstance(optimizer, OptimizerWrapper):
         optimizer = optimizer.inner
     return optimizer.weight_decay if isinstance(optimizer, LARS) else 0.0

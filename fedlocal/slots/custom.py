@@ -13,7 +13,7 @@ _STRATEGIES_DIRECTORY = Path(__file__).resolve().parents[2] / "strategies"
 
 
 def is_core(cls: type) -> bool:
-    """Return whether the package `fedlocal` defines a class."""
+    """Return whether `cls` is defined in the package `fedlocal`, which excludes `strategies`."""
     return cls.__module__.startswith("fedlocal.")
 
 
@@ -30,7 +30,10 @@ def is_builtin(cls: type) -> bool:
 
 
 def walk_fields(value: Any) -> Iterator[Any]:
-    """Yield a value and everything that it holds in tuples and in the fields of components."""
+    """Yield `value` and, recursively, all values nested in it.
+
+    The walk enters tuples, and the fields of strategy components and of fedlocal's dataclasses.
+    """
     yield value
     if isinstance(value, tuple):
         for part in value:
@@ -41,6 +44,6 @@ def walk_fields(value: Any) -> Iterator[Any]:
 
 
 def find_custom_components(component: Component) -> list[Component]:
-    """Return the user's components among a component and those that it wraps."""
+    """Return all components of user-defined classes within `component`, including itself."""
     parts = walk_fields(component)
     return [part for part in parts if isinstance(part, Component) and not is_builtin(type(part))]

@@ -32,10 +32,13 @@ _EXAMPLE_WEIGHTED = WeakValueDictionary[int, Component]()
 
 
 def record_example_weighting(components: Sequence[Any], mixing: Mixing) -> None:
-    """Record if a new strategy weights clients by example count, for `warn_of_lost_weights`.
+    """Remember a strategy's components if it averages clients weighted by example count.
+
+    A copy made by `dataclasses.replace` shares these objects. This global record thus allows a
+    warning if the copy's new aggregation rule drops the weights.
 
     Args:
-        components: The strategy's client optimizer and period, whose ids are recorded.
+        components: The strategy's client optimizer and schedule of local steps, recorded by id.
         mixing: The strategy's aggregation rule.
     """
     by_examples = type(mixing) is WeightedMean and mixing.weights == "examples"
@@ -44,10 +47,11 @@ def record_example_weighting(components: Sequence[Any], mixing: Mixing) -> None:
 
 
 def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
-    """Warn if a user's rule with default weights has replaced the mean weighted by examples.
+    """Warn if a user's aggregation rule with equal weights has replaced an example-weighted mean.
 
     Args:
-        components: The strategy's client optimizer and period, as passed to `record_example_weighting`.
+        components: The strategy's client optimizer and schedule of local steps. Their identity
+            shows whether the strategy was copied from one that weighted clients by example count.
         mixing: The strategy's current aggregation rule.
     """
     kind = type(mixing)
@@ -71,14 +75,21 @@ def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
 
 
 def warn_of_unused_methods(slot: str, component: Component) -> None:
-    """Warn of each user's component in a slot that overrides no hook or has a misnamed one."""
+    """Warn if a user-defined component overrides no base class method, or seems to misspell one.
+
+    Components nested in `component` are checked too. `slot` is the strategy field that holds it,
+    such as "mixing", and is named in the warning.
+    """
     for part in find_custom_components(component):
         if problem := _describe_unused_methods(type(part)):
             warn(f"{slot}={type(part).__name__} {problem}", stacklevel=5)
 
 
 def _describe_unused_methods(cls: type) -> str:
-    """Return a warning if a user's class overrides no hook or misnames one; "" otherwise."""
+    """Return a warning text if a user's component class overrides nothing or misspells an override.
+
+    The result is "" if there is no such problem.
+    """
     bases = [base for base in cls.__mro__ if is_builtin(base)]
     base = next(base for base in bases if issubclass(base, Component))
     inherited = {name for each in bases for name in vars(each) if not name.startswith("__")}
@@ -103,7 +114,11 @@ def _describe_unused_methods(cls: type) -> str:
 
 
 def find_misnamed_hook(cls: type, hooks: list[str]) -> str:
-    """Return a warning about a member of a user's class that nearly has a hook's name, or ""."""
+    """Return a "did you mean" text if a user's class seems to misname an override; else "".
+
+    `hooks` are the names that the class can override. Both misspellings and the names that other
+    frameworks use, such as `fit` for `train`, are detected.
+    """
     members = _collect_members(cls)
     called = {name for value in members.values() for name in _list_referenced_names(value)}
     unused = [name for name in members if name[0] != "_" and name not in {*hooks, *called}]
@@ -135,7 +150,10 @@ def _describe_misnamed_hook(
 
 
 def _collect_members(cls: type) -> dict[str, Any]:
-    """Return the members that the user's classes among a class and its bases define."""
+    """Return the attributes of `cls` by name, including those inherited from user-defined bases.
+
+    Attributes of `object` and of classes that ship with fedlocal are left out.
+    """
     custom_bases = [base for base in reversed(cls.__mro__[:-1]) if not is_builtin(base)]
     return {name: value for base in custom_bases for name, value in vars(base).items()}
 
@@ -151,11 +169,15 @@ def _list_referenced_names(member: Any) -> Iterator[str]:
 
 
 def _rank_hooks(name: str, hooks: list[str]) -> list[str]:
-    """Return the hooks by decreasing similarity to a name."""
+    """Sort the overridable method names `hooks` by their similarity to `name`, best match first."""
     return sorted(hooks, key=lambda hook: -_score_name_similarity(name, hook))
 
 
 def _score_name_similarity(name: str, hook: str) -> float:
-    """Return a similarity in [0, 1]; a hook's name with further words counts as misspelled."""
+    """Return the similarity, in [0, 1], of a user's method name to the overridable name `hook`.
+
+    A name that adds a suffix, such as `mix_models` for `mix`, scores at least
+    `_MISSPELLING_SIMILARITY`, so that it is reported as a misspelling.
+    """
     ratio = SequenceMatcher(None, name, hook).ratio()
     return max(ratio, _MISSPELLING_SIMILARITY) if name.startswith(f"{hook}_") else ratio

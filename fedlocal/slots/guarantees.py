@@ -167,14 +167,13 @@ class Round(NamedTuple):
 
 
 class Updates(NamedTuple):
-    """Everything that the server reads from a cohort; every tensor is [S, ...].
+    """The decoded uploads of a round's S clients; every tensor has one row per client.
 
     Attributes:
-        changes: Decoded model updates, [S, P]: the changes of the clients' public copies. A public
-            copy is the server's copy of a client's model.
-        inner: Reports of the client optimizers; () if there are none.
-        correction: Reports of the gradient corrections.
-        buffers: Buffers of the clients' models, [S, B].
+        changes: Model updates, [S, P], each relative to the server's copy of that client's model.
+        inner: Values that the client optimizers upload, such as momentum; () if there are none.
+        correction: Values that the gradient corrections upload, such as control variate updates.
+        buffers: Buffers of the clients' models, such as batch norm statistics, [S, B].
     """
 
     changes: Tensor
@@ -184,7 +183,7 @@ class Updates(NamedTuple):
 
 
 def _no_second_batch(point: Tensor) -> Tensor:
-    """Raise ValueError, because a step draws only one mini-batch."""
+    """Raise ValueError; used as `View.second_gradient` if a step has no second mini-batch."""
     raise ValueError(
         "view.second_gradient reads a second mini-batch, and each step draws one; set"
         " second_batch = True in your Companion subclass"

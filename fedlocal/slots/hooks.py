@@ -15,7 +15,11 @@ from fedlocal.slots.strategy import Strategy
 
 
 class Hooks:
-    """A strategy's optional hooks, named after members of `Mixing`, `Sampling` or `Correction`.
+    """The optional methods and flags of a strategy's components, looked up once for a run.
+
+    A user's subclass may have an unrelated member with the name of such a method or flag. The
+    lookup resolves these clashes, so read them here and not from the components. Attributes are
+    named after the members of `Mixing`, `Sampling`, `Correction` and `InnerOptimiser`.
 
     `delay` is `KeepsLocalModel.delay`, or 0 for other aggregation rules.
 

@@ -61,7 +61,11 @@ def substitute_fast_functions(graph: GraphModule) -> None:
 
 
 def _substitute_special_cases(node: Node) -> None:
-    """Replace common operators whose torch function is equivalent only for some arguments."""
+    """Change an ATen index or log-softmax node to call a faster torch equivalent, if one exists.
+
+    An equivalent exists for a single, non-scalar index tensor on the first axis, and for a
+    log-softmax that keeps the dtype. Other nodes are left unchanged.
+    """
     if node.target is aten.index.Tensor:
         source, (rows, *others) = cast(Any, node.args)
         # An index without dimensions would give a view.

@@ -12,7 +12,7 @@ from fedlocal.utils.torch_private import is_allocating_operation
 
 
 def count_flops(function: Callable[[], Any]) -> int:
-    """Call a function and return its FLOPs."""
+    """Call a function and return the FLOPs of the matrix products and convolutions that it runs."""
     with FlopCounterMode(display=False) as counter:
         function()
     return counter.get_total_flops()

@@ -15,13 +15,14 @@ from fedlocal.runtime.tracing.large_updates import BlockwiseUpdate
 
 
 def enable_in_place_updates(graph: GraphModule) -> bool:
-    """Let blockwise parameter updates overwrite the previous state, where that is safe.
+    """Let a traced training step write its new state into the memory of the old state, where safe.
 
-    The graph is a step: output i is the next value of input i. If it has an update in blocks, it
-    gains a last argument that switches overwriting on; see `OverwritingStep`.
+    Output i of the graph must be the next value of input i. Only the results of `BlockwiseUpdate`
+    calls, the optimizer updates of large models, are affected. A graph with such a call gains a
+    last boolean argument `in_place`, which turns the overwriting on.
 
     Returns:
-        Whether the graph has this argument.
+        Whether the argument was added.
     """
     calls = [node for node in graph.graph.nodes if node.op == "call_module"]
     if not calls:
@@ -38,7 +39,13 @@ def enable_in_place_updates(graph: GraphModule) -> bool:
 
 
 def _find_reusable_inputs(graph: GraphModule, call: Node, inputs: list[Node]) -> list[Node | None]:
-    """Return for each result of an update the input that it may overwrite, or None."""
+    """Return, for each result of an optimizer update, a graph input to overwrite, or None.
+
+    Args:
+        graph: A traced training step, whose output i is the next value of input i.
+        call: The node that calls the update, a `BlockwiseUpdate`.
+        inputs: The graph's placeholder nodes.
+    """
     blocks: Any = graph.get_submodule(str(call.target))
     reusable: list[Node | None] = [None] * len(blocks.dtypes)
     for result in call.users:
@@ -50,7 +57,10 @@ def _find_reusable_inputs(graph: GraphModule, call: Node, inputs: list[Node]) ->
 
 
 def _find_state_input(result: Node, inputs: list[Node]) -> Node | None:
-    """Return the input that holds this result in the next step; None unless exactly one does."""
+    """Return the graph input of which `result` is the updated value; None unless there is just one.
+
+    The graph is a training step, whose output i is passed as `inputs[i]` to the next step.
+    """
     outputs: Any = result.graph.output_node().args[0]
     views = find_aliases(result)
     holders = [old for old, new in zip(inputs, outputs, strict=False) if new in views]
@@ -60,7 +70,16 @@ def _find_state_input(result: Node, inputs: list[Node]) -> Node | None:
 def _can_overwrite(
     state_input: Node, call: Node, update: BlockwiseUpdate, result_index: int
 ) -> bool:
-    """Return whether no entry of an input is read after result `result_index` has overwritten it."""
+    """Return whether a result of an optimizer update can safely be written into a graph input.
+
+    The input must be contiguous, have the result's size and dtype, and not be read after the write.
+
+    Args:
+        state_input: The graph input that would be overwritten, such as the old parameters.
+        call: The node that calls `update`.
+        update: The module that computes the optimizer update.
+        result_index: Position of the result among those of `update`.
+    """
     if (
         not _is_contiguous_with_size(state_input, update.size)
         or state_input.meta["val"].dtype != update.dtypes[result_index]

@@ -49,7 +49,11 @@ def pin_layouts(graph: GraphModule) -> None:
 def _choose_layout_restorer(
     node: Node, traced_input: Tensor | None
 ) -> Callable[[Tensor], Tensor] | None:
-    """Return the function that gives an input the traced layout, if the node relies on that."""
+    """Choose a function that converts an input of `node` to the strides that its kernel expects.
+
+    `traced_input` is that input as it was during tracing, before graph passes changed its layout.
+    The result is None if no conversion is needed.
+    """
     if traced_input is None or traced_input.dim() == 0:
         return None
     name = str(node.target)
@@ -79,7 +83,11 @@ def _to_column_major(tensor: Tensor) -> Tensor:
 
 
 def keep_lstm_workspaces(graph: GraphModule) -> None:
-    """Run oneDNN's LSTM in grad mode where its gradient reads the workspace, its fourth result."""
+    """Make a graph's oneDNN LSTM nodes return the workspace that their backward pass needs.
+
+    The workspace, the kernel's fourth result, holds intermediate values and is produced only in
+    grad mode. Nodes whose workspace is read are therefore changed to run in that mode.
+    """
     layers = graph.graph.find_nodes(op="call_function", target=aten.mkldnn_rnn_layer.default)
     for node in layers:
         if any(user.args[1] == 3 for user in node.users):
@@ -89,6 +97,6 @@ def keep_lstm_workspaces(graph: GraphModule) -> None:
 
 
 def _run_rnn_layer(*arguments: Any) -> tuple[Tensor, ...]:
-    """Call oneDNN's LSTM layer in grad mode, so that it returns its workspace."""
+    """Call oneDNN's LSTM layer in grad mode, so that it also returns its backward workspace."""
     with torch.enable_grad():
         return aten.mkldnn_rnn_layer.default(*arguments)

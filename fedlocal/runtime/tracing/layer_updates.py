@@ -26,9 +26,10 @@ MIN_WRITE_SHARE = 0.1
 
 
 def update_by_layer(graph: GraphModule) -> None:
-    """Rewrite in-place updates of the flat parameters to read large layers' gradients directly.
+    """Rewrite a traced step so that its optimizer updates each large layer separately.
 
-    This applies to elementwise operations after a concatenation that end in writes to `out`.
+    This saves copying these layers' gradients into one flat vector. It applies if the flat gradient
+    is used only by elementwise operations, whose final results are written to `out=` tensors.
     """
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
     written = sum(_count_bytes(node) for node in nodes if find_view_source(node) is None)
@@ -50,7 +51,7 @@ def _count_bytes(node: Node) -> int:
 
 
 def _is_last_axis_concat(node: Node) -> bool:
-    """Return whether parts of the result's dtype are concatenated along the last axis."""
+    """Return whether a `cat` node joins tensors of equal dtype and rank along their last axis."""
     whole = node.meta["val"]
     axis: Any = node.args[1] if len(node.args) > 1 else 0
     kinds = {(part.meta["val"].dtype, part.meta["val"].dim()) for part in node.all_input_nodes}
@@ -58,7 +59,11 @@ def _is_last_axis_concat(node: Node) -> bool:
 
 
 def _find_update_nodes(gradient: Node) -> list[Node]:
-    """Return the elementwise operations that depend on a gradient; [] if others need it whole."""
+    """Return the nodes of the elementwise optimizer update that follows a flat gradient.
+
+    The result is [] if the update cannot be split by layer, because another kind of operation, such
+    as a norm, reads the gradient or an intermediate result.
+    """
     shape = gradient.meta["val"].shape
     update = [gradient]
     for node in gradient.graph.nodes:
@@ -72,7 +77,12 @@ def _find_update_nodes(gradient: Node) -> list[Node]:
 
 
 def _split_update_by_layer(gradient: Node, update: list[Node]) -> None:
-    """Rewrite an update to run on each large layer and each run of small layers separately."""
+    """Replace the nodes in `update` by copies that each work on a slice of the flat parameters.
+
+    `gradient` concatenates the layers' gradients, and `update` lists the elementwise optimizer
+    operations on it. A slice is one large layer, or adjacent small layers. Without a large layer,
+    nothing changes.
+    """
     graph = gradient.graph
     width = _get_last_axis_size(gradient)
     parts: Any = gradient.args[0]
@@ -111,7 +121,11 @@ def _split_update_by_layer(gradient: Node, update: list[Node]) -> None:
 
 
 def _iter_layer_segments(parts: list[Node], is_large: list[bool]) -> Iterator[tuple[Node, int]]:
-    """Yield (node, width) for each large layer's gradient and each run of small ones between."""
+    """Yield (node, length of its last axis) for consecutive segments of a flat gradient.
+
+    `parts` are the layers' gradients. A layer marked in `is_large` is a segment by itself. Adjacent
+    small layers form one segment, for which nodes are added to the graph.
+    """
     call = parts[0].graph.call_function
     small = [part for part, large in zip(parts, is_large, strict=True) if not large]
     joined = call(aten.cat.default, (small, -1)) if small else None

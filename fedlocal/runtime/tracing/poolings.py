@@ -19,10 +19,11 @@ RESHAPES = {aten.view.default, aten.reshape.default, UNSAFE_VIEW, aten.clone.def
 
 
 def merge_client_poolings(graph: GraphModule, layout: torch.memory_format) -> None:
-    """Pool the images of K clients as [B, K C, H, W] instead of [K B, C, H, W].
+    """Rewrite vmapped max pooling to stack clients along the channel axis, not the batch axis.
 
-    The grouped convolutions around a pooling have the first form, so nothing is copied between
-    them if they have the same `layout`. Results are bit-identical.
+    For K clients with batch size B, images are pooled as [B, K * C, H, W] instead of
+    [K * B, C, H, W]. The surrounding grouped convolutions use the new shape too, so nothing is
+    copied if their memory format is `layout`. Results are bit-identical.
     """
     for node in list(graph.graph.nodes):
         positions = POOLINGS.get(node.target, ())
@@ -39,7 +40,11 @@ def merge_client_poolings(graph: GraphModule, layout: torch.memory_format) -> No
 
 
 def _find_per_client_images(node: Any) -> Node | None:
-    """Return the node [K, B, C, H, W] that was reshaped to this node [K B, C, H, W], or None."""
+    """Follow reshapes back from a node of images to the node that has a separate client axis.
+
+    For K clients, `node` is [K * B, C, H, W] and the result is [K, B, C, H, W], or None if there is
+    no such node.
+    """
     image_shape = node.meta["val"].shape[1:]
     while node.target in RESHAPES:
         node = node.all_input_nodes[0]
@@ -49,7 +54,10 @@ def _find_per_client_images(node: Any) -> Node | None:
 
 
 def _merge_clients(images: Node, layout: torch.memory_format) -> Node:
-    """Return a node with the images [K, B, C, H, W] as [B, K C, H, W]."""
+    """Add nodes that fold the client axis of images into the channel axis; return the last node.
+
+    Images [K, B, C, H, W] of K clients become [B, K * C, H, W], in the memory format `layout`.
+    """
     clients, size, channels, *area = images.meta["val"].shape
     rows = _add_node(aten.permute.default, images, [1, 0, 2, 3, 4])
     merged = _add_node(aten.reshape.default, rows, [size, clients * channels, *area])
@@ -57,7 +65,11 @@ def _merge_clients(images: Node, layout: torch.memory_format) -> Node:
 
 
 def _unmerge_clients(pooled: Node, leading_shape: torch.Size) -> None:
-    """Reshape pooled images [B, K C, H, W] back to [K B, C, H, W] for the node's users."""
+    """Insert nodes after a pooling that move the clients from the channel to the batch axis.
+
+    Nodes that read `pooled` [B, K * C, H, W] then get [K * B, C, H, W]. `leading_shape` is (K, B),
+    the number of clients and their batch size.
+    """
     before = pooled.meta["val"]
     clients, size = leading_shape
     channels, *area = before.shape[1:]

@@ -32,8 +32,8 @@ _MemoryKey = tuple[torch.UntypedStorage, torch.dtype, torch.Size, tuple[int, ...
 class Recorder(OperationMode):
     """Dispatch mode that records every tensor operation in an FX graph.
 
-    Real tensors that the traced function holds become constants of the graph, and operations get
-    fake tensors, which have no values, in their place.
+    Operations run on fake tensors, which have shapes but no data. A real tensor that the traced
+    function uses, for example from a closure, is stored as a constant of the graph.
     """
 
     def __init__(self, inputs: Sequence[Tensor]) -> None:
@@ -141,9 +141,10 @@ def _generate_code(module: GraphModule) -> Callable[..., Any]:
 
 
 def record_graph(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) -> GraphModule:
-    """Return the operations of a pure function of tensors as a graph.
+    """Trace `function(*inputs)`, which must be pure, and return its operations as an FX graph.
 
-    They are recorded on tensors without values, so that an operation that depends on a value fails.
+    The function runs on fake tensors with the layouts of `inputs` but no data, so data-dependent
+    code, such as `.item()`, raises an error.
     """
     with use_fake_tensors():
         fake_inputs = [empty_like(tensor) for tensor in inputs]

@@ -31,10 +31,11 @@ class EagerCall:
     """An untraced function and its arguments: the reference against which a trace is checked.
 
     Attributes:
-        function: A pure function of trees, whose results have a row for each client.
-        trees: Its arguments.
-        is_step: Whether the result is the next value of the first argument.
-        layout: Names of the tensors in flat vectors; None compares whole vectors.
+        function: A pure function of nested tuples of tensors. Its results have a row per client.
+        trees: The function's positional arguments.
+        is_step: Whether the function is a training step, which returns its first argument, updated.
+        layout: Names and sizes of the tensors inside flat model vectors, so that each is compared
+            separately. None compares whole vectors.
     """
 
     function: Callable[..., Tree]
@@ -172,7 +173,10 @@ class EagerCall:
 
 
 def _compute_block_distances(one: Tensor, other: Tensor) -> Tensor:
-    """Return the distances between the blocks of two tensors [G, n], without copying either."""
+    """Return the L2 distances between two matrices, per row and per block of `_BLOCK` columns.
+
+    The result is [rows, blocks]. Working in blocks avoids allocating the full difference.
+    """
     blocks = zip(one.split(_BLOCK, 1), other.split(_BLOCK, 1), strict=True)
     # glibc would not reuse the memory of one block's difference for the next.
     buffer = one.new_empty(len(one), min(_BLOCK, one.shape[1]))

@@ -20,7 +20,10 @@ _NORMALIZATIONS = {
 
 
 class ShapeInference:
-    """Runs the operations of one trace on fake tensors, caching the layouts of normalizations."""
+    """Infers the shapes and strides of results by running operations on fake (data-free) tensors.
+
+    Results of batch, group and layer norms are cached, because torch infers them slowly.
+    """
 
     def __init__(self) -> None:
         self._cache: dict[str, tuple[Tensor | None, ...]] = {}
@@ -44,7 +47,7 @@ def _describe_layout(value: Any) -> Any:
 
 
 def empty_like(tensor: Tensor) -> Tensor:
-    """Return a new tensor of the same layout, whose values are not defined."""
+    """Return an uninitialized tensor with the same shape, strides, dtype and device."""
     return torch.empty_strided(
         tensor.shape, tensor.stride(), dtype=tensor.dtype, device=tensor.device
     )

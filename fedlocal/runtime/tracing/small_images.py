@@ -43,7 +43,10 @@ def _convolve(
     stride: Pair,
     padding: Pair,
 ) -> Tensor:
-    """Return the convolution of images [B, C, H, W] with a weight [O, C, h, w]."""
+    """Convolve images x [B, C, H, W] with a weight [O, C, h, w] by one matrix product (im2col).
+
+    The result has the memory format `layout`.
+    """
     kernel, padding = _crop_kernel(x, weight, padding)
     patches = _extract_patches(x, kernel, stride, padding)
     output = F.linear(patches.flatten(3).contiguous(), kernel.flatten(1), bias)
@@ -59,7 +62,11 @@ def _compute_gradients(
     stride: Pair,
     padding: Pair,
 ) -> ConvolutionGradients:
-    """Return the gradients of `_convolve` for x, weight and bias; None where not wanted."""
+    """Return a 2D convolution's gradients for (x, weight, bias), computed by matrix products.
+
+    `grad` is the gradient of the convolution's output. A result is None if its entry of
+    `needs_grad` is false. The gradient for x has the memory format `layout`.
+    """
     kernel, remaining = _crop_kernel(x, weight, padding)
     rows = grad.permute(0, 2, 3, 1).flatten(0, 2)
     grad_x = grad_weight = None
@@ -75,14 +82,21 @@ def _compute_gradients(
 
 
 def _crop_kernel(x: Tensor, weight: Tensor, padding: Pair) -> tuple[Tensor, Pair]:
-    """Return (kernel, padding), cropped to the center if all other weights only touch padding."""
+    """Return the (kernel, padding) to convolve x with, reduced to the center for 1x1 images.
+
+    With "same" padding around a single pixel, all other weights only multiply zeros, so a 1x1
+    kernel without padding is equivalent. Otherwise `weight` and `padding` are returned unchanged.
+    """
     if x.shape[2:] == (1, 1) and list(weight.shape[2:]) == [2 * side + 1 for side in padding]:
         return weight[:, :, padding[0], padding[1], None, None].contiguous(), (0, 0)
     return weight, padding
 
 
 def _extract_patches(x: Tensor, kernel: Tensor, stride: Pair, padding: Pair) -> Tensor:
-    """Return a view of what each output pixel reads, [B, H', W', C, h, w]."""
+    """Pad images x [B, C, H, W], and return the input patch of each output pixel of a convolution.
+
+    The result is [B, H', W', C, h, w] for a kernel of size h x w and an output of size H' x W'.
+    """
     rows = _pad_images(x, padding).unfold(2, kernel.shape[2], stride[0])
     return rows.unfold(3, kernel.shape[3], stride[1]).permute(0, 2, 3, 1, 4, 5)
 

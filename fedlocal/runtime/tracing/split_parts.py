@@ -29,9 +29,10 @@ _SHAPE_AGNOSTIC_FORMATS = (None, torch.preserve_format, torch.contiguous_format)
 
 
 def hoist_ops_before_splits(graph: GraphModule) -> None:
-    """Move an elementwise operation before a split if it is applied to several of the parts.
+    """Apply an elementwise operation once before a vector is split, not to each piece afterward.
 
-    Results are bit-identical. A graph that writes into a tensor stays as it is.
+    This graph pass saves kernel launches where several pieces of a short vector get the same
+    operation. Results are bit-identical. A graph with in-place operations is left unchanged.
     """
     if has_in_place_ops(graph):
         return
@@ -49,7 +50,11 @@ def hoist_ops_before_splits(graph: GraphModule) -> None:
 
 
 def _group_parts_by_operation(split: Node) -> list[dict[Node, Node]]:
-    """Group a split's parts by the operation of their only reader, as {part: reader} dicts."""
+    """Group the outputs of a split node by the unary elementwise operation applied to them.
+
+    Each group maps output nodes to the nodes that apply the operation, possibly after reshapes.
+    Outputs with any other use are left out.
+    """
     groups: dict[Hashable, dict[Node, Node]] = defaultdict(dict)
     for part in split.users:
         # With a second reader the order would matter: batch normalization changes its statistics.
@@ -68,9 +73,9 @@ def _group_parts_by_operation(split: Node) -> list[dict[Node, Node]]:
 
 
 def _hoist_operation(split: Node, readers: dict[Node, Node]) -> Node:
-    """Apply the parts' common operation once, before the split, and return the new split node.
+    """Rewrite `op(split(v)[i])` as `split(op(v))[i]`, and return the new split node.
 
-    `readers` maps each part to the node that applies the operation to it.
+    `readers` maps outputs of `split` to the nodes that apply the same elementwise `op` to them.
     """
 
     def call(target: Any, *args: Any, **kwargs: Any) -> Node:

@@ -11,7 +11,11 @@ from fedlocal.utils.buffer_pool import allocate_tensor
 
 
 def reuse_temporaries(graph: GraphModule) -> None:
-    """Let elementwise operations on large vectors write to a dead operand, or to pooled memory."""
+    """Rewrite a graph's large elementwise operations to reuse memory for their results.
+
+    An operation overwrites a temporary operand that nothing reads later. If there is none, a 1-D
+    result gets memory from the buffer pool. A graph with in-place operations is left unchanged.
+    """
     if has_in_place_ops(graph):
         return
     order = {node: place for place, node in enumerate(graph.graph.nodes)}

@@ -48,10 +48,11 @@ class _Program(NamedTuple):
     """A runnable trace for one shape of the arguments.
 
     Attributes:
-        call: Runs the trace on flat tensors.
+        call: Runs the trace on the leaf tensors of the arguments, and returns those of the result.
         result_structure: Tree structure of the result.
         epsilon: Machine epsilon of the coarsest dtype in the graph.
-        checked_round: `TraceStatus.last_check_round` at the last check; None if the program is never checked.
+        checked_round: The value of `TraceStatus.last_check_round` when the trace was last compared
+            with the eager function. None means that no comparison is ever due.
     """
 
     call: FlatFunction
@@ -61,14 +62,16 @@ class _Program(NamedTuple):
 
 
 class TracedFunction:
-    """Function of trees of tensors, traced once for each shape of its arguments.
+    """A wrapper that runs a pure function as a traced graph, cached by its arguments' shapes.
 
-    Each graph is checked when it is new, and again in some rounds, since it keeps the Python values
-    that it saw. Those checks take the last step of a scan: in the first, momentum may be zero.
+    Arguments and results are nested tuples of tensors. A graph freezes the Python values seen
+    during tracing, so it is compared with the eager function when it is new and again in some
+    rounds. Any call may therefore raise `TraceMismatch`, or `NotTraceable` if the comparison runs
+    out of memory. `scan` normally rechecks at its last step, since momentum may be zero at the
+    first.
 
-    The function must be pure. Any call may raise `TraceMismatch`. An untraceable step raises
-    `NotTraceable`. Any other such function, as a compressor that sorts in NumPy, is called itself.
-    A check that runs out of memory also raises `NotTraceable`.
+    If tracing fails, as for a compressor that sorts in NumPy, a plain call runs the function
+    eagerly, whereas `scan` and `prepare_step` raise `NotTraceable`.
 
     Attributes:
         untraceable_reason: Reason why the function could not be traced; "" if it could.
@@ -112,7 +115,7 @@ class TracedFunction:
         No argument is changed, but a step may overwrite what the step before it has allocated.
 
         Raises:
-            Stopped: Nobody waits for this thread any more.
+            TaskCanceled: The caller no longer waits for this thread's result.
         """
         state_leaves = list(leaves(state))
         shared = list(leaves(rest))
@@ -168,7 +171,10 @@ class TracedFunction:
         return program.checked_round not in (None, self._status.last_check_round)
 
     def _check_within_memory(self, program: _Program | None, eager: EagerCall) -> _Program:
-        """Run `_check_program`; out of memory raises NotTraceable, since a trace's shapes are fixed."""
+        """Check a program against the eager call; raise NotTraceable if memory runs out.
+
+        A smaller batch is not an option, because a trace's shapes are fixed.
+        """
         try:
             return retry_with_smaller_batches(lambda _: self._check_program(program, eager), 1)
         except MemoryError:
@@ -240,7 +246,11 @@ class TracedFunction:
 
 
 def _run_with_fixed_seed(program: _Program, trees: Tree) -> Tree:
-    """Run a program with a fixed seed; prefer its in-place variant, which has more rewrites."""
+    """Run a trace on the arguments `trees` with a fixed seed, for comparison with the eager result.
+
+    If the trace has an in-place variant, that variant runs on a copy of the state, so that the
+    comparison covers its additional graph optimizations.
+    """
     call = program.call
     if isinstance(call, InPlaceStep):
         call = call.in_place
@@ -250,5 +260,8 @@ def _run_with_fixed_seed(program: _Program, trees: Tree) -> Tree:
 
 
 def _fix_random_seed(trees: Tree) -> AbstractContextManager[None]:
-    """Return a context in which a custom component always draws the same random numbers."""
+    """Return a context that seeds the random generators with 0; `trees` only supplies the device.
+
+    User code then draws the same random numbers in a traced and in an eager call.
+    """
     return seed_generators(next(leaves(trees)).new_zeros((), dtype=torch.int64))

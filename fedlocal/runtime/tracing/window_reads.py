@@ -16,10 +16,11 @@ HOST_READS = (READ_WINDOWS, READ_EXAMPLES)
 
 
 def index_window_reads(graph: GraphModule) -> GraphModule:
-    """Return a graph with an identity index after each read of a batch from a file.
+    """Return a graph in which each batch read from a file passes through a no-op `batch[arange]`.
 
-    The compiler orders the sums over an indexed batch differently from those over a contiguous one.
-    With the index, windows of a file give the same bits as the same windows in memory.
+    Batches of in-memory data are selected by indexing, and torch's compiler sums an indexed batch
+    in a different order than a contiguous one. The no-op index makes file-backed data, such as
+    token windows, give bit-identical results. `graph` itself is not modified.
     """
     if not _find_host_reads(graph):
         return graph

@@ -34,7 +34,10 @@ _TILE_TRANSFORM = ((1, 0), (1, 1), (1, -1), (0, -1))
 
 
 def use_winograd_convolutions(graph: GraphModule) -> None:
-    """Rewrite wide 3x3 convolutions of even-sized images, and their gradients, as Winograd's."""
+    """Rewrite a graph's 3x3 convolutions and their gradients to use Winograd's faster algorithm.
+
+    This applies only with many channels, stride and padding 1, and an even image height and width.
+    """
     replace_convolutions(graph, _is_winograd_faster, _convolve, _compute_gradients)
 
 
@@ -53,7 +56,10 @@ def _is_winograd_faster(geometry: Geometry) -> bool:
 def _convolve(
     x: Tensor, weight: Tensor, bias: Tensor | None, layout: torch.memory_format, *_: Pair
 ) -> Tensor:
-    """Return the convolution of images [B, C, H, W] with a weight [O, C, 3, 3]."""
+    """Convolve images x [B, C, H, W] with a weight [O, C, 3, 3] by Winograd's algorithm.
+
+    The result has the memory format `layout`. The ignored arguments are stride and padding, both 1.
+    """
     kernels = _transform_kernels(weight, _build_2d_transform(_KERNEL_TRANSFORM, x)).mT
     output = _allocate_images(x, len(weight))
     for block in _divide_batch(x):
@@ -71,10 +77,14 @@ def _compute_gradients(
     layout: torch.memory_format,
     *_: Pair,
 ) -> ConvolutionGradients:
-    """Return the gradients of `_convolve` by x, weight and bias; None where not wanted.
+    """Return a 3x3 convolution's gradients for (x, weight, bias), by Winograd's algorithm.
 
-    The gradient by x convolves `grad` with the mirrored kernels. The gradient by the weight is that
-    of this second convolution, with x as the gradient of its output. So both read the same patches.
+    `grad` is the gradient of the convolution's output. A result is None if its entry of
+    `needs_grad` is false. The gradient for x has the memory format `layout`. The ignored arguments
+    are stride and padding, both 1.
+
+    The gradient for x convolves `grad` with the mirrored kernels. The weight gradient is taken from
+    this second convolution, with x as its output gradient, so both share the patches of `grad`.
     """
     mirroring = _build_2d_transform(_KERNEL_TRANSFORM, x).flip(1)
     kernels = _transform_kernels(weight, mirroring) if needs_grad[0] else None
@@ -98,29 +108,42 @@ def _compute_gradients(
 
 
 def _build_2d_transform(transform: Sequence[Sequence[float]], like: Tensor) -> Tensor:
-    """Return the matrix [16, n^2] that applies a transform [4, n] to rows and to columns."""
+    """Return the Kronecker product [16, n^2] of a 1D Winograd transform [4, n] with itself.
+
+    It transforms both axes of a flattened n x n tile, and has the dtype and device of `like`.
+    """
     matrix = like.new_tensor(transform)
     return torch.kron(matrix, matrix)
 
 
 def _allocate_images(like: Tensor, channels: int) -> Tensor:
-    """Return images of the same number and size, with the channels last and undefined values."""
+    """Return uninitialized channels-last images [B, channels, H, W], with B, H and W of `like`."""
     return like.new_empty(len(like), *like.shape[2:], channels).permute(0, 3, 1, 2)
 
 
 def _divide_batch(images: Tensor) -> list[slice]:
-    """Split a batch into slices of about `TILES_PER_BLOCK` tiles, with at least one image each."""
+    """Return slices of the batch axis that divide images [B, C, H, W] into cache-sized blocks.
+
+    A block has about `TILES_PER_BLOCK` tiles of 2x2 pixels, and at least one image.
+    """
     size = max(1, 4 * TILES_PER_BLOCK // images.shape[2:].numel())
     return [slice(start, start + size) for start in range(0, len(images), size)]
 
 
 def _transform_kernels(weight: Tensor, transform: Tensor) -> Tensor:
-    """Transform a weight [O, C, 3, 3] to the Winograd domain, [16, O, C]."""
+    """Transform a weight [O, C, 3, 3] to the Winograd domain, [16, O, C].
+
+    `transform` [16, 9] is the matrix that is applied to each flattened 3x3 kernel.
+    """
     return (transform @ weight.reshape(-1, 9).T).view(16, *weight.shape[:2])
 
 
 def _transform_patches(images: Tensor) -> Tensor:
-    """Map the 4x4 pixels around each of the T tiles of images [B, C, H, W] to [16, T, C]."""
+    """Apply Winograd's input transform to images [B, C, H, W], and return [16, T, C].
+
+    T is the number of 2x2 tiles in the batch. The 4x4 patch around each tile, zero-padded at the
+    image border, gives 16 values per channel.
+    """
     batch, channels, height, width = images.shape
     padded = images.new_zeros(batch, height + 2, width + 2, channels)
     padded[:, 1:-1, 1:-1] = images.permute(0, 2, 3, 1)
@@ -128,7 +151,10 @@ def _transform_patches(images: Tensor) -> Tensor:
 
 
 def _transform_axis(images: Tensor, axis: int) -> Tensor:
-    """Apply the paper's matrix B^T to overlapping runs of 4 pixels, along a new first axis."""
+    """Apply Winograd's 1D input transform (B^T in Lavin and Gray) along one axis of the images.
+
+    Each window of 4 pixels, taken at stride 2, gives 4 values, which lie along a new first axis.
+    """
     first, second, third, fourth = images.unfold(axis, 4, 2).unbind(-1)
     results = images.new_empty(4, *first.shape)
     torch.sub(first, third, out=results[0])
@@ -139,7 +165,10 @@ def _transform_axis(images: Tensor, axis: int) -> Tensor:
 
 
 def _view_tiles(images: Tensor) -> Tensor:
-    """View images [B, C, H, W] as [2, 2, B, H / 2, W / 2, C]."""
+    """View images [B, C, H, W] as 2x2 tiles, [2, 2, B, H / 2, W / 2, C].
+
+    The first two axes are the row and the column within a tile.
+    """
     return images.unflatten(3, (-1, 2)).unflatten(2, (-1, 2)).permute(3, 5, 0, 2, 4, 1)
 
 
@@ -150,7 +179,11 @@ def _transform_tiles(images: Tensor) -> Tensor:
 
 
 def _write_tiles(images: Tensor, products: Tensor) -> None:
-    """Transform products [16, T, C] back, and write them to the tiles of images [B, C, H, W]."""
+    """Apply Winograd's output transform to `products`, and write the pixels into `images`.
+
+    `products` [16, T, C] are the products of transformed patches and kernels, for each of the T 2x2
+    tiles of the output images [B, C, H, W].
+    """
     tiles = _view_tiles(images)
     tiles.copy_(
         (_build_2d_transform(_TILE_TRANSFORM, images).T @ products.flatten(1)).view(tiles.shape)

@@ -22,9 +22,10 @@ Optimiser = Literal["sgd", "adamw"]
 
 @dataclass(frozen=True)
 class Adapters(Component):
-    """A strategy's use of low-rank adapters (LoRA); by default it trains and shares both factors.
+    """The strategy component that decides which LoRA factors are trained and sent to the server.
 
-    `ParamSpec` names the factors.
+    An adapter adds a low-rank product B A to a base weight. By default both A and B are trained and
+    sent. `ParamSpec.adapters` holds their parameter names.
     """
 
     def prepare(self, model: nn.Module) -> tuple[Adapter, ...]:

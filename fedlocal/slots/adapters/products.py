@@ -10,7 +10,7 @@ from fedlocal.vectors.trees import ParamSpec
 
 @dataclass(frozen=True)
 class MeanOfProducts(WeightedMean):
-    """Base class of rules that average the LoRA products B A instead of the factors.
+    """Base class of aggregation rules that average the LoRA products B A, not A and B separately.
 
     Attributes:
         spec: Layout of the parameters, which names the adapters; set by `bind`.

@@ -22,10 +22,13 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 
 class Factors(NamedTuple):
-    """A message of LoRA factors.
+    """A message that holds the LoRA factors A and B instead of a change of the whole model.
 
     Attributes:
-        parts: Optional fields, each with some rows of every A and the same columns of every B.
+        parts: Flat slices of the factors, each with a flag that says whether it is sent. A slice
+            has a range of rows of every A and the same columns of every B. An upload has one slice
+            per interval between the clients' ranks, and omits all-zero slices. A broadcast has one
+            slice per client, and omits the clients that did not take part in the round.
         rest: Change of the trained parameters that are not LoRA factors.
     """
 
@@ -69,7 +72,8 @@ class FactorLink(Compressor):
 class OwnFactors(FactorLink):
     """An uplink compressor that sends only the LoRA factors that the client has trained.
 
-    The factors are split at the clients' ranks, and parts that are zero are not sent.
+    Clients may have different ranks. The update of the factors is cut along the rank axis at each
+    of these ranks, and all-zero slices, such as those beyond the sender's rank, are not sent.
     """
 
     @cached_property
@@ -98,12 +102,11 @@ class OwnFactors(FactorLink):
 
 @dataclass(frozen=True)
 class Stacks(FactorLink, ForwardsUpdates):
-    """A downlink compressor that sends the weighted LoRA factors of the cohort's clients.
+    """FLoRA's downlink compressor, which broadcasts the LoRA factors of all of a round's clients.
 
-    The product of the stacked factors is the change of the base weights W.
-
-    The factors cannot be recovered from a change of W. So `encode` leaves the parts empty, and
-    `insert_updates` adds them.
+    Each client's B is scaled by its aggregation weight. The receiver stacks the factors and
+    multiplies them to get the change of the base weights. The factors cannot be recovered from that
+    change, so `encode` leaves them empty and `insert_updates` fills them in from the uploads.
     """
 
     @cached_property
@@ -172,7 +175,10 @@ class Stacks(FactorLink, ForwardsUpdates):
 @stored_as("BesideMerged")
 @dataclass(frozen=True)
 class AdapterOnlyOptimizer(OptimizerWrapper):
-    """A client optimizer wrapper that keeps no state for LoRA base weights, nor decays them."""
+    """A client optimizer wrapper that skips the base weights under LoRA adapters.
+
+    Only the server changes these weights, so they get no optimizer state and no weight decay.
+    """
 
     spec: ParamSpec | None = field(default=None, repr=False)
 
@@ -210,7 +216,10 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
 
 
 def _locate_rank_slice(spec: ParamSpec, first: int, end: int) -> IntArray:
-    """Return the flat indices of rows `first:end` of each A and the same columns of each B."""
+    """Return the indices, in the flat parameter vector, of ranks `first:end` of all LoRA adapters.
+
+    For each adapter in turn, these are the entries of `A[first:end]`, then of `B[:, first:end]`.
+    """
     shapes = dict(zip(spec.names, spec.shapes, strict=True))
     indices = list[IntArray]()
     for adapter in spec.adapters:

@@ -24,9 +24,10 @@ def is_long_cpu_vector(v: Tensor) -> bool:
 
 
 def apply_in_blocks(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
-    """Compute an elementwise function of vectors [P] and scalars [1], block by block; [P].
+    """Return `function(*tensors)`, computed in cache-sized blocks for long vectors on a CPU.
 
-    The first tensor must be a vector.
+    `function` must be elementwise. The first tensor must be a vector [P]; the others are vectors
+    [P] or scalars [1].
 
     >>> apply_in_blocks(torch.mul, torch.tensor([1.0, 2.0]), torch.tensor([3.0]))
     tensor([3., 6.])
@@ -39,7 +40,10 @@ def apply_in_blocks(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor
 
 
 class _BlockwiseFunction(torch.autograd.Function):
-    """Blockwise evaluation with a custom `torch.vmap` rule, which splits every row into blocks."""
+    """Evaluates an elementwise function of long vectors in cache-sized blocks, also under vmap.
+
+    It is an `autograd.Function` only to define a vmap rule, and has no gradient.
+    """
 
     @staticmethod
     def forward(function: Callable[..., Tensor], *tensors: Tensor) -> Tensor:  # type: ignore[override]
@@ -63,7 +67,10 @@ class _BlockwiseFunction(torch.autograd.Function):
 
 
 def _split_into_blocks(*tensors: Tensor) -> list[tuple[Tensor, ...]]:
-    """Split vectors [P] into aligned blocks, and repeat the scalars [1] for each block."""
+    """Return one tuple per block of `BLOCK_SIZE` entries, with that block of each vector.
+
+    A tensor of length 1 is a scalar operand, and appears whole in every tuple.
+    """
     count = -(-tensors[0].shape[0] // BLOCK_SIZE)
     parts = ([t] * count if t.shape[0] == 1 else t.split(BLOCK_SIZE) for t in tensors)
     return list(zip(*parts, strict=True))

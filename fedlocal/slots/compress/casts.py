@@ -20,14 +20,17 @@ from fedlocal.vectors.trees import Tree
 
 
 class FloatFormat(NamedTuple):
-    """A floating-point format whose magnitudes are indexed from 0 by their bit patterns.
+    """A low-precision floating-point format, with conversion to and from integer codes.
+
+    The index of a magnitude is its exponent and mantissa bits, read as an unsigned integer.
 
     Attributes:
         bits: Bit width of a number.
         mantissa_bits: Bit width of the mantissa.
         min_exponent: Exponent of the smallest normal number.
         max_index: Index of the largest finite magnitude. Infinity and NaN follow.
-        max_value: The largest finite magnitude, if blocks are scaled to it; else None.
+        max_value: For narrow formats (fp8, fp4), the largest finite magnitude, to which each block
+            of values is scaled before encoding. None for formats that need no scaling.
     """
 
     bits: int

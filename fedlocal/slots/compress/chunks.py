@@ -50,7 +50,8 @@ class Tiling(NamedTuple):
 def compute_tilings(shapes: Shapes, max_side: int, size: int) -> list[Tiling]:
     """Divide each layer into the largest equal chunks whose sides are at most `max_side`.
 
-    A layer is a matrix with its first dimension as rows; a vector is one column.
+    `shapes` are the layers' shapes, and `size` is their expected total number of scalars. A layer
+    is treated as a matrix with its first dimension as rows; a vector is one column.
 
     >>> compute_tilings(((128, 65),), 64, 128 * 65)
     [Tiling(down=2, height=64, across=5, width=13)]
@@ -119,7 +120,9 @@ class _TopKOfEach(TopK):
 @accept_field_aliases
 @dataclass(frozen=True)
 class ChunkedTopK(Compressor):
-    """Top-k sparsification within each chunk. An index takes 12 bits in a chunk of 64 x 64.
+    """Top-k sparsification within each rectangular chunk of each layer's matrix.
+
+    Indices are relative to their chunk, so an index takes only 12 bits in a chunk of 64 x 64.
 
     Reference: Sarfi et al. SparseLoCo. 2025. https://arxiv.org/abs/2508.15706
 
@@ -194,11 +197,11 @@ class ChunkedTopK(Compressor):
 
 @dataclass(frozen=True)
 class DCT(CompressorWrapper):
-    """Apply a compressor to the orthonormal 2-D cosine transform (DCT-II) of each chunk.
+    """A wrapper that compresses the discrete cosine transform of a vector instead of its values.
 
-    The coefficients take the positions of their chunk. A value that is 0 up to the rounding error
-    of the transforms is decoded as exactly 0, so that it has no sign. `chunk` and `shapes` have the
-    same meaning as in `ChunkedTopK`.
+    Each layer's matrix is cut into equal rectangular chunks, and each chunk is replaced by its
+    orthonormal 2-D DCT-II. A value that is 0 up to the rounding error of the transforms is decoded
+    as exactly 0, so that it has no sign.
 
     Reference: Peng et al. DeMo. 2024. https://arxiv.org/abs/2411.19870
 
@@ -247,7 +250,10 @@ class DCT(CompressorWrapper):
 
 
 def recover_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
-    """Recover the DCT coefficients [P] of a decoded message [P]; unsent ones are exactly 0."""
+    """Transform a vector [P] that `dct` has decoded back into the DCT coefficients that were sent.
+
+    Coefficients within rounding error of 0 become exactly 0, which identifies those not sent.
+    """
     layers = []
     for tiling, left, chunks, right in dct._split_with_bases(decoded):
         spectra = left.T @ chunks @ right
@@ -274,7 +280,10 @@ def _build_dct_basis(points: int, like: Tensor) -> Tensor:
 
 
 def _zero_rounding_errors(chunks: Tensor) -> Tensor:
-    """Set to 0 the entries that are rounding errors relative to their chunk's largest entry."""
+    """Return the chunks [n, height, width] with entries as small as rounding errors set to 0.
+
+    The threshold is `ROUNDING_ULPS` machine epsilons times the largest magnitude in the chunk.
+    """
     magnitudes = chunks.abs()
     rounding = ROUNDING_ULPS * torch.finfo(chunks.dtype).eps * magnitudes.amax((1, 2), keepdim=True)
     return torch.where(magnitudes < rounding, 0.0, chunks)

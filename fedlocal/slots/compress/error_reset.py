@@ -13,11 +13,11 @@ from fedlocal.vectors.trees import ParamSpec, Tree, select, tree_map
 
 
 class ResetState(NamedTuple):
-    """State of `ErrorReset`.
+    """The sender's state in `ErrorReset`, which periodically sends the summed compression error.
 
     Attributes:
-        error: e_i, the change that has not been sent, [P].
-        exchanges: Number of exchanges since the last reset, [].
+        error: Accumulated compression error that has not been sent yet, [P].
+        exchanges: Number of messages since the error was last sent, [].
         step: State of the compressor of the updates, C_2.
         reset: State of the compressor of the accumulated error, C_1.
     """
@@ -29,11 +29,12 @@ class ResetState(NamedTuple):
 
 
 class ResetMessage(NamedTuple):
-    """Message of `ErrorReset`.
+    """A message of the `ErrorReset` compressor.
 
     Attributes:
-        step: The update, compressed by C_2.
-        reset: The accumulated error, compressed by C_1; sent at every `period`-th exchange.
+        step: The compressed model update.
+        reset: The accumulated compression error, itself compressed. It is present only in every
+            n-th message, where n is `ErrorReset.period`.
     """
 
     step: Tree
@@ -47,7 +48,7 @@ class ErrorReset(Compressor):
     Attributes:
         step: C_2, the compressor of every update; must not use error feedback.
         reset: C_1, the compressor of the accumulated error; must not use error feedback.
-        period: Number of exchanges from one error reset to the next.
+        period: The accumulated error is sent with every `period`-th message.
     """
 
     step: Compressor

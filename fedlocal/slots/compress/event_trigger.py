@@ -13,12 +13,12 @@ from fedlocal.vectors.trees import ParamSpec, Tree, select, tree_map
 
 
 class TriggerState(NamedTuple):
-    """State of `Triggered`.
+    """The sender's state in `Triggered`, the compressor that skips updates below a threshold.
 
     Attributes:
-        steps: t, local steps so far, [].
-        lr: eta_t, mean learning rate of the last round, [].
-        inner: State of the compressor; it changes only with a message.
+        steps: Number t of local steps that the client has taken so far, [].
+        lr: Mean learning rate eta_t over the local steps of the latest round, [].
+        inner: State of the wrapped compressor, which a skipped update does not advance.
     """
 
     steps: Tensor
@@ -28,11 +28,14 @@ class TriggerState(NamedTuple):
 
 @dataclass(frozen=True)
 class Triggered(Compressor):
-    """Event trigger: send C(v) if |v|^2 > c_t eta_t^2, c_t = threshold t^exponent, else a flag.
+    """Event-triggered communication: send an update only if it is large, and otherwise one bit.
 
-    Use this compressor on the uplink, since only clients take local steps. An unsent update must be
-    sent later: the receiver's copy or an outer residual (`ErrorFeedback(Triggered(...))`) must keep
-    it. Threshold 0 sends every nonzero update; infinity sends none.
+    The update v is compressed and sent if |v|^2 > c_t eta_t^2, where c_t = threshold t^exponent.
+    Threshold 0 sends every nonzero update; infinity sends none.
+
+    Use this compressor on the uplink, since only clients take local steps. A skipped update must be
+    carried over to a later message: use `ErrorFeedback(Triggered(...))`, or a strategy that sends
+    the difference from the receiver's copy of the model.
 
     Reference: Singh et al. SPARQ-SGD. 2019. https://arxiv.org/abs/1910.14280
 

@@ -18,7 +18,8 @@ class FeedbackState(NamedTuple):
     """State of `ErrorFeedback`.
 
     Attributes:
-        residual: e_i, the unsent change in model units, [P].
+        residual: The part of earlier model updates that compression has dropped, [P]. It is added
+            to the next update.
         inner: State of the compressor.
     """
 
@@ -28,11 +29,13 @@ class FeedbackState(NamedTuple):
 
 @dataclass(frozen=True)
 class ErrorFeedback(Compressor):
-    """Error feedback around a compressor: a = v + e, send C(a), e <- a - C(a).
+    """Error feedback: add what a compressor has dropped to the next vector that is sent.
 
-    An unbiased compressor is scaled by 1 / (1 + omega). Unscaled, the residual may grow without
-    bound; scaled, the compressor is contractive with delta = 1 / (1 + omega) (Basu et al. 2019,
-    https://arxiv.org/abs/1906.02367, lemma 2's remedy).
+    For a vector v and the residual e, a = v + e, the message is C(a), and e <- a - C(a).
+
+    An unbiased compressor with relative variance omega is scaled by 1 / (1 + omega). Unscaled, the
+    residual may grow without bound; scaled, the compressor is contractive with delta = 1 / (1 +
+    omega) (Basu et al. 2019, https://arxiv.org/abs/1906.02367, lemma 2's remedy).
 
     Reference: Karimireddy et al. Error Feedback Fixes SignSGD. 2019.
     https://arxiv.org/abs/1901.09847
@@ -88,7 +91,9 @@ class ErrorFeedback(Compressor):
 
 @dataclass(frozen=True)
 class DecayedFeedback(ErrorFeedback):
-    """Error feedback with a decaying residual, a = v + decay e, which then acts as momentum.
+    """Error feedback whose residual decays, and so acts as momentum.
+
+    It compresses a = v + decay * e, where v is the update and e is what earlier messages dropped.
 
     Reference: Peng et al. DeMo. 2024. https://arxiv.org/abs/2411.19870
 

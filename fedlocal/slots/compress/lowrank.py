@@ -12,11 +12,11 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 
 class Factors(NamedTuple):
-    """The factors of a matrix M [n, m] as left right^T, both flattened row by row.
+    """PowerSGD's message for one layer: the rank-r approximation `left @ right.T` of M [n, m].
 
     Attributes:
-        left: P, the orthonormal factor of rank r, [n r].
-        right: M^T P, [m r].
+        left: A matrix [n, r] with orthonormal columns, flattened row by row.
+        right: The matrix `M.T @ left` [m, r], flattened row by row.
     """
 
     left: Tensor
@@ -114,7 +114,13 @@ class PowerSGD(Compressor):
 
 
 def _factorize_matrix(matrix: Tensor, query: Tensor) -> tuple[Factors, Tensor]:
-    """Take one power iteration step from Q = `query`; return the factors and the next Q."""
+    """Approximate a matrix [n, m] with rank r by one step of power iteration, as in PowerSGD.
+
+    `query` [m, r] is the orthonormal basis from which the iteration starts.
+
+    Returns:
+        The two low-rank factors, and the `query` for the next message.
+    """
     # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
     largest = torch.maximum(matrix.amax(), -matrix.amin()).abs()
     scale = torch.where(largest > 0, largest, 1.0)
@@ -126,7 +132,7 @@ def _factorize_matrix(matrix: Tensor, query: Tensor) -> tuple[Factors, Tensor]:
 
 
 def _reconstruct_layer(message: Factors | Dense, rank: int) -> Tensor:
-    """Decode one layer's message to a flat tensor; `rank` is the rank of the factors."""
+    """Return one layer as a flat tensor: the product of its factors, or its uncompressed values."""
     if isinstance(message, Dense):
         return message.values
     left, right = (factor.reshape(-1, rank) for factor in message)
@@ -134,7 +140,11 @@ def _reconstruct_layer(message: Factors | Dense, rank: int) -> Tensor:
 
 
 def _orthonormalize(columns: Tensor) -> Tensor:
-    """Return an orthonormal basis of the columns [n, r], n >= r, completed by cosines."""
+    """Orthonormalize the columns of a matrix [n, r], n >= r, by QR decomposition.
+
+    Columns that are linearly dependent up to rounding are first replaced by DCT basis vectors, so
+    that the result does not depend on rounding errors.
+    """
     sizes = torch.linalg.qr(columns, mode="r").R.diagonal().abs()
     dependent = sizes <= torch.finfo(columns.dtype).eps ** 0.75 * sizes.amax()
     cosines = _build_cosine_basis(columns.shape[0], columns.shape[1], columns)

@@ -22,10 +22,11 @@ FLOAT32_INTEGER_LIMIT = 1 << 24
 
 @dataclass(frozen=True)
 class Mask(ABC):
-    """A choice of k of the P coordinates in each round, whose indices need not be sent.
+    """Base class of rules that select which k of a vector's P coordinates are sent in a round.
 
-    Client-side code does not know the round index. A mask is therefore identified by a key: a few
-    integers at the start of the compressor's `noise`.
+    Sender and receiver derive the same selection, so no indices are sent. Client-side code does not
+    know the round index. It computes the selection from a key: integers that are passed at the
+    start of `noise`, the compressor's tensor of shared random numbers.
     """
 
     @abstractmethod

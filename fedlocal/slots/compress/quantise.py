@@ -19,11 +19,12 @@ from fedlocal.vectors.trees import Tree
 
 
 class QuantizedMessage(NamedTuple):
-    """Message of a quantizer.
+    """A quantized vector: an integer code per coordinate, and the scale needed to decode it.
 
     Attributes:
-        scale: Scale of the values, [1], or of each of their blocks.
-        codes: Integers of the smallest dtype that holds them, [P].
+        scale: Factor of the decoded values: one for the whole vector, one per block of coordinates,
+            or empty for formats without scaling.
+        codes: Each coordinate's sign and quantized magnitude, in the smallest dtype that fits, [P].
     """
 
     scale: Tensor
@@ -32,9 +33,9 @@ class QuantizedMessage(NamedTuple):
 
 @dataclass(frozen=True)
 class QSGD(Compressor):
-    """Random rounding of |v_i| / |v|_2 to one of `levels` + 1 values; unbiased.
+    """The unbiased QSGD quantizer, which rounds |v_i| / |v|_2 at random to `levels` + 1 values.
 
-    omega = min(P / s^2, sqrt(P) / s) for s = levels.
+    Its relative variance is omega = min(P / s^2, sqrt(P) / s) for P coordinates and s = levels.
 
     Reference: Alistarh et al. QSGD. 2017. https://arxiv.org/abs/1610.02132
 
@@ -76,7 +77,7 @@ class QSGD(Compressor):
 
     def _encode_levels(self, v: Tensor, noise: Tensor, norm: Tensor) -> Tensor:
         """Encode each value as twice its randomly rounded level, plus 1 if negative."""
-        # At most s, also after rounding (see _norm); a larger level would not fit its bits.
+        # At most s, as the norm is never below max |v_i|; a larger level would not fit its bits.
         exact = self.levels * (v.abs() / to_safe_divisor(norm))
         level = torch.floor(exact)
         code = level.to(self._integer_dtype) + (noise < exact - level)
@@ -100,7 +101,7 @@ class TernGrad(Compressor):
 
     Attributes:
         clip: Clipping bound in standard deviations, 2.5 in the paper; None does not clip. Clipping
-            is biased, and omega then holds for the clipped vector.
+            is biased, and the bound that `variance` returns then holds for the clipped vector.
 
     Differences from the paper: the standard deviation is taken about zero. About the mean it would
     be 0 for a vector of equal scalars, which would be clipped to zero in every round.
@@ -146,7 +147,10 @@ class TernGrad(Compressor):
 
 @dataclass(frozen=True)
 class ScaledSign(Compressor):
-    """Scaled signs, (|v|_1 / P) sign(v) with sign(0) = 1. One bit per scalar; contractive.
+    """A one-bit quantizer that sends each coordinate's sign, and the vector's mean magnitude.
+
+    A vector v [P] is decoded as (|v|_1 / P) sign(v) with sign(0) = 1. The compressor is
+    contractive.
 
     Attributes:
         toss: Whether the sign of a zero is random. Error feedback corrects a fixed sign; without
@@ -181,7 +185,10 @@ class ScaledSign(Compressor):
 
 
 def _encode_ternary(v: Tensor, noise: Tensor, scale: Tensor) -> Tensor:
-    """Round v / scale at random to 0, +1 or -1, and encode these values as 0, 1 and 2."""
+    """Round v / scale at random to 0, +1 or -1, and encode these values as 0, 1 and 2.
+
+    `noise` holds one uniform random number in [0, 1) per entry, which decides the rounding.
+    """
     # The scale is the largest |v_i|, or the clipping bound.
     kept = noise < torch.minimum(v.abs(), scale) / to_safe_divisor(scale)
     return kept.to(choose_integer_dtype(2)) * ((v < 0).to(choose_integer_dtype(2)) + 1)
@@ -199,7 +206,10 @@ def _encode_signs(v: Tensor) -> Tensor:
 
 
 def _encode_signs_with_random_ties(v: Tensor, noise: Tensor) -> Tensor:
-    """Encode negative values as 1, positive values as 0, and zeros as a random bit."""
+    """Encode negative values as 1, positive values as 0, and zeros as a random bit.
+
+    `noise` holds one uniform random number in [0, 1) per entry, which decides that bit.
+    """
     return ((v < 0) | ((v == 0) & (noise < 0.5))).to(choose_integer_dtype(1))
 
 
@@ -241,7 +251,7 @@ def choose_integer_dtype(bits: int) -> torch.dtype:
 
 
 def apply_signs(magnitude: Tensor, codes: Tensor) -> Tensor:
-    """Negate the magnitudes whose code has its lowest bit set, [P]."""
+    """Return `magnitude`, negated where the sign bit (the lowest bit) of `codes` is set."""
     return magnitude * (1 - 2 * (codes & 1)).to(magnitude.dtype)
 
 
@@ -249,7 +259,8 @@ class Exponents(NamedTuple):
     """Message of `Natural` compression: each value as a signed power of two.
 
     Attributes:
-        codes: 2 (e + 127) + sign for +-2^e, 0 and 1 for zero, int16 [P].
+        codes: A 9-bit code per value, int16 [P]. The lowest bit is 1 for a negative value. The
+            other eight bits hold e + 127 for the magnitude 2^e, or 0 for the magnitude zero.
     """
 
     codes: Tensor
@@ -257,7 +268,9 @@ class Exponents(NamedTuple):
 
 @dataclass(frozen=True)
 class Natural(Compressor):
-    """Random rounding of |v_i| to a neighboring power of two; unbiased, omega = 1/8.
+    """Natural compression: round each coordinate at random to a neighboring power of two.
+
+    The compressor is unbiased, with a relative variance of at most omega = 1/8.
 
     A scalar takes nine bits: a sign and an 8-bit exponent from -126 to 127. Magnitudes below
     2^-126 are rounded at random to zero or 2^-126. Magnitudes above 2^127 become 2^127, because
@@ -289,7 +302,11 @@ class Natural(Compressor):
 
 
 def _encode_powers(v: Tensor, noise: Tensor) -> Tensor:
-    """Round each value at random to a power of two, and return the codes of `Exponents`."""
+    """Round each value at random to a neighboring power of two, and return 9-bit integer codes.
+
+    A code's lowest bit is the sign; the others hold the exponent plus 127, or 0 for zero. `noise`
+    holds one uniform random number in [0, 1) per value, which decides the rounding.
+    """
     magnitude = v.abs()
     # frexp: |v| = m 2^e with m in [0.5, 1), so |v| / 2^(e-1) - 1 is the share rounded up.
     mantissa, exponent = torch.frexp(magnitude)
@@ -300,7 +317,10 @@ def _encode_powers(v: Tensor, noise: Tensor) -> Tensor:
 
 
 def _decode_powers(codes: Tensor, like: Tensor) -> Tensor:
-    """Decode the codes of `Exponents` to signed powers of two in the dtype of `like`."""
+    """Decode 9-bit integer codes to signed powers of two in the dtype of `like`.
+
+    A code's lowest bit is the sign; the others hold the exponent plus 127, or 0 for zero.
+    """
     codes = codes.int()
     code = codes >> 1
     power = torch.exp2(code.to(like.dtype) - 127)

@@ -12,7 +12,7 @@ from fedlocal.vectors.trees import Tree
 
 
 class SparseCodes(NamedTuple):
-    """Message of `QuantisedTopK`.
+    """A message of `QuantisedTopK`: a vector's k largest entries, quantized, and their indices.
 
     Attributes:
         codes: The quantizer's message for the kept values.
@@ -28,8 +28,8 @@ class SparseCodes(NamedTuple):
 class QuantisedTopK(Compressor):
     """Top-k sparsification, then quantization of the kept values: QTop_k of Qsparse-local-SGD.
 
-    With an unbiased quantizer the values are scaled by 1 / (1 + omega_k), which makes the result
-    contractive with delta = k / (P (1 + omega_k)).
+    If the quantizer is unbiased, with relative variance omega_k on k values, the values are scaled
+    by 1 / (1 + omega_k). This makes the result contractive with delta = k / (P (1 + omega_k)).
 
     Reference: Basu et al. Qsparse-local-SGD. 2019. https://arxiv.org/abs/1906.02367
 

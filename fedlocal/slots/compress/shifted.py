@@ -24,11 +24,12 @@ from fedlocal.vectors.trees import Tree, is_absent
 
 
 class ShiftState(NamedTuple):
-    """The sender's state in shifted compression.
+    """The state of a sender that compresses the difference from a running estimate (the shift).
 
     Attributes:
-        shift: h, the running estimate of the sent vector, [P]; () if the link keeps none.
-        step_sum: Sum of the learning rates of the round, [].
+        shift: Running estimate h of the update per unit of learning rate, [P]; () if the compressor
+            keeps none.
+        step_sum: Sum of the learning rates of the round's local steps, [].
         inner: State of the compressor.
     """
 
@@ -46,12 +47,13 @@ class ShiftState(NamedTuple):
 class Shifted(CompressorWrapper):
     """Shifted compression: send the compressed difference from a running estimate, the shift h.
 
-    The message is m = C(v - h), and then h <- h + rate m. On the server, `ShiftedMean` adds the
-    mean of the clients' shifts to the messages.
+    Let v be the model update divided by the sum of the round's learning rates, and C the wrapped
+    compressor. The message is m = C(v - h), and then h <- h + rate m. On the server, `ShiftedMean`
+    adds the mean of the clients' shifts to the messages.
 
     Attributes:
-        rate: Learning rate of the shift h, in (0, 1]; None uses 1 / (1 + omega), which is 1 for a
-            biased compressor.
+        rate: Learning rate of the shift h, in (0, 1]. None uses 1 / (1 + omega) for an unbiased
+            compressor with relative variance omega, and 1 for a biased compressor.
     """
 
     rate: float | None = None
@@ -91,11 +93,12 @@ class Shifted(CompressorWrapper):
 
 
 class ShiftedMessage(NamedTuple):
-    """Message of `ShiftedBroadcast`.
+    """A broadcast that corrects the clients' running estimate of the global update direction.
 
     Attributes:
-        step_sum: Sum of the learning rates of the round, [1].
-        body: Message of the compressor.
+        step_sum: Sum of the learning rates of the round's local steps, [1]. The model moves by this
+            factor times the corrected estimate.
+        body: The compressed difference between the round's direction and the previous estimate.
     """
 
     step_sum: Tree
@@ -103,11 +106,13 @@ class ShiftedMessage(NamedTuple):
 
 
 class ReceiverState(NamedTuple):
-    """The state of a `ShiftedBroadcast`'s receiver; sent in full to a receiver that lacks it.
+    """What a client must hold to apply the compressed messages of a `ShiftedBroadcast` downlink.
+
+    The server sends it uncompressed to a client that lacks it.
 
     Attributes:
-        model: One global model, [P].
-        shift: h, [P], which is sent unless it is zero.
+        model: The client's copy of the global model, [P].
+        shift: Running estimate of the global update direction, [P]; not sent if it is all zeros.
     """
 
     model: Tree
@@ -116,9 +121,10 @@ class ReceiverState(NamedTuple):
 
 @dataclass(frozen=True)
 class ShiftedBroadcast(Shifted, TracksDirection):
-    """Shifted compression on the downlink.
+    """A downlink compressor that sends corrections to a running estimate of the update direction.
 
-    The server and the clients keep the shift h, and the global model moves along the updated h.
+    The server and the clients all keep this estimate, the shift h. After each message, the global
+    model moves by the corrected h times the sum of the round's learning rates.
     """
 
     def encode(
@@ -141,21 +147,36 @@ class ShiftedBroadcast(Shifted, TracksDirection):
 
 
 def build_receiver_copy(downlink: Compressor, global_model: Tensor, sender_state: Tree) -> Tree:
-    """Return the receivers' copy of the global models [..., P], given the sender's state."""
+    """Return the state that a client needs before it can apply compressed broadcasts.
+
+    This is usually just `global_model` [..., P]. For a `ShiftedBroadcast` downlink, it also has the
+    running estimate of the update direction from `sender_state`, the server's compressor state.
+    """
     if isinstance(downlink, ShiftedBroadcast):
         return _pack_model_and_shift(global_model, sender_state.shift)
     return global_model
 
 
 def build_receiver_layout(downlink: Compressor, size: int) -> Tree:
-    """Return the layout of one row of `build_receiver_copy`."""
+    """Return the wire format in which a global model of `size` scalars is sent uncompressed.
+
+    For a `ShiftedBroadcast` downlink, the format also has an optional vector for the running
+    estimate of the update direction.
+    """
     if not isinstance(downlink, ShiftedBroadcast):
         return Field(size)
     return ReceiverState(Field(size), OptionalField(Field(1, bits=1), Field(size)))
 
 
 def update_receiver_copy(downlink: Compressor, copy: Tree, message: Tree, noise: Tensor) -> Tree:
-    """Apply a downlink message to a receiver's copy of one global model; return the new copy."""
+    """Apply a compressed broadcast to a client's copy of the global model; return the new copy.
+
+    Args:
+        downlink: The compressor that encoded the message.
+        copy: The model [P], or a `ReceiverState` if `downlink` is a `ShiftedBroadcast`.
+        message: The encoded change.
+        noise: The uniform random numbers with which the message was encoded.
+    """
     size = len(get_receiver_model(copy))
     decoded = downlink.decode(message, noise, size)
     if not isinstance(downlink, ShiftedBroadcast):
@@ -165,36 +186,45 @@ def update_receiver_copy(downlink: Compressor, copy: Tree, message: Tree, noise:
 
 
 def get_receiver_model(receiver_copy: Tree) -> Tensor:
-    """Return the global model in the receivers' copy."""
+    """Return the global model that a client holds, either as a tensor or in a `ReceiverState`."""
     return receiver_copy.model if isinstance(receiver_copy, ReceiverState) else receiver_copy
 
 
 def _pack_model_and_shift(model: Tensor, shift: Tensor) -> ReceiverState:
-    """Build a receiver's state, in which a zero shift is flagged as not sent."""
+    """Bundle a global model and the estimate of its update direction (`shift`) for a client.
+
+    An all-zero shift is flagged as absent, so that its values are not transmitted.
+    """
     is_sent = (shift != 0).any(-1, keepdim=True).to(torch.uint8)
     return ReceiverState(model, OptionalField(is_sent, shift))
 
 
 def strip_error_feedback(compressor: Compressor) -> Compressor:
-    """Return the compressor without its plain error feedback, which the shift replaces."""
+    """Return the compressor inside an `ErrorFeedback` wrapper, or any other compressor unchanged.
+
+    Subclasses such as `DecayedFeedback` are not unwrapped. Strategies that compress the difference
+    from a running estimate use this, because that difference already contains the error.
+    """
     return compressor.compressor if type(compressor) is ErrorFeedback else compressor
 
 
 def require_unbiased(strategy_name: str, compressor: Compressor) -> Compressor:
-    """Strip plain error feedback from a compressor; raise ValueError if the result is biased.
+    """Check that a compressor is unbiased, and return it without an outer `ErrorFeedback`.
 
-    `strategy_name` names the strategy in the error message.
+    Raises:
+        ValueError: The unwrapped compressor is biased. The message names `strategy_name`.
     """
     stripped = strip_error_feedback(compressor)
     if not _is_unbiased(stripped):
         raise ValueError(
-            f"{strategy_name} needs an unbiased compressor, which states its variance, got {stripped};"
-            " take uplink=qsgd, randomk, natural or terngrad, or strategy=ef21"
+            f"{strategy_name} needs an unbiased compressor, which states its variance, got"
+            f" {stripped}; take uplink=qsgd, randomk, natural or terngrad, or strategy=ef21"
         )
     return stripped
 
 
 def _is_unbiased(compressor: Compressor) -> bool:
+    """Return whether the compressor's decoded message is known to equal its input on average."""
     match compressor:
         case PerLayer(wrapped):
             return _is_unbiased(wrapped)
@@ -207,7 +237,7 @@ def _is_unbiased(compressor: Compressor) -> bool:
 
 
 def check_optional_fraction(name: str, value: float | None) -> None:
-    """Raise ValueError unless the value is in (0, 1], or None for 1 / (1 + omega)."""
+    """Raise ValueError unless the setting called `name` is None (automatic) or in (0, 1]."""
     if value is None:
         return
     check_number(name, value)

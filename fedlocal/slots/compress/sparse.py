@@ -66,7 +66,9 @@ class Sparse(NamedTuple):
 
 @dataclass(frozen=True)
 class TopK(Sparsifier):
-    """The k coordinates of largest magnitude. Contractive with delta = k / P.
+    """A compressor that keeps the k coordinates of largest magnitude.
+
+    It is contractive: the squared error is at most (1 - k / P) times the vector's squared norm.
 
     Attributes:
         ratio: Fraction of the P coordinates that is kept, in (0, 1]; k = ceil(ratio P).
@@ -92,10 +94,11 @@ class TopK(Sparsifier):
 
 
 class RandomKMessage(NamedTuple):
-    """Message of `RandomK`.
+    """A message of the `RandomK` compressor: k randomly chosen entries of a vector.
 
     Attributes:
-        values: Coordinates at positions that both ends derive from the noise, [k].
+        values: The entries, [k]. Their indices are not sent, because sender and receiver derive
+            them from the same random numbers.
     """
 
     values: Tensor
@@ -103,12 +106,15 @@ class RandomKMessage(NamedTuple):
 
 @dataclass(frozen=True)
 class RandomK(Sparsifier):
-    """Keep k random coordinates; both ends derive the indices from the noise, so none is sent.
+    """A compressor that keeps k randomly chosen coordinates of a vector.
+
+    No indices are sent: sender and receiver derive them from the same random numbers, `noise`.
 
     Attributes:
         ratio: Fraction of the P coordinates that is kept, in (0, 1]; k = ceil(ratio P).
-        unbiased: Whether values are scaled by P / k (omega = P / k - 1). Unscaled, the compressor
-            is contractive with delta = k / P; error feedback uses that form in either case.
+        unbiased: Whether values are scaled by P / k, which gives the relative variance P / k - 1.
+            Unscaled, the compressor is contractive with delta = k / P; error feedback uses that
+            form in either case.
 
     >>> v, noise = torch.tensor([1.0, 2.0, 3.0, 4.0]), torch.tensor([0.3, 0.1, 0.9, 0.7])
     >>> message, _ = RandomK(0.5).encode(v, (), noise)
@@ -144,7 +150,7 @@ class RandomK(Sparsifier):
 
 
 def keep_largest(v: Tensor, scores: Tensor, k: int) -> Sparse:
-    """Return the entries of v [P] at the k largest magnitudes of `scores` [P]."""
+    """Return the values and indices of the k entries of v [P] whose `abs(scores)` is largest."""
     # For k << P, torch returns descending order; `find_top_indices` does too, and is much faster.
     # They differ only in the order of ties, which torch does not specify.
     few = is_long_cpu_vector(v) and 64 * k <= v.shape[0]
@@ -157,10 +163,11 @@ def keep_largest(v: Tensor, scores: Tensor, k: int) -> Sparse:
 
 
 def keep_largest_in_order(v: Tensor, k: int) -> Sparse:
-    """Return the k largest entries of v [P]; in float64, in the same order on every device.
+    """Return the k largest-magnitude entries of v with their indices, in a reproducible order.
 
-    Torch leaves the order of an unsorted top-k to the device. Only float64 takes the CPU's order,
-    which costs a copy to the host: in other dtypes, rounding changes the order anyway.
+    The entries are not sorted. Torch's order depends on the device, so float64 vectors are copied
+    to the CPU for the selection. Other dtypes keep the device's order, since their rounding errors
+    change the order anyway.
     """
     ranked = break_ties(v, k, fixes_order=True)
     if v.is_cpu or v.dtype != torch.float64:
@@ -170,11 +177,12 @@ def keep_largest_in_order(v: Tensor, k: int) -> Sparse:
 
 
 def break_ties(v: Tensor, k: int, fixes_order: bool = False) -> Tensor:
-    """Return a tensor whose k largest magnitudes along the last axis do not depend on rounding.
+    """Return scores for top-k by magnitude: v, with near-ties adjusted to favor the lower index.
 
-    Weights of equal inputs get updates that differ only by rounding, and runtimes round
-    differently. In float64, entries that tie with the k-th largest are ranked by position.
-    Other dtypes cannot tell a tie from a small difference, and are returned unchanged.
+    Entries that are mathematically equal, such as the updates of weights with equal inputs, differ
+    by rounding, so runtimes would select different ones. In float64, entries that tie with the k-th
+    largest magnitude along the last axis are therefore ranked by position. Other dtypes cannot tell
+    a tie from a small difference, and are returned unchanged.
 
     `fixes_order` also breaks the ties that decide the order of `topk`, which takes longer.
 
@@ -200,7 +208,7 @@ def break_ties(v: Tensor, k: int, fixes_order: bool = False) -> Tensor:
 
 
 def find_top_indices(key: SortKey, v: Tensor, k: int) -> Tensor:
-    """Return the positions of the k largest of key(v), [P], in descending order, [k].
+    """Return the indices [k] of the k largest entries of the vector `key(v)`, largest first.
 
     `key` is elementwise. Ties are in order of position; NaN is larger than all numbers. For a long
     vector on a CPU, the remaining entries are not sorted.
@@ -212,7 +220,11 @@ def find_top_indices(key: SortKey, v: Tensor, k: int) -> Tensor:
 
 
 class _TopIndices(torch.autograd.Function):
-    """Top-k index selection with a custom `torch.vmap` rule, as the candidate count varies."""
+    """Finds the indices of the k largest entries of `key(v)` along the last axis, also under vmap.
+
+    Long rows are first narrowed to a data-dependent number of candidates, which vmap cannot batch.
+    The class is an `autograd.Function` only to define its own vmap rule.
+    """
 
     @staticmethod
     def forward(key: SortKey, v: Tensor, k: int) -> Tensor:  # type: ignore[override]
@@ -237,7 +249,10 @@ class _TopIndices(torch.autograd.Function):
 
 
 def _find_top_in_row(key: SortKey, row: Tensor, k: int) -> NDArray[np.int64]:
-    """Return the indices of the k largest of key(row), sorting only a set of candidates."""
+    """Return the indices of the k largest entries of the vector `key(row)`, largest first.
+
+    For speed, only entries that reach a lower bound on the k-th largest are sorted.
+    """
     size = row.shape[0]
     # Use at least k groups, small enough that few contain two of the top k.
     group_size = max(1, min(16, size // (2 * k)))
@@ -257,6 +272,6 @@ def _find_top_in_row(key: SortKey, row: Tensor, k: int) -> NDArray[np.int64]:
 
 
 def _compute_column_maxima(key: SortKey, table: Tensor) -> NDArray[Any]:
-    """Return the largest key of each column, [width]."""
+    """Return the maximum of each column of `key(table)`, where `key` is an elementwise function."""
     parts = table.split(max(1, BLOCK_SIZE // len(table)), dim=1)
     return np.concatenate([key(part).amax(0).numpy() for part in parts])

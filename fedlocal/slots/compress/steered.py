@@ -11,10 +11,12 @@ from fedlocal.vectors.trees import Tree
 
 
 class UplinkControl(NamedTuple):
-    """The part of a correction's broadcast that the uplink compressor also reads.
+    """A tensor that the server broadcasts to steer how clients encode their uploads.
+
+    A gradient correction wraps its broadcast in this class to pass it to a `Steered` compressor.
 
     Attributes:
-        value: A tensor of any shape.
+        value: A tensor of any shape, such as MARINA's flag that requests uncompressed gradients.
     """
 
     value: Tensor
@@ -22,11 +24,14 @@ class UplinkControl(NamedTuple):
 
 @dataclass(frozen=True)
 class Steered(Shifted):
-    """A shifted uplink compressor whose `encode` depends on a value that the server broadcasts.
+    """Base class of uplink compressors whose encoding depends on a value from the server.
+
+    In MARINA, for example, the value tells clients whether to compress in this round. The
+    strategy's gradient correction broadcasts it as an `UplinkControl`.
 
     Attributes:
-        chains: Whether the correction that broadcasts the `UplinkControl` may be chained with others.
-        order: The value of the round's `UplinkControl`; set by `bind_uplink_control`.
+        chains: Whether that correction may be combined with others in a `Chain`.
+        order: The value broadcast for the current round; set by `bind_uplink_control`.
     """
 
     chains: ClassVar[bool] = True
@@ -34,10 +39,16 @@ class Steered(Shifted):
 
 
 def bind_uplink_control(uplink: Compressor, control: Tree) -> Compressor:
-    """Return the uplink with the `UplinkControl` from the correction's broadcast, if it needs one.
+    """Return a copy of a `Steered` compressor that holds the value the server broadcast for it.
+
+    Args:
+        uplink: The compressor of uploads. It is returned unchanged unless it is `Steered`, that is,
+            unless its encoding depends on a value from the server.
+        control: What the server broadcast for the gradient correction in this round. The value is
+            taken from the `UplinkControl` in it.
 
     Raises:
-        ValueError: The uplink needs an `UplinkControl`, and the control contains none.
+        ValueError: The compressor needs an `UplinkControl`, and `control` contains none.
     """
     if not isinstance(uplink, Steered):
         return uplink

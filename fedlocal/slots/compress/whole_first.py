@@ -15,7 +15,11 @@ FirstMessage = Literal["compressed", "whole"]
 
 @dataclass(frozen=True)
 class WholeFirstUplink(Shifted):
-    """A shifted uplink that sends v uncompressed while the shift is zero, and then C(v - h)."""
+    """An uplink compressor that sends the first update in full, and then compressed differences.
+
+    The differences are taken from a running estimate of the update direction, the shift. A message
+    counts as the first whenever this estimate is all zeros.
+    """
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Tree, ShiftState]:
         is_first = (state.shift == 0).all()
@@ -39,7 +43,11 @@ class WholeFirstUplink(Shifted):
 
 @dataclass(frozen=True)
 class WholeFirstBroadcast(ShiftedBroadcast):
-    """A shifted downlink that sets a zero shift to v; the full model is then sent instead."""
+    """A downlink compressor that sends the first update in full, and then compressed differences.
+
+    The differences are taken from a running estimate of the update direction, the shift. While this
+    estimate is all zeros, it is set to the exact direction, and clients receive the full model.
+    """
 
     def encode(
         self, v: Tensor, state: ShiftState, noise: Tensor
@@ -53,7 +61,7 @@ class WholeFirstBroadcast(ShiftedBroadcast):
 
 
 def is_first_uncompressed(first_message: str) -> bool:
-    """Return whether the first message is uncompressed; raise ValueError for an unknown value."""
+    """Return True for the setting "whole" and False for "compressed"; else raise ValueError."""
     if first_message not in ("compressed", "whole"):
         raise ValueError(f"first_message must be compressed or whole, got {first_message!r}")
     return first_message == "whole"

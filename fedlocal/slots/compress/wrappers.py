@@ -11,7 +11,11 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 @dataclass(frozen=True)
 class CompressorWrapper(Compressor):
-    """A wrapper that delegates its message, state and noise to another compressor."""
+    """Base class of compressors that wrap another one; subclasses define `encode` and `decode`.
+
+    By default the state, the message format and the count of random numbers are those of the
+    wrapped `compressor`.
+    """
 
     compressor: Compressor
 
@@ -33,7 +37,10 @@ class CompressorWrapper(Compressor):
 
 @dataclass(frozen=True)
 class Contractive(CompressorWrapper):
-    """Scale a compressor by 1 / (1 + omega); this changes only unbiased compressors.
+    """A wrapper that scales an unbiased compressor down, so that its error is below its input.
+
+    Decoded vectors are multiplied by 1 / (1 + omega), where E|C(v) - v|^2 <= omega |v|^2 for the
+    compressor C. Biased compressors are not changed.
 
     With omega >= 1 an unscaled compressor may make v - C(v) larger than v, as random-k does, which
     sends P / k times a coordinate. Repeatedly sent differences then diverge.
@@ -55,7 +62,11 @@ class Contractive(CompressorWrapper):
 
 
 def decode_scaled(compressor: Compressor, message: Tree, noise: Tensor, size: int) -> Tensor:
-    """Return the decoded vector times 1 / (1 + omega), without a copy if that changes nothing."""
+    """Decode a message to a vector [size], and divide it by 1 + the compressor's relative variance.
+
+    This makes an unbiased compressor contractive. Other compressors report a variance of 0, and
+    their result is not copied. `noise` holds the uniform random numbers used for encoding.
+    """
     scale = 1 / (1 + compressor.variance(size))
     decoded = compressor.decode(message, noise, size)
     is_unchanged = isinstance(scale, float) and scale == 1 and decoded.is_floating_point()

@@ -10,7 +10,10 @@ from fedlocal.vectors.trees import Tree
 
 
 def has_post_step_shift(correction: Correction) -> bool:
-    """Return whether the correction, or one in its chain, moves the model after each step."""
+    """Return whether the correction changes the model directly after each optimizer step.
+
+    For a `Chain` of corrections, the result is True if any of them does.
+    """
     parts = correction.parts if isinstance(correction, Chain) else (correction,)
     return any(isinstance(part, CorrectsAfterStep) for part in parts)
 
@@ -18,7 +21,17 @@ def has_post_step_shift(correction: Correction) -> bool:
 def shift_model(
     correction: Correction, x: Tensor, state: Tree, control: Tree, lr: Tensor
 ) -> Tensor:
-    """Apply each `CorrectsAfterStep` shift in a correction to the model x [P]; return the model."""
+    """Return the model after the corrections that act after an optimizer step, not on its gradient.
+
+    Each `CorrectsAfterStep` correction subtracts `lr` times its correction vector.
+
+    Args:
+        correction: A correction, or a `Chain` of them. Other kinds leave the model unchanged.
+        x: The parameters after the optimizer step, [P].
+        state: The client's state of the correction.
+        control: What the server broadcast for the correction, such as a control variate.
+        lr: Learning rate of the step, [].
+    """
     if isinstance(correction, CorrectsAfterStep):
         return descend(x, correction.compute_shift(state, control), lr)
     if isinstance(correction, Chain):
@@ -28,8 +41,10 @@ def shift_model(
 
 
 def compute_step_lengths(optimizer: InnerOptimiser, correction: Correction, lrs: Tensor) -> Tensor:
-    """Return how far a constant correction of 1 moves the model in each step, [H].
+    """Return the effective learning rate with which a correction acts in each of a round's steps.
 
-    `optimizer` is the client optimizer, and `lrs` are the learning rates of the round, [H].
+    This is the distance by which a constant correction term of 1 moves the model. It equals the
+    steps' learning rates `lrs` if the correction is applied after the optimizer's step; otherwise
+    it includes the amplification by the optimizer's momentum.
     """
     return lrs if has_post_step_shift(correction) else optimizer.effective(lrs)

@@ -217,7 +217,7 @@ def _get_correction_family(correction: Correction) -> type[Correction]:
 
 
 def _join_trees(trees: Any) -> Tree:
-    """Collect one tree per correction in a tuple; return () if no tree has a tensor."""
+    """Return a tuple of the chained corrections' states or messages; () if none has a tensor."""
     joined = tuple(trees)
     return joined if next(leaves(joined), None) is not None else ()
 
@@ -225,7 +225,14 @@ def _join_trees(trees: Any) -> Tree:
 def _apply_correction(
     correction: Correction, grad: Tensor, x: Tensor, state: Tree, view: View
 ) -> tuple[Tensor, Tree]:
-    """Apply one correction to a gradient; return the step direction [P] and the next state."""
+    """Apply one gradient correction; return the corrected gradient [P] and its next state.
+
+    `grad` is the gradient at the parameters x, `state` is the client's state of the correction, and
+    `view` describes the current local step.
+
+    Raises:
+        ValueError: The return type of `correction.correct` contradicts its `updates_state`.
+    """
     corrected = correction.correct(grad, x, state, view)
     updates_state = view_as_base(correction).updates_state
     if isinstance(corrected, tuple) != updates_state:
@@ -239,5 +246,8 @@ def _apply_correction(
 def _compute_corrected_gradient(
     correction: Correction, state: Tree, view: View, point: Tensor
 ) -> Tensor:
-    """Return the gradient at `point` after applying the correction `correction`, [P]."""
+    """Compute the step's mini-batch gradient at the parameters `point`, and apply `correction`.
+
+    `view` supplies the gradient function. Any update of the correction's `state` is discarded.
+    """
     return _apply_correction(correction, view.gradient(point), point, state, view)[0]

@@ -15,7 +15,11 @@ def is_example_weighted(correction: Correction) -> bool:
 
 
 def check_example_weights(correction: Correction, mixing: Mixing, sampling: Sampling) -> None:
-    """Raise ValueError if the correction needs example weights but aggregation uses others."""
+    """Raise ValueError if the correction weights clients by example count, but the server does not.
+
+    Such a correction needs `mixing` to be a plain mean weighted by examples or batch size, and a
+    `sampling` that does not reweight clients by their selection probabilities.
+    """
     if not is_example_weighted(correction):
         return
     reweighs = resolve_member(type(sampling), "chances") is not Sampling.chances

@@ -46,9 +46,10 @@ class SharpnessAware(Correction):
 
 @dataclass(frozen=True)
 class AdaptivelySharpnessAware(SharpnessAware):
-    """Adaptive SAM (ASAM): e = rho T^2 g / |T g|, so that large weights are perturbed more.
+    """Adaptive sharpness-aware minimization (ASAM), which perturbs large weights more.
 
-    T is |w| + eta for the weights of a layer, and 1 for its biases.
+    Each step uses the gradient at x + e, where e = rho T^2 g / |T g| and g is the gradient at x.
+    The elementwise scale T is |w| + eta for the weights w of a layer, and 1 for its biases.
 
     Reference: Kwon, Kim, Park, Choi. ASAM. 2021. https://arxiv.org/abs/2102.11600
 
@@ -92,9 +93,10 @@ def check_rho(rho: float) -> None:
 
 
 def compute_perturbed_gradient(view: View, x: Tensor, perturbation: Tensor) -> Tensor:
-    """Return the gradient at x + `perturbation`, [P].
+    """Return the mini-batch gradient [P] at x + `perturbation`, for sharpness-aware minimization.
 
-    Only the weight decay of `perturbation` is included, because the optimizer adds that of x.
+    `view` supplies the gradient function and the weight decay. The result includes
+    `weight_decay * perturbation`; the optimizer later adds the remaining `weight_decay * x`.
     """
     return add_weight_decay(view.gradient(x + perturbation), perturbation, view.weight_decay)
 

@@ -42,7 +42,9 @@ class WeightDecay(Correction):
 
 
 def with_decay(weight_decay: float, *parts: Correction) -> Correction:
-    """Chain weight decay and the corrections; without decay, return a single one unchanged.
+    """Return a correction that adds weight decay to the gradient and then applies `parts`.
+
+    The result is a `Chain`, unless it would contain only one correction.
 
     Args:
         weight_decay: Factor of the L2 term that is added to the gradient; 0 adds no term.

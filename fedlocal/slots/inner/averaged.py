@@ -13,13 +13,13 @@ from fedlocal.vectors.trees import Tree
 
 
 class IterateState(NamedTuple):
-    """State of `WeightedIterate`.
+    """A client's running weighted average of its models over all local steps (`WeightedIterate`).
 
     Attributes:
         inner: State of the wrapped optimizer.
-        mean: sum_t w_t x_t / sum_t w_t, [P]; x_0 before the first step.
-        weight: S_t, the sum of w_t, [].
-        taken: t, number of steps so far, [].
+        mean: Weighted mean of the models before each step so far, [P]; at first the initial model.
+        weight: Sum of the weights in that mean, [].
+        taken: Number of steps so far, [].
     """
 
     inner: Tree

@@ -30,13 +30,14 @@ class DesyncedState(NamedTuple):
 
 @dataclass(frozen=True)
 class Desynced(OptimizerWrapper, ReadsSums):
-    """A wrapper that keeps the optimizer state and averages each state tensor every n rounds.
+    """A client optimizer wrapper that averages each state tensor across clients every n rounds.
 
     In such a round the tensor is uploaded with the update, and its mean is sent with the next
-    broadcast. All other messages carry a flag instead of the tensor.
+    broadcast. In other rounds it stays on the client, and messages only flag it as absent.
 
     Attributes:
-        every: The period n of each tensor in the wrapped optimizer's state, from left to right.
+        every: The interval n, in rounds, for each tensor of the wrapped optimizer's state, in the
+            order of the state's fields.
     """
 
     every: tuple[int, ...]
@@ -101,9 +102,9 @@ class Desynced(OptimizerWrapper, ReadsSums):
 
 
 def get_sync_periods(optimizer: InnerOptimiser) -> tuple[int, ...]:
-    """Return the averaging interval, in rounds, of each tensor of an optimizer's state.
+    """Return, for each optimizer state tensor, the rounds between its averagings across clients.
 
-    The result is () for an optimizer whose report is sent in every round.
+    The result is () unless the optimizer is or wraps a `Desynced`, which sets such intervals.
     """
     if isinstance(optimizer, Desynced):
         return optimizer.every

@@ -15,10 +15,11 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 @dataclass(frozen=True)
 class LARS(Buffered):
-    """Momentum SGD with a gradient scaled per layer by trust |w| / (|g| + weight_decay |w| + eps).
+    """Layer-wise adaptive rate scaling (LARS): momentum SGD with a step scaled for each layer.
 
-    d = g + weight_decay w, scaled by the layer's ratio; v <- momentum v + d; x <- x - lr v. If
-    |w| or |g| is 0 the ratio is 1. The paper has lr inside v, which is the same until lr changes.
+    A layer with weights w and gradient g has the ratio trust |w| / (|g| + weight_decay |w| + eps),
+    or 1 if |w| or |g| is 0. Then v <- momentum v + ratio (g + weight_decay w), and w <- w - lr v.
+    The paper has lr inside v, which is the same until lr changes.
 
     Reference: You, Gitman, Ginsburg. Large Batch Training of Convolutional Networks. 2017.
     https://arxiv.org/abs/1708.03888

@@ -115,7 +115,14 @@ class CosineRate(Rate):
 
 @dataclass(frozen=True)
 class LinearRate(Rate):
-    """A linear decay from `lr` to `last`, with the attributes and the timing of `CosineRate`.
+    """A learning rate that decays linearly from `lr` to `last` over `rounds` rounds.
+
+    Attributes:
+        lr: Initial learning rate.
+        rounds: Number of rounds until the end of the decay; later rounds keep the last rate.
+        last: Learning rate that the decay approaches, between 0 and `lr`.
+        by_round: Whether all steps of a round use the learning rate of the round's first step.
+        after: Number of local steps before the decay begins.
 
     >>> LinearRate(0.1, rounds=2).at(round_index=1, first_step=2, steps=2)
     array([0.05 , 0.025])
@@ -138,7 +145,10 @@ class LinearRate(Rate):
 
 
 def find_decay_end(optimizer: InnerOptimiser) -> float:
-    """Return the round at which an optimizer's learning rate has decayed; infinity for never."""
+    """Return the round in which an optimizer's cosine or linear learning rate decay ends.
+
+    The result is infinity if the optimizer has no such schedule.
+    """
     decays = (part for part in walk_fields(optimizer) if isinstance(part, CosineRate | LinearRate))
     return min((decay.rounds for decay in decays), default=np.inf)
 
@@ -156,7 +166,10 @@ def _check_decay_schedule(schedule: CosineRate | LinearRate, name: str) -> None:
 def _measure_progress(
     schedule: CosineRate | LinearRate, round_index: int, first_step: int, steps: int
 ) -> NDArray[np.float64]:
-    """Return the share of the decay that precedes each step of a round, in [0, 1), [steps]."""
+    """Return the completed fraction of a learning rate decay, in [0, 1), at each step of a round.
+
+    The round has `steps` local steps, and `first_step` local steps were taken before it.
+    """
     rounds_per_step = 1 if schedule.by_round else 1 / steps
     step_indices = _list_step_indices(steps, schedule.by_round)
     elapsed_rounds = round_index + rounds_per_step * step_indices
@@ -198,7 +211,8 @@ class InverseTimeRate(Rate):
 def stich_rate(strong_convexity: float, shift: float, by_round: bool = False) -> InverseTimeRate:
     """Return Stich's schedule eta_t = 4 / (mu (a + t)) for local SGD on strongly convex losses.
 
-    The theorem requires a shift a > max(16 kappa, H).
+    t counts local steps. The paper's convergence theorem requires a > max(16 kappa, H), where kappa
+    is the condition number of the loss and H the number of local steps per round.
 
     Args:
         strong_convexity: The strong convexity constant mu of the loss, > 0.
@@ -251,5 +265,8 @@ class WarmupRate(Rate):
 
 
 def _list_step_indices(steps: int, by_round: bool) -> NDArray[np.float64]:
-    """Return each step's index within its round, [steps]; all zeros if `by_round`."""
+    """Return the step offsets 0, ..., steps - 1 at which a schedule is evaluated within a round.
+
+    With `by_round` all offsets are 0, which keeps the learning rate constant during the round.
+    """
     return np.zeros(steps) if by_round else np.arange(steps, dtype=np.float64)

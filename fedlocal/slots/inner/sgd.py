@@ -125,7 +125,10 @@ def check_momentum(name: str, value: float) -> None:
 
 
 def check_nesterov(name: str, momentum: float, nesterov: object) -> None:
-    """Raise ValueError unless nesterov is a bool; warn if it is set with a momentum of 0."""
+    """Raise ValueError unless nesterov is a bool; warn if it is set with a momentum of 0.
+
+    `name` is what the warning calls the momentum setting.
+    """
     if not isinstance(nesterov, bool):
         raise ValueError(f"nesterov must be True or False, got {nesterov!r}")
     if nesterov and momentum == 0:

@@ -34,10 +34,11 @@ CombineOrder = Literal["adapt_then_combine", "combine_then_adapt"]
 
 
 class AuxiliaryModels(NamedTuple):
-    """State of `Cooperative`.
+    """The server's state in cooperative SGD: extra models that belong to no client.
 
     Attributes:
-        models: Auxiliary variables z^1 ... z^v, which take no gradient steps, [v, P].
+        models: The v auxiliary models, [v, P]. They are averaged with the clients' models but take
+            no gradient steps, like the center variable of elastic averaging.
     """
 
     models: Tensor
@@ -45,11 +46,14 @@ class AuxiliaryModels(NamedTuple):
 
 @dataclass(frozen=True)
 class Cooperative(OwnModels):
-    """Mixing by a matrix: X <- (X - lr G) W^T over the K clients' models and v auxiliary ones.
+    """Cooperative SGD: each node's model becomes a weighted average of its neighbors' models.
 
-    Each client has its own row of `anchor`, the model from which it starts a round. Neighbors do
-    not hold that row, so a message counts as a whole model. A lossy uplink is therefore not
-    supported; use `CompressedGossip` for compression.
+    The nodes are the K clients and v auxiliary models, which take no gradient steps. With models X,
+    gradients G and the graph's mixing matrix W, the update is X <- (X - lr G) W^T.
+
+    Each client starts a round from its own model. Neighbors do not hold that model, so a message
+    counts as a whole model. A lossy uplink is therefore not supported; use `CompressedGossip` for
+    compression.
 
     Attributes:
         graph: Graph of K + v nodes; the last v are the auxiliary variables.
@@ -115,15 +119,19 @@ class Cooperative(OwnModels):
 
 
 def _stack_node_models(client_models: Tensor, state: AuxiliaryModels) -> Tensor:
-    """Return the models of all nodes, [K + v, P]; without auxiliary ones no copy is needed."""
+    """Return the K clients' models followed by the server's v auxiliary models, [K + v, P].
+
+    Without auxiliary models, `client_models` itself is returned.
+    """
     return torch.cat([client_models, state.models]) if len(state.models) else client_models
 
 
 def _check_equal_influence(graph: Graph, num_nodes: int, num_clients: int) -> None:
-    """Raise ValueError unless all clients have equal weight in the limit of repeated mixing.
+    """Raise ValueError unless repeated averaging over the graph weights all clients equally.
 
-    Mixing preserves influence @ X, where influence @ W = influence. Columns that sum to 1 give
-    all nodes the same influence; only other matrices need a computation of O(n^3) time.
+    The first `num_clients` nodes are clients, and the others are auxiliary models. The nodes'
+    weights in the limit are the vector p with p @ W = p, for the mixing matrix W. They are equal if
+    the columns of W sum to 1; only other matrices need a computation of cubic time.
     """
     turns = range(graph.rounds(num_nodes))
     if all(

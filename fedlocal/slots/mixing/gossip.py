@@ -42,7 +42,8 @@ class GossipClientState(NamedTuple):
 
     Attributes:
         own: x_i, the client's model after its last local steps, [P].
-        public_copy: x-hat_i, the neighbors' copy of x_i, [P].
+        public_copy: x-hat_i, the approximation of x_i that the neighbors have built from the
+            client's compressed messages, [P].
     """
 
     own: Tensor
@@ -50,10 +51,11 @@ class GossipClientState(NamedTuple):
 
 
 class PublicCopies(NamedTuple):
-    """State of `CompressedGossip`.
+    """The state of `CompressedGossip`: each client's model as its neighbors know it.
 
     Attributes:
-        public_copies: x-hat_i, the neighbors' copy of the model, for every node, [K, P].
+        public_copies: For each of the K clients, the approximation x-hat_i of its model, which is
+            the sum of its decoded messages so far, [K, P].
     """
 
     public_copies: Tensor
@@ -61,9 +63,11 @@ class PublicCopies(NamedTuple):
 
 @dataclass(frozen=True)
 class CompressedGossip(OwnModels, SendsStartModel):
-    """Gossip with compressed messages, which update the neighbors' public copy of each model.
+    """Gossip averaging with compressed messages, as in CHOCO-SGD.
 
-    The copies x-hat start at 0, and x_i <- x_i + gamma sum_j w_ij (x-hat_j - x-hat_i).
+    The neighbors of client i hold an approximation x-hat_i of its model x_i, the public copy, which
+    starts at 0. The client sends the compressed difference x_i - x-hat_i, which is added to the
+    copy. With the graph's weights w_ij, then x_i <- x_i + gamma sum_j w_ij (x-hat_j - x-hat_i).
 
     Attributes:
         graph: Communication graph, the same in every round.
@@ -100,7 +104,8 @@ class CompressedGossip(OwnModels, SendsStartModel):
         return replace(self, step=step)
 
     def describe(self, num_clients: int) -> str:
-        return f"{describe(self.graph, num_clients)}, gossip step {self._compute_gamma(num_clients):.3g}"
+        graph_text = describe(self.graph, num_clients)
+        return f"{graph_text}, gossip step {self._compute_gamma(num_clients):.3g}"
 
     def links(self, round_index: int, num_clients: int) -> "Links":
         return build_adjacency(self.graph, round_index, num_clients)
@@ -152,12 +157,18 @@ class CompressedGossip(OwnModels, SendsStartModel):
 def resolve_gossip_step(
     step: GossipStep, rule: type[SafeStep], compressor: Compressor
 ) -> float | SafeStep:
-    """Return a numeric gossip step unchanged, or `rule(compressor)` if the step is "theory"."""
+    """Turn the setting `gossip_step` into a step size, or into an object that computes one.
+
+    A number is returned unchanged. "theory" gives `rule(compressor)`, which later derives a
+    provably convergent step size from the graph and the compressor's error bound.
+    """
     return rule(compressor) if step == "theory" else step
 
 
 def build_gossip_compressor(compressor: Compressor) -> Contractive:
-    """Return the compressor in the contractive form that gossip uses.
+    """Wrap a compressor so that its expected error is smaller than its input, as gossip requires.
+
+    The wrapper scales the output of an unbiased compressor down, and changes no other.
 
     Raises:
         ValueError: The compressor has error feedback, which would add an error twice.

@@ -19,14 +19,15 @@ GossipStep = float | Literal["theory"]
 
 @dataclass(frozen=True)
 class SafeStep(ABC):
-    """A rule for a gossip step size that guarantees convergence for a graph and a compressor.
+    """Base class of formulas for a step size with which compressed gossip provably converges.
 
-    The theorems hold for the worst case. In practice steps a thousand times as large are stable and
-    mix far better, so the papers' experiments tune it.
+    The step size sets how far a model moves toward its neighbors, and depends on the graph and the
+    compressor. The formulas cover the worst case. In practice steps a thousand times as large are
+    stable and mix far better, so the papers' experiments tune the step size.
 
     Attributes:
         compressor: Compressor of the messages.
-        size: P, the number of scalars; set by `bind`.
+        size: Length P of the parameter vector; set by `bind`.
     """
 
     compressor: Compressor

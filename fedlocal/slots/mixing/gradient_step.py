@@ -16,7 +16,10 @@ from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
 @dataclass(frozen=True)
 class GradientStep(Mixing, ReadsSums):
-    """One optimizer step along the gradient of the cohort's combined batch, clipped as a whole.
+    """Data-parallel aggregation: the server takes one optimizer step on the clients' mean gradient.
+
+    Clients upload gradients instead of model updates. Their weighted mean is the gradient of all
+    their mini-batches together. Any gradient clipping applies to this mean, and not to each client.
 
     Attributes:
         optimiser: The optimizer. The server keeps its state, and it uses the learning rate of the
@@ -51,7 +54,7 @@ class GradientStep(Mixing, ReadsSums):
 
 @dataclass(frozen=True)
 class PooledGradientStep(GradientStep, ReadsSums):
-    """One optimizer step along an estimate of the gradient over the examples of all clients.
+    """Aggregation by one server optimizer step on a gradient estimate for all clients' pooled data.
 
     A client's gradient is weighted by its number of training examples, whatever its batch size.
     """

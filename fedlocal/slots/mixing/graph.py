@@ -2,8 +2,8 @@
 
 `as_graph` lists the ways to specify a graph. `check_graph` and `spectral_gap` examine a graph's
 mixing matrices, in which row i holds the weights with which node i averages its model and the
-models that it receives. `compute_gossip_update` applies these matrices to models. Time and memory grow with the
-number of links; where a function needs [K, K] numbers, it says so.
+models that it receives. `compute_gossip_update` applies these matrices to models. Time and memory
+grow with the number of links; where a function needs [K, K] numbers, it says so.
 """
 
 from collections.abc import Callable, Sequence
@@ -71,7 +71,7 @@ GraphLike = str | Path | Sequence[Sequence[float]] | Matrix | Graph | Any
 
 
 def as_graph(graph: GraphLike) -> Graph:
-    """Return the graph of a name, a matrix or a graph of networkx.
+    """Convert a topology name, a matrix, a file or a networkx graph to a communication `Graph`.
 
     Args:
         graph: One of these.
@@ -107,7 +107,11 @@ def as_graph(graph: GraphLike) -> Graph:
 
 
 def _build_graph_from_matrix(matrix: Any) -> Given:
-    """Return the graph of a matrix; an adjacency matrix is weighted like a networkx graph."""
+    """Build a communication graph from a mixing matrix, a stack of them, or an adjacency matrix.
+
+    A single symmetric matrix of zeros and ones counts as an adjacency matrix and gets Metropolis
+    weights, unless its rows already sum to 1.
+    """
     graph = Given.of(matrix)
     links = np.array(graph.entries[0])
     is_adjacency = np.isin(links, (0, 1)).all() and (links == links.T).all()
@@ -127,16 +131,21 @@ def get_sparse_matrix(graph: Graph, round_index: int, num_clients: int) -> "csr_
 
 
 def _get_grid_shape(graph: Graph, num_clients: int) -> tuple[int, ...] | None:
-    """Return the shape of the grid on which the weights are shift-invariant, or None."""
+    """Return the side lengths of the periodic grid that the graph's nodes form; None if none.
+
+    On such a grid, as in a ring, torus or hypercube, the mixing weight of two nodes depends only on
+    their offset. The eigenvalues can then be computed by an FFT.
+    """
     return view_as_base(graph).grid(num_clients)
 
 
 def compute_gossip_update(
     graph: Graph, round_index: int, models: Tensor, step: float = 1.0
 ) -> Tensor:
-    """Return the change of the models X [n, P] in one gossip round, step (W - I) X.
+    """Return the change of the nodes' models X [n, P] in one gossip round, `step * (W - I) @ X`.
 
-    Computing the change directly avoids the loss of digits to cancellation that W X has.
+    W is the graph's mixing matrix in that round. Computing the change directly avoids the loss of
+    digits from subtracting X from W @ X.
     """
     from scipy.sparse import eye_array
 
@@ -317,7 +326,11 @@ def _has_unit_sums(matrix: Matrix, axis: int) -> bool:
 
 
 def _parse_graph_name(text: str) -> Graph:
-    """Build the graph of a name and its settings, separated by colons."""
+    """Build a communication graph from a text such as "ring:uniform" or "erdos_renyi:0.3:1".
+
+    Raises:
+        ValueError: The topology name is unknown, or a setting after a colon is invalid.
+    """
     name, *settings = text.split(":")
     if name not in GRAPH_BUILDERS:
         raise ValueError(
