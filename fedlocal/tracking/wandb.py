@@ -158,7 +158,7 @@ def close_run(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
     tracker._history.close(exit_code=0 if summary is not None else 1)
 
 
-def _choose_run_id(folder: Path, sweep: str | None, resumed: int) -> str | None:
+def _choose_run_id(folder: Path, sweep: str | None, completed_rounds: int) -> str | None:
     """Return the W&B run id to use for a training run, or None to let W&B generate one.
 
     A resumed run normally keeps its saved id. A W&B sweep agent sets one `WANDB_RUN_ID` for a whole
@@ -168,10 +168,10 @@ def _choose_run_id(folder: Path, sweep: str | None, resumed: int) -> str | None:
     Args:
         folder: The run's output folder.
         sweep: Name of the fedlocal sweep to which the run belongs, if any.
-        resumed: Number of rounds completed before a resume; 0 for a new run.
+        completed_rounds: Number of rounds completed before a resume; 0 for a new run.
     """
     agent_id = os.environ.get("WANDB_RUN_ID")
-    saved_id = load_run_id(folder, "wandb") if resumed else None
+    saved_id = load_run_id(folder, "wandb") if completed_rounds else None
     if not agent_id or (saved_id and saved_id.startswith(f"{agent_id}-")):
         return saved_id
     if sweep is None or folder.parts[-2:] == (Path(sweep).name, "0"):

@@ -70,18 +70,18 @@ def sync_folder(folder: Path) -> None:
             os.close(descriptor)
 
 
-def apply_umask(drafts: Path) -> None:
+def apply_umask(folder: Path) -> None:
     """Give all files under a temporary folder the default permissions of a newly created file.
 
     Libraries such as safetensors write through a temporary file, and so leave a result that only
     its owner may read. The folder must be private to the caller.
     """
     # Reading the umask would change it for all threads, and would miss a folder's default ACL.
-    probe = drafts / f"{DRAFT_PREFIX}mode"
+    probe = folder / f"{DRAFT_PREFIX}mode"
     probe.touch()
     mode = probe.stat().st_mode
     probe.unlink()
-    for path in drafts.rglob("*"):
+    for path in folder.rglob("*"):
         # File systems without permissions show one mode for all files, and may refuse chmod.
         if path.is_file() and not path.is_symlink() and path.stat().st_mode != mode:
             path.chmod(S_IMODE(mode))

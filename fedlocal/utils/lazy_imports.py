@@ -8,7 +8,7 @@ from typing import Any
 
 
 def create_lazy_exports(
-    package: str, homes: Mapping[str, str]
+    package: str, submodules: Mapping[str, str]
 ) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
     """Return the module-level `__getattr__` and `__dir__` for a package with lazy imports.
 
@@ -17,18 +17,18 @@ def create_lazy_exports(
 
     Args:
         package: The package's `__name__`.
-        homes: Maps each public name to the submodule that defines it.
+        submodules: Maps each public name to the submodule that defines it.
     """
 
     def import_attribute(name: str) -> Any:
-        if name not in homes:
+        if name not in submodules:
             if name.islower() and _has_subpackage(package, name):
                 return import_module(f"{package}.{name}")
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return getattr(import_module(f"{package}.{homes[name]}"), name)
+        return getattr(import_module(f"{package}.{submodules[name]}"), name)
 
     def list_names() -> list[str]:
-        return sorted({*vars(sys.modules[package]), *homes})
+        return sorted({*vars(sys.modules[package]), *submodules})
 
     return import_attribute, list_names
 

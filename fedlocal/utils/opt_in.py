@@ -5,7 +5,7 @@ from typing import TypeVar
 Hook = TypeVar("Hook")
 
 
-def find_opted_in_class(value: object, method: str, hook: type[Hook]) -> type[Hook] | None:
+def find_opted_in_class(value: object, method: str, mixin: type[Hook]) -> type[Hook] | None:
     """Return the class that implements an object's method, if that class directly inherits a mixin.
 
     A class lists a mixin such as `ReadsSums` among its bases to promise something about its own
@@ -15,11 +15,11 @@ def find_opted_in_class(value: object, method: str, hook: type[Hook]) -> type[Ho
     Args:
         value: The object to inspect.
         method: Name of the method.
-        hook: The mixin class.
+        mixin: The mixin class.
 
     Returns:
         The first class in the object's method resolution order that defines the method, or None if
-        `hook` is not one of that class's direct bases.
+        `mixin` is not one of that class's direct bases.
     """
     owner = next((kind for kind in type(value).__mro__ if method in vars(kind)), object)
-    return owner if hook in owner.__bases__ else None  # type: ignore[return-value]
+    return owner if mixin in owner.__bases__ else None  # type: ignore[return-value]

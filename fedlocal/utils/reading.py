@@ -128,14 +128,14 @@ def _describe_oversized_file(path: Path, advice: str = "") -> str:
 
 
 @contextmanager
-def explain_parse_errors(path: Path, content: str, advice: str = "") -> Iterator[None]:
+def explain_parse_errors(path: Path, format_name: str, advice: str = "") -> Iterator[None]:
     """Convert any exception raised while parsing a file to a one-line `FileRefused`.
 
     Libraries document few of the exceptions that damaged files cause in them.
 
     Args:
         path: The file.
-        content: The expected format, for the message.
+        format_name: The expected format, for the message.
         advice: The likely fix, for the message. A Git LFS pointer at or in `path` replaces it.
 
     Raises:
@@ -157,12 +157,12 @@ def explain_parse_errors(path: Path, content: str, advice: str = "") -> Iterator
         if isinstance(error, RecursionError):
             reason = "it is nested too deeply; check its brackets"
         fix = f"; {advice}" if advice else ""
-        raise FileRefused(f"cannot read {path} as {content} ({reason}){fix}") from error
+        raise FileRefused(f"cannot read {path} as {format_name} ({reason}){fix}") from error
 
 
 def check_unpacked_size(
     path: Path,
-    size: int,
+    unpacked_bytes: int,
     advice: str,
     min_limit: int = SMALL_ARRAY_BYTES,
     times: int = MAX_EXPANSION_RATIO,
@@ -171,19 +171,19 @@ def check_unpacked_size(
 
     Args:
         path: The file.
-        size: Bytes that the unpacked content takes in memory.
+        unpacked_bytes: Bytes that the unpacked content takes in memory.
         advice: End of the error message, which tells the user how to load a legitimate file.
         min_limit: Unpacked size in bytes that is always allowed, however small the file is.
         times: Largest allowed ratio of unpacked size to file size, above `min_limit`.
 
     Raises:
-        FileRefused: `size` exceeds both limits.
+        FileRefused: `unpacked_bytes` exceeds both limits.
     """
     packed = path.stat().st_size
-    if size > max(min_limit, times * packed):
+    if unpacked_bytes > max(min_limit, times * packed):
         raise FileRefused(
-            f"{path}: {packed} bytes that take {size / 1e9:.2g} GB or more of memory, over"
-            f" {times} times as much; {advice}"
+            f"{path}: {packed} bytes that take {unpacked_bytes / 1e9:.2g} GB or more of memory,"
+            f" over {times} times as much; {advice}"
         )
 
 

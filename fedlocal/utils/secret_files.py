@@ -65,13 +65,13 @@ def protect_seed_files(folder: Path, names: Iterable[str] = FILES_WITH_SEED) -> 
                     path.chmod(0o700 if path.is_dir() else OWNER_ONLY_MODE)
 
 
-def inherit_file_mode(*records: Path) -> int | None:
+def inherit_file_mode(*paths: Path) -> int | None:
     """Return the permissions for a new file that must be as protected as the given existing files.
 
     The result is 0o600 (owner only) if any of the files has that mode, as in a differentially
     private run. Otherwise it is None, which stands for the default permissions.
     """
-    modes = (S_IMODE(path.stat().st_mode) for path in records if path.exists())
+    modes = (S_IMODE(path.stat().st_mode) for path in paths if path.exists())
     return OWNER_ONLY_MODE if OWNER_ONLY_MODE in modes else None
 
 

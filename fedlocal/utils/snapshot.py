@@ -105,14 +105,14 @@ class Snapshot:
             self._track_value(value, f"{path}.{name}", levels)
 
 
-def _track_contents(value: Any, path: str, largest: int) -> _ChangeTracker | None:
+def _track_contents(value: Any, path: str, max_elements: int) -> _ChangeTracker | None:
     """Record the state of a container, array or random generator, to detect and undo changes.
 
     Args:
         value: The object to watch.
         path: Attribute path under which a change is reported, such as "self.history".
-        largest: Maximum number of elements to copy. Of a larger value only a sample is compared,
-            and its changes cannot be undone.
+        max_elements: Maximum number of elements to copy. Of a larger value only a sample is
+            compared, and its changes cannot be undone.
 
     Returns:
         The functions that detect and undo a change, or None if the type is not supported.
@@ -125,10 +125,10 @@ def _track_contents(value: Any, path: str, largest: int) -> _ChangeTracker | Non
         return _ChangeTracker(lambda: "" if same(before, read()) else path, lambda: write(before))
 
     if isinstance(value, Tensor | np.ndarray):
-        return _track_array(value, path, largest)
-    if isinstance(value, dict | list | deque | set) and len(value) > largest:
+        return _track_array(value, path, max_elements)
+    if isinstance(value, dict | list | deque | set) and len(value) > max_elements:
         items = value.values() if isinstance(value, dict) else value
-        return record(lambda: (len(value), *islice(items, largest)), lambda _: None, _is_same)
+        return record(lambda: (len(value), *islice(items, max_elements)), lambda _: None, _is_same)
     if isinstance(value, dict):
         refill = partial(_refill_container, value, value.update)
         return record(lambda: dict(value), refill, lambda a, b: not _list_changed_keys(a, b))
@@ -150,25 +150,25 @@ def _track_contents(value: Any, path: str, largest: int) -> _ChangeTracker | Non
     return None
 
 
-def _track_array(array: Any, path: str, largest: int) -> _ChangeTracker:
+def _track_array(array: Any, path: str, max_elements: int) -> _ChangeTracker:
     """Copy an array's values, and return the functions that detect and undo later changes to it.
 
     Args:
         array: A tensor or NumPy array. Sparse, meta and nested tensors never report a change.
         path: Attribute path under which a change is reported, such as "self.weights".
-        largest: Maximum number of elements to copy. Of a larger array only an evenly spaced sample
-            is compared, and its changes cannot be undone.
+        max_elements: Maximum number of elements to copy. Of a larger array only an evenly spaced
+            sample is compared, and its changes cannot be undone.
     """
     is_tensor = isinstance(array, Tensor)
     if is_tensor and (array.layout != torch.strided or array.is_meta or array.is_nested):
         return _ChangeTracker(lambda: "", lambda: None)
-    is_whole = prod(array.shape) <= largest
+    is_whole = prod(array.shape) <= max_elements
 
     def read() -> Any:
         values = array.detach() if is_tensor else array
         if is_whole:
             return values
-        per_axis = largest ** (1 / sum(n > 1 for n in values.shape))
+        per_axis = max_elements ** (1 / sum(n > 1 for n in values.shape))
         return values[tuple(slice(None, None, ceil(n / per_axis)) for n in values.shape)]
 
     before = read().clone() if is_tensor else read().copy()

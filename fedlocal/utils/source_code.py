@@ -15,13 +15,13 @@ from fedlocal.utils.version import __version__
 FEDLOCAL_PACKAGES = ("fedlocal", "strategies", "partitions")
 
 
-def hash_sources(place: Path) -> Iterator[tuple[str, str]]:
+def hash_sources(root: Path) -> Iterator[tuple[str, str]]:
     """Yield (relative path, SHA-256 digest) for one file, or for each .py file under a folder.
 
-    The paths are relative to the parent of `place`.
+    The paths are relative to the parent of `root`.
     """
-    for path in sorted(place.rglob("*.py")) if place.is_dir() else [place]:
-        name = path.relative_to(place.parent).as_posix()
+    for path in sorted(root.rglob("*.py")) if root.is_dir() else [root]:
+        name = path.relative_to(root.parent).as_posix()
         yield name, hashlib.sha256(path.read_bytes()).hexdigest()
 
 
@@ -49,7 +49,7 @@ def identify_code() -> str:
     return f"{__version__}+{hashlib.sha256(described.encode()).hexdigest()[:12]}"
 
 
-def strip_digest(code: str) -> str:
+def strip_digest(version: str) -> str:
     """Remove the "+HASH" suffix, which identifies the source code, from a fedlocal version string.
 
     Versions before 0.6 stored no such suffix, and are returned unchanged.
@@ -57,7 +57,7 @@ def strip_digest(code: str) -> str:
     >>> strip_digest("0.6.0+3f2a9c41d07e"), strip_digest("0.4.0")
     ('0.6.0', '0.4.0')
     """
-    return code.partition("+")[0]
+    return version.partition("+")[0]
 
 
 def list_edited_files() -> set[str]:
@@ -73,26 +73,26 @@ def list_edited_files() -> set[str]:
     return {entry[3:] for entry in status.split("\0") if entry.endswith(".py")}
 
 
-def is_fedlocal_project(home: Path) -> bool:
+def is_fedlocal_project(folder: Path) -> bool:
     """Return whether the folder has a pyproject.toml whose project name is "fedlocal".
 
     This tells fedlocal's own source tree from a user's project into which it was installed.
     """
     try:
-        settings = tomllib.loads((home / "pyproject.toml").read_text(encoding="utf-8"))
+        settings = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
     return settings.get("project", {}).get("name") == "fedlocal"
 
 
-def run_git(home: Path, *arguments: str) -> str:
-    """Run git with these arguments in the repository root `home`, and return its standard output.
+def run_git(folder: Path, *arguments: str) -> str:
+    """Run git with these arguments in the repository root `folder`, and return its standard output.
 
     Failures are not raised. The result is "" if git is missing or the folder is not a repository.
     """
     # `--git-dir` keeps git from using the repository of a parent folder.
     command = ["git", "--git-dir=.git", "--no-optional-locks", *arguments]
     try:
-        return os.fsdecode(subprocess.run(command, cwd=home, capture_output=True).stdout)
+        return os.fsdecode(subprocess.run(command, cwd=folder, capture_output=True).stdout)
     except OSError:
         return ""

@@ -22,14 +22,16 @@ class Encoding(NamedTuple):
     name: str
 
 
-def find_encoding(start: bytes, given: str | None = None, zeros_are_text: bool = False) -> Encoding:
+def find_encoding(
+    first_bytes: bytes, given: str | None = None, zeros_are_text: bool = False
+) -> Encoding:
     r"""Detect a text file's encoding, and the length of its byte order mark, from its first bytes.
 
     A byte order mark takes precedence, followed by `given`. Without either, the encoding is UTF-16
     if there are many zero bytes, and otherwise UTF-8.
 
     Args:
-        start: The content of the file, or at least its first `SAMPLE_BYTES`.
+        first_bytes: The content of the file, or at least its first `SAMPLE_BYTES`.
         given: The encoding that the user has named.
         zeros_are_text: Whether the text may hold the character U+0000. Zero bytes then indicate
             neither UTF-32 nor UTF-16 without a mark.
@@ -38,10 +40,10 @@ def find_encoding(start: bytes, given: str | None = None, zeros_are_text: bool =
     (Encoding(mark=2, name='utf-16-le'), Encoding(mark=0, name='utf-16-be'))
     """
     for mark, name in _BYTE_ORDER_MARKS.items():
-        if start.startswith(mark) and not (zeros_are_text and 0 in mark):
+        if first_bytes.startswith(mark) and not (zeros_are_text and 0 in mark):
             return Encoding(len(mark), name)
     # Every second byte of Latin text in UTF-16 is zero. A crash may leave zeros at the end.
-    sample = start[:SAMPLE_BYTES].rstrip(b"\0")
+    sample = first_bytes[:SAMPLE_BYTES].rstrip(b"\0")
     even = sample[::2].count(0)
     odd = sample[1::2].count(0)
     if given or zeros_are_text or max(even, odd) <= len(sample) / 8:

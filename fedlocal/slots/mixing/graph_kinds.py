@@ -105,13 +105,13 @@ class Linked(Graph):
 
 # Cached: every round needs a matrix, and some take longer to build than to apply.
 @lru_cache(maxsize=16)
-def _build_mixing_matrix(graph: Linked, turn: int, num_clients: int) -> "csr_array":
+def _build_mixing_matrix(graph: Linked, cycle_index: int, num_clients: int) -> "csr_array":
     """Build and cache a graph's sparse matrix of gossip weights for one round.
 
-    A time-varying graph repeats a fixed sequence of matrices. `turn` is the index in that sequence,
-    and is 0 for a static graph.
+    A time-varying graph repeats a fixed sequence of matrices. `cycle_index` is the index in that
+    sequence, and is 0 for a static graph.
     """
-    return view_as_base(graph).weighed(turn, num_clients)
+    return view_as_base(graph).weighed(cycle_index, num_clients)
 
 
 @dataclass(frozen=True)

@@ -73,13 +73,13 @@ class OnClients(OwnModels, RunsOnClients):
 
 
 def place_gossip_rule(
-    strategy: Strategy, client_form: type[OnClients], on_clients: bool
+    strategy: Strategy, client_class: type[OnClients], on_clients: bool
 ) -> Strategy:
     """Return a strategy whose gossip algorithm runs on the clients or on the server, as asked.
 
     Args:
         strategy: A strategy in which the server computes the gossip step for all clients.
-        client_form: The class that implements the same gossip algorithm on the clients.
+        client_class: The class that implements the same gossip algorithm on the clients.
         on_clients: True replaces the strategy's `mixing` and `uplink` with the client-side
             implementation. False returns the strategy unchanged.
     """
@@ -88,5 +88,5 @@ def place_gossip_rule(
     if not on_clients:
         return strategy
     assert isinstance(strategy.mixing, OnGraph)
-    mixing = client_form(strategy.mixing)
+    mixing = client_class(strategy.mixing)
     return replace(strategy, mixing=mixing, uplink=mixing.build_uplink())

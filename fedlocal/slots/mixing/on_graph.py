@@ -84,15 +84,15 @@ class EncodedOnGraph(OnGraph, EncodesMessages):
     """
 
 
-def check_static_graph(graph: Graph, num_clients: int, strategy: str) -> None:
+def check_static_graph(graph: Graph, num_clients: int, strategy_name: str) -> None:
     """Raise ValueError if the communication graph changes from round to round.
 
-    `strategy` is the name of the algorithm that needs a static graph, for the error message.
+    `strategy_name` is the name of the algorithm that needs a static graph, for the error message.
     """
     if graph.rounds(num_clients) > 1:
         raise ValueError(
-            f"graph={graph} changes from round to round, and {strategy} builds on the messages of"
-            " the round before; use a constant graph"
+            f"graph={graph} changes from round to round, and {strategy_name} builds on the"
+            " messages of the round before; use a constant graph"
         )
 
 
@@ -104,12 +104,12 @@ def recover_direction(change: Tensor, lr: Tensor) -> Tensor:
     return torch.where(lr > 0, -change / lr, 0.0)
 
 
-def check_gossip_step(step: float) -> None:
+def check_gossip_step(step_size: float) -> None:
     """Raise ValueError unless the step size of gossip averaging is in (0, 1]."""
-    check_number("gossip_step", step)
-    if not 0 < step <= 1:
+    check_number("gossip_step", step_size)
+    if not 0 < step_size <= 1:
         raise ValueError(
-            f"gossip_step must be in (0, 1], got {step}; fewer bits need a smaller step"
+            f"gossip_step must be in (0, 1], got {step_size}; fewer bits need a smaller step"
         )
 
 

@@ -184,9 +184,7 @@ def find_unreachable_pair(links: "csr_array") -> tuple[int, int] | None:
     return None
 
 
-def compute_mixing_weights(
-    links: "csr_array", weighing: WeightScheme = "metropolis"
-) -> "csr_array":
+def compute_mixing_weights(links: "csr_array", scheme: WeightScheme = "metropolis") -> "csr_array":
     """Return the gossip averaging weights W [n, n] for a graph with the adjacency matrix `links`.
 
     W[i, j] is the weight that node i gives to the model of node j. With "metropolis", an edge gets
@@ -202,7 +200,7 @@ def compute_mixing_weights(
 
     senders, receivers = links.nonzero()
     degree = links.sum(1)
-    if weighing == "uniform":
+    if scheme == "uniform":
         degree = np.full_like(degree, degree.max())
     link_degrees = degree[senders]
     if (links != links.T).nnz == 0:

@@ -69,26 +69,26 @@ class Importance(Choice, IgnoresSeconds):
         return norms
 
 
-def optimize_probabilities(weighted_norms: FloatArray, size: int) -> FloatArray:
+def optimize_probabilities(weighted_norms: FloatArray, cohort_size: int) -> FloatArray:
     """Return the client selection probabilities [K] that minimize the aggregate's variance.
 
     They are proportional to `weighted_norms`, but capped at 1.
 
     Args:
         weighted_norms: Aggregation weight times update norm of each client, [K].
-        size: Expected cohort size, which is the sum of the probabilities.
+        cohort_size: Expected cohort size, which is the sum of the probabilities.
 
     >>> optimize_probabilities(np.array([10.0, 1.0, 2.0, 3.0]), 2).round(3)
     array([1.   , 0.167, 0.333, 0.5  ])
     """
     nonzero = np.count_nonzero(weighted_norms)
-    if nonzero < max(size, 1):
+    if nonzero < max(cohort_size, 1):
         # Clients with zero updates share the places that the others leave.
-        share = (size - nonzero) / (len(weighted_norms) - nonzero)
+        share = (cohort_size - nonzero) / (len(weighted_norms) - nonzero)
         return np.where(weighted_norms > 0, 1.0, share)
     ascending = np.sort(weighted_norms)
     sums = ascending.cumsum()
-    remaining = size - np.arange(len(weighted_norms))[::-1]
+    remaining = cohort_size - np.arange(len(weighted_norms))[::-1]
     # The clients with the largest updates get probability 1; the others share the remainder.
     last = np.flatnonzero((remaining > 0) & (remaining * ascending <= sums))[-1]
     return np.minimum(remaining[last] * weighted_norms / sums[last], 1.0)
