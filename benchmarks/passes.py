@@ -31,7 +31,7 @@ PASSES: dict[str, tuple[str, Case, dict[str, Any]]] = {
     "_functionalize_in_place_ops": ("graph_passes", CASES["resnet18_bn"]._replace(rounds=6), {}),
     "use_matmul_convolutions": ("backends", CASES["resnet18_bn"]._replace(rounds=6), {}),
     "use_winograd_convolutions": ("backends", CASES["resnet18_gn"]._replace(rounds=6), {}),
-    "update_in_blocks": ("backends", LARGE, {}),
+    "use_blockwise_updates": ("backends", LARGE, {}),
     "enable_in_place_updates": ("backends", LARGE, {}),
     "reuse_temporaries": ("backends", CASES["scaffold_100"]._replace(rounds=12), {}),
 }

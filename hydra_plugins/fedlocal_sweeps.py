@@ -155,7 +155,7 @@ class GridSweeper(BasicSweeper):
 
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """Expand a sweep into job batches: add baselines, drop duplicates and assign folders."""
-        from fedlocal.cli.sweep_jobs import assign_job_folders, list_kept_overrides
+        from fedlocal.cli.sweep_jobs import assign_job_folders, list_overrides_exempt_from_rounding
         from fedlocal.cli.sweep_keys import KeyRouter
         from fedlocal.cli.sweep_ranges import round_ranges
         from fedlocal.cli.sweep_size import check_sweep_size
@@ -171,7 +171,7 @@ class GridSweeper(BasicSweeper):
         sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)
         folder = Path(self.config.hydra.sweep.dir)
         is_numbered = sweep["subdir"] == "${hydra.job.num}"
-        kept_overrides = list_kept_overrides(folder, is_numbered)
+        kept_overrides = list_overrides_exempt_from_rounding(folder, is_numbered)
         jobs = route_custom_targets(round_ranges(jobs, overrides, kept_overrides))
         cli_keys = {one.get_key_element() for one in overrides[len(self.params) :]}
         router = KeyRouter(

@@ -38,7 +38,7 @@ from fedlocal.slots.mixing.on_graph import (
     check_gossip_step,
     check_static_graph,
     draw_shared_uniforms,
-    recover_direction,
+    recover_gradient,
 )
 from fedlocal.slots.mixing.per_client_controls import PerClient
 from fedlocal.slots.period import period_of
@@ -129,7 +129,7 @@ class CompressedTracking(EncodedOnGraph):
         t = info.round_index
         size = self.compressor.noise_size(models.shape[1])
         noise = draw_shared_uniforms((2, len(models), size), info, models)
-        trackers = recover_direction(changes, info.lr) + state.correction
+        trackers = recover_gradient(changes, info.lr) + state.correction
         move = (
             compute_gossip_update(self.graph, t, state.models.values, self.step)
             - info.lr * trackers
@@ -217,7 +217,7 @@ class TrackingOnClients(OnClients):
         return PerClient(state.correction)
 
     def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
-        tracker = recover_direction(local.trained - local.start, local.lr) + local.control.value
+        tracker = recover_gradient(local.trained - local.start, local.lr) + local.control.value
         model = local.start + (local.incoming - local.lr * tracker)
         return torch.stack([model, tracker]), NodeMemory(model)
 

@@ -34,7 +34,11 @@ from torch import Tensor
 
 from fedlocal.slots import Compressor, Correction, Field, Guarantee, Rate, ReadsSums, Round, View
 from fedlocal.slots.compress import QSGD, OptionalField
-from fedlocal.slots.compress.shifted import ShiftState, check_optional_fraction, require_unbiased
+from fedlocal.slots.compress.shifted import (
+    ShiftState,
+    check_optional_fraction,
+    unwrap_unbiased_compressor,
+)
 from fedlocal.slots.compress.steered import Steered, UplinkControl
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
@@ -178,7 +182,7 @@ def marina(
         "marina", "diana supports momentum", momentum=momentum, nesterov=nesterov
     )
     check_optional_fraction("probability", probability)
-    link = FullOrCompressed(require_unbiased("marina", uplink), 1.0)
+    link = FullOrCompressed(unwrap_unbiased_compressor("marina", uplink), 1.0)
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),
         period=ConstantPeriod(1),

@@ -104,7 +104,7 @@ class ModuloGossip(EncodedOnGraph):
             offset = draw_shared_uniforms(models.shape[1:], info, models)
         sent = torch.floor(models * (levels / span) + offset).remainder(levels) * (span / levels)
         move = changes.clone()
-        for i, (nodes, weights) in enumerate(_list_neighbors(self.graph, info, models)):
+        for i, (nodes, weights) in enumerate(_iter_neighbors(self.graph, info, models)):
             own = models[i]
             # Each neighbor's decoded model (x-hat) minus the model of client i.
             read = _apply_centered_modulo(sent[nodes] - own, span)
@@ -175,7 +175,7 @@ class ModuloOnClients(OnClients):
         levels = 2**self.rule.bits
         sent = received[clients.argsort()]
         replies = torch.empty_like(anchor)
-        for i, (nodes, weights) in enumerate(_list_neighbors(self.graph, info, sent)):
+        for i, (nodes, weights) in enumerate(_iter_neighbors(self.graph, info, sent)):
             differences = _apply_centered_modulo(sent[nodes] - sent[i], levels)
             replies[i] = self.rule.step * self.rule.span / levels * (weights @ differences)
             # The server cannot see a difference beyond the range, so it warns earlier.
@@ -188,7 +188,7 @@ class ModuloOnClients(OnClients):
         return replies - anchor, state
 
 
-def _list_neighbors(graph: Graph, info: Round, rows: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+def _iter_neighbors(graph: Graph, info: Round, rows: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield, for each client in order, its neighbors' ids and their gossip weights in this round.
 
     Each pair is a row of the sparse mixing matrix, so it may include the client itself.

@@ -25,10 +25,10 @@ PACKAGES = ("fedlocal", "partitions", "strategies")
 ISSUED_WARNINGS = set[str]()
 
 
-def present_name(legacy_name: str) -> str | None:
+def find_current_name(legacy_name: str) -> str | None:
     """Return the current dotted name of a renamed module or object; None if it is unchanged.
 
-    >>> present_name("fedlocal.compress.sparse"), present_name("fedlocal.clock.together")
+    >>> find_current_name("fedlocal.compress.sparse"), find_current_name("fedlocal.clock.together")
     ('fedlocal.slots.compress.sparse', 'fedlocal.rounds.clock.combined_seconds')
     """
     if legacy_name in NAMES:
@@ -38,13 +38,13 @@ def present_name(legacy_name: str) -> str | None:
         if current_module := MODULES.get(".".join(parts[:length])):
             moved = ".".join([current_module, *parts[length:]])
             # A file may have moved again inside a folder that was moved before.
-            return (current_module not in PACKAGES and present_name(moved)) or moved
+            return (current_module not in PACKAGES and find_current_name(moved)) or moved
     return None
 
 
 # Current modules that legacy names are added to.
 MODULES_WITH_ALIASES = {
-    *(module for name in NAMES if not present_name(module := name.rpartition(".")[0])),
+    *(module for name in NAMES if not find_current_name(module := name.rpartition(".")[0])),
     *(name.rpartition(".")[0] for name in MEMBERS),
     *(name.rsplit(".", 2)[0] for name in ARGUMENTS),
 }
@@ -70,7 +70,7 @@ class LegacyNameFinder(MetaPathFinder):
             if spec and isinstance(spec.loader, SourceFileLoader):
                 spec.loader = AliasAddingLoader(spec.loader.name, spec.loader.path)
             return spec
-        current_name = present_name(name)
+        current_name = find_current_name(name)
         current_spec = None if current_name is None else _find_module_spec(current_name)
         if current_spec is None:
             return None
@@ -168,20 +168,20 @@ def _make_module_getattr(
         legacy_name = f"{module}.{name}"
         if original_getattr is not None and legacy_name not in NAMES:
             return original_getattr(name)
-        if name == "__all__" and (current_name := present_name(module)):
+        if name == "__all__" and (current_name := find_current_name(module)):
             return _list_public_names(module, current_name)
-        if name == "__file__" and (current_name := present_name(module)):
+        if name == "__file__" and (current_name := find_current_name(module)):
             # `inspect` reads this of all modules, also in the middle of an import of torch.
             path = Path(__file__).parents[2].joinpath(*current_name.split("."))
             return str(path / "__init__.py" if path.is_dir() else path.with_suffix(".py"))
         if (
-            not (current_name := present_name(legacy_name))
+            not (current_name := find_current_name(legacy_name))
             or (value := _import_object(current_name)) is None
         ):
             raise AttributeError(f"module {module!r} has no attribute {name!r}", name=name)
         if not name.startswith("__"):
             changed = legacy_name if legacy_name in NAMES else module
-            _warn_renamed(changed, present_name(changed))
+            _warn_renamed(changed, find_current_name(changed))
         return value
 
     return get

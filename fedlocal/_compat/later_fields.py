@@ -104,7 +104,7 @@ def share_later_fields(instance: Any) -> Any:
     return shared
 
 
-def list_restored_fields(root: Any) -> list[str]:
+def list_fields_ignored_in_0_6(root: Any) -> list[str]:
     """List the fields of users' subclasses whose values release 0.6 ignored, but that apply now.
 
     This tells whether a resumed run may compute differently than before. Such a field was added to

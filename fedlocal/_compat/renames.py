@@ -316,7 +316,7 @@ NAMES = {
     "fedlocal.compress.remembers": "fedlocal.slots.compress.has_error_feedback",
     "fedlocal.course.Course": "fedlocal.rounds.progress.Progress",
     "fedlocal.course.run": "fedlocal.runs.slot_trainer.run_to_completion",
-    "fedlocal.data.examples.placed": "fedlocal.data.examples.place_examples",
+    "fedlocal.data.examples.placed": "fedlocal.data.examples.convert_like_training_data",
     "fedlocal.data.files.read_text": "fedlocal.utils.reading.read_text",
     "fedlocal.data.loaders.nodes.local_files.load_local": (
         "fedlocal.data.loaders.nodes.local_files.load_local_tensors"

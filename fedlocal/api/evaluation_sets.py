@@ -7,7 +7,11 @@ from torch import Tensor
 from fedlocal.api.run_data import RunData
 from fedlocal.data.arrays import place_like
 from fedlocal.data.clients import Clients
-from fedlocal.data.examples import check_single_test_set, convert_examples, place_examples
+from fedlocal.data.examples import (
+    check_single_test_set,
+    convert_examples,
+    convert_like_training_data,
+)
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import Source
@@ -111,7 +115,9 @@ def _place_client_test(held_out: HeldOut, clients: Clients, built: BuiltObjectiv
     if held_out.x is clients.x and clients.here is not None:
         # The examples are on other machines.
         return held_out._replace(x=objective.x, y=objective.y)
-    x, y = place_examples(held_out.x, held_out.y, objective.x, objective.y, "client_test")
+    x, y = convert_like_training_data(
+        held_out.x, held_out.y, objective.x, objective.y, "client_test"
+    )
     check_test_set(built, x, y, "client_test")
     return held_out._replace(x=x, y=y)
 
@@ -130,6 +136,8 @@ def _place_set(dataset: Any, clients: Clients, built: BuiltObjective, name: str)
     x = built.objective.x
     y = built.objective.y
     check_single_test_set(dataset, x, name)
-    inputs, targets = place_examples(*convert_examples(dataset, name, clients.pixels), x, y, name)
+    inputs, targets = convert_like_training_data(
+        *convert_examples(dataset, name, clients.pixels), x, y, name
+    )
     check_test_set(built, inputs, targets, name)
     return Examples(inputs, targets)

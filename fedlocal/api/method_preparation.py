@@ -146,7 +146,7 @@ def prepare_method(
             augment=augment,
             dense=_resolve_dense_targets(augment, source, loss),
         ),
-        train=_select_train_set(
+        train=_select_train_loss_examples(
             clients, attack=protocol.attack, source=source, evaluate=evaluate, seed=seed
         ),
         test=sets.get("test"),
@@ -177,7 +177,9 @@ def prepare_method(
     sim.faults.share(len(clients))
     check_clock(sim.clock, len(clients))
     sim = bind_fitted_clock(sim)
-    return _resolve_goal(apply_data_attack(sim), observation.checkpoint or Checkpointing())
+    return _resolve_monitored_metrics(
+        apply_data_attack(sim), observation.checkpoint or Checkpointing()
+    )
 
 
 def _check_accumulation(sim: MethodSimulation) -> None:
@@ -279,7 +281,7 @@ def _resolve_dense_targets(augment: Augment, source: Source, loss: Any) -> Dense
     return detect_dense_targets(augment, images.shape[1:], targets, loss)
 
 
-def _select_train_set(
+def _select_train_loss_examples(
     clients: Clients, attack: Attack | None, source: Source, evaluate: Evaluate, seed: int
 ) -> ExampleSet | None:
     """Return the examples for measuring the training loss; None if clients are remote.
@@ -293,7 +295,9 @@ def _select_train_set(
     return ExampleSet(source, select_train_rows(evaluate, rows, seed))
 
 
-def _resolve_goal(sim: MethodSimulation, checkpoint: Checkpointing) -> MethodSimulation:
+def _resolve_monitored_metrics(
+    sim: MethodSimulation, checkpoint: Checkpointing
+) -> MethodSimulation:
     """Return the run with the metrics that it monitors for stopping and for its best round.
 
     The stopping goal gets its default metric if it names none. The best round is chosen by

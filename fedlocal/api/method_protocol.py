@@ -24,7 +24,7 @@ from fedlocal.slots.correction import decay_of
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import ConstantPeriod
-from fedlocal.slots.strategy import Strategy, check_links
+from fedlocal.slots.strategy import Strategy, check_compressor_formats
 from fedlocal.utils.checks import check_types
 from fedlocal.utils.run_warnings import warn
 
@@ -108,7 +108,7 @@ def create_update_link(
     if protocol.uplink == Identity() and not is_update_attack(protocol.attack):
         return None
     link = UpdateLink.from_model(protocol.uplink, model, like, seed)
-    check_links(_compose_fedavg(protocol).bind(link.spec), link.start)
+    check_compressor_formats(_compose_fedavg(protocol).bind(link.spec), link.start)
     return link
 
 

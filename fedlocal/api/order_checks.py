@@ -43,7 +43,7 @@ def adapt_to_real_arrivals(sim: AnySimulation) -> AnySimulation:
         raise ValueError(f"{key} does not support {obstacle}")
     if isinstance(sim.clock, StoredClock):
         return _limit_rounds(sim, sim.clock)
-    _check_watched_columns(sim)
+    _reject_monitored_client_metrics(sim)
     return sim
 
 
@@ -70,7 +70,7 @@ def _list_unsupported_features(sim: Simulation) -> Iterator[str]:
             yield f"{type(component).__name__}, whose state the server sends with the model"
 
 
-def _check_watched_columns(sim: Simulation) -> None:
+def _reject_monitored_client_metrics(sim: Simulation) -> None:
     """Raise ValueError if a run with `runtime.arrivals=real` monitors a `client_*` metric.
 
     The clients of such a run evaluate only the final model. Their metrics therefore cannot decide

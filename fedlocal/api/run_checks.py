@@ -27,7 +27,7 @@ log = get_logger(__name__)
 Run = TypeVar("Run", bound=AnySimulation)
 
 
-def check_run(sim: Simulation) -> None:
+def check_strategy_compatibility(sim: Simulation) -> None:
     """Raise ValueError if the strategy conflicts with the model, the loss or other settings.
 
     The checks cover the averaging of buffers, losses that take a `LossContext`, and aggregation on

@@ -153,16 +153,16 @@ def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) ->
     With `needs_pairs`, it produces (x, y) tensors where possible, even if the hooks of a user's
     `Method` would read the batches.
     """
-    method = None if needs_pairs else algorithm.strategy
+    strategy = None if needs_pairs else algorithm.strategy
     return DatasetOpener(
         stream=problem.stream,
         workers=problem.workers,
         seed=algorithm.seed,
         pixels=problem.clients.pixels if isinstance(problem.clients, Clients) else None,
         has_forward=problem.forward is not None,
-        has_hooks=isinstance(method, Method) and overrides_hook(method, "train", "evaluate"),
+        has_hooks=isinstance(strategy, Method) and overrides_hook(strategy, "train", "evaluate"),
         is_single=max(list_batch_sizes(algorithm.batch_size)) == 1,
-        is_eager=isinstance(method, Method),
+        is_eager=isinstance(strategy, Method),
     )
 
 

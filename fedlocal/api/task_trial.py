@@ -31,12 +31,12 @@ from fedlocal.objective.checks.rowwise_check import SMALL_BATCH
 from fedlocal.objective.checks.set_sample import (
     DatasetSample,
     ModelFailure,
-    count_logits,
+    count_logits_per_example,
     probe_outputs,
-    sample_dataset,
+    sample_outputs_and_targets,
     select_batch_rows,
 )
-from fedlocal.objective.checks.target_checks import check_known_targets
+from fedlocal.objective.checks.target_checks import check_targets_for_known_loss
 from fedlocal.objective.checks.trial_memory import (
     compute_forward_trial_limit,
     raise_if_out_of_memory,
@@ -225,12 +225,14 @@ class _Trial:
         """Return sample outputs and targets of a dataset; None if only custom hooks can run it."""
         is_guess = self.has_hooks and self.task.forward is None
         try:
-            sample = sample_dataset(self.task, self.model, self.sets[name], self.size, self.limit)
+            sample = sample_outputs_and_targets(
+                self.task, self.model, self.sets[name], self.size, self.limit
+            )
         except ModelFailure as error:
             if is_guess:
                 return None
             raise _prefix_error_with_set(name, error) from error.__cause__
-        count = count_logits(
+        count = count_logits_per_example(
             self.task, self.model, self.sets[name], self.size, self.limit, sample.output
         )
         self.logit_count = max(self.logit_count, count)
@@ -304,7 +306,7 @@ class _Trial:
         loss = drop_context_argument(loss)
         output = widen_to_float32(sample.output)
         try:
-            check_known_targets(loss, output, sample.targets)
+            check_targets_for_known_loss(loss, output, sample.targets)
             DryRun(self.model, loss, source.x, source.y).compute_loss(sample.output, sample.first)
             check_loss_broadcasting(loss, sample.output[:SMALL_BATCH], sample.first[:SMALL_BATCH])
         except ValueError as error:
@@ -323,7 +325,7 @@ class _Trial:
         # The checks of these two losses depend on more than the classes.
         is_fitted = isinstance(loss, NLL) or getattr(loss, "class_weights", None) is not None
         is_checked = are_collated and has_known_weights(loss) and not (is_fitted or self.has_hooks)
-        return partial(check_known_targets, loss) if is_checked else None
+        return partial(check_targets_for_known_loss, loss) if is_checked else None
 
 
 def _choose_binary_float_loss(train: DatasetSample) -> Loss | None:

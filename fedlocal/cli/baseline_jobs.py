@@ -117,7 +117,9 @@ class _BaselineMatcher:
             return overrides
         self._note_differences(job_training, is_tuned)
         if conditions := [
-            key for key in _list_conditions(baseline_training.cfg) if key not in explicit_keys
+            key
+            for key in _list_federated_conditions(baseline_training.cfg)
+            if key not in explicit_keys
         ]:
             self.messages[
                 f"the baseline {name} also runs with the {', '.join(conditions)} that a config"
@@ -215,7 +217,7 @@ def _list_shared_overrides(job: Job, training: TrainingSetup | None) -> list[str
     return [one for one in job if is_shared(override_key(one))]
 
 
-def _list_conditions(cfg: DictConfig) -> list[str]:
+def _list_federated_conditions(cfg: DictConfig) -> list[str]:
     """Return the names of the federated conditions, such as `attack`, that a config turns on.
 
     The others are faults, privacy, availability, deadlines, compression and partial participation.

@@ -56,7 +56,7 @@ def _fit_or_check_clock(options: argparse.Namespace) -> None:
     and the predicted time of each run are printed.
     """
     # These import torch, which --help need not wait for.
-    from fedlocal.report.analysis.clock_fit import fit_clock, measure_run, predict_round_seconds
+    from fedlocal.report.analysis.clock_fit import fit_clock, predict_round_seconds, read_run_timing
     from fedlocal.rounds.clock.fitted import read_clock, write_clock
 
     for folder in options.folders:
@@ -67,7 +67,7 @@ def _fit_or_check_clock(options: argparse.Namespace) -> None:
     runs = []
     for finished in read_runs(options.folders):
         with _prefix_errors_with_run(finished.label):
-            runs.append(measure_run(finished))
+            runs.append(read_run_timing(finished))
     if options.check:
         bandwidth = options.bandwidth and parse_bandwidth(options.bandwidth)
         clock = read_clock(options.check, cast(float | None, bandwidth))

@@ -142,7 +142,7 @@ def record_failed_job(
         file.write(f"{code} in {line}\n")
 
 
-def is_unreported_failure(record: logging.LogRecord) -> bool:
+def should_keep_optuna_record(record: logging.LogRecord) -> bool:
     """Return whether to keep a log record of Hydra's Optuna sweeper; this is a logging filter.
 
     It drops only the complaint that a job returned None, since fedlocal has already reported that

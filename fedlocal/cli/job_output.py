@@ -94,7 +94,7 @@ def print_result(
         show_rounds(
             history, names=DisplayNames(time_kind="measured") if is_measured else DEFAULT_NAMES
         )
-        if isinstance(job.simulation, Simulation) and (executor := job.simulation.cohort.about):
+        if isinstance(job.simulation, Simulation) and (executor := job.simulation.runner.about):
             print(explain_execution(executor))
         _print_goal(job.simulation.goal, history)
         if PUBLISHED in description:

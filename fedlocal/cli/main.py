@@ -15,10 +15,10 @@ from yaml import YAMLError
 
 from fedlocal.cli.failures import (
     collect_exit_codes,
-    is_unreported_failure,
     print_notice,
     remove_unused_folder,
     report_user_error,
+    should_keep_optuna_record,
 )
 from fedlocal.cli.hydra_job import add_import_path, prepare_guarded_job
 from fedlocal.cli.lazy_help import allow_lazy_help
@@ -66,7 +66,7 @@ def main() -> None:
     command_line = sys.argv[1:]
     SweepReport.folder = None
     COMMAND_WARNINGS.clear()
-    logging.getLogger(OPTUNA_LOGGER).addFilter(is_unreported_failure)
+    logging.getLogger(OPTUNA_LOGGER).addFilter(should_keep_optuna_record)
 
     @hydra.main(version_base="1.3", config_path="pkg://fedlocal.conf", config_name="config")
     def app(cfg: DictConfig) -> float | None:

@@ -33,13 +33,13 @@ class SweepConf(Callback):
             given: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
             if not any(one.startswith(STORED_CONF_PREFIX) for one in given):
                 config.hydra.overrides.hydra.append(STORED_CONF_PREFIX + quote_for_hydra(path))
-            _restore_grid(config)
+            _reload_sweep_config(config)
         except Exception as error:
             # Hydra would only warn, and start the jobs.
             sys.exit(report_user_error(error))
 
 
-def _restore_grid(config: DictConfig) -> None:
+def _reload_sweep_config(config: DictConfig) -> None:
     """Reload a sweep's settings from the snapshot of conf/ that was saved when it began.
 
     This replaces, in `config` itself, the swept values (`hydra.sweeper.params`) and all settings

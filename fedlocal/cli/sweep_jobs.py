@@ -105,7 +105,7 @@ def assign_job_folders(jobs: Sequence[Job], sweep: Path, compose: Composer) -> F
     return FolderAssignment(job_by_folder, lines)
 
 
-def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
+def list_overrides_exempt_from_rounding(sweep: Path, is_numbered: bool) -> Iterator[str]:
     """Yield the overrides of a sweep's existing runs that must not be rounded when it resumes.
 
     Values of `range(...)` are normally corrected, such as 0.30000000000000004 to 0.3. That must not
@@ -210,7 +210,7 @@ def _match_jobs_to_folders(
         if index in origins
         and (
             (*job,) in _list_rounding_variants(stored_overrides[index])
-            or _has_resolved_overrides(job, origins[index], compose)
+            or _matches_run_given_client_count(job, origins[index], compose)
         )
     }
     for ignores_length in (False, True):
@@ -233,7 +233,7 @@ def _match_jobs_to_folders(
     return folder_by_job
 
 
-def _has_resolved_overrides(job: Job, run: Origin, compose: Composer) -> bool:
+def _matches_run_given_client_count(job: Job, run: Origin, compose: Composer) -> bool:
     """Return whether a sweep job that uses `${K}` has the same overrides as an existing run.
 
     This is for jobs whose number of clients `K` is unknown until the data are loaded, so the run's

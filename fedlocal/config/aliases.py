@@ -21,7 +21,7 @@ from fedlocal.utils.spelling import (
     ACCEPTED_ALIASES,
     ALIAS_PATTERN,
     STORED_SPELLINGS,
-    describe_clash,
+    describe_spelling_clash,
     to_stored_spelling,
 )
 
@@ -92,7 +92,7 @@ class Aliases:
         stored = [*map(self._resolve_key, keys)]
         for key, other in zip(keys, stored, strict=True):
             if key != other and other in keys:
-                raise ValueError(describe_clash(key, other))
+                raise ValueError(describe_spelling_clash(key, other))
         return stored
 
     def _resolve_key(self, key: str) -> str:

@@ -113,7 +113,9 @@ def apply_client_optimizer(
     original = unwrap_optimizer(strategy.inner)
     if isinstance(original, SGD):
         return _replace_sgd(cfg, strategy, choice, make_strategy)
-    return _replace_optimizer(strategy, _convert_adamw(cfg, strategy.inner, choice))
+    return _replace_optimizer(
+        strategy, _convert_adam_to_chosen_optimizer(cfg, strategy.inner, choice)
+    )
 
 
 def _is_baseline(cfg: DictConfig) -> bool:
@@ -206,7 +208,7 @@ def _build_adamw_replacement(cfg: DictConfig, original: InnerOptimiser) -> Inner
     )
 
 
-def _convert_adamw(
+def _convert_adam_to_chosen_optimizer(
     cfg: DictConfig, inner: InnerOptimiser, make_optimizer: OptimizerFactory
 ) -> Buffered:
     """Build the SGD, Adam or AdamW that the user chose in place of a strategy's Adam or AdamW.

@@ -166,7 +166,7 @@ def build_loss(cfg: DictConfig, dataset: Dataset) -> Loss | None:
         return None if is_unknown else _choose_default_loss(dataset)
     loss = instantiate_loss(cfg.loss)
     _check_loss_signature(cfg.loss._target_, loss)
-    _check_loss(loss, dataset)
+    _check_loss_fits_labels(loss, dataset)
     return loss
 
 
@@ -205,7 +205,7 @@ def _check_loss_signature(path: str, loss: Any) -> None:
         ) from error
 
 
-def _check_loss(loss: Any, dataset: Dataset) -> None:
+def _check_loss_fits_labels(loss: Any, dataset: Dataset) -> None:
     """Raise ValueError if a built-in loss cannot be used with the dataset's labels.
 
     Binary cross-entropy needs two classes, and balanced class weights need all labels on one

@@ -200,7 +200,7 @@ def _load_and_split_dataset(
     return dataset
 
 
-def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
+def build_dataset_conversion_flags(cfg: DictConfig) -> dict[str, bool]:
     """Return the flags with which `as_dataset` converts the result of a user's dataset loader.
 
     The flags say whether the batch size is 1, whether a forward function and a loss are configured,
@@ -241,7 +241,7 @@ def _bind_loader(
     generic_options = select_generic_options(group)
     options = {key: generic_options[key] for key in ("stream", "workers") if key in generic_options}
     if has_data_function(group):
-        options |= select_opening_options(cfg)
+        options |= build_dataset_conversion_flags(cfg)
     arguments = deepcopy(group)
     with open_dict(arguments):
         for key in (VALIDATION_FRACTION_KEY, *generic_options):

@@ -15,7 +15,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.config.named_clients import assume_client_count
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.user_modules import (
-    get_import_states,
+    get_import_rng_states,
     list_libraries,
     restore_modules,
     track_imports,
@@ -164,7 +164,7 @@ class DataFunction:
             if not any(self._target.startswith(f"{name}.") for name in unloaded):
                 raise
             locate_target("dataset", self._target)
-            set_global_states({**rng_states, **get_import_states(self._target)})
+            set_global_states({**rng_states, **get_import_rng_states(self._target)})
             return str(error)
         return ""
 

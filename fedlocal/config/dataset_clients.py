@@ -15,7 +15,7 @@ def build_clients(dataset: Dataset, partition: Partition) -> Clients:
     """
     local_ids = dataset.here
     if local_ids is not None:
-        _check_owners(dataset, partition)
+        _check_examples_stay_local(dataset, partition)
         local_ids = tuple(local_ids)
     names = _list_client_names(dataset, partition)
     return Clients(
@@ -47,7 +47,7 @@ def _list_client_names(dataset: Dataset, partition: Partition) -> tuple[str, ...
     return tuple(", ".join(names[owner] for owner in each) for each in owners)
 
 
-def _check_owners(dataset: Dataset, partition: Partition) -> None:
+def _check_examples_stay_local(dataset: Dataset, partition: Partition) -> None:
     """Raise ValueError unless each client of the partition gets only examples with its own id.
 
     This applies to deployments, where each client's examples stay on its own machine.

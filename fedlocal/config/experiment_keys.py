@@ -15,7 +15,7 @@ from fedlocal.config.replaced_options import (
     delete_key,
     has_key,
     has_other_target,
-    is_accepted,
+    is_accepted_by_target,
     is_set_by_override,
     map_keys_to_files,
     select_unused_keys,
@@ -94,7 +94,9 @@ def _list_refused_keys(
     This covers recipes (experiment files that reproduce a paper) among the merged YAML `files`. A
     key is left out if one of the `overrides` sets it or another setting refers to it.
     """
-    refused = [key for key in _list_replaced_keys(cfg, files) if not is_accepted(cfg, key)]
+    refused = [
+        key for key in _list_replaced_keys(cfg, files) if not is_accepted_by_target(cfg, key)
+    ]
     yield from select_unused_keys(cfg, refused, overrides)
 
 

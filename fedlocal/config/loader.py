@@ -109,7 +109,7 @@ class Loader(ConfigLoaderImpl):
             return repo.get_group_options("strategy")
 
         def compose_protocol(given: tuple[str, ...]) -> DictConfig:
-            given = (*given, *_select_sources(overrides))
+            given = (*given, *_select_search_path_overrides(overrides))
             if given not in self._protocols:
                 self._protocols[given] = compose_per_strategy(load, given, list_strategies)
                 # A protocol replaces no target, so its files need not be read.
@@ -159,7 +159,7 @@ class Loader(ConfigLoaderImpl):
         compute = super().compute_defaults_list
 
         def check(experiment: str) -> None:
-            alone = [f"experiment={experiment}", *_select_sources(overrides)]
+            alone = [f"experiment={experiment}", *_select_search_path_overrides(overrides)]
             compute(config_name, alone, RunMode.MULTIRUN)
 
         return self._files.drop_unused_choices(compose, check)
@@ -267,7 +267,7 @@ class Loader(ConfigLoaderImpl):
         return parsed, repo
 
 
-def _select_sources(overrides: list[str]) -> list[str]:
+def _select_search_path_overrides(overrides: list[str]) -> list[str]:
     """Return the overrides that say where config files are found, such as `hydra.searchpath`."""
     return [one for one in overrides if "hydra.searchpath=" in one or STORED_CONF_PREFIX in one]
 

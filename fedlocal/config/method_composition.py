@@ -55,7 +55,7 @@ def compose_per_strategy(
         overrides, unresolved.get(PER_STRATEGY, {}), list_strategies()
     )
     if is_sweep:
-        return _record_typed_overrides(cfg, overrides)
+        return _record_command_line_overrides(cfg, overrides)
     strategy = cfg.hydra.runtime.choices.get("strategy")
     for setting in filter(None, map(parse_strategy_setting, overrides)):
         if setting.strategy != strategy:
@@ -79,10 +79,10 @@ def compose_per_strategy(
         record_dropped_keys(cfg, map(override_key, missing))
     with open_dict(cfg):
         cfg.pop(PER_STRATEGY, None)
-    return _record_typed_overrides(cfg, selected, recipe_overrides)
+    return _record_command_line_overrides(cfg, selected, recipe_overrides)
 
 
-def _record_typed_overrides(
+def _record_command_line_overrides(
     cfg: DictConfig, overrides: Sequence[str], recipe_overrides: Collection[str] = ()
 ) -> DictConfig:
     """Correct `cfg.hydra.overrides.task` to show the user's `per_strategy` overrides; return `cfg`.

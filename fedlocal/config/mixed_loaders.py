@@ -36,7 +36,7 @@ def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
                 f"client {client} gets examples of {len(sets)} sets, but the sampler of"
                 f" {weighted[0].name} has probabilities only for its own; {advice}"
             )
-        first, *others = map(_list_options, sets)
+        first, *others = map(_get_loader_options, sets)
         differing |= {key for other in others for key in first if other[key] != first[key]}
     if differing:
         log.warning(
@@ -47,7 +47,7 @@ def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
         )
 
 
-def _list_options(lazy_set: LazyDataset) -> dict[str, Any]:
+def _get_loader_options(lazy_set: LazyDataset) -> dict[str, Any]:
     """Return a dataset's `collate_fn`, `drop_last` and samples per example and epoch, by name.
 
     These `DataLoader` options should agree between datasets whose examples go to the same client.

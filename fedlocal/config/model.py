@@ -221,7 +221,7 @@ def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module)
         )
 
 
-def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
+def check_initial_weights(cfg: DictConfig, dataset: Dataset) -> None:
     """Warn if the initial weights were trained with other tokens, classes or preprocessing.
 
     Raises:

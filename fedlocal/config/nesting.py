@@ -21,7 +21,7 @@ def check_override_depth(override: str) -> None:
     depth = 0
     for bracket in re.findall(r"[][{}()]", _QUOTED.sub("", value)):
         depth += 1 if bracket in "[{(" else -1
-        _allow_depth(depth, f"the value of {key[:80]}")
+        _ensure_recursion_limit(depth, f"the value of {key[:80]}")
 
 
 def check_yaml_depth(stream: TextIO) -> None:
@@ -39,7 +39,7 @@ def check_yaml_depth(stream: TextIO) -> None:
         depth = 0
         size = 1
         if isinstance(event, yaml.CollectionStartEvent):
-            _allow_depth(len(opened), stream.name)
+            _ensure_recursion_limit(len(opened), stream.name)
             # An alias of a collection inside that collection has no end.
             anchors[event.anchor] = MAX_DEPTH, 0
             opened.append((event.anchor, 1, 1))
@@ -49,7 +49,7 @@ def check_yaml_depth(stream: TextIO) -> None:
             anchors[anchor] = depth, size
         elif isinstance(event, yaml.AliasEvent):
             depth, size = anchors.get(event.anchor, (0, 1))
-            _allow_depth(len(opened) - 1 + depth, stream.name)
+            _ensure_recursion_limit(len(opened) - 1 + depth, stream.name)
             if (aliased := aliased + size) > MAX_ALIASED:
                 raise ValueError(
                     f"{stream.name}: its YAML aliases expand to more than {MAX_ALIASED:,} values,"
@@ -59,7 +59,7 @@ def check_yaml_depth(stream: TextIO) -> None:
         opened[-1] = anchor, max(deepest, depth + 1), total + size
 
 
-def _allow_depth(depth: int, name: str) -> None:
+def _ensure_recursion_limit(depth: int, name: str) -> None:
     """Increase Python's recursion limit for a nesting depth; raise ValueError if too deep.
 
     `name` is the file or override that the error message names.

@@ -132,7 +132,7 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
     except ValueError as error:
         what = "partition" if ties is None else f"partition of {ties.count} groups"
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
-    _check_copies(cfg, dataset)
+    _check_no_copies_across_machines(cfg, dataset)
     check_mixed_loaders(dataset, partition)
     warn_of_ignored_client_ids(cfg, dataset, _is_client_id_scheme(scheme))
     return partition if ties is None else _expand_groups_to_examples(partition, ties)
@@ -143,7 +143,7 @@ def is_split_by_client_id(cfg: DictConfig) -> bool:
     return _is_client_id_scheme(_build_scheme(cfg)[0])
 
 
-def _check_copies(cfg: DictConfig, dataset: Dataset) -> None:
+def _check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
     """Raise ValueError if a deployment is configured to copy examples between clients.
 
     `strategy=ri_sgd` and `partition=redundant` make such copies, but a deployment's examples must

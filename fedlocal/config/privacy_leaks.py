@@ -65,7 +65,7 @@ def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
         if _identify_source(source_dataset) == _identify_source(cfg.dataset):
             description = f"the initial weights, by the run on the same data in {folder}"
             guarantee = guarantee or get_guarantee(summary.get("privacy") or {}) or UNPROTECTED
-        elif _is_from_folder(weights):
+        elif _has_matching_checksum(weights):
             return
     remedy = "weights trained on other data have no privacy cost"
     if guarantee is None:
@@ -74,7 +74,7 @@ def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
         yield PrivacyCost(description, guarantee.epsilon, remedy, guarantee.delta)
 
 
-def _is_from_folder(weights: Path) -> bool:
+def _has_matching_checksum(weights: Path) -> bool:
     """Return whether a weights file passes the check against the run's checksums in its folder.
 
     If so, the run described in that folder wrote the weights. Returns False without checksums.

@@ -54,7 +54,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
     with open_dict(cfg):
         del cfg[PUBLISHED]
     try:
-        _check_keys(block)
+        _check_published_block(block)
         deviations = [*_list_deviations(block.get("deviations", ()), cfg)]
         reasons = [*_list_deviations(block.get("incomparable", ()), cfg)]
         matches = [
@@ -90,7 +90,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
         cfg[PUBLISHED_RECORD_KEY] = record
 
 
-def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
+def record_protocol_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
     """Add overrides to the record in `cfg` of how a run differs from the paper it reproduces.
 
     `overrides` maps each key that was changed after composition to its text "key=value". Keys that
@@ -125,7 +125,7 @@ def complete_published_record(
     return complete | ({"npz_test_examples": num_test_examples} if is_npz else {})
 
 
-def _check_keys(block: Mapping[str, Any]) -> None:
+def _check_published_block(block: Mapping[str, Any]) -> None:
     """Raise ValueError if an experiment's block `published` has unknown keys or wrong types."""
     if unknown := [key for key in block if key not in _KEYS]:
         raise ValueError(f"there is no key {unknown[0]}; it has {', '.join(_KEYS)}")

@@ -70,12 +70,12 @@ def drop_added_keys(
         return
     files = read_files()
     setters = map_keys_to_files(files)
-    unexpected = [key for file in files for key in _list_unpassed_added_keys(cfg, file, setters)]
+    unexpected = [key for file in files for key in _list_added_keys_to_drop(cfg, file, setters)]
     for key, legacy_value in _find_changed_settings(cfg, files, setters):
         if is_added_key(key):
             # A recipe's `per_strategy` value is among the overrides.
             overrides = [one for one in overrides if override_key(one) != key]
-            if not _is_required(cfg, key):
+            if not _is_required_by_target(cfg, key):
                 unexpected.append(key)
         else:
             OmegaConf.update(cfg, key, legacy_value)
@@ -174,7 +174,7 @@ def can_have_replaced_options(cfg: DictConfig, overrides: Sequence[str]) -> bool
     )
 
 
-def _list_unpassed_added_keys(
+def _list_added_keys_to_drop(
     cfg: DictConfig, file: ConfigFile, setters: Mapping[str, ConfigFile]
 ) -> Iterator[str]:
     """Yield a built-in option's newer keys that must not be passed to a user's custom `_target_`.
@@ -188,7 +188,7 @@ def _list_unpassed_added_keys(
         setters: For each dotted key, the last file that sets it.
     """
     for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED):
-        is_passed = is_accepted if table is PASSED_IF_ACCEPTED else _is_required
+        is_passed = is_accepted_by_target if table is PASSED_IF_ACCEPTED else _is_required_by_target
         for key in list_added_keys(file.path, table):
             # The keys of a nested mapping are set one by one.
             inside = [one for name, one in setters.items() if f"{name}.".startswith(f"{key}.")]
@@ -265,7 +265,7 @@ def is_set_by_override(key: str, overrides: Sequence[str]) -> bool:
     )
 
 
-def is_accepted(cfg: DictConfig, key: str) -> bool:
+def is_accepted_by_target(cfg: DictConfig, key: str) -> bool:
     """Return whether the configured component accepts a dotted key, such as "model.norm".
 
     The signature of the `_target_` next to the key decides, along with the keys that fedlocal
@@ -282,7 +282,7 @@ def is_accepted(cfg: DictConfig, key: str) -> bool:
         return True
 
 
-def _is_required(cfg: DictConfig, key: str) -> bool:
+def _is_required_by_target(cfg: DictConfig, key: str) -> bool:
     """Return whether the configured component needs a value for a key such as "model.norm".
 
     It does if its `_target_` has that parameter without a default, or takes `**kwargs` and has the

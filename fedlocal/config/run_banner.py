@@ -6,7 +6,7 @@ from typing import Any
 
 from fedlocal.config.build import Job
 from fedlocal.data.clients import compute_assigned_mask
-from fedlocal.methods.simulation import get_decision
+from fedlocal.methods.simulation import get_scoring_decision
 from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.extensions.attack import get_attack
 from fedlocal.rounds.extensions.base import has_cohorts
@@ -54,7 +54,7 @@ def print_run_banner(job: Job, description: Mapping[str, Any]) -> None:
         *_advise_on_split(job),
         *_describe_evaluations(job, choices),
         *_describe_memory(job, choices),
-        get_decision(job.simulation).describe(),
+        get_scoring_decision(job.simulation).describe(),
     )
     _record_table_warnings(job)
     for line in (*_describe_table(job), format_headline(job, choices), *notes):
@@ -70,7 +70,7 @@ def print_sweep_banner(job: Job) -> None:
         *_describe_table(job, is_single_run=False),
         *_advise_on_split(job),
         describe_devices(job.simulation),
-        get_decision(job.simulation).describe(),
+        get_scoring_decision(job.simulation).describe(),
     )
     _record_table_warnings(job)
     for line in filter(NOTICES.is_new, lines):

@@ -23,13 +23,13 @@ def choose_round_limit(cfg: DictConfig, strategy: object, is_private: bool) -> i
     schedule may be planned for the wrong length.
     """
     if is_budget_goal(cfg.get("goal")):
-        _warn_of_schedules(cfg, f"the budget of {cfg.goal.metric}")
+        _warn_of_lr_schedule_length(cfg, f"the budget of {cfg.goal.metric}")
     if not cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds"):
         return cfg.rounds
     needed = _count_rounds(strategy, cfg.steps) if isinstance(strategy, Strategy) else None
     limit = needed or max(cfg.steps, cfg.rounds)
     if limit != cfg.rounds:
-        _warn_of_schedules(cfg, "stop_at_steps=true")
+        _warn_of_lr_schedule_length(cfg, "stop_at_steps=true")
     # The noise and the accounting of restarts are planned for `cfg.rounds`.
     return min(limit, cfg.rounds) if is_private else limit
 
@@ -59,7 +59,7 @@ def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
         )  # fmt: skip
 
 
-def _warn_of_schedules(cfg: DictConfig, cause: str) -> None:
+def _warn_of_lr_schedule_length(cfg: DictConfig, cause: str) -> None:
     """Warn of each learning rate schedule that is planned for exactly `cfg.rounds` rounds.
 
     `cause` names, for the message, the setting that may end the run earlier or later.

@@ -70,7 +70,7 @@ def restore_data_split(cfg: DictConfig, folder: Path) -> list[str]:
     return [f"dataset.{REPLAY_KEY}={format_override_value(plain)}"]
 
 
-def has_stored_partition(job: Job, folder: Path) -> bool:
+def is_partition_unchanged(job: Job, folder: Path) -> bool:
     """Return whether the job's partition equals the one saved in the run folder `folder`.
 
     Each client's example indices are compared, and its class counts if they were saved.
@@ -115,7 +115,7 @@ class _MatchLevel(IntEnum):
     EXAMPLES = 3
 
 
-class _Trial(NamedTuple):
+class _ReloadResult(NamedTuple):
     """The result of one attempt to rebuild the data of a stored run.
 
     Attributes:
@@ -137,7 +137,7 @@ class _StoredRun:
         self._folder = folder
         self._identity: Identity | None = None
 
-    def compare(self, replay: Replay | None) -> _Trial:
+    def compare(self, replay: Replay | None) -> _ReloadResult:
         """Rebuild the data with `replay`, or normally for None; compare with the stored run."""
         cfg = deepcopy(self._cfg)
         with open_dict(cfg):
@@ -148,9 +148,9 @@ class _StoredRun:
                 job = build(cfg)
             except ConfigError:
                 # Other rows may not fit the settings. Any other error occurs again in the run.
-                return _Trial(_MatchLevel.NOTHING)
+                return _ReloadResult(_MatchLevel.NOTHING)
             match, data = self._compare_data(job)
-            return _Trial(match, digest_examples(job.simulation.clients.y), data)
+            return _ReloadResult(match, digest_examples(job.simulation.clients.y), data)
 
     def _compare_data(self, job: Job) -> tuple[_MatchLevel, str]:
         """Return how closely a job's data match the stored run, and the digest of these data."""
@@ -164,7 +164,7 @@ class _StoredRun:
         if current.data == saved.data:
             return _MatchLevel.EXAMPLES, current.data
         if not saved.data or list_fixed_seeding_bugs(job.simulation, saved, current):
-            is_same = has_stored_partition(job, self._folder)
+            is_same = is_partition_unchanged(job, self._folder)
             return _MatchLevel.PARTITION if is_same else _MatchLevel.NOTHING, current.data
         return _MatchLevel.TARGETS if current.has_same_split(
             saved
@@ -211,7 +211,7 @@ def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
     return replay
 
 
-def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial]]:
+def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _ReloadResult]]:
     """Reload the data of the saved run in `folder` in each way that an older release may have.
 
     The candidates differ in how the user's loader is seeded, and in which calls of earlier sweep

@@ -49,7 +49,7 @@ def track_imports(path: str, is_import: bool = True) -> Iterator[None]:
             _tracked.add(name)
 
 
-def get_import_states(path: str) -> dict[str, Any]:
+def get_import_rng_states(path: str) -> dict[str, Any]:
     """Return the global random states that importing the package of a dotted path left behind.
 
     The result has an entry, by name, only for the random generators that the import changed.

@@ -156,7 +156,7 @@ def check_compatible_examples(pairs: Sequence[tuple[Tensor, Tensor]], names: Seq
                 )
 
 
-def place_examples(
+def convert_like_training_data(
     inputs: Tensor, targets: Tensor, train_inputs: Tensor, train_targets: Tensor, name: str
 ) -> tuple[Tensor, Tensor]:
     """Move a further dataset, such as a test set, to the device and dtypes of the training data.
@@ -250,16 +250,16 @@ def _stack_dataset(dataset: Any, name: str) -> tuple[Tensor, Tensor]:
     """Read all items of a map-style dataset, and stack them into inputs and targets."""
     if not hasattr(dataset, "__len__") or len(dataset) == 0:
         raise ValueError(f"{name} has no examples, or has no length; at least 1 is needed")
-    first = read_example(dataset[0], name, 0)
+    first = item_to_tensor_pair(dataset[0], name, 0)
     if not isinstance(dataset, list):
         # The examples and their stack exist at the same time.
         check_data_fit(name, len(dataset), 2 * sum(part.nbytes for part in first))
-    others = (read_example(dataset[row], name, row) for row in range(1, len(dataset)))
+    others = (item_to_tensor_pair(dataset[row], name, row) for row in range(1, len(dataset)))
     inputs, targets = map(list, zip(first, *others, strict=True))
     return _stack_tensors(inputs, f"{name}: x"), _stack_tensors(targets, f"{name}: y")
 
 
-def read_example(item: Any, name: str, row: int) -> tuple[Tensor, Tensor]:
+def item_to_tensor_pair(item: Any, name: str, row: int) -> tuple[Tensor, Tensor]:
     """Convert one (x, y) item of a user's dataset to an input tensor and a target tensor.
 
     The dataset's `name` and the item's index `row` are used only in error messages.

@@ -9,7 +9,7 @@ from fedlocal.data.stratified_split import select_training_rows
 from fedlocal.data.windows.lazy_windows import select_subset
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, did_you_mean
-from fedlocal.utils.row_indices import rows_where
+from fedlocal.utils.row_indices import find_true_indices
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -146,7 +146,7 @@ def split_off_test_set(dataset: Dataset, test_rows: IntArray, keeps_client_ids: 
     ties = dataset.ties
     is_trained = np.ones(len(dataset.y_train), dtype=bool)
     is_trained[test_rows] = False
-    train = rows_where(is_trained)
+    train = find_true_indices(is_trained)
     if ties is not None and (tied := np.isin(ties.groups[train], ties.groups[test_rows])).any():
         log.warning("%d examples are not trained on: their groups are in the test set", tied.sum())
         train = train[~tied]

@@ -40,7 +40,7 @@ def read_image_column(dataset: Any, column: str, display_name: str, size: int | 
     # `datasets` converts while it decodes, so only the files tell what was lost.
     files = (each[column][0].as_py() for each in rows.with_format("arrow"))
     losses = [
-        _describe_conversion_loss(file, f"{display_name} in row {row}")
+        _describe_lossy_conversion(file, f"{display_name} in row {row}")
         for row, file in enumerate(files)
     ]
     x = _stack_images((row[column] for row in rows), display_name, size)
@@ -68,7 +68,7 @@ def order_channels(x: Tensor, channels_last: bool | None, display_name: str) -> 
     return x.permute(0, 3, 1, 2).contiguous() if channels_last else x
 
 
-def _describe_conversion_loss(file: dict[str, Any] | None, image_name: str) -> str | None:
+def _describe_lossy_conversion(file: dict[str, Any] | None, image_name: str) -> str | None:
     """Describe what an image loses when converted to 8-bit RGB (CMYK, 16 bits); None if nothing.
 
     `file` is an undecoded cell of a Hugging Face image column, with the keys "bytes" and "path". A

@@ -10,7 +10,13 @@ from numpy.typing import NDArray
 from fedlocal.data.dataset import Dataset, get_categories
 from fedlocal.data.windows.lazy_windows import select_subset
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.row_indices import Rows, blocks, encode_groups, make_row_indices, rows_where
+from fedlocal.utils.row_indices import (
+    Rows,
+    encode_groups,
+    find_true_indices,
+    iterate_row_slices,
+    make_row_indices,
+)
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -59,13 +65,13 @@ def _draw_test_mask(
     rng = np.random.default_rng(seed)
     is_test = np.zeros(len(labels), dtype=bool)
     for code, count in enumerate(num_test):
-        rows = rows_where(codes == code)
+        rows = find_true_indices(codes == code)
         rng.shuffle(rows)
         is_test[rows[:count]] = True
     return is_test
 
 
-def split_by_position(
+def split_within_clients(
     client_ids: IntArray | None, count: int, test_fraction: float, seed: int
 ) -> tuple[IntArray, IntArray]:
     """Split each client's examples at random into training and test sets, ignoring labels.
@@ -84,7 +90,7 @@ def split_by_position(
     Returns:
         Sorted train indices and sorted test indices.
 
-    >>> train, test = split_by_position(np.array([0, 0, 1, 0, 0, 1]), 6, 0.5, seed=0)
+    >>> train, test = split_within_clients(np.array([0, 0, 1, 0, 0, 1]), 6, 0.5, seed=0)
     >>> len(train), len(test)
     (3, 3)
     """
@@ -142,11 +148,11 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         train = np.flatnonzero(~late)
         validation = np.flatnonzero(late)
     elif by_place:
-        train, validation = split_by_position(owners, len(owners), fraction, seed=0)
+        train, validation = split_within_clients(owners, len(owners), fraction, seed=0)
     else:
         is_validation = _draw_test_mask(labels, fraction, seed=0)
-        train = rows_where(~is_validation)
-        validation = rows_where(is_validation)
+        train = find_true_indices(~is_validation)
+        validation = find_true_indices(is_validation)
     if ties is not None:
         train, validation = ties.examples(train, validation)
         if len(validation) == 0:
@@ -237,7 +243,11 @@ def subsample_dataset(
     new_fields: dict[str, Any] = {"optimum": None}
     for part, y in targets_by_split.items():
         ids = ids_by_split[part]
-        rows = make_row_indices(len(y)) if ids is None else rows_where(np.isin(ids, kept_clients))
+        rows = (
+            make_row_indices(len(y))
+            if ids is None
+            else find_true_indices(np.isin(ids, kept_clients))
+        )
         classes = np.zeros(len(y), np.int8)
         if dataset.has_labels and not by_place:
             classes = y.numpy(force=True)
@@ -296,7 +306,7 @@ def _mark_first_in_groups(
     ends = np.cumsum(sizes)
     # Place of each example among those of its group, from 0 to 1.
     places = np.empty(ends[-1])
-    for part in blocks(len(places)):
+    for part in iterate_row_slices(len(places)):
         positions = np.arange(part.start, part.stop)
         group = ends.searchsorted(positions, "right")
         places[part] = (positions - ends[group] + sizes[group]) / sizes[group]

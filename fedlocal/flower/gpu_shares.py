@@ -50,7 +50,7 @@ def assign_gpus(
     gpus = engine.gpus
     process_share = float(os.environ.get(MEMORY_SHARE_VARIABLE, "1"))
     if not num_gpus or gpus == 0:
-        _check_without_gpus(gpus, device_setting, device)
+        _check_no_gpu_settings(gpus, device_setting, device)
         # On a Mac all actors and the server use its one GPU.
         shared = (
             {MEMORY_SHARE_VARIABLE: str(process_share / (actors + 1))}
@@ -154,7 +154,7 @@ def _compute_gpu_share(actors: int) -> float:
     )
 
 
-def _check_without_gpus(gpus: float | None, device_setting: str, device: torch.device) -> None:
+def _check_no_gpu_settings(gpus: float | None, device_setting: str, device: torch.device) -> None:
     """Report conflicting GPU settings in a run whose simulated nodes get no GPU.
 
     Warn if GPUs are requested but the device has none, or if `runtime.gpus=0` makes the nodes of a

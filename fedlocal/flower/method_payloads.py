@@ -14,7 +14,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor
 
-from fedlocal.methods.evaluation import check_scores
+from fedlocal.methods.evaluation import convert_scores_to_floats
 from fedlocal.methods.logs import (
     SCHEDULED_STEPS,
     TAKEN_BATCHES,
@@ -172,4 +172,4 @@ def _parse_client_score(values: Any, states: Any) -> ClientScore:
             for value in state.values():
                 # This raises an error unless the value is an array of numbers.
                 torch.tensor(value)
-    return ClientScore(check_scores(values), states)
+    return ClientScore(convert_scores_to_floats(values), states)

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.records import TrainRequest, bytes_to_array, read_array_bytes
-from fedlocal.methods.simulation import get_decision
+from fedlocal.methods.simulation import get_scoring_decision
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.messages.formats import MessageFormat
 from fedlocal.rounds.messages.packing import Header, build_dense_layout, count_message_bytes, pack
@@ -21,7 +21,7 @@ from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_guar
 from fedlocal.runs.results.personalized_models import compute_personalized_models, load_model_params
 from fedlocal.runs.results.pretrained import compute_merged_deltas
 from fedlocal.runs.results.run_result import copy_initial_model
-from fedlocal.runs.results.site_folder import SiteModelInfo, read_site_model, write_site_model
+from fedlocal.runs.results.site_folder import SiteModelInfo, read_site_model_info, write_site_model
 from fedlocal.runs.scoring_record import (
     ScoringRecord,
 )
@@ -143,7 +143,7 @@ def write_models(
     guarantee = None
     if "epsilon" in closing:
         guarantee = UNPROTECTED if is_personalized else get_guarantee(closing)
-    scoring = ScoringRecord(get_decision(node.sim).scoring)
+    scoring = ScoringRecord(get_scoring_decision(node.sim).scoring)
     described = {PREPARATION: node.preprocessing, IMAGE_FORMAT: node.image_format, SCORING: scoring}
     inputs = {name: one.to_json() for name, one in described.items() if one is not None}
     members = plan.members.tolist()
@@ -227,6 +227,6 @@ def _choose_model_folder(models_folder: Path, name: str, run: str) -> Path:
     characters of the unique id `run` are appended.
     """
     folder = models_folder / (re.sub(r"[^\w.-]", "_", name).lstrip(".-")[:MAX_NAME_LENGTH] or run)
-    stored = (read_site_model(candidate) for candidate in (folder, *folder.glob("*/")))
+    stored = (read_site_model_info(candidate) for candidate in (folder, *folder.glob("*/")))
     is_available = next((one.run == run for one in stored if one is not None), True)
     return folder if is_available else folder.with_name(f"{folder.name}-{run[:8]}")

@@ -109,7 +109,7 @@ def find_differences(sim: AnySimulation, remote_json: str) -> list[str]:
     return [
         name
         for name in local_parts | remote_parts
-        if name not in shared or not _is_close(local_parts[name], *remote_parts[name])
+        if name not in shared or not _matches_fingerprint(local_parts[name], *remote_parts[name])
     ]
 
 
@@ -173,7 +173,7 @@ def _build_projection_matrix() -> Tensor:
     return torch.from_numpy(numbers.reshape(3, _SKETCH_BLOCK_SIZE) * (3**0.5 / 2**15))
 
 
-def _is_close(part: Any, digest: str, sketch: list[list[float]]) -> bool:
+def _matches_fingerprint(part: Any, digest: str, sketch: list[list[float]]) -> bool:
     """Return whether a local setting or tensor matches another machine's fingerprint of it.
 
     Args:

@@ -6,7 +6,11 @@ from typing import Any
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import read_outline
-from fedlocal.methods.simulation import AnySimulation, get_decision, replace_decision
+from fedlocal.methods.simulation import (
+    AnySimulation,
+    get_scoring_decision,
+    replace_scoring_decision,
+)
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.utils.run_warnings import get_logger
@@ -20,7 +24,7 @@ def encode_inferred_scoring(sim: AnySimulation) -> dict[str, Any]:
     The settings say how model outputs are scored: the task, the kind of output and the ignored
     target. The result is {} if there was no model output to infer them from.
     """
-    decision = get_decision(sim)
+    decision = get_scoring_decision(sim)
     if decision.is_open:
         return {}
     return {"settings": asdict(decision.scoring), "corrects_0_7": decision.corrects_0_7}
@@ -92,7 +96,7 @@ def adopt_site_scoring(
     if _has_evaluation_set(sim) or not agreeing:
         return sim
     adopted = max(agreeing, key=lambda one: one.scoring.ignore_index is not None)
-    return replace_decision(sim, adopted)
+    return replace_scoring_decision(sim, adopted)
 
 
 def _has_configured_values(scoring: Scoring, configured: Scoring) -> bool:
@@ -119,6 +123,6 @@ def _collect_inferred_scoring(
     decisions = {
         f"site {name}": decode_inferred_scoring(outline) for name, outline in outlines.items()
     }
-    if _has_evaluation_set(sim) and not get_decision(sim).is_open:
-        decisions["the server"] = get_decision(sim)
+    if _has_evaluation_set(sim) and not get_scoring_decision(sim).is_open:
+        decisions["the server"] = get_scoring_decision(sim)
     return {name: decision for name, decision in decisions.items() if decision is not None}

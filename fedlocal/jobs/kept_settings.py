@@ -20,7 +20,7 @@ from fedlocal.config.named_clients import (
     use_natural_partition,
 )
 from fedlocal.config.natural_partition import CSV_TARGET
-from fedlocal.config.protocol import record_changes
+from fedlocal.config.protocol import record_protocol_changes
 from fedlocal.jobs.provenance import (
     SITE_REPORTED_KEYS,
     TARGET,
@@ -106,7 +106,7 @@ def restore_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) ->
     lines = {key: f"{key}={format_override_value(value)}" for key, value in restored.items()}
     if reported := {key: line for key, line in lines.items() if key not in derived_keys}:
         log.warning("%s keeps %s, as it did at its start", folder, " ".join(reported.values()))
-        record_changes(cfg, reported)
+        record_protocol_changes(cfg, reported)
     return [*client_overrides, *lines.values()]
 
 
@@ -199,14 +199,14 @@ def _restore_data_settings(
             OmegaConf.update(cfg, key, value)
             line = f"{key}={format_override_value(value)}"
             restored.append(line)
-            record_changes(cfg, {key: line})
+            record_protocol_changes(cfg, {key: line})
             log.warning("%s uses %s, as fedlocal %s did", folder, line, version)
     if has_legacy_client_tests(OmegaConf.to_container(cfg), version):
         OmegaConf.update(cfg, f"partition.{LEGACY_CLIENT_TESTS_KEY}", True, force_add=True)
         restored.append(f"partition.{LEGACY_CLIENT_TESTS_KEY}=true")
     reading = None
     if LOADER_VERSION_KEY not in map(override_key, overrides):
-        reading = _find_default_reading(cfg, first, version)
+        reading = _find_loader_revision(cfg, first, version)
     if reading in (None, OmegaConf.select(cfg, LOADER_VERSION_KEY)):
         return restored
     OmegaConf.update(cfg, LOADER_VERSION_KEY, reading)
@@ -342,7 +342,7 @@ def _load_first_origin(sweep: Path) -> Origin | None:
     return None
 
 
-def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
+def _find_loader_revision(cfg: DictConfig, first: Origin, version: str) -> int | None:
     """Return the revision of the data loader, `dataset.reading`, that a new job should inherit.
 
     Args:

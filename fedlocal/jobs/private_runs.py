@@ -88,7 +88,7 @@ def _is_private(origin: Origin) -> bool:
     )
 
 
-def list_round_bounds(
+def estimate_last_rounds(
     folder: Path, sim: Simulation, previous: Origin, current: Origin, progress: Progress
 ) -> Iterator[int]:
     """Yield estimates of the last round that an interrupted DP run may have computed.

@@ -6,16 +6,20 @@ from pathlib import Path
 
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.stored_split import has_stored_partition
+from fedlocal.config.stored_split import is_partition_unchanged
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.jobs.kept_settings import record_first_version
-from fedlocal.jobs.private_runs import apply_recorded_restarts, find_lost_attempt, list_round_bounds
+from fedlocal.jobs.private_runs import (
+    apply_recorded_restarts,
+    estimate_last_rounds,
+    find_lost_attempt,
+)
 from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.jobs.run_files import DATA_DIGEST_KEY
 from fedlocal.jobs.stored_run import check_command, check_record, create_job_record
-from fedlocal.methods.simulation import get_decision
+from fedlocal.methods.simulation import get_scoring_decision
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.progress import Progress, has_all_rounds
+from fedlocal.rounds.progress import Progress, has_reached_end
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint
@@ -25,7 +29,7 @@ from fedlocal.runs.record.comparison import compare_code, join_differences, warn
 from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.resume import ResumeRules, resume_run
-from fedlocal.runs.scoring_record import warn_of_finished_scores
+from fedlocal.runs.scoring_record import warn_of_outdated_scoring
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.escaping import escape_controls
 from fedlocal.utils.plurals import format_count
@@ -42,7 +46,7 @@ _UNSEEDED_ADVICE = (
 )
 
 
-def resume_job(
+def start_or_resume_job(
     folder: Path, job: Job, origin: Origin, unread: Collection[str]
 ) -> tuple[ActiveRun | None, RunRecord]:
     """Prepare a job for training, from the checkpoint in its folder or else from the first round.
@@ -71,7 +75,7 @@ def resume_job(
     if is_finished:
         # The rows decide, because a kept checkpoint may be older than the last round.
         rows = read_rows(folder)
-        if read_divergence(folder) or has_all_rounds(apply_recorded_restarts(folder, job), rows):
+        if read_divergence(folder) or has_reached_end(apply_recorded_restarts(folder, job), rows):
             _check_data_unchanged(folder, job)
             if stored is not None:
                 check_record(folder, stored, record, computes=False)
@@ -105,7 +109,7 @@ def _store_reuse_warnings(
     with collect_warnings() as collected:
         if stored is not None:
             warn_of_reuse(folder, stored, record)
-        warn_of_finished_scores(folder, get_decision(sim))
+        warn_of_outdated_scoring(folder, get_scoring_decision(sim))
     is_private = isinstance(sim, Simulation) and sim.account is not None
     append_warnings(folder, collected.messages, is_private)
 
@@ -180,7 +184,7 @@ class _JobResumeRules(ResumeRules):
         # rows.
         if self.job.data_function is not None and self.job.data_function.replay is None:
             raise self.build_difference_error("the data", saved)
-        if not has_stored_partition(self.job, self.folder):
+        if not is_partition_unchanged(self.job, self.folder):
             raise self.build_difference_error("the partition", saved)
         return True
 
@@ -189,7 +193,7 @@ class _JobResumeRules(ResumeRules):
 
     def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
         before = load_origin(self.folder)
-        return max(list_round_bounds(self.folder, sim, before, self.origin, progress))
+        return max(estimate_last_rounds(self.folder, sim, before, self.origin, progress))
 
 
 def _check_data_unchanged(folder: Path, job: Job) -> None:

@@ -18,11 +18,11 @@ from fedlocal.config.unused_settings import fill_step_counts
 from fedlocal.data.lazy.prefetch import stop_workers_on_exit
 from fedlocal.jobs.job_names import format_log_name
 from fedlocal.jobs.provenance import Origin, create_origin, save_origin
-from fedlocal.jobs.resume import resume_job
+from fedlocal.jobs.resume import start_or_resume_job
 from fedlocal.jobs.run_files import write_data_description, write_run_results
 from fedlocal.jobs.split_record import record_split
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.simulation import get_decision
+from fedlocal.methods.simulation import get_scoring_decision
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
@@ -137,7 +137,7 @@ def _run_locked_job(
     metadata = metadata | {"used": fill_step_counts(metadata["used"], job.simulation)}
     set_thread_count(job.simulation)
     with broadcast_start_error(job.simulation):
-        run, record = resume_job(folder, job, origin, metadata["used"])
+        run, record = start_or_resume_job(folder, job, origin, metadata["used"])
     if has_multiple_ranks(job.simulation):
         broadcast_run_start(run, job.callbacks, returns_results=False)
     if run is None:
@@ -154,7 +154,9 @@ def _run_locked_job(
     else:
         print_sweep_banner(job)
     _write_initial_files(job, origin, record, folder, is_single_run=is_single_run)
-    scoring = record_scoring(folder, get_decision(job.simulation), len(run.progress.history))
+    scoring = record_scoring(
+        folder, get_scoring_decision(job.simulation), len(run.progress.history)
+    )
     tracking = Tracking(job.trackers, folder, add_option_names(metadata), metadata["name"], sweep)
 
     def save_result(result: Result) -> None:

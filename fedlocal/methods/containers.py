@@ -7,7 +7,7 @@ from weakref import WeakValueDictionary
 
 import torch
 
-from fedlocal._compat.import_hooks import present_name
+from fedlocal._compat.import_hooks import find_current_name
 
 # The types that JSON stores as they are.
 PRIMITIVE_TYPES = (type(None), bool, int, float, str)
@@ -77,7 +77,7 @@ def fill_container(container: Any, items: list[Any]) -> None:
 def _find_named_tuple(name: str, fields: tuple[str, ...]) -> Any:
     """Return the named tuple class "module:Class" with these fields, or create it if not found."""
     module, _, class_name = name.partition(":")
-    if renamed := present_name(f"{module}.{class_name}"):
+    if renamed := find_current_name(f"{module}.{class_name}"):
         module, _, class_name = renamed.rpartition(".")
     seen_class = _NAMED_TUPLES.get(name)
     module_class = getattr(sys.modules.get(module), "__dict__", {}).get(class_name)

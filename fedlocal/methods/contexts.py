@@ -10,9 +10,9 @@ import torch
 
 from fedlocal.utils.torch_private import (
     Accessors,
-    leave_autocast_blocks,
     list_context_accessors,
-    reenter_autocast_blocks,
+    reset_autocast_nesting,
+    restore_autocast_nesting,
 )
 
 
@@ -27,7 +27,7 @@ def reset_torch_modes(device: torch.device) -> Iterator[None]:
             torch.set_autocast_enabled(kind, False)
             stack.callback(torch.set_autocast_enabled, kind, True)
         # Only the outermost autocast clears the cache of cast weights, even if it is disabled.
-        stack.callback(reenter_autocast_blocks, leave_autocast_blocks())
+        stack.callback(restore_autocast_nesting, reset_autocast_nesting())
         yield
 
 

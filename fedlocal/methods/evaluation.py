@@ -143,7 +143,7 @@ def _score_set(
 
     token = CURRENT_EVALUATION.set(evaluation)
     try:
-        values = check_scores(sim.hooks.run(call, load_for_evaluation(), batches))
+        values = convert_scores_to_floats(sim.hooks.run(call, load_for_evaluation(), batches))
     finally:
         CURRENT_EVALUATION.reset(token)
     values |= compute_model_metrics(
@@ -167,7 +167,7 @@ def _attach_metric_states(values: Scores, default: ClientScore) -> ClientScore:
     return ClientScore(values, {key: default.states[key] for key in valid})
 
 
-def check_scores(result: Any) -> Scores:
+def convert_scores_to_floats(result: Any) -> Scores:
     """Validate what a method's `evaluate` hook returned, and return it with floats as values.
 
     Raises:

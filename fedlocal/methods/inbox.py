@@ -26,7 +26,7 @@ from fedlocal.methods.simulation import MethodSimulation, Update
 from fedlocal.methods.updates import UpdateLink
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.attacks import Overheard, UpdateAttack
-from fedlocal.rounds.extensions.attack import find_forgers
+from fedlocal.rounds.extensions.attack import compute_forger_mask
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.rounds.metrics import LOCAL_LOSS
 from fedlocal.vectors.trees import Tree
@@ -124,7 +124,7 @@ class Inbox:
         attack = cast(UpdateAttack, sim.protocol.attack)
         if link is None or not is_update_attack(attack):
             return updates
-        is_byzantine = find_forgers(attack, cohort, round_index)
+        is_byzantine = compute_forger_mask(attack, cohort, round_index)
         if not is_byzantine.any():
             return updates
 

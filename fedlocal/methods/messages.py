@@ -14,7 +14,7 @@ from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.messages.packing import OVERHEAD
 
 
-def find_constants(model: nn.Module) -> Constants:
+def find_constant_tensors(model: nn.Module) -> Constants:
     """Return the frozen parameters and the buffers, except running statistics, by name.
 
     Every participant has them, so they cost no bytes while they keep their initial values.

@@ -56,13 +56,13 @@ class ResetWatch:
         def sample() -> None:
             self._detect_accumulation(last_trained)
             if is_sampled and len(samples) < 2:
-                samples.append(_sample_transient_attributes(model, stored))
+                samples.append(_snapshot_transient_attributes(model, stored))
 
         needs_probe = call.round > 1 and self._has_leftover_gradient
         with self._probe_gradient(model) if needs_probe else nullcontext():
             yield sample
         if is_sampled:
-            self._samples[call.round] = [*samples, _sample_transient_attributes(model, stored)]
+            self._samples[call.round] = [*samples, _snapshot_transient_attributes(model, stored)]
             if len(self._samples) == 2:
                 self._warn_of_reset_attributes()
         if is_model_reset:
@@ -166,7 +166,9 @@ def _is_restarted_state(first_round: list[Any], second_round: list[Any]) -> bool
     )
 
 
-def _sample_transient_attributes(model: nn.Module, stored_names: Container[str]) -> dict[str, Any]:
+def _snapshot_transient_attributes(
+    model: nn.Module, stored_names: Container[str]
+) -> dict[str, Any]:
     """Take a snapshot of the model attributes that are not saved between rounds, by name.
 
     These attributes are in neither the `state_dict` nor `stored_names`. Numbers are returned as

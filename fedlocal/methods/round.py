@@ -219,7 +219,7 @@ def _train_round(
     )
     batch_positions = compute_next_positions(sim, state, inbox.taken_batches)
     sim_seconds = state.sim_seconds + sim.timer.seconds(record, sim.seed)
-    protocol_entries = [*protocol_state, *batch_positions] if _has_protocol_state(sim) else None
+    protocol_entries = [*protocol_state, *batch_positions] if _needs_protocol_state(sim) else None
     next_state = state._replace(
         round_index=round_number,
         server=server.save(HookCall("aggregate", round_number), protocol_entries),
@@ -237,7 +237,7 @@ def _train_round(
     return next_state, columns, record
 
 
-def _has_protocol_state(sim: MethodSimulation) -> bool:
+def _needs_protocol_state(sim: MethodSimulation) -> bool:
     """Return whether the server must save internal state, hidden from hooks, between rounds.
 
     An example is the position in the learning rate schedule. Such state is saved if the run has a
@@ -254,7 +254,7 @@ def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _Protocol
     It consists of the position in the learning rate schedule, the state of the client availability
     model, and the state of the attack.
     """
-    if _has_protocol_state(sim) and (stored := read_protocol_state(state.server, sim.device)):
+    if _needs_protocol_state(sim) and (stored := read_protocol_state(state.server, sim.device)):
         return _ProtocolState(*stored[: len(_ProtocolState._fields)])
     availability = sim.protocol.availability.init(len(sim.clients), sim.seed)
     return _ProtocolState(first_step=state.steps, availability=availability, attack=())

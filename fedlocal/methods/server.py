@@ -53,7 +53,7 @@ class ServerRunner:
         server = self._create_server_view(0, [])
         with sim.hooks.locate_errors(call):
             sim.hooks.run(call, server)
-            self.model = _check_model(server.model, sim)
+            self.model = _validate_and_place_model(server.model, sim)
             if sim.link is not None and self.model is not None:
                 sim.link.check_model(self.model)
             is_replaced = self.model is not initial_model
@@ -212,7 +212,7 @@ class Replies:
         return next(self._pairs, None)
 
 
-def _check_model(model: Any, sim: MethodSimulation) -> nn.Module | None:
+def _validate_and_place_model(model: Any, sim: MethodSimulation) -> nn.Module | None:
     """Validate `server.model` after `setup_server`, and return it on the run's device."""
     if isinstance(model, nn.Module):
         return model.to(sim.device)

@@ -18,7 +18,7 @@ from fedlocal.data.lazy.sources import DataOrigin, ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookRunner
-from fedlocal.methods.messages import find_constants
+from fedlocal.methods.messages import find_constant_tensors
 from fedlocal.methods.method import Method, has_model_replies
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.protocol import RunProtocol
@@ -244,7 +244,7 @@ class MethodSimulation:
     @cached_property
     def constants(self) -> dict[str, Tensor]:
         """The tensors of the initial model that messages need not carry."""
-        return {} if self.model is None else find_constants(self.model)
+        return {} if self.model is None else find_constant_tensors(self.model)
 
     @cached_property
     def reply_parameter_names(self) -> list[str]:
@@ -281,12 +281,12 @@ def get_device(sim: AnySimulation) -> torch.device:
     return sim.device if isinstance(sim, MethodSimulation) else sim.start.device
 
 
-def get_decision(sim: AnySimulation) -> Decision:
+def get_scoring_decision(sim: AnySimulation) -> Decision:
     """Return how a run scores model outputs: the kind of task, class axis and ignored target."""
     return sim.decision if isinstance(sim, MethodSimulation) else sim.objective.decision
 
 
-def replace_decision(sim: AnySimulation, decision: Decision) -> AnySimulation:
+def replace_scoring_decision(sim: AnySimulation, decision: Decision) -> AnySimulation:
     """Return a copy of a simulation that scores model outputs as `decision` specifies.
 
     A `Decision` holds the kind of task, such as classification, the class axis and the ignored

@@ -34,9 +34,9 @@ from fedlocal.objective.checks.model_traits import check_frozen_unchanged
 from fedlocal.objective.checks.rowwise_check import (
     PROBE_BATCH_SIZES,
     ROWWISE_SUBJECT,
+    can_evaluate_in_batches,
     is_rowwise,
-    is_separable,
-    set_separable,
+    set_batched_evaluation_flag,
 )
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
@@ -285,7 +285,7 @@ def build_objective(
         task=task,
     )
     set_writes(model, writes)
-    set_separable(model, separable)
+    set_batched_evaluation_flag(model, separable)
     objective.check(like.dtype)
     if shared.held and objective.l2 and steps.clip_norm is not None:
         raise ValueError(
@@ -338,7 +338,7 @@ def _probe_batch_independence(
 
     def probe(size: int) -> tuple[bool, bool]:
         rowwise = not is_random and is_rowwise(deep_copy(model).eval(), inputs[:size])
-        return rowwise, rowwise or is_separable(deep_copy(model).eval(), inputs[:size])
+        return rowwise, rowwise or can_evaluate_in_batches(deep_copy(model).eval(), inputs[:size])
 
     return run_check(ROWWISE_SUBJECT, probe, len(inputs), least=2, fallback=(not is_random, True))
 

@@ -103,7 +103,7 @@ def main(arguments: list[str] | None = None) -> None:
 
             check_plotly()
         runs, notes = read_all_runs(options.folders)
-        _resolve_aliases(options, runs)
+        _respell_config_names(options, runs)
         runs = declare_directions(
             filter_runs(runs, options.only), options.maximize, options.minimize
         )
@@ -167,7 +167,7 @@ def main(arguments: list[str] | None = None) -> None:
         show_report(report, out_dir)
 
 
-def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> None:
+def _respell_config_names(options: argparse.Namespace, runs: list[FinishedRun]) -> None:
     """Rewrite the config names in the command-line options to the spelling that the runs stored.
 
     Users may thus type either `optimizer` or `optimiser`, for example. `options` is changed in

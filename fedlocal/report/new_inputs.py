@@ -15,7 +15,7 @@ from fedlocal.config.image_format import ImageReading, read_image_format
 from fedlocal.data.loaders.vision.image_cache import crop, read_rgb, stretch
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.pixels import Pixels, standardize_bytes
-from fedlocal.data.tables.class_predictions import tabulate_classes
+from fedlocal.data.tables.class_predictions import tabulate_class_predictions
 from fedlocal.data.tables.columns import Frame, format_name_list
 from fedlocal.data.tables.files.frames import read_sheet
 from fedlocal.data.tables.preparation import Preparation, read_preparation
@@ -99,7 +99,10 @@ def read_inputs(
         torch.stack([_read_image(file, preprocessing) for file in block]) for block in blocks
     )
     tabulate = partial(
-        tabulate_classes, classes=preprocessing.classes, name="class", index=[*map(str, files)]
+        tabulate_class_predictions,
+        classes=preprocessing.classes,
+        name="class",
+        index=[*map(str, files)],
     )
     return PredictionInputs(
         batches, preprocessing.shape, preprocessing.classes, tabulate, preprocessing.scaling

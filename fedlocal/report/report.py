@@ -35,7 +35,7 @@ from fedlocal.report.analysis.tuning import TuningResult, select_best_values
 from fedlocal.report.analysis.unequal import note_unequal_conditions, note_unequal_protocols
 from fedlocal.report.analysis.update_shares import note_update_shares
 from fedlocal.report.figures.heat_maps import (
-    choose_default_metric,
+    choose_default_heat_map_metric,
     choose_heat_map_keys,
     explain_skipped_heat_maps,
 )
@@ -52,7 +52,7 @@ from fedlocal.report.selection.groups import (
     note_selection_privacy_cost,
     note_unequal_repeats,
     note_unequal_training_sets,
-    select_finished,
+    select_finished_groups,
 )
 from fedlocal.report.selection.lengths import drop_unused_round_limits, separate_by_schedule_length
 from fedlocal.report.selection.record_notes import list_record_notes
@@ -129,7 +129,7 @@ class Report:
     @cached_property
     def heat_groups(self) -> list[Group]:
         """The groups for heat maps, with the keys that identify a method merged where possible."""
-        return _select_heat_groups(self.groups, self.figure_options.names, self.heat_map_keys)
+        return _relabel_heat_map_groups(self.groups, self.figure_options.names, self.heat_map_keys)
 
     @cached_property
     def published_comparisons(self) -> list[PublishedComparison]:
@@ -144,12 +144,12 @@ class Report:
         comparison_keys = split_comparison_keys(
             rows, [k for k in self.figure_options.compared if k in rows[0]]
         )
-        finished = select_finished(self.displayed_groups)
+        finished = select_finished_groups(self.displayed_groups)
         return [
             *note_missing_keys(self.runs),
             *note_identical_weights(self.runs),
             *list_budget_notes(self.runs),
-            *list_record_notes(select_finished(self.groups)),
+            *list_record_notes(select_finished_groups(self.groups)),
             *note_unequal_conditions(self.displayed_groups, comparison_keys, names),
             *note_unequal_protocols(finished, comparison_keys, names),
             *note_dense_broadcast(self.runs, names),
@@ -197,7 +197,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     heat_keys = choose_heat_map_keys(
         groups if options.heat else names.relabel_groups(groups), options.heat
     )
-    heat_groups = _select_heat_groups(groups, names, heat_keys)
+    heat_groups = _relabel_heat_map_groups(groups, names, heat_keys)
     is_automatic = options.heat is None
     if heat_keys is not None and (
         reason := explain_skipped_heat_maps(heat_groups, heat_keys, is_automatic)
@@ -206,7 +206,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
             raise ValueError(reason)
         heat_keys = None
         notes = [*notes, reason]
-    target, reason = _choose_target(select_finished(groups) or groups, options.target)
+    target, reason = _choose_target(select_finished_groups(groups) or groups, options.target)
     has_time_per_example = options.clock is not None and "seconds_per_example" in options.clock
     remarks = note_mixed_datasets(runs) + note_unequal_training_sets(runs) + notes
     remarks += list_scoring_notes(runs) + note_measured_seconds(runs)
@@ -229,7 +229,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     )
 
 
-def _select_heat_groups(
+def _relabel_heat_map_groups(
     groups: list[Group], names: DisplayNames, axis_keys: tuple[str, str] | None
 ) -> list[Group]:
     """Return the groups of runs for a heat map, with each method named by `strategy` alone.
@@ -363,7 +363,7 @@ def _choose_target(groups: list[Group], requested: float | None) -> tuple[float 
 def _choose_heat_map_metric(groups: list[Group], requested: str | None) -> str:
     """Return the metric given with `--metric`, or a default; raise ValueError if no run has it."""
     if requested is None:
-        return choose_default_metric(groups)
+        return choose_default_heat_map_metric(groups)
     values = [item for group in groups for run in group.runs for item in run.summary.items()]
     known = dict.fromkeys(key for key, value in values if type(value) in (int, float))
     if requested not in known:

@@ -7,7 +7,7 @@ from os.path import commonpath
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal._compat.import_hooks import present_name
+from fedlocal._compat.import_hooks import find_current_name
 from fedlocal.report.selection.later_settings import fill_missing_defaults
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import escape_surrogates
@@ -241,7 +241,7 @@ def _upgrade_target_paths(config: dict[str, Any]) -> dict[str, Any]:
         if isinstance(value, dict):
             upgraded[key] = _upgrade_target_paths(value)
         elif key == "_target_":
-            upgraded[key] = present_name(str(value)) or value
+            upgraded[key] = find_current_name(str(value)) or value
     return upgraded
 
 

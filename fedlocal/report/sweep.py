@@ -39,7 +39,7 @@ class SweepReport(Callback):
         (SweepReport.folder / FAILED).unlink(missing_ok=True)
         allow_failed_grid_trials(config.hydra.sweeper)
         if _has_private_jobs(config):
-            _prepare_secret_records(SweepReport.folder, SweepReport.needs_failure_list)
+            _create_owner_only_sweep_files(SweepReport.folder, SweepReport.needs_failure_list)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Write the tables and figures of the jobs."""
@@ -74,7 +74,7 @@ def _has_private_jobs(config: DictConfig) -> bool:
     return is_swept or is_private(config) or "privacy" in (config.hydra.sweeper.get("params") or {})
 
 
-def _prepare_secret_records(folder: Path, has_submitit: bool) -> None:
+def _create_owner_only_sweep_files(folder: Path, has_submitit: bool) -> None:
     """Create Hydra's sweep files with owner-only access, as they will hold the seeds of DP runs.
 
     A known seed would reveal the privacy noise. This cannot wait for the first job, which may start

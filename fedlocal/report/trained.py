@@ -31,7 +31,7 @@ from fedlocal.report.runs import read_runs
 from fedlocal.runs.results.adapter_only import check_not_adapter_only
 from fedlocal.runs.results.client_names import read_client_names
 from fedlocal.runs.results.method_files import get_client_file
-from fedlocal.runs.results.site_folder import read_site_model
+from fedlocal.runs.results.site_folder import read_site_model_info
 from fedlocal.utils.checks import check_types
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import escape_csv_cell
@@ -94,7 +94,7 @@ def predict(
     """
     check_types(scoring=(scoring, Scoring))
     folder = Path(folder).expanduser()
-    if (stored := read_site_model(folder)) is not None:
+    if (stored := read_site_model_info(folder)) is not None:
         if client not in (None, stored.site, *stored.clients):
             raise ValueError(
                 f"{folder} holds only the model of site {stored.site}; leave out client={client!r}"
@@ -249,7 +249,7 @@ def _resolve_client_index(
         ValueError: There is no such client, or an integer is ambiguous because it is also the name
             of a different client.
     """
-    names = _read_tested_clients(model_dir)
+    names = _read_client_indices_by_name(model_dir)
     # A finished run has always accepted a number that is the name of an untested client.
     if isinstance(client, str) or model_dir != folder:
         stored = read_client_names(folder, client_count) or ()
@@ -274,7 +274,7 @@ def _resolve_client_index(
     )
 
 
-def _read_tested_clients(model_dir: Path) -> dict[str, int]:
+def _read_client_indices_by_name(model_dir: Path) -> dict[str, int]:
     """Return {client name: client index} from the `clients.csv` in a folder; {} without one."""
     table = model_dir / CLIENT_SCORES
     if not table.exists():

@@ -23,7 +23,7 @@ from fedlocal.report.tabular.tables import (
     apply_display_names,
     format_cell,
     format_table,
-    mark_units,
+    mark_percent_headings,
     write_table,
 )
 from fedlocal.utils.checksums import renew_checksums
@@ -72,11 +72,18 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
         (into / name).unlink(missing_ok=True)
     names = report.figure_options.names
     runs = apply_display_names(report.run_table, names).map(format_cell)
-    write_table(report.run_table, mark_units(runs, names), into / "summary", report.run_table_notes)
+    write_table(
+        report.run_table,
+        mark_percent_headings(runs, names),
+        into / "summary",
+        report.run_table_notes,
+    )
     for stem, means in (("groups", report.group_table), ("target", report.target_table)):
         if means is not None:
             texts = format_table(apply_display_names(means, names))
-            write_table(means, mark_units(texts, names), into / stem, report.comparability_notes)
+            write_table(
+                means, mark_percent_headings(texts, names), into / stem, report.comparability_notes
+            )
     if report.warnings:
         items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)
         (into / WARNING_LIST).write_text(items, encoding="utf-8")

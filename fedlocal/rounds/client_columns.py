@@ -131,7 +131,7 @@ def list_metric_directions(sim: Simulation, is_measured: bool = True) -> dict[st
     )
 
 
-def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
+def list_client_score_names(sim: Simulation, names: Iterable[str]) -> list[str]:
     """Return the names under which a client reports the metrics `names`; [] without test sets.
 
     Each name appears unchanged for the client's main model. It is repeated with the prefix
@@ -156,7 +156,9 @@ def is_optional_score(sim: Simulation, name: str) -> bool:
     """
     base_name = _strip_metric_prefix(name)
     is_known = base_name in ("r2", "perplexity") or sim.metrics.is_model_metric_score(base_name)
-    return is_known and base_name.isidentifier() and name in list_client_metrics(sim, [base_name])
+    return (
+        is_known and base_name.isidentifier() and name in list_client_score_names(sim, [base_name])
+    )
 
 
 def format_client_column(name: str, statistic: str) -> str:

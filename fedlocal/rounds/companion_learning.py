@@ -48,7 +48,7 @@ def train_companions(
         if sim.objective.in_context is not None:
             label_counts = take(count_labels(sim, member_plan), 0)
             context = ClientContext(model, state.previous, member_parts, label_counts)
-        draw = partial(_draw_batches, sim, member_plan, member_parts, context)
+        draw = partial(_sample_batch_gradient_functions, sim, member_plan, member_parts, context)
         return companion.learn(state.companion.state, model, draw)
 
     with use_product_precision(sim.objective.precision):
@@ -56,7 +56,7 @@ def train_companions(
     return states._replace(companion=states.companion._replace(state=learned))
 
 
-def _draw_batches(
+def _sample_batch_gradient_functions(
     sim: Simulation, plan: RoundPlan, parts: LocalParts, context: Tree, fraction: float
 ) -> list[BatchGradient]:
     """Sample one client's examples, and return a gradient function for each mini-batch of them.

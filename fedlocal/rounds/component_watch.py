@@ -135,7 +135,7 @@ def get_component_watch(client: object) -> ComponentWatch | None:
     return client.watch if isinstance(client, WatchedClient) else None
 
 
-def build_unit_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
+def build_all_ones_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
     """Return a dummy gradient of ones, shaped like x and the personal parameters in `parts`.
 
     It replaces the real gradient in the dry run that detects components which modify their own

@@ -16,7 +16,10 @@ from fedlocal.rounds.run_state import (
     SentModel,
 )
 from fedlocal.slots import Companion, InnerOptimiser, View
-from fedlocal.slots.correction.after_step import has_post_step_shift, shift_model
+from fedlocal.slots.correction.after_step import (
+    apply_post_step_corrections,
+    has_post_step_correction,
+)
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
@@ -65,7 +68,7 @@ class LocalStep:
         x, optimizer_state, sent, loss = self._step_shared(local, grad, direction, batch, lr)
         if self._has_post_step_shift:
             state = correction if self.hooks.updates_state else at_start.correction
-            x = shift_model(self.strategy.correction, x, state, control, lr)
+            x = apply_post_step_corrections(self.strategy.correction, x, state, control, lr)
         if self.hooks.delay:
             sent = _advance_sent_model(local.sent, x)
         personal = self._step_personal(local.personal, grad, lr)
@@ -197,7 +200,7 @@ class LocalStep:
     @cached_property
     def _has_post_step_shift(self) -> bool:
         """True if the correction shifts the model after the optimizer's step."""
-        return has_post_step_shift(self.strategy.correction)
+        return has_post_step_correction(self.strategy.correction)
 
     @cached_property
     def _sums_features(self) -> bool:

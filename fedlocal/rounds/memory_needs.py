@@ -58,7 +58,7 @@ def find_group_runner(sim: Simulation) -> type[GroupRunner] | None:
     is_in_process = type(sim.population) in (InProcessPopulation, RankPopulation) and has_cohorts(
         sim
     )
-    return find_opted_in_class(sim.cohort, "run", GroupRunner) if is_in_process else None
+    return find_opted_in_class(sim.runner, "run", GroupRunner) if is_in_process else None
 
 
 def list_single_update_readers(sim: Simulation) -> list[str]:

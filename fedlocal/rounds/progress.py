@@ -69,10 +69,10 @@ def add_new_columns(sim: Simulation, progress: Progress) -> Progress:
 
 def is_finished(limits: RunLength, progress: Progress) -> bool:
     """Return whether a run has reached its end: the last round, its goal, or a divergence."""
-    return progress.state.divergence != "" or has_all_rounds(limits, progress.history)
+    return progress.state.divergence != "" or has_reached_end(limits, progress.history)
 
 
-def has_all_rounds(limits: RunLength, history: list[Row]) -> bool:
+def has_reached_end(limits: RunLength, history: list[Row]) -> bool:
     """Return whether a run needs no further round, judging by its per-round metrics `history`.
 
     This is so once it has reached the number of rounds, `max_steps` or the goal of `limits`.

@@ -28,7 +28,7 @@ ROUND_FUNCTIONS = {
 }
 
 
-def advance_progress(
+def run_next_round(
     sim: Simulation, progress: Progress, release: bool
 ) -> tuple[RunState, Row, RoundRecord]:
     """Run the round that follows `progress`, without appending it to the history.
@@ -63,7 +63,7 @@ def run_single_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, R
     """
     began = perf_counter()
     # Making the runner calls `init` of the components, which may set their attributes.
-    _ = sim.cohort
+    _ = sim.runner
     number = state.round_index + 1
     sim.tracing.begin_round(number, number == sim.rounds, get_eager_reason(state))
     run_round = (

@@ -119,7 +119,7 @@ def train_groups(
     with (
         # A state that is computed in a buffer of the pool is stored without a copy.
         pool.activate() if writer.uses_pool else nullcontext(),
-        closing(runner.trained_groups(sim.cohort, states, broadcast, work)) as groups,  # type: ignore[arg-type]
+        closing(runner.trained_groups(sim.runner, states, broadcast, work)) as groups,  # type: ignore[arg-type]
     ):
         for group in groups:
             writer.put(members[group.rows], tree_map(normalize_layout, group.states))

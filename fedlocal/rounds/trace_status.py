@@ -51,7 +51,7 @@ class TraceStatus:
         parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
         self.third_party_parts = select_third_party(parts or ())
         self.is_perceptron = (
-            objective is not None and not self.third_party_parts and _is_dense(objective)
+            objective is not None and not self.third_party_parts and _is_plain_mlp(objective)
         )
         self.reason = ""
         self.affected_rounds = range(0)
@@ -82,7 +82,7 @@ class TraceStatus:
         return state._replace(extensions={**dict(state.extensions), _EAGER_REASON_KEY: self.reason})
 
 
-def _is_dense(objective: Objective) -> bool:
+def _is_plain_mlp(objective: Objective) -> bool:
     """Return whether the model is linear or a ReLU MLP, without custom code or data augmentation.
 
     Traced and eager training steps of such a model give bitwise equal results.

@@ -22,7 +22,7 @@ from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, RunSettings, Trainer
 from fedlocal.utils.run_layout import CHECKPOINT
 from fedlocal.utils.run_warnings import record_warning, show_warnings_once
-from fedlocal.utils.warnings_file import store_warnings
+from fedlocal.utils.warnings_file import start_saving_warnings
 
 
 @show_warnings_once()
@@ -62,7 +62,7 @@ def drive_run(
     trainer = run.trainer
     if folder is not None:
         is_private = isinstance(trainer, SlotTrainer) and trainer.sim.account is not None
-        store_warnings(folder, is_private, keeps_earlier=bool(run.progress.history))
+        start_saving_warnings(folder, is_private, keeps_earlier=bool(run.progress.history))
     all_callbacks = [
         *recorders,
         *callbacks,

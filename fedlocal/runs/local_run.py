@@ -13,8 +13,8 @@ import torch
 from torch.distributed import get_rank
 
 from fedlocal.data.lazy.prefetch import stop_workers_on_exit
-from fedlocal.methods.simulation import AnySimulation, get_decision
-from fedlocal.rounds.progress import Progress, has_all_rounds
+from fedlocal.methods.simulation import AnySimulation, get_scoring_decision
+from fedlocal.rounds.progress import Progress, has_reached_end
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
 from fedlocal.runs.checkpoints.checkpoint import (
@@ -101,7 +101,7 @@ def run_to_result(
             if is_distributed:
                 is_stored = folder is not None and has_checkpoint(folder / CHECKPOINT)
                 broadcast_run_start(run, callbacks, returns_results=True, sends_state=is_stored)
-        decision = get_decision(sim)
+        decision = get_scoring_decision(sim)
         scoring = ScoringRecord(decision.scoring)
         if folder is not None:
             scoring = record_scoring(folder, decision, len(run.progress.history))
@@ -199,7 +199,9 @@ def _start_or_resume_run(
     else:
         run = create_trainer(sim).begin()
     history = run.progress.history
-    if history and (run.progress.state.divergence or has_all_rounds(run.trainer.settings, history)):
+    if history and (
+        run.progress.state.divergence or has_reached_end(run.trainer.settings, history)
+    ):
         if stored is not None:
             warn_of_reuse(folder, stored, record)
         return run, stored
@@ -256,7 +258,7 @@ class _SimulateResumeRules(ResumeRules):
                 f"resume={self.folder} holds {completed_rounds} rounds of this run, more than"
                 f" rounds={self.sim.rounds}; give at least as many, or another folder"
             )
-        has_rounds_left = not has_all_rounds(self.sim, saved.progress.history)
+        has_rounds_left = not has_reached_end(self.sim, saved.progress.history)
         if self.stored_record and (
             reason := explain_resume_refusal(self.stored_record, self.record, has_rounds_left)
         ):

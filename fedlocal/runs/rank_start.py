@@ -27,7 +27,7 @@ from fedlocal.runtime.distributed import (
     has_multiple_ranks,
     list_sharding_obstacles,
 )
-from fedlocal.runtime.rendezvous import find_ranks
+from fedlocal.runtime.rendezvous import set_up_ranks
 from fedlocal.utils.rank_error import RankError
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
@@ -138,7 +138,7 @@ def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], returns_results: b
     """
     assert isinstance(run.trainer, SlotTrainer)
     sim = run.trainer.sim
-    ranks = find_ranks(sim.start.device)
+    ranks = set_up_ranks(sim.start.device)
     _warn_of_differing_inputs(sim, ranks.rank)
     snapshot_keepers = {
         name for names in gather_values(list_snapshot_keepers(callbacks)) for name in names
@@ -173,7 +173,7 @@ def _warn_of_simulated_savings(
         callback_names: Names of the callbacks that may read the states of all clients.
         has_states: Whether the clients keep state between rounds.
     """
-    if not isinstance(sim.cohort, DistributedRunner):
+    if not isinstance(sim.runner, DistributedRunner):
         log.warning("every rank trains all clients, because they share a component's attributes")
         return
     obstacles = list_sharding_obstacles(sim)

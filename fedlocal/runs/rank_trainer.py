@@ -122,7 +122,7 @@ class RankTrainer(SlotTrainer):
     def select_population(self, sim: Simulation) -> Simulation:
         if not can_shard_clients(sim):
             return sim
-        runner = cast(DistributedRunner, sim.cohort)
+        runner = cast(DistributedRunner, sim.runner)
         self._distributed_runner = runner
         threads = min(gather_values(torch.get_num_threads()))
         population = RankPopulation(self.offload_folder, ranks=self.ranks, threads=threads)

@@ -84,7 +84,7 @@ def attach_scoring(result: Result, record: ScoringRecord) -> None:
         vars(final_or_best)["scoring_record"] = record.to_dict()
 
 
-def warn_of_finished_scores(folder: Path, decision: Decision) -> None:
+def warn_of_outdated_scoring(folder: Path, decision: Decision) -> None:
     """Warn if a finished run's stored metrics interpreted the model's outputs differently.
 
     `decision` holds the current interpretation, such as the task type and logits or probabilities.

@@ -15,14 +15,14 @@ from fedlocal.rounds.region_rows import share_region_rows
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation, init_run_state
-from fedlocal.rounds.single_round import advance_progress
+from fedlocal.rounds.single_round import run_next_round
 from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
 from fedlocal.runs.checkpoints.model_corrections import migrate_progress
-from fedlocal.runs.checkpoints.quantized_corrections import describe_8_bit_correction
+from fedlocal.runs.checkpoints.quantized_corrections import list_8_bit_bug_warnings
 from fedlocal.runs.checkpoints.sampling_corrections import describe_sampling_correction
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.results.result import Result
@@ -86,7 +86,7 @@ class SlotTrainer(Trainer):
         self, sim: Simulation, progress: Progress, release: bool
     ) -> tuple[RunState, Row, RoundRecord]:
         """Compute one round; return the new state, its metrics and its ledger record."""
-        return advance_progress(sim, progress, release)
+        return run_next_round(sim, progress, release)
 
     def build_result(self, progress: Progress) -> Result:
         return build_run_result(self.sim, progress)
@@ -109,14 +109,14 @@ class SlotTrainer(Trainer):
         )
         progress, corrections = migrate_progress(sim, progress._replace(state=state), version)
         warnings += describe_batch_correction(sim, version, state.round_index)
-        warnings += describe_8_bit_correction(sim, version, state.round_index)
+        warnings += list_8_bit_bug_warnings(sim, version, state.round_index)
         warnings += describe_sampling_correction(sim, version, state)
         return ActiveRun(SlotTrainer(sim), progress, warnings + corrections)
 
     @property
     def runner(self) -> Runner:
         """The runner that trains the clients."""
-        return (self.running_sim or self.sim).cohort
+        return (self.running_sim or self.sim).runner
 
     def select_population(self, sim: Simulation) -> Simulation:
         """Return the simulation to run; a subclass may change where its clients are trained."""

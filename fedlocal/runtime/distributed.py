@@ -32,7 +32,7 @@ from fedlocal.rounds.runtime_interface import (
 )
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_status
-from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect, find_ranks
+from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect, set_up_ranks
 from fedlocal.runtime.vmapped import Vmapped
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.launchers import RANK_VARIABLE, export_torchrun_variables
@@ -134,7 +134,7 @@ class DistributedRunner(TracingRunner):
 
         Discovery waits for all ranks, so `__init__` cannot do it: rank 0 may build a runner alone.
         """
-        self._ranks = self._ranks or find_ranks(device)
+        self._ranks = self._ranks or set_up_ranks(device)
         return self._ranks
 
 
@@ -156,7 +156,7 @@ def can_shard_clients(sim: Simulation) -> bool:
 
 def list_sharding_obstacles(sim: Simulation) -> list[str]:
     """Name the run's features that force every rank to hold all clients' states; [] if none."""
-    runner = sim.cohort
+    runner = sim.runner
     if not isinstance(runner, DistributedRunner):
         return ["a component that changes its own attributes"]
     if find_opted_in_class(runner.inner, "run", GroupRunner) is None:

@@ -53,7 +53,7 @@ def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
     _CREATED_GROUPS[dist.group.WORLD] = timeout
 
 
-def find_ranks(device: torch.device) -> Ranks:
+def set_up_ranks(device: torch.device) -> Ranks:
     """Set up communication between the ranks, and return this process's handle for it.
 
     NCCL is used if it is available and each rank has its own GPU. Ranks that share a `device` each

@@ -97,7 +97,7 @@ def _describe_unused_methods(cls: type) -> str:
     hooks = sorted(
         n for n in inherited if n[0] != "_" and isfunction(getattr_static(base, n, None))
     )
-    called = {name for value in members.values() for name in _list_referenced_names(value)}
+    called = {name for value in members.values() for name in _iter_referenced_names(value)}
     methods = [n for n, value in members.items() if isfunction(value) and n[0] != "_"]
     unused = [name for name in methods if name not in inherited and name not in called]
     overrides = members.keys() & inherited - _DECLARATIONS - {"_abc_impl"}
@@ -120,7 +120,7 @@ def find_misnamed_hook(cls: type, hooks: list[str]) -> str:
     frameworks use, such as `fit` for `train`, are detected.
     """
     members = _collect_members(cls)
-    called = {name for value in members.values() for name in _list_referenced_names(value)}
+    called = {name for value in members.values() for name in _iter_referenced_names(value)}
     unused = [name for name in members if name[0] != "_" and name not in {*hooks, *called}]
     aliases = (name for name in unused if _ALIASES.get(name, name) not in members)
     if name := next(aliases, None):
@@ -158,14 +158,14 @@ def _collect_members(cls: type) -> dict[str, Any]:
     return {name: value for base in custom_bases for name, value in vars(base).items()}
 
 
-def _list_referenced_names(member: Any) -> Iterator[str]:
+def _iter_referenced_names(member: Any) -> Iterator[str]:
     """Yield the attribute names that a method or a property reads, also in nested functions."""
     function = getattr(member, "fget", None) or getattr(member, "func", member)
     code = getattr(getattr(function, "__wrapped__", function), "__code__", function)
     if isinstance(code, CodeType):
         yield from code.co_names
         for constant in code.co_consts:
-            yield from _list_referenced_names(constant)
+            yield from _iter_referenced_names(constant)
 
 
 def _rank_hooks(name: str, hooks: list[str]) -> list[str]:

@@ -19,7 +19,7 @@ from fedlocal.slots.guarantees import Guarantee, Timing
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.mixing.base import Mixing
-from fedlocal.slots.mixing.shifted_mean import check_shifts
+from fedlocal.slots.mixing.shifted_mean import check_shifted_compression
 from fedlocal.slots.outer.base import OuterOptimiser, OuterSGD
 from fedlocal.slots.period.base import Period
 from fedlocal.slots.sampling import Sampling, UniformSampling
@@ -207,7 +207,7 @@ class Strategy:
                     warn(
                         f"{slot}={component} needs: {needed};"
                         f" {other_slot}={other} does not say whether"
-                        f" that holds: {_advise_on_undeclared(undeclared)}",
+                        f" that holds: {_advise_on_undeclared_guarantees(undeclared)}",
                         stacklevel=4,
                     )
         bound = {slot: component.bind(spec) for slot, component in self.components()}
@@ -220,7 +220,7 @@ class Strategy:
         return component.breaks | {BROKEN_BY_LOSSY_LINK[slot]} if lossy else component.breaks
 
 
-def _advise_on_undeclared(guarantees: frozenset[Guarantee]) -> str:
+def _advise_on_undeclared_guarantees(guarantees: frozenset[Guarantee]) -> str:
     """Return the fix to suggest in a warning that two strategy components may be incompatible.
 
     `guarantees` are properties of training that one component relies on, such as equal client
@@ -248,7 +248,7 @@ def _describe_occupied_slot(slot: str, new: Component, current: Component) -> st
     )
 
 
-def check_links(strategy: Strategy, x: Tensor) -> None:
+def check_compressor_formats(strategy: Strategy, x: Tensor) -> None:
     """Check that the uplink and downlink compressors produce the message format they declare.
 
     Each compressor encodes a vector of zeros, and the result is compared with its `layout`.
@@ -262,9 +262,9 @@ def check_links(strategy: Strategy, x: Tensor) -> None:
             `Shifted` compressor lacks the matching aggregation rule.
 
     >>> from strategies import local_sgd
-    >>> check_links(local_sgd(), torch.zeros(3))
+    >>> check_compressor_formats(local_sgd(), torch.zeros(3))
     """
-    check_shifts(strategy.uplink, strategy.downlink, strategy.mixing)
+    check_shifted_compression(strategy.uplink, strategy.downlink, strategy.mixing)
     for slot in ("uplink", "downlink"):
         compressor: Compressor = getattr(strategy, slot)
         noise = x.new_zeros(compressor.noise_size(len(x)))

@@ -32,7 +32,7 @@ def read_earlier_rows(folder: Path, completed_rounds: int) -> list[dict[str, Any
     )
 
 
-def read_last_step(folder: Path) -> int:
+def read_last_tensorboard_step(folder: Path) -> int:
     """Return the step of the last complete event in a folder's newest TensorBoard event file.
 
     The step is a round number. The result is 0 if there is no such event.

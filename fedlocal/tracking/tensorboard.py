@@ -6,7 +6,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar
 
-from fedlocal.tracking.earlier_rounds import read_earlier_rows, read_last_step
+from fedlocal.tracking.earlier_rounds import read_earlier_rows, read_last_tensorboard_step
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_layout import TENSORBOARD
 
@@ -35,7 +35,9 @@ class TensorBoardTracker:
         except ImportError as error:
             raise RuntimeError("not installed; uv pip install 'fedlocal[tensorboard]'") from error
         # A crash may have truncated the last round in the earlier event files.
-        purge_step = min(read_last_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
+        purge_step = (
+            min(read_last_tensorboard_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
+        )
         self._writer = SummaryWriter(str(folder / TENSORBOARD), purge_step=purge_step)
         if purge_step == 0:
             self._writer.add_text("config", _format_as_code_block(config))

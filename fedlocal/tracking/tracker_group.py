@@ -43,14 +43,14 @@ class TrackerGroup(Tracker):
         """Finish the services, but leave open the W&B run, to which the user's code may log."""
         self._call_each_service(
             lambda one: (
-                send_results(one, summary) if _is_shared_wandb_tracker(one) else one.finish(summary)
+                send_results(one, summary) if _can_defer_wandb_close(one) else one.finish(summary)
             )
         )
 
     def _close_wandb_runs(self, summary: dict[str, Any] | None) -> None:
         """Close the W&B runs that `_send_results` left open for the user's code."""
         self._call_each_service(
-            lambda one: close_run(one, summary) if _is_shared_wandb_tracker(one) else None
+            lambda one: close_run(one, summary) if _can_defer_wandb_close(one) else None
         )
 
     def _call_each_service(self, action: Callable[[Service], None]) -> None:
@@ -64,7 +64,7 @@ class TrackerGroup(Tracker):
                 warn(f"{service.title} is off for this run: {reason}", stacklevel=4)
 
 
-def _is_shared_wandb_tracker(service: Service) -> TypeGuard[WandbTracker]:
+def _can_defer_wandb_close(service: Service) -> TypeGuard[WandbTracker]:
     """Return whether a tracker is a `WandbTracker` that does not override `finish`.
 
     Such a tracker can send its results first and close its W&B run later. The user's callbacks

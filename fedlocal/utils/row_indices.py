@@ -16,7 +16,7 @@ Rows = NDArray[np.signedinteger[Any]]
 BLOCK = 1 << 18
 
 
-def blocks(count: int) -> Iterator[slice]:
+def iterate_row_slices(count: int) -> Iterator[slice]:
     """Yield consecutive slices of at most `BLOCK` indices that together cover `range(count)`.
 
     Processing a large array slice by slice keeps the temporary arrays small.
@@ -34,14 +34,14 @@ def make_row_indices(count: int) -> Rows:
     return np.arange(count, dtype=_choose_index_dtype(count))
 
 
-def rows_where(mask: NDArray[np.bool_]) -> Rows:
+def find_true_indices(mask: NDArray[np.bool_]) -> Rows:
     """Return the indices at which a mask [n] is true, in increasing order.
 
     Unlike `np.flatnonzero`, this returns int32 where that suffices, to save memory.
     """
     rows = np.empty(np.count_nonzero(mask), _choose_index_dtype(len(mask)))
     filled = 0
-    for part in blocks(len(mask)):
+    for part in iterate_row_slices(len(mask)):
         found = part.start + np.flatnonzero(mask[part])
         rows[filled : filled + len(found)] = found
         filled += len(found)
@@ -60,6 +60,6 @@ def encode_groups(column: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int64]
     """
     values, sizes = np.unique(column, return_counts=True)
     codes = np.empty(len(column), np.min_scalar_type(len(values)))
-    for part in blocks(len(column)):
+    for part in iterate_row_slices(len(column)):
         codes[part] = values.searchsorted(column[part])
     return codes, sizes

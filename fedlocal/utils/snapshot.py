@@ -242,7 +242,7 @@ def _read_attributes(owner: Any) -> dict[str, Any]:
     if isinstance(owner, type):
         members = vars(owner).items()
         return {n: v for n, v in members if not n.startswith("__") and not hasattr(v, "__get__")}
-    slots, ignored = _classify_members(type(owner))
+    slots, ignored = _find_slots_and_ignored_names(type(owner))
     attributes = {name: getattr(owner, name) for name in slots if hasattr(owner, name)}
     attributes |= getattr(owner, "__dict__", {})
     return {n: v for n, v in attributes.items() if n not in ignored} if ignored else attributes
@@ -260,7 +260,7 @@ def _restore_attributes(owner: Any, values: dict[str, Any]) -> None:
 
 
 @cache
-def _classify_members(kind: type) -> tuple[list[str], set[str]]:
+def _find_slots_and_ignored_names(kind: type) -> tuple[list[str], set[str]]:
     """Find the attributes of a class's instances that a snapshot must treat specially.
 
     Returns:

@@ -48,7 +48,7 @@ def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
     def call(*args: Any, **named: Any) -> R:
         for alias in named.keys() & aliases:
             if STORED_SPELLINGS[alias] in named:
-                raise TypeError(describe_clash(alias, STORED_SPELLINGS[alias]))
+                raise TypeError(describe_spelling_clash(alias, STORED_SPELLINGS[alias]))
             named[STORED_SPELLINGS[alias]] = named.pop(alias)
         return function(*args, **named)
 
@@ -66,7 +66,7 @@ def accept_field_aliases(kind: type[T]) -> type[T]:
     return kind
 
 
-def describe_clash(first: str, second: str) -> str:
+def describe_spelling_clash(first: str, second: str) -> str:
     """Return the error message for a setting given in both American and British spelling."""
     return f"{first} and {second} are two spellings of one setting; give only one"
 

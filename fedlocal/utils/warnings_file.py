@@ -17,7 +17,7 @@ from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 UNREADABLE_MESSAGE = f"earlier warnings are unknown, because {WARNINGS} could not be read"
 
 
-def store_warnings(folder: Path, is_private: bool, keeps_earlier: bool) -> None:
+def start_saving_warnings(folder: Path, is_private: bool, keeps_earlier: bool) -> None:
     """Start saving the collected warnings to `warnings.json` in a run's folder.
 
     The file is written now and again after each new warning, because the run may be killed.

@@ -12,7 +12,7 @@ import pytest
 from hydra.utils import instantiate
 
 import fedlocal
-from fedlocal._compat.import_hooks import ISSUED_WARNINGS, PACKAGES, present_name
+from fedlocal._compat.import_hooks import ISSUED_WARNINGS, PACKAGES, find_current_name
 from fedlocal._compat.renames import ARGUMENTS, MEMBERS, MODULES, NAMES
 from tests.support.paths import ROOT
 from tests.support.undocumented import OURS
@@ -135,7 +135,7 @@ def test_the_package_itself_uses_no_former_path():
         homes = import_module(package).HOMES
         used.update(f"{package}.{home}" for home in homes.values())
     assert "fedlocal.objective.accuracy" in used and "fedlocal.flower.runtime" in used
-    assert [name for name in used if present_name(name)] == []
+    assert [name for name in used if find_current_name(name)] == []
 
 
 def test_a_moved_module_may_be_imported_before_torch():

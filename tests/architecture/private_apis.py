@@ -425,9 +425,9 @@ def check_filters():
 
 def check_autocast_nesting():
     with torch.autocast("cpu"), torch.autocast("cpu"):
-        assert torch_private.leave_autocast_blocks() == 2
-        assert torch_private.leave_autocast_blocks() == 0
-        torch_private.reenter_autocast_blocks(2)
+        assert torch_private.reset_autocast_nesting() == 2
+        assert torch_private.reset_autocast_nesting() == 0
+        torch_private.restore_autocast_nesting(2)
 
 
 def check_hooked_step():

@@ -114,12 +114,12 @@ def test_declared_bits_are_counted():
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", ANY_MODEL)
 def test_every_message_is_what_its_layout_declares(name, dtype):
-    from fedlocal.slots.strategy import check_links
+    from fedlocal.slots.strategy import check_compressor_formats
     from fedlocal.vectors.trees import ParamSpec, flatten
 
     model = nn.Sequential(nn.Linear(6, 5), nn.Linear(5, 3)).to(dtype)
     strategy = strategy_of(name, "lr=0.05").bind(ParamSpec.of(model))
-    check_links(strategy, flatten(model))
+    check_compressor_formats(strategy, flatten(model))
 
 
 def test_the_main_job_says_what_it_trains(cli):

@@ -424,4 +424,4 @@ def test_steps_that_read_on_the_host_are_not_captured(monkeypatch, copied):
         sim = simulation("runtime.program=recorded device=gpu")
         final(sim)
     assert gpu.count["captures"] == copied
-    assert ("batches are read on the host" in sim.cohort.about) != copied
+    assert ("batches are read on the host" in sim.runner.about) != copied

@@ -68,7 +68,7 @@ def test_loop_and_vmapped_agree(name, reference):
     together, (*_, vmapped) = reference
     loop = final(simulation(name, Loop()))
     # Else both would have run the same way.
-    assert "one client at a time" not in together.cohort.about
+    assert "one client at a time" not in together.runner.about
     assert largest_difference(vmapped, loop) < 1e-12
     assert vmapped.uplink_bytes == loop.uplink_bytes
     assert vmapped.downlink_bytes == loop.downlink_bytes

@@ -133,7 +133,7 @@ def test_a_changed_python_value_is_noticed(gpu):
     state = run_single_round(sim, init_run_state(sim))[0]
     factors[0] = 2.0
     run_single_round(sim, state)
-    assert "differ in round 2; round 1 may be affected" in sim.cohort.about
+    assert "differ in round 2; round 1 may be affected" in sim.runner.about
 
 
 def test_a_number_on_the_host_is_read_in_every_step(gpu):
@@ -148,7 +148,7 @@ def test_a_number_on_the_host_is_read_in_every_step(gpu):
 def test_a_run_by_replays_has_the_numbers_of_the_cpu(gpu, name):
     ours, theirs = (ragged.simulation(strategy_of(name), RECORDED, 2, device=d) for d in DEVICES)
     assert_close(final(ours), final(theirs))
-    assert gpu.count["replays"] and CAPTURED in ours.cohort.about
+    assert gpu.count["replays"] and CAPTURED in ours.runner.about
 
 
 @pytest.fixture
@@ -169,7 +169,7 @@ def test_an_update_by_layer_has_the_numbers_of_the_cpu(gpu, by_layer, name, size
     runtime = Vmapped(size, program="recorded")
     ours, theirs = (ragged.simulation(strategy_of(name), runtime, 2, device=d) for d in DEVICES)
     assert_close(final(ours), final(theirs))
-    assert CAPTURED in ours.cohort.about
+    assert CAPTURED in ours.runner.about
     assert by_layer or name not in ("fedavg", "local_sgd", "scaffold", "vrl_sgd")
 
 
@@ -368,7 +368,7 @@ def test_a_failed_capture_warns_once_and_changes_no_bit(gpu, monkeypatch, caplog
     def run():
         strategy = replace(strategies.scaffold(0.1, momentum=0.5), period=Epochs(3))
         sim = ragged.simulation(strategy, RECORDED, device="gpu")
-        return [t.cpu() for t in leaves(held(final(sim)))], sim.cohort.about
+        return [t.cpu() for t in leaves(held(final(sim)))], sim.runner.about
 
     expected, add = run()[0], fake_cuda.Graph.add
 

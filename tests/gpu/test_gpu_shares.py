@@ -25,7 +25,7 @@ from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime import rendezvous
 from fedlocal.runtime.group_size import GPU_SHARE, get_step_memory_budget
-from fedlocal.runtime.rendezvous import find_ranks
+from fedlocal.runtime.rendezvous import set_up_ranks
 from fedlocal.utils.device import (
     AUTO_IS_CPU,
     MEMORY_SHARE_VARIABLE,
@@ -199,8 +199,8 @@ def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via
         monkeypatch.setattr(dist, name, lambda backend, **_: started.append(backend) or backend)
     monkeypatch.setattr(dist, "all_gather_object", gather)
     rendezvous.connect()
-    ranks, group = find_ranks(CUDA), "nccl" if via == CUDA else None
-    assert (ranks.exchange_device, ranks.group) == (torch.device(via), group) and find_ranks(
+    ranks, group = set_up_ranks(CUDA), "nccl" if via == CUDA else None
+    assert (ranks.exchange_device, ranks.group) == (torch.device(via), group) and set_up_ranks(
         CUDA
     ) == ranks
     assert started == [*filter(None, ["gloo", group])]

@@ -72,10 +72,10 @@ def shares_of_plain(gpu, model):
     gpu.reset()
     run_single_round(sim, state)
     whole, (graph,) = gpu.count, gpu.graphs
-    width = 1 if sim.cohort.about.startswith("sequential") else CLIENTS
+    width = 1 if sim.runner.about.startswith("sequential") else CLIENTS
     plain_step, plain = plain_round(gpu, model, sim.objective.x, sim.objective.y)
     step = [graph.work[kind] / width / plain_step[kind] for kind in KINDS]
-    return sim.cohort.about, step, [whole[kind] / plain[kind] for kind in KINDS]
+    return sim.runner.about, step, [whole[kind] / plain[kind] for kind in KINDS]
 
 
 def torchvision_resnet18(_, classes):
@@ -106,6 +106,6 @@ def test_a_small_model_is_batched(gpu, make):
 def test_groups_fit_into_a_third_of_the_memory(gpu):
     gpu.total_memory = 30 << 20
     sim, _ = first_round(models.lenet5(IMAGE, 10))
-    assert sim.cohort.about.startswith("chunked")
+    assert sim.runner.about.startswith("chunked")
     (pool,) = {graph.pool for graph in gpu.graphs}
     assert gpu.total_memory / 9 < pool.size[0] <= gpu.total_memory / 3

@@ -1,6 +1,6 @@
 """Which tuples of a release keep their fields: the public, documented and stored ones."""
 
-from fedlocal._compat.import_hooks import present_name
+from fedlocal._compat.import_hooks import find_current_name
 from tests.released import surface
 
 # Checkpoints hold the states and messages of all components.
@@ -48,7 +48,7 @@ def select_frozen(tuples, offered_names):
     frozen = {*STORED, *(f"{one.__module__}.{one.__qualname__}" for one in classes)}
 
     def is_frozen(name):
-        present = present_name(name) or name
+        present = find_current_name(name) or name
         return present in frozen or present.startswith(COMPONENT_PACKAGES)
 
     return {name: fields for name, fields in tuples.items() if is_frozen(name)}

@@ -14,7 +14,7 @@ from typing import get_origin
 
 import pytest
 
-from fedlocal._compat.import_hooks import present_name
+from fedlocal._compat.import_hooks import find_current_name
 from fedlocal._compat.renames import ARGUMENTS, MEMBERS
 from fedlocal.slots import Component
 from tests.released import surface
@@ -134,7 +134,7 @@ def gained_fields(then, now):
     undocumented tuple may be removed; `test_names` checks that the documented ones still exist.
     """
     for name, fields in then.items():
-        present, ending = present_name(name) or name, f".{name.rpartition('.')[2]}"
+        present, ending = find_current_name(name) or name, f".{name.rpartition('.')[2]}"
         moved = [other for other in now if other.endswith(ending) and other not in then]
         for home in [present] if present in now else moved:
             known = {MEMBERS.get(home, {}).get(field, field) for field in fields}

@@ -15,7 +15,7 @@ import fedlocal
 import strategies as s
 from fedlocal.rounds import client
 from fedlocal.rounds.attacks import SignFlip
-from fedlocal.rounds.clock.workload import count_load, read_workload
+from fedlocal.rounds.clock.workload import count_round_load, read_workload
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ranks import group
 from fedlocal.rounds.ranks.tables import list_stored_clients
@@ -209,7 +209,7 @@ def compare_with_fitted_clock():
         )
         if len(marks) == 3 and isinstance(result.workload["workload"], dict):
             workload = read_workload(result.workload)
-            load = count_load(workload, result.ledger.records[1], "distributed", 2)
+            load = count_round_load(workload, result.ledger.records[1], "distributed", 2)
             found[name] = marks[1] - marks[0], load.early_bytes + load.late_bytes
     return found
 

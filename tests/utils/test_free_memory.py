@@ -79,4 +79,4 @@ def test_large_blocks_are_kept_only_with_memory_to_spare(monkeypatch, free, kept
     monkeypatch.setattr(cohort_runner, "LARGEST_BLOCK_BYTES", 1000)
     monkeypatch.setattr(cohort_runner, "read_available_memory", lambda: free)
     monkeypatch.setattr(cohort_runner, "keep_large_blocks", lambda: calls.append(True))
-    assert build(composed("device=cpu")).simulation.cohort and any(calls) == kept
+    assert build(composed("device=cpu")).simulation.runner and any(calls) == kept

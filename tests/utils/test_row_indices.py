@@ -15,7 +15,7 @@ def small_blocks(monkeypatch):
 
 def test_rows_of_a_mask_take_four_bytes_each():
     mask = np.random.default_rng(0).random(100) < 0.3
-    rows = row_indices.rows_where(mask)
+    rows = row_indices.find_true_indices(mask)
     assert rows.dtype == np.int32 and rows.tolist() == np.flatnonzero(mask).tolist()
 
 

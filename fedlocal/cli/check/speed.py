@@ -137,7 +137,7 @@ def _run_fedlocal_rounds(
     state = init_run_state(sim)
     while True:
         state = run_single_round(sim, state)[0]
-        yield sim.cohort.about
+        yield sim.runner.about
 
 
 def _run_pytorch_rounds(

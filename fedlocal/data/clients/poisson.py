@@ -5,7 +5,7 @@ from math import ceil, sqrt
 import numpy as np
 
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.row_indices import blocks
+from fedlocal.utils.row_indices import iterate_row_slices
 
 
 def draw_poisson(
@@ -23,7 +23,7 @@ def draw_poisson(
     expected = min(batch_size or count, count)
     draws = (
         part.start + np.flatnonzero(rng.random(part.stop - part.start) < expected / count)
-        for part in blocks(steps * count)
+        for part in iterate_row_slices(steps * count)
     )
     step, sampled = np.divmod(np.concatenate([*draws]), count)
     sizes = np.bincount(step, minlength=steps)

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
 from fedlocal.data.arrays import as_inputs, as_targets
-from fedlocal.data.examples import extract_inputs_and_targets, read_example
+from fedlocal.data.examples import extract_inputs_and_targets, item_to_tensor_pair
 from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.examples import BatchRequest, LazyDataset, LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs
@@ -108,7 +108,7 @@ def _collate_pairs(items: Sequence[_DatasetItem], allows_nan: bool) -> PairBatch
         FileRefused: An item is invalid, or differs in shape or dtype. The message names that item.
     """
     try:
-        examples = [read_example(item.value, item.dataset_name, item.row) for item in items]
+        examples = [item_to_tensor_pair(item.value, item.dataset_name, item.row) for item in items]
         if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:
             with suppress(ValueError):
                 # In a worker, this stacks directly into shared memory.

@@ -17,7 +17,7 @@ from fedlocal.data.lazy.own_generators import (
     find_generators,
     find_used_generators,
 )
-from fedlocal.data.lazy.structures import digest_values, is_array, map_arrays
+from fedlocal.data.lazy.structures import digest_values, is_array, map_nested_values
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.global_rng import seed_globals, set_global_seeds
@@ -265,14 +265,14 @@ class _NestedArrayDataset:
 
     def __init__(self, arrays: Any, name: str) -> None:
         lengths = set[int | None]()
-        map_arrays(lambda one: lengths.add(len(one) if np.ndim(one) else None), arrays)
+        map_nested_values(lambda one: lengths.add(len(one) if np.ndim(one) else None), arrays)
         if len(lengths) != 1 or (length := lengths.pop()) is None:
             raise ValueError(f"{name} must hold arrays of one length, with a row for each example")
-        self._arrays = map_arrays(torch.as_tensor, arrays)
+        self._arrays = map_nested_values(torch.as_tensor, arrays)
         self._length = length
 
     def __len__(self) -> int:
         return self._length
 
     def __getitem__(self, row: int) -> Any:
-        return map_arrays(lambda array: array[row], self._arrays)
+        return map_nested_values(lambda array: array[row], self._arrays)

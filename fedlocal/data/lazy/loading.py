@@ -91,12 +91,12 @@ def load_pairs(
             on_random_draw()
         elif generators.read_states() == dataset_states:
             # A further read could take the numbers of a generator that later sets use too.
-            cleanup.callback(_probe_randomness, datasets, has_drawn=False)
+            cleanup.callback(_detect_random_transforms, datasets, has_drawn=False)
             return pairs, False
-    return pairs, _probe_randomness(datasets, has_drawn=True)
+    return pairs, _detect_random_transforms(datasets, has_drawn=True)
 
 
-def _probe_randomness(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
+def _detect_random_transforms(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
     """Reread a few examples with different seeds, and return whether any has a random transform.
 
     A warning is logged if an example differs between reads with the same seed.

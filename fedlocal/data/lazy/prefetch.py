@@ -224,10 +224,10 @@ def stop_workers_on_exit() -> Iterator[None]:
 def _schedule_tasks(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Iterator[ReadTask]:
     """Yield read tasks for the workers forever, up to `ahead` batches in advance per queue."""
     while True:
-        yield _choose_task(queues, ahead)
+        yield _claim_next_task(queues, ahead)
 
 
-def _choose_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> ReadTask:
+def _claim_next_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> ReadTask:
     """Pick the next batch for a worker to prefetch, and mark it as submitted in its queue.
 
     The started queue with the fewest prefetched batches comes first, then the queue that starts

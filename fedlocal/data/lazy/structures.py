@@ -36,7 +36,7 @@ def is_plain_pair(value: Any) -> bool:
     )
 
 
-def map_arrays(
+def map_nested_values(
     function: Callable[[Any], Any], value: Any, is_leaf: Callable[[Any], bool] = lambda _: False
 ) -> Any:
     """Return a copy of nested dicts, lists and tuples with `function` applied to every leaf.
@@ -47,11 +47,11 @@ def map_arrays(
     if isinstance(value, dict | UserDict):
         mapped = copy(value)
         for key, part in value.items():
-            mapped[key] = map_arrays(function, part, is_leaf)
+            mapped[key] = map_nested_values(function, part, is_leaf)
         return mapped
     if not isinstance(value, tuple | list) or hasattr(value, "to") or is_leaf(value):
         return function(value)
-    parts = [map_arrays(function, part, is_leaf) for part in value]
+    parts = [map_nested_values(function, part, is_leaf) for part in value]
     return type(value)(*parts) if hasattr(value, "_fields") else type(value)(parts)
 
 
@@ -76,7 +76,7 @@ def place_batch(batch: Any, like: Tensor) -> Any:
             return value.to(like.device, like.dtype)
         return _move_to_device(value, like.device)
 
-    return map_arrays(place, batch)
+    return map_nested_values(place, batch)
 
 
 def _move_to_device(value: Any, device: torch.device) -> Any:
@@ -89,7 +89,7 @@ def _move_to_device(value: Any, device: torch.device) -> Any:
         return value.to(device)
     if device.type == "cpu" or not is_dataclass(value) or isinstance(value, type):
         return value
-    return map_fields(partial(map_arrays, partial(_move_to_device, device=device)), value)
+    return map_fields(partial(map_nested_values, partial(_move_to_device, device=device)), value)
 
 
 def iterate_values(value: Any, depth: int = _MAX_SEARCH_DEPTH) -> Iterator[Any]:

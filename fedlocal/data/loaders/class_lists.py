@@ -27,10 +27,10 @@ def warn_of_dataset_class_conflicts(sets: Mapping[str, Any]) -> None:
 
     `sets` holds the Hugging Face or torch datasets, keyed by their names in the warning.
     """
-    _warn_of_numbering_conflict(list_numberings(sets), SHARED_CLASSES_ADVICE)
+    _warn_of_numbering_conflict(list_class_numberings(sets), SHARED_CLASSES_ADVICE)
 
 
-def list_numberings(sets: Mapping[str, Any]) -> list[ClassNumbering]:
+def list_class_numberings(sets: Mapping[str, Any]) -> list[ClassNumbering]:
     """Return the distinct class numberings (class name to index) of several datasets.
 
     `sets` maps a display name to a dataset, `DataLoader`, `Subset` or `ConcatDataset`.

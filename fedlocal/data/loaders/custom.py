@@ -306,7 +306,7 @@ def _build_dataset_from_sets(
     if not are_plain:
         dataset = _build_collated_dataset(opened, name, origin)
         return replace(
-            dataset, categories=_find_categories(named_sets[0], dataset), **client_fields
+            dataset, categories=_find_partition_labels(named_sets[0], dataset), **client_fields
         )
     warn_of_identifiers(*([*one.values()] for one in named_sets))
     arrays = [part for one in opened for part in one[:2]]
@@ -331,7 +331,7 @@ def _reopen_as_collated(
     return replace(opener, has_forward=True).open_datasets(wrapped)
 
 
-def _find_categories(sets_by_name: Mapping[str, Any], dataset: Dataset) -> IntArray | None:
+def _find_partition_labels(sets_by_name: Mapping[str, Any], dataset: Dataset) -> IntArray | None:
     """Return labels [n] that serve only to partition unlabeled Hugging Face data among clients.
 
     They come from an attribute `targets` that the user has set on the training sets `sets_by_name`.

@@ -94,14 +94,16 @@ def load_folder_splits(
             split: _read_parquet_shards(path, some, reading > 4) for split, some in parts.items()
         }
     is_saved = any((path / marker).is_file() for marker in _SAVE_TO_DISK_MARKERS)
-    if reading > 4 and not is_saved and (formats := list_text_files(path)):
+    if reading > 4 and not is_saved and (formats := list_json_and_csv_files(path)):
         # A repository may have its data in two formats, or small files next to the data.
         files = max(formats, key=lambda some: sum(file.stat().st_size for file in some))
         if others := [file.name for file in chain(*formats) if file not in files]:
             log.warning(
                 "%s: not used, as they have another format: %s", path, format_name_list(others)
             )
-        return _read_text_files(path, assign_files_to_splits(path, files, reading, subset), client)
+        return _read_json_or_csv_splits(
+            path, assign_files_to_splits(path, files, reading, subset), client
+        )
     with explain_parse_errors(path, "a dataset", _FORMAT_ADVICE):
         saved = load_from_disk(str(path))
     if not isinstance(saved, Mapping):
@@ -114,7 +116,7 @@ def list_parquet_files(folder: Path) -> list[Path]:
     return [file for file in sorted(folder.rglob("*.parquet")) if not is_macos_metadata(file)]
 
 
-def list_text_files(folder: Path) -> list[list[Path]]:
+def list_json_and_csv_files(folder: Path) -> list[list[Path]]:
     """Find the data files below a folder, as a list of JSON files and a list of CSV or TSV files.
 
     An empty list is left out. Hidden files and metadata such as dataset_info.json are skipped.
@@ -164,7 +166,7 @@ def _read_parquet_shards(folder: Path, files: Sequence[Path], by_name: bool) -> 
         return concatenate_datasets(unify_class_lists(parts, f"{folder}: the shards {shards}"))
 
 
-def _read_text_files(
+def _read_json_or_csv_splits(
     folder: Path, splits: Mapping[str, list[Path]], client_column: str | None
 ) -> dict[str, Any]:
     """Read the JSON or CSV files of each split, and return a `datasets.Dataset` per split name.

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.data.loaders.huggingface_classes import find_class_conflicts, read_features
-from fedlocal.data.loaders.huggingface_folders import list_parquet_files, list_text_files
+from fedlocal.data.loaders.huggingface_folders import list_json_and_csv_files, list_parquet_files
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -92,7 +92,7 @@ def _find_cached_snapshot(repo: str, revision: str | None) -> Path | None:
 
     root = Path(constants.HF_HUB_CACHE, f"datasets--{repo.replace('/', '--')}")
     snapshot = find_snapshot(root, revision)
-    if snapshot and (list_parquet_files(snapshot) or list_text_files(snapshot)):
+    if snapshot and (list_parquet_files(snapshot) or list_json_and_csv_files(snapshot)):
         return snapshot
     return None
 

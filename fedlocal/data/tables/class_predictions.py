@@ -10,7 +10,9 @@ from fedlocal.data.tables.columns import Frame
 from fedlocal.utils.arrays import FloatArray
 
 
-def tabulate_classes(outputs: FloatArray, classes: Sequence[str], name: str, index: Any) -> Frame:
+def tabulate_class_predictions(
+    outputs: FloatArray, classes: Sequence[str], name: str, index: Any
+) -> Frame:
     """Return a data frame with each row's predicted class and the probability of every class.
 
     Args:

@@ -109,7 +109,7 @@ def describe_client_differences(
             )
             if ranges[name] or len(np.unique(sample_evenly(values))) > MAX_NUMERIC_CATEGORIES:
                 continuous.add(name)
-            if ranges[name] and _has_different_shapes(
+            if ranges[name] and _has_different_distributions(
                 [values[indices] for indices in rows.values()]
             ):
                 ranges[name] = ""
@@ -118,7 +118,7 @@ def describe_client_differences(
     return describe_mismatches(ranges, unshared)
 
 
-def _has_different_shapes(client_values: Sequence[FloatArray]) -> bool:
+def _has_different_distributions(client_values: Sequence[FloatArray]) -> bool:
     """Return whether a column's distribution differs between clients in shape, not just in unit.
 
     This suppresses false warnings about mismatched units. A conversion factor preserves signs, and

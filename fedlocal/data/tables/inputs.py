@@ -170,12 +170,16 @@ def encode_columns(
         else:
             x[:, start : start + len(column.features)] = column.encode(frame[column.name])
     if numbers:
-        _write_numbers(x, frame[[column.name for column in numbers.values()]], numbers)
+        _encode_numeric_columns_into(
+            x, frame[[column.name for column in numbers.values()]], numbers
+        )
     x[:, starts[-1] :] = frame[[*indicator_columns]].isna()
     return x
 
 
-def _write_numbers(x: NDArray[np.float32], frame: Frame, rules: Mapping[int, Number]) -> None:
+def _encode_numeric_columns_into(
+    x: NDArray[np.float32], frame: Frame, rules: Mapping[int, Number]
+) -> None:
     """Impute and standardize numeric columns, and write them into the feature matrix `x`.
 
     Args:

@@ -7,7 +7,12 @@ from typing import Any
 from fedlocal.data.tables.columns import find_columns, format_name_list, match_ignoring_case
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.missing import mask_missing_codes, parse_missing_codes
-from fedlocal.data.tables.units import convert_units, has_unit, is_same_unit, parse_conversion
+from fedlocal.data.tables.units import (
+    convert_units,
+    is_conversion_applicable,
+    is_same_unit,
+    parse_conversion,
+)
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -119,7 +124,7 @@ class Notation:
         """Return whether this notation's single code or conversion matches any cell."""
         if self.missing:
             return self.apply_to_sheet(sheet, columns).frame is not sheet.frame
-        return has_unit(sheet, parse_conversion(self.conversions[0]), columns)
+        return is_conversion_applicable(sheet, parse_conversion(self.conversions[0]), columns)
 
     def summarize_settings(self) -> dict[str, list[str]]:
         """Return the codes and conversions for the log, under a heading for each kind."""

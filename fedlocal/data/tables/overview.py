@@ -165,7 +165,7 @@ def count_subset_statistics(
         counts[SUM, f"mean of {target.name}"] = sum_per_subset(column_to_floats(frame[target.name]))
     else:
         codes = encode_categories(frame[target.name], target.classes)
-        for place, name in label_class_rows(target).items():
+        for place, name in format_class_headings(target).items():
             counts[CLASS, name] = sum_per_subset(codes == place)
     is_missing = frame[[*inputs]].isna()
     return counts | {
@@ -187,7 +187,7 @@ def build_local_overview(
     )
 
 
-def label_class_rows(target: Target) -> Mapping[int, str]:
+def format_class_headings(target: Target) -> Mapping[int, str]:
     """Map each class index to its heading in the printed data summary, such as "outcome = ill".
 
     Binary classification has an entry only for the positive class, and regression has none.

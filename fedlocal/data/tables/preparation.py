@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.class_predictions import tabulate_classes
+from fedlocal.data.tables.class_predictions import tabulate_class_predictions
 from fedlocal.data.tables.columns import Frame, format_name_list
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import (
@@ -147,7 +147,7 @@ class Preparation:
         if self.target.classes is None:
             values = outputs[:, 0] * self.target.scale + self.target.mean
             return pd.DataFrame({self.target.name: values}, index=index)
-        return tabulate_classes(outputs, self.target.classes, self.target.name, index)
+        return tabulate_class_predictions(outputs, self.target.classes, self.target.name, index)
 
     def to_json(self) -> str:
         """Return the preprocessing as text, which `from_json` reads."""

@@ -264,7 +264,7 @@ def _assign_clients(
     return ids.astype(np.int64), tuple(names)
 
 
-def _describe_unused_roles(rows: TableRows, inputs: Sequence[str]) -> list[str]:
+def _describe_client_and_split_columns(rows: TableRows, inputs: Sequence[str]) -> list[str]:
     """Return warnings about columns that look like client ids or train/test markers.
 
     A client column is reported if the rows have no clients, and a train/test column if it is among
@@ -322,7 +322,7 @@ def check_units_and_values(path: Path, rows: TableRows, inputs: Sequence[str]) -
         lines += describe_client_differences(
             rows.frame, [rows.target, *inputs], rows.client_ids, rows.client_names
         )
-    lines += _describe_unused_roles(rows, inputs)
+    lines += _describe_client_and_split_columns(rows, inputs)
     if roles.group is None:
         others = [name for name in rows.frame if name not in (rows.target, roles.client)]
         lines += suggest_group_column(rows.frame, others, rows.client_ids)

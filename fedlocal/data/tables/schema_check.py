@@ -82,7 +82,9 @@ def _describe_disjoint_ranges(sheet: Sheet, column: Number, train_unit: str) -> 
     return describe_range_gap(spans)
 
 
-def _describe_new_codes(frame: Frame, column: Number, train_frame: Frame | None) -> list[str]:
+def _describe_suspected_missing_codes(
+    frame: Frame, column: Number, train_frame: Frame | None
+) -> list[str]:
     """Return warnings about likely missing-value codes that lie far from the training values.
 
     Args:
@@ -129,7 +131,7 @@ def log_schema_warnings(
         lines = find_schema_warnings(sheet, preparation)
     for column in preparation.columns[:MAX_COMPARED_COLUMNS]:
         if isinstance(column, Number) and column.usual:
-            lines += _describe_new_codes(sheet.frame, column, train_frame)
+            lines += _describe_suspected_missing_codes(sheet.frame, column, train_frame)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]
     lines += suggest_missing_codes(sheet.frame, [column.name for column in preparation.columns])
     for line in lines:

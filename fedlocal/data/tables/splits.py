@@ -6,7 +6,11 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.data.split_constraints import Ties
-from fedlocal.data.stratified_split import check_test_fraction, split_by_position, stratified_split
+from fedlocal.data.stratified_split import (
+    check_test_fraction,
+    split_within_clients,
+    stratified_split,
+)
 from fedlocal.data.tables.columns import (
     Column,
     Frame,
@@ -99,7 +103,7 @@ def split_at_random(
         train, test = ties.examples(train_groups, test_groups)
         return train, test
     if labels is None:
-        return split_by_position(client_ids, len(client_ids), test_fraction, seed)
+        return split_within_clients(client_ids, len(client_ids), test_fraction, seed)
     train, test = stratified_split(client_ids * (labels.max() + 1) + labels, test_fraction, seed)
     is_untrained = ~np.isin(client_ids[test], client_ids[train])
     return np.sort(np.concatenate([train, test[is_untrained]])), test[~is_untrained]

@@ -123,7 +123,9 @@ def convert_units(sheet: Sheet, conversions: Sequence[str], columns: Collection[
     )
 
 
-def has_unit(sheet: Sheet, conversion: Conversion, columns: Collection[str]) -> bool:
+def is_conversion_applicable(
+    sheet: Sheet, conversion: Conversion, columns: Collection[str]
+) -> bool:
     """Return whether a unit conversion applies to any cell in the given columns of a table.
 
     It applies if a column matches the conversion's name pattern and has values in its source unit.

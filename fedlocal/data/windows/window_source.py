@@ -12,7 +12,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from fedlocal.data.windows.scan_cache import load_or_compute_scan
 from fedlocal.data.windows.token_stream import BLOCK_TOKENS, Tokens, TokenStream
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.row_indices import Rows, blocks
+from fedlocal.utils.row_indices import Rows, iterate_row_slices
 
 
 class TokenSpan(NamedTuple):
@@ -156,6 +156,6 @@ class WindowSource:
         spans = [(stream.scan.digest, start, stop) for _, stream, start, stop in self.spans]
         digest = hashlib.sha256(repr((spans, self.context, len(self))).encode())
         if self.chosen is not None:
-            for part in blocks(len(self.chosen)):
+            for part in iterate_row_slices(len(self.chosen)):
                 digest.update(np.ascontiguousarray(self.chosen[part], "<i8").data)
         return digest.hexdigest()

@@ -10,7 +10,7 @@ from torch import Tensor
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite, read_lost_sites
 from fedlocal.flower.client.private_site import has_site_noise
-from fedlocal.flower.client.sum_history import check_same_weights, record_masked_round
+from fedlocal.flower.client.sum_history import record_masked_round, record_or_check_weights
 from fedlocal.flower.handshake import read_run_token
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import NO_ROUND, Node, NodeState, StaleError
@@ -191,7 +191,7 @@ def check_sum_weights(session: MaskedSumSession, request: TrainRequest, limits: 
             " give strategy.weights=uniform or privacy=example"
         )
     if limits.fixed_weights:
-        check_same_weights(limits.folder, session.masker.roster, weights)
+        record_or_check_weights(limits.folder, session.masker.roster, weights)
 
 
 def begin_masked_round(

@@ -10,7 +10,7 @@ from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.build import Job, build
 from fedlocal.config.compose import compose
-from fedlocal.config.data import select_opening_options
+from fedlocal.config.data import build_dataset_conversion_flags
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.scoring import build_scoring
 from fedlocal.data.dataset import Dataset
@@ -28,8 +28,8 @@ from fedlocal.flower.client.private_site import (
     check_budget_batch_order,
     check_budget_run,
     enable_site_dp_sgd,
-    get_site_gradients,
-    read_budget_table,
+    get_site_dp_mechanism,
+    read_private_table,
 )
 from fedlocal.flower.client.site_split import SiteSplit, build_with_split, locate_split_file
 from fedlocal.flower.event_log import list_causes
@@ -168,7 +168,7 @@ def _build_cached_job(
             " and any other dataset needs SuperNodes without data="
         )
     if is_function := bool(parse_function_path(data)[1]):
-        _refuse_table_preprocessing(cfg, limits)
+        _check_no_table_preprocessing(cfg, limits)
     check_required_settings(composed, limits)
     if limits.preparation:
         check_pinned_preprocessing(cfg.dataset, limits)
@@ -176,18 +176,18 @@ def _build_cached_job(
         check_loss_weights(cfg.loss, limits.least_rows)
     if limits.epsilon:
         check_budget_batch_order(cfg.batch_order)
-        table = read_budget_table(data, limits)
+        table = read_private_table(data, limits)
         return _build_on_placeholders(cfg, partition, table, limits), table, None
     if split_file is None:
         return build(cfg), None, None
     files = {"own": data, "own_classes": classes or None, "columns": columns or None}
-    options = {"own_options": select_opening_options(cfg)} if is_function else {}
+    options = {"own_options": build_dataset_conversion_flags(cfg)} if is_function else {}
     build_job = partial(_build_site_job, cfg, own_client=partition, **files, **options)
     job, split = build_with_split(build_job, partition, split_file, limits.least_rows)
     return job, None, split
 
 
-def _refuse_table_preprocessing(cfg: DictConfig, limits: Limits) -> None:
+def _check_no_table_preprocessing(cfg: DictConfig, limits: Limits) -> None:
     """Raise Refused if the run or the site's limits specify a table preprocessing file.
 
     This is called for a site that loads its data with a Python function, which would silently
@@ -290,7 +290,7 @@ def _build_cached_node(
         node = replace(node, outline=_build_data_outline(job, partition, data), data_digest=digest)
     if isinstance(node, Node) and isinstance(sim.account, SiteAccount):
         node = enable_site_dp_sgd(node, partition, table, limits)
-    dp_gradients = get_site_gradients(node)
+    dp_gradients = get_site_dp_mechanism(node)
     check_required_value(NOISE_SETTING, 0 if dp_gradients is None else dp_gradients.noise, limits)
     # A node that cannot keep its split sends no score, and its handshake stops the run.
     if limits.least_rows and not (split and split.has_failed):

@@ -15,9 +15,9 @@ from flwr.app import RecordDict
 
 from fedlocal.data.arrays import place_like
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.nodes.local_tables import read_preprocessed_table
+from fedlocal.data.loaders.nodes.local_tables import read_and_preprocess_table
 from fedlocal.flower.client.method_node import MethodNode
-from fedlocal.flower.limits.budget import charge_budget, read_budget
+from fedlocal.flower.limits.budget import charge_budget, read_remaining_budget
 from fedlocal.flower.limits.required_settings import check_required_value, read_pinned_preprocessing
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node, NodeState
@@ -42,7 +42,7 @@ _CLIP_NORM_RANGE = 1e-6, 1e6
 _BUDGET_RULE_TEXT = "its budget allow.epsilon"
 
 
-def read_budget_table(data: str, limits: Limits) -> Dataset:
+def read_private_table(data: str, limits: Limits) -> Dataset:
     """Load and preprocess the table at the path `data`, for a site with a privacy budget.
 
     The preprocessing comes from the file that the site has fixed in `limits.preparation`, so no
@@ -52,7 +52,7 @@ def read_budget_table(data: str, limits: Limits) -> Dataset:
         Declined: The table cannot be loaded; the details are only printed locally.
     """
     try:
-        return read_preprocessed_table(Path(data).expanduser(), read_pinned_preprocessing(limits))
+        return read_and_preprocess_table(Path(data).expanduser(), read_pinned_preprocessing(limits))
     except Exception as error:
         print_exception(error)
         raise Declined(
@@ -126,7 +126,7 @@ def enable_site_dp_sgd(node: Node, client: int, table: Dataset | None, limits: L
     site_noise = account.calibrate(client)
     reader = objective.reader
     rows = sim.clients.examples(client)
-    remaining_budget = None if table is None else read_budget(limits)
+    remaining_budget = None if table is None else read_remaining_budget(limits)
     if table is not None:
         x = place_like(table.x_train, sim.start, "x")
         y = place_like(table.y_train, sim.start, "y")
@@ -153,7 +153,7 @@ def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node
     More noise lets a run fit the site's privacy budget. The node is returned unchanged unless its
     noise was calibrated, and `content` raises it by a factor of at most `MAX_NOISE_FACTOR`.
     """
-    private = get_site_gradients(node)
+    private = get_site_dp_mechanism(node)
     if private is None or NOISE not in content:
         return node
     noise = read_expected_noise(content).noise
@@ -166,7 +166,7 @@ def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node
     return replace(node, sim=replace(sim, objective=objective))
 
 
-def get_site_gradients(node: Node | MethodNode) -> SiteGradients | None:
+def get_site_dp_mechanism(node: Node | MethodNode) -> SiteGradients | None:
     """Return the object that clips the node's gradients and adds site-generated DP-SGD noise.
 
     The result is None if the run has no DP-SGD, or derives its noise from the run's seed.
@@ -177,7 +177,7 @@ def get_site_gradients(node: Node | MethodNode) -> SiteGradients | None:
 
 def has_site_noise(node: Node) -> bool:
     """Return whether the node adds non-negligible DP-SGD noise that the server cannot know."""
-    private = get_site_gradients(node)
+    private = get_site_dp_mechanism(node)
     return private is not None and private.noise >= MIN_NOISE
 
 
@@ -188,7 +188,7 @@ def check_private_request(node: Node, request: TrainRequest, content: RecordDict
     sampling rate must be at least as private as those that the server states in `content`, its raw
     message. Nodes that generate no DP-SGD noise of their own are not checked.
     """
-    if (private := get_site_gradients(node)) is None:
+    if (private := get_site_dp_mechanism(node)) is None:
         return
     plan = request.delivery.plan
     expected = read_expected_noise(content)
@@ -215,7 +215,7 @@ def charge_steps(
         A context manager within which the paid number of steps may run. It does nothing at a site
         without a budget.
     """
-    private = get_site_gradients(node)
+    private = get_site_dp_mechanism(node)
     steps = request.delivery.plan.steps
     if private is None or private.allowance is None or len(steps) == 0:
         return nullcontext()

@@ -15,7 +15,7 @@ from fedlocal.flower.client.node_build import reseed_node
 from fedlocal.flower.client.private_site import (
     charge_steps,
     check_private_request,
-    get_site_gradients,
+    get_site_dp_mechanism,
     increase_site_noise,
 )
 from fedlocal.flower.client.responder import Responder, Response, SiteTask
@@ -93,7 +93,7 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
             _encode_vector_reply(node, request, node.compute_start_models(state, delivery))
         )
     positions = read_batch_positions(node_request.content, node.sim.batch_order)
-    if limits.least_rows and get_site_gradients(node) is None:
+    if limits.least_rows and get_site_dp_mechanism(node) is None:
         check_trained_rows(node.sim, delivery.plan, positions, limits.least_rows)
     if masked_sum:
         check_sum_weights(masked_sum, request, limits)

@@ -75,7 +75,7 @@ def record_masked_round(
     return record["last_with_others"]
 
 
-def check_same_weights(node_folder: str, roster: Roster, weights: FloatArray) -> None:
+def record_or_check_weights(node_folder: str, roster: Roster, weights: FloatArray) -> None:
     """Raise Declined if a secure sum's aggregation weights differ from those used before.
 
     The first `weights` seen for a set of sites (`roster`) are saved in `node_folder`, and later

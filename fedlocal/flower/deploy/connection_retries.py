@@ -14,7 +14,7 @@ from flwr.supernode import fleet_http_connection
 from fedlocal.flower.deploy.network_checks import CLOSED_CONNECTION, find_os_error
 
 
-def retry_during_outages() -> None:
+def patch_connection_retries() -> None:
     """Patch Flower in this process, so that a SuperNode keeps reconnecting to a down SuperLink.
 
     Without the patch, Flower gives up if it connects through a port forwarder or an HTTP proxy.

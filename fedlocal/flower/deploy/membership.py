@@ -92,7 +92,7 @@ def admit_sites(superlink: Path, requests: Sequence[Path]) -> Roster:
             raise ValueError(f"{path}: site {name} has another key; revoke that site first")
     if not keys:
         raise ValueError("there is no site yet; give the files of `fedlocal-deploy request`")
-    return _change_sites(superlink, keys)
+    return _replace_sites(superlink, keys)
 
 
 def revoke_sites(superlink: Path, names: Sequence[str]) -> Roster:
@@ -106,7 +106,7 @@ def revoke_sites(superlink: Path, names: Sequence[str]) -> Roster:
     keys = _read_site_keys(superlink)
     if unknown := [name for name in names if name not in keys]:
         raise ValueError(f"there is no site {unknown[0]}; the sites are {', '.join(keys)}")
-    return _change_sites(superlink, {name: key for name, key in keys.items() if name not in names})
+    return _replace_sites(superlink, {name: key for name, key in keys.items() if name not in names})
 
 
 def read_revoked_keys(superlink: Path) -> list[bytes]:
@@ -173,7 +173,7 @@ def _read_site_keys(superlink: Path) -> dict[str, str]:
     }
 
 
-def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
+def _replace_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
     """Replace the deployment's sites, and save and return the new list of sites (the roster).
 
     The keys of removed sites are revoked. The call is safe to repeat after an interruption.

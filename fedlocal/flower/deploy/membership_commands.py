@@ -35,14 +35,14 @@ def run_request(options: Namespace) -> int:
 def run_admit(options: Namespace) -> int:
     """Run `fedlocal-deploy admit`: add sites to the deployment, and print the new list of sites."""
     roster = membership.admit_sites(options.superlink, options.requests)
-    return _announce_roster(options.superlink, roster)
+    return _print_and_apply_roster(options.superlink, roster)
 
 
 def run_revoke(options: Namespace) -> int:
     """Run `fedlocal-deploy revoke`: remove sites from the deployment, and list the others."""
     roster = membership.revoke_sites(options.superlink, options.names)
     print(f"revoked: {', '.join(options.names)}")
-    return _announce_roster(options.superlink, roster)
+    return _print_and_apply_roster(options.superlink, roster)
 
 
 def run_pin(options: Namespace) -> int:
@@ -68,7 +68,7 @@ def run_pin(options: Namespace) -> int:
     return 0
 
 
-def _announce_roster(superlink: Path, roster: Roster) -> int:
+def _print_and_apply_roster(superlink: Path, roster: Roster) -> int:
     """Print the deployment's new list of sites, and apply it to the SuperLink if that is running.
 
     The output also tells the operator which files to send to the sites, and how unfinished runs are

@@ -20,7 +20,7 @@ from flwr.supernode import start_client_internal
 _Received = tuple[Message, Any] | None
 
 
-def download_messages_first() -> None:
+def patch_message_download() -> None:
     """Patch Flower's SuperNode to download a whole message before creating the task to answer it.
 
     Flower normally creates the task first, so a failed download leaves a broken task behind.

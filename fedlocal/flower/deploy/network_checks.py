@@ -132,7 +132,7 @@ def check_reachable(superlink: str, is_encrypted: bool = True) -> str:
     host, port_number = split_address(superlink)
     proxy = getproxies().get("https" if is_encrypted else "http") or getproxies().get("all")
     if proxy and host not in _UNPROXIED_HOSTS and not proxy_bypass(superlink):
-        return f"the HTTP proxy {_connect_to_proxy(proxy)}, for {superlink}"
+        return f"the HTTP proxy {_check_proxy_reachable(proxy)}, for {superlink}"
     try:
         with socket.create_connection((host, port_number), timeout=5):
             return superlink
@@ -150,7 +150,7 @@ def check_reachable(superlink: str, is_encrypted: bool = True) -> str:
         ) from error
 
 
-def _connect_to_proxy(proxy: str) -> str:
+def _check_proxy_reachable(proxy: str) -> str:
     """Open and close a test connection to the HTTP proxy at this URL.
 
     Returns:

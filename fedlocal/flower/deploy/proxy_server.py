@@ -172,7 +172,9 @@ def create_forwarding_app(
         request = _build_upstream_request(upstream_client, scope, receive)
         try:
             send_upstream = (
-                activate if _is_activation(scope) else partial(upstream_client.send, stream=True)
+                activate
+                if _is_small_activation_request(scope)
+                else partial(upstream_client.send, stream=True)
             )
             response = await send_upstream(request)
         except httpx.TransportError:
@@ -201,7 +203,7 @@ def create_forwarding_app(
     return app
 
 
-def _is_activation(scope: Scope) -> bool:
+def _is_small_activation_request(scope: Scope) -> bool:
     """Return whether a request is the "activate-node" call with which a SuperNode logs in.
 
     A call whose body is chunked, or too large to read into memory, does not count.

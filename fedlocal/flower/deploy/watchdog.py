@@ -52,11 +52,11 @@ def main() -> None:
         proxy = _start_proxy(sys.argv.pop(1), is_open, sys.argv[2:])
     sys.argv = sys.argv[1:]
     if Path(sys.argv[0]).name == "flower-supernode":
-        from fedlocal.flower.deploy.connection_retries import retry_during_outages
-        from fedlocal.flower.deploy.message_download import download_messages_first
+        from fedlocal.flower.deploy.connection_retries import patch_connection_retries
+        from fedlocal.flower.deploy.message_download import patch_message_download
 
-        download_messages_first()
-        retry_during_outages()
+        patch_message_download()
+        patch_connection_retries()
     if "--launcher" in sys.argv:
         flag_index = sys.argv.index("--launcher")
         launcher = _start_launcher(sys.argv[:flag_index], *sys.argv[flag_index + 1 :])

@@ -5,7 +5,7 @@ from typing import NoReturn
 from omegaconf import DictConfig, ListConfig
 
 from fedlocal.flower.refusals import Declined
-from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_decision
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_scoring_decision
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.rounds.cohort import count_loss_examples
 from fedlocal.rounds.run_state import RoundPlan
@@ -45,7 +45,7 @@ def check_ignored_targets(sim: AnySimulation, scoring: Scoring, min_rows: int) -
     """
     if scoring.ignore_index is None:
         return
-    if scoring.ignore_index >= 0 or not get_decision(sim).has_classes:
+    if scoring.ignore_index >= 0 or not get_scoring_decision(sim).has_classes:
         _raise_too_few_rows(
             min_rows, "a score that ignores a target may have", "omit scoring.ignore_index"
         )

@@ -12,7 +12,7 @@ from importlib.util import module_from_spec
 DASHBOARD = os.path.join("ray", "dashboard", "dashboard.py")
 
 
-def _move_home(home: str) -> None:
+def _set_home_with_ray_config(home: str) -> None:
     """Set this process's home directory to `home`, and write an empty Ray cluster config there.
 
     Ray's dashboard does not query cloud metadata addresses if it finds that file.
@@ -33,5 +33,5 @@ def _run_shadowed_module() -> None:
 
 if __name__ == "sitecustomize":
     if any(word.endswith(DASHBOARD) for word in sys.orig_argv):
-        _move_home(os.environ["RAY_TMPDIR"])
+        _set_home_with_ray_config(os.environ["RAY_TMPDIR"])
     _run_shadowed_module()

@@ -80,7 +80,7 @@ def deliver_models(
         else:
             params = _load_global_model(sim, state, folder)
             closing.update(encode_global_model(sim, params, state.server.buffers, rounds_done))
-            write_requests = partial(_write_without_broadcast, state, registry.run_spec)
+            write_requests = partial(_serialize_without_model, state, registry.run_spec)
 
     def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
         return {p: RecordDict({**one, **closing}) for p, one in write_requests(requests).items()}
@@ -107,7 +107,7 @@ def deliver_models(
     return not lacking
 
 
-def _write_without_broadcast(
+def _serialize_without_model(
     state: RunState, run_spec: RunSpec, requests: dict[int, Request]
 ) -> dict[int, RecordDict]:
     """Serialize model delivery requests without any model payload, by partition id.

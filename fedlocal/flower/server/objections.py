@@ -9,7 +9,7 @@ from fedlocal.flower.site_scoring import decode_inferred_scoring
 from fedlocal.flower.sites import Site
 
 
-def find_objection(
+def find_rejection_reason(
     greeting: HandshakeReply,
     sites: Sequence[Site],
     greetings: Mapping[int, HandshakeReply],

@@ -227,7 +227,7 @@ def ask_sites(
     if record is not None:
         record.charge(plans)
     partitions = {registry.get_node_id(p): p for p in requests}
-    by_node = {node: prepare_content(registry, p, contents[p]) for node, p in partitions.items()}
+    by_node = {node: finalize_request(registry, p, contents[p]) for node, p in partitions.items()}
     names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
     group = str(next(iter(requests.values())).plan.round_index)
     replies = dict[int, RecordDict]()
@@ -272,7 +272,7 @@ def ask_sites(
     return replies
 
 
-def prepare_content(registry: SiteRegistry, partition: int, content: RecordDict) -> RecordDict:
+def finalize_request(registry: SiteRegistry, partition: int, content: RecordDict) -> RecordDict:
     """Finish a request to the site `partition` in place, just before sending, and return it.
 
     Small payloads are embedded in the message instead of sent as separate arrays, if the site

@@ -38,7 +38,7 @@ from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import (
     is_optional_score,
-    list_client_metrics,
+    list_client_score_names,
     list_metric_directions,
 )
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
@@ -228,7 +228,7 @@ class FlowerNodes(RemoteSites):
         self, sim: Simulation, state: RunState, ids: IntArray
     ) -> dict[int, ClientScore]:
         """Return the scores of the clients `ids` that answer; test examples stay on the nodes."""
-        names = list_client_metrics(sim, list_metric_directions(sim))
+        names = list_client_score_names(sim, list_metric_directions(sim))
 
         def read(client: int, data: bytes) -> ClientScore:
             return decode_score(data, names, lambda name: is_optional_score(sim, name))

@@ -164,7 +164,7 @@ def create_upload_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
     return read
 
 
-def create_payload_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
+def create_upload_validator(sim: Simulation, plan: RoundPlan) -> PayloadReader:
     """Return a function that validates a client's serialized upload, and returns its bytes."""
 
     def read(client: int, data: bytes) -> bytes:
@@ -287,7 +287,7 @@ def _process_reply(
         if cause == STALE_MODEL and not request.whole:
             retry = request._replace(whole=True)
         elif cause == LOST_STATE and may_reset and not request.resets_state:
-            retry = _request_state_reset(sim, request, text, site_name)
+            retry = _build_reset_request(sim, request, text, site_name)
         return ReplyOutcome({}, False, retry)
     return _build_outcome(request, decode_reply_values(request.plan, content, read, site_name))
 
@@ -337,7 +337,7 @@ def _format_round(plan: RoundPlan) -> str:
     return f"round {plan.round_index + (not is_evaluation)}"
 
 
-def _request_state_reset(
+def _build_reset_request(
     sim: AnySimulation, request: Request, reason: str, site_name: str
 ) -> Request:
     """Return a retry request that makes a site restart its clients from their initial states.

@@ -147,7 +147,7 @@ def rebuild_with_row_counts(
         ConfigError: There are more or fewer sites with data than clients.
     """
     if any(site.examples for site in sites):
-        cfg = _add_row_counts(cfg, sites)
+        cfg = _add_site_reports(cfg, sites)
         job = _name_image_classes(build(cfg), sites)
         if isinstance(job.simulation.account, SiteAccount):
             job = replace(job, simulation=adopt_site_noise(job.strategy_simulation, cfg, sites))
@@ -179,7 +179,7 @@ def _replace_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:
     return replace(sim, clients=clients)
 
 
-def _add_row_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
+def _add_site_reports(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
     """Return a copy of the config whose `dataset` group has what the sites report on their data.
 
     These are each site's numbers of rows and of test rows, whether any site has images, and which

@@ -30,7 +30,7 @@ from fedlocal.flower.server.excluded_nodes import (
     describe_refusals,
     match_to_sites,
 )
-from fedlocal.flower.server.objections import find_objection, sort_by_agreement
+from fedlocal.flower.server.objections import find_rejection_reason, sort_by_agreement
 from fedlocal.flower.server.open_handshakes import PendingHandshakes
 from fedlocal.flower.server.site_faults import SiteFaultPolicy
 from fedlocal.flower.server.split_checks import warn_of_legacy_split
@@ -344,7 +344,7 @@ class SiteRegistry:
                 self._exclude_node(node, objection, replies.get(node))
         for greeting in sort_by_agreement(greetings):
             has_begun = self._claims is None
-            objection = find_objection(
+            objection = find_rejection_reason(
                 greeting, self.sites, self.greetings, self.outline, has_begun
             )
             if objection is None:

@@ -11,7 +11,7 @@ from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradi
 from fedlocal.slots import Guarantee, Timing
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
-from fedlocal.slots.correction.after_step import has_post_step_shift
+from fedlocal.slots.correction.after_step import has_post_step_correction
 from fedlocal.slots.correction.example_weights import is_example_weighted
 from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.hooks import Hooks
@@ -84,7 +84,7 @@ def check_loop_strategy(strategy: Strategy) -> None:
             f"{correction} needs gradients over all examples of a client; use fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
         )
-    if has_post_step_shift(correction):
+    if has_post_step_correction(correction):
         raise ValueError(
             f"{correction} moves the model after each step, and in your loop fedlocal corrects only"
             " gradients; use form='paper', or fedlocal's ClientApp (fedlocal.flower.client_app)"

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective.checks.tolerances import list_tensors
-from fedlocal.objective.network.attributes import is_library
+from fedlocal.objective.network.attributes import is_library_module
 from fedlocal.utils.torch_private import OperationMode, is_mutating_operation
 
 # Functions that pass the values of a tensor to Python.
@@ -80,7 +80,7 @@ class ConversionLog(TorchFunctionMode):
             dispatchers = ("__torch_function__", "handle_torch_function", func.__name__)
             while frame.f_code.co_name in dispatchers:
                 frame = frame.f_back
-            self.has_read_values |= not is_library(frame.f_globals.get("__name__", ""))
+            self.has_read_values |= not is_library_module(frame.f_globals.get("__name__", ""))
         return func(*args, **(kwargs or {}))
 
 

@@ -14,7 +14,7 @@ from fedlocal.objective.checks.micro_batch_check import (
     PERTURBATION,
     check_micro_batches,
     make_accumulation_error,
-    warn_of_different_draws,
+    warn_of_micro_batch_randomness,
 )
 from fedlocal.objective.checks.rowwise_check import ROWWISE_SEED
 from fedlocal.objective.checks.tolerances import are_close, are_within_rounding
@@ -50,7 +50,7 @@ def check_accumulation(
         read = partial(source.read, rows.numpy(force=True))
         check_micro_batches(objective.model, objective.task, objective.loss, read, parts)
     elif objective.random.in_train:
-        warn_of_different_draws(parts, is_mean_verified=not objective.random.in_eval)
+        warn_of_micro_batch_randomness(parts, is_mean_verified=not objective.random.in_eval)
 
 
 def find_accumulation_obstacle(

@@ -18,7 +18,7 @@ from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     NUM_TRIAL_EXAMPLES,
     TrialSizes,
-    count_trial_examples,
+    choose_num_trial_examples,
     draw_placeholder_examples,
     select_first_examples,
     trim_examples,
@@ -244,7 +244,7 @@ def check_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str) -
     All targets `y` are validated, and the loss is computed on the first few inputs of `x`. `name`,
     such as "test", identifies the dataset in messages.
     """
-    count = count_trial_examples(objective.accumulate, objective.evaluated)
+    count = choose_num_trial_examples(objective.accumulate, objective.evaluated)
     run_check(
         f"of the set {name}", partial(_try_test_examples, objective, x, y, name), count, least=2
     )

@@ -41,7 +41,7 @@ def make_accumulation_error(num_micro_batches: int, reason: str) -> ValueError:
     )
 
 
-def warn_of_different_draws(num_micro_batches: int, is_mean_verified: bool) -> None:
+def warn_of_micro_batch_randomness(num_micro_batches: int, is_mean_verified: bool) -> None:
     """Warn that gradient accumulation changes the model's random numbers, such as dropout masks.
 
     Args:
@@ -165,7 +165,7 @@ def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -
     if is_mean_verified and not _is_accumulation_exact(trial):
         raise make_accumulation_error(num_micro_batches, NOT_A_MEAN_REASON + ACCUMULATE_ADVICE)
     if is_random:
-        warn_of_different_draws(num_micro_batches, is_mean_verified)
+        warn_of_micro_batch_randomness(num_micro_batches, is_mean_verified)
     if not trial.has_detectable_mean():
         log.warning(
             "accumulate=%d cannot see by which number the loss divides, and weights micro-batches"

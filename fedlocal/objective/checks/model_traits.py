@@ -31,7 +31,7 @@ from fedlocal.objective.network.frozen import compute_checksums, find_changed_pa
 from fedlocal.objective.network.upcasting import list_computing_dtypes
 from fedlocal.objective.network.writes import are_identical
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.objective.randomness.random_ops import is_keyed
+from fedlocal.objective.randomness.random_ops import has_keyed_implementation
 from fedlocal.objective.randomness.random_source import Randomness
 from fedlocal.objective.randomness.seeded_random import RandomOperationLog, seed_generators
 from fedlocal.objective.widening import call_widened
@@ -134,7 +134,7 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
             "the loss does not depend on the model's trained parameters: its output is"
             " detached, rounded, or made by argmax; nothing would be trained"
         )
-    _check_graph_leaves(train_run, train_result.loss)
+    _check_no_unregistered_parameters(train_run, train_result.loss)
     with (
         seed_generators(torch.tensor(TRIAL_SEED, device=inputs.device)),
         RandomOperationLog(inputs.device) as backward_log,
@@ -155,7 +155,9 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
     ):
         call_widened(loss, eval_result.output.detach().clone(), dry_run.targets.clone())
     unkeyed = [
-        each.__name__ for each in (*train_result.drawn, *eval_result.drawn) if not is_keyed(each)
+        each.__name__
+        for each in (*train_result.drawn, *eval_result.drawn)
+        if not has_keyed_implementation(each)
     ]
     unkeyed += ["the backward pass"] if backward_log.has_drawn else []
     random = Randomness(
@@ -188,13 +190,17 @@ def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> No
     # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
     other = dry_run.select(slice(dry_run.smaller_batch_size))
     batches = (dry_run, dry_run, other, dry_run)
-    first, second, _, third = (_repeat_trial(each, initial_tensors) for each in batches)
+    first, second, _, third = (
+        _rerun_with_initial_buffers(each, initial_tensors) for each in batches
+    )
     if all(all(map(are_identical, first[:2], again[:2])) for again in (second, third)):
         return
     if dry_run.inputs.is_cpu or not has_only_rounding_noise(
         (first.output.detach(), first.loss.detach()),
-        lambda: tuple(one.detach() for one in _repeat_trial(dry_run, initial_tensors)[:2]),
-        lambda: _repeat_trial(other, initial_tensors),
+        lambda: tuple(
+            one.detach() for one in _rerun_with_initial_buffers(dry_run, initial_tensors)[:2]
+        ),
+        lambda: _rerun_with_initial_buffers(other, initial_tensors),
         list_computing_dtypes(dry_run.model),
     ):
         raise ValueError(
@@ -205,7 +211,9 @@ def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> No
 
 
 @torch.no_grad()
-def _repeat_trial(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> DryRunResult:
+def _rerun_with_initial_buffers(
+    dry_run: DryRun, initial_tensors: dict[str, Tensor]
+) -> DryRunResult:
     """Reset the model's buffers to `initial_tensors`, and run the model and the loss again."""
     for name, buffer in _list_comparable_buffers(dry_run.model, initial_tensors):
         buffer.copy_(initial_tensors[name])
@@ -214,7 +222,7 @@ def _repeat_trial(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> DryRun
     return DryRunResult(output.detach(), loss.detach(), drawn)
 
 
-def _check_graph_leaves(dry_run: DryRun, loss: Tensor) -> None:
+def _check_no_unregistered_parameters(dry_run: DryRun, loss: Tensor) -> None:
     """Raise ValueError if the loss depends on a trainable tensor that is not a model parameter.
 
     Such a tensor, for example of a layer in a plain Python list, would never be trained. `loss` is

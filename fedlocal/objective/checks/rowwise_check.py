@@ -28,7 +28,7 @@ MAX_OUTPUT_BYTES = 256 << 20
 ROWWISE_SEED = 20_261_129
 # Completes the warning "skipped the check ..." of `run_check`.
 ROWWISE_SUBJECT = "that an output does not depend on the rest of its batch; this is assumed"
-# Attribute of a run's training model that holds the result of `is_separable`.
+# Attribute of a run's training model that holds the result of `can_evaluate_in_batches`.
 _SEPARABLE_ATTRIBUTE = "_fedlocal_separable"
 
 
@@ -78,7 +78,7 @@ def is_rowwise(
 
 
 @torch.no_grad()
-def is_separable(model: nn.Module, inputs: Tensor) -> bool:
+def can_evaluate_in_batches(model: nn.Module, inputs: Tensor) -> bool:
     """Return whether a model can be evaluated batch by batch instead of on a whole dataset.
 
     That requires each example's output to be independent of the rest of its batch, which is tested
@@ -158,12 +158,12 @@ def _find_rounding_epsilon(*calls: Callable[[], object]) -> float:
     return first.epsilon if first.is_quantized or first.shapes != second.shapes else 0.0
 
 
-def get_separable(model: nn.Module) -> bool:
+def get_batched_evaluation_flag(model: nn.Module) -> bool:
     """Return whether a model is marked as safe to evaluate batch by batch; False if unmarked."""
     return vars(model).get(_SEPARABLE_ATTRIBUTE, False)
 
 
-def set_separable(model: nn.Module, separable: bool) -> None:
+def set_batched_evaluation_flag(model: nn.Module, separable: bool) -> None:
     """Mark whether a model is safe to evaluate batch by batch instead of on a whole dataset.
 
     The flag is an attribute of the model, since `Objective` cannot gain fields.

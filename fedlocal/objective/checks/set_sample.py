@@ -54,7 +54,7 @@ class ModelFailure(ValueError):
     """Raised if a model fails to produce an output and targets for a batch."""
 
 
-def sample_dataset(
+def sample_outputs_and_targets(
     task: Task, model: nn.Module, source: Source, batch_size: int, max_examples: int
 ) -> DatasetSample:
     """Run a model on a few batches of a dataset, to learn what its outputs and targets look like.
@@ -100,7 +100,7 @@ def sample_dataset(
     return first._replace(targets=targets, has_labels=has_labels)
 
 
-def count_logits(
+def count_logits_per_example(
     task: Task, model: nn.Module, source: Source, batch_size: int, max_examples: int, output: Tensor
 ) -> int:
     """Return the number of logits that a model computes per example of a dataset's first batch.

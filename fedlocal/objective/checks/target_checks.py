@@ -25,15 +25,17 @@ def check_all_targets(
     """
     output = dry_run.compute_output() if output is None else output
     if dry_run.targets.shape[1:] == targets.shape[1:]:
-        check_known_targets(loss, output, targets)
+        check_targets_for_known_loss(loss, output, targets)
         return
     length = dry_run.targets.shape[1]
     context = targets.shape[1]
     for first in range(0, context, length):
-        check_known_targets(loss, output, targets.narrow(1, min(first, context - length), length))
+        check_targets_for_known_loss(
+            loss, output, targets.narrow(1, min(first, context - length), length)
+        )
 
 
-def check_known_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
+def check_targets_for_known_loss(loss: Loss, output: Tensor, targets: Tensor) -> None:
     """Raise ValueError if targets do not suit the loss, such as class indices beyond the output.
 
     Only fedlocal's `Criterion` modules and `cross_entropy`, and torch's cross-entropy and NLL

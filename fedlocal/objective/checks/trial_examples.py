@@ -61,9 +61,11 @@ def choose_trial_sizes(
             instead of as `model(inputs)`.
     """
     is_known = loss is None or not select_third_party([loss])
-    count = count_trial_examples(accumulate, model, batch_size if is_known else NUM_TRIAL_EXAMPLES)
+    count = choose_num_trial_examples(
+        accumulate, model, batch_size if is_known else NUM_TRIAL_EXAMPLES
+    )
     if has_task:
-        count = min(count_trial_examples(accumulate, model), batch_size)
+        count = min(choose_num_trial_examples(accumulate, model), batch_size)
     size = min(count, compute_gradient_trial_limit(batch_size))
     covered = size if is_known and has_only_builtin_layers(model) else count
     return TrialSizes(count, size, covered, 1 if batch_size <= accumulate else 2)
@@ -83,7 +85,7 @@ def trim_examples(
     return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
 
 
-def count_trial_examples(
+def choose_num_trial_examples(
     accumulate: int, model: nn.Module, batch_size: int = NUM_TRIAL_EXAMPLES
 ) -> int:
     """Return how many examples, from 3 to 8, to test a model on before training starts.

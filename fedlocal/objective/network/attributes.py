@@ -21,7 +21,7 @@ _MAX_DEPTH = 6
 _BASE_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
-def is_library(module_name: str) -> bool:
+def is_library_module(module_name: str) -> bool:
     """Return whether a Python module is known library code, as opposed to a user's code.
 
     The known libraries are the standard library, fedlocal, torch, torchvision, transformers, peft
@@ -84,7 +84,7 @@ def restore_attributes(model: nn.Module) -> Iterator[None]:
     read nor restored, so this also works during tracing.
     """
     values = [*model.modules(), *(value for _, value in _walk_model(model))]
-    holders: list[Any] = [vars(one) if _has_attributes(one) else one for one in values]
+    holders: list[Any] = [vars(one) if _has_searchable_attributes(one) else one for one in values]
     holders += [held for module in model.modules() for held in get_tensor_dicts(module)]
     saved = [(one, _list_items(one)) for one in holders if isinstance(one, _CONTAINERS)]
     try:
@@ -118,7 +118,7 @@ def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
     """Yield (path, value) for the attributes of all modules, and the values nested in them."""
     seen = {id(module) for module in model.modules()}
     for place, module in model.named_modules():
-        classes = [kind for kind in type(module).__mro__ if not is_library(kind.__module__)]
+        classes = [kind for kind in type(module).__mro__ if not is_library_module(kind.__module__)]
         for owner in (*reversed(classes), module):
             for name, value in vars(owner).items():
                 if name not in _BASE_MODULE_ATTRIBUTES and not name.startswith("__"):
@@ -147,7 +147,7 @@ def _walk_value(
             (f"{path}[{key if isinstance(key, str) else place!r}]", item)
             for place, (key, item) in enumerate(items)
         )
-    elif _has_attributes(value):
+    elif _has_searchable_attributes(value):
         visited_ids.add(id(value))
         parts = ((f"{path}.{name}", item) for name, item in vars(value).items())
     else:
@@ -156,7 +156,7 @@ def _walk_value(
         yield from _walk_value(inner, item, visited_ids, max_depth - 1)
 
 
-def _has_attributes(value: Any) -> bool:
+def _has_searchable_attributes(value: Any) -> bool:
     """Return whether the attributes of a value should be searched for model state.
 
     This holds for an `nn.Module`, a `SimpleNamespace` and an instance of a user-defined class, but
@@ -164,7 +164,7 @@ def _has_attributes(value: Any) -> bool:
     """
     if isinstance(value, _CONTAINERS | Tensor | type):
         return False
-    is_custom = not is_library(type(value).__module__) and hasattr(value, "__dict__")
+    is_custom = not is_library_module(type(value).__module__) and hasattr(value, "__dict__")
     return is_custom or isinstance(value, nn.Module | SimpleNamespace)
 
 

@@ -59,12 +59,12 @@ def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
         p.data_ptr() for p in original.parameters() if _can_share(p) and not is_quantized(p)
     }
     shared = [one for one in find_frozen(model).values() if one.data_ptr() in addresses]
-    if can_copy(shared):
+    if has_memory_to_copy(shared):
         for parameter in shared:
             parameter.data = parameter.data.clone()
 
 
-def can_copy(parameters: Collection[Tensor]) -> bool:
+def has_memory_to_copy(parameters: Collection[Tensor]) -> bool:
     """Return whether the parameters' device has enough free memory to copy them.
 
     As a safety margin, twice their size must be available.

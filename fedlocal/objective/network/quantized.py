@@ -79,7 +79,7 @@ def prepare_quantized(model: nn.Module) -> nn.Module:
     """Initialize quantized layers in place so that calls do not modify them; return the model."""
     for layer in find_quantized_layers(model).values():
         if hasattr(layer, "init_8bit_state"):
-            _move_scales(layer)
+            _initialize_8_bit_state(layer)
         if hasattr(layer, "support_avx512bf16_for_cpu"):
             # An evaluation would repack the weight in a format that has no backward pass.
             layer.support_avx512bf16_for_cpu = False
@@ -89,7 +89,7 @@ def prepare_quantized(model: nn.Module) -> nn.Module:
     return model
 
 
-def _move_scales(layer: Any) -> None:
+def _initialize_8_bit_state(layer: Any) -> None:
     """Move an 8-bit bitsandbytes layer's int8 weights and scales into `layer.state`.
 
     The layer would otherwise do this in its first call. Both end up on the device of

@@ -274,7 +274,7 @@ KEYED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
 }
 
 
-def is_keyed(function: Any) -> bool:
+def has_keyed_implementation(function: Any) -> bool:
     """Return whether a torch function has a replacement that draws from a `KeyedStream`.
 
     Other random functions need torch's global generators, so clients cannot be vectorized.

@@ -14,7 +14,9 @@ LossInputKind = Literal["logits", "probabilities", "numbers", "unknown"]
 _SMALL_PROBABILITY = 2.0**-7
 
 
-def infer_binary(settings: Scoring, evidence: ScoringEvidence, negative_label: int) -> Decision:
+def infer_binary_scoring(
+    settings: Scoring, evidence: ScoringEvidence, negative_label: int
+) -> Decision:
     """Infer how to score a model that has one output for each binary label.
 
     The result says whether the task is binary or multilabel, and whether the outputs are logits or
@@ -26,7 +28,7 @@ def infer_binary(settings: Scoring, evidence: ScoringEvidence, negative_label: i
         evidence: Observations of the model, the loss and the targets.
         negative_label: The negative label, 0 or -1; the positive label is 1.
     """
-    input_kind = infer_loss_input(evidence, negative_label)
+    input_kind = infer_loss_input_kind(evidence, negative_label)
     shape = evidence.targets.shape
     task = "multilabel" if len(shape) == 2 and shape[1] > 1 else "binary"
     is_probability = input_kind == "probabilities" or (
@@ -58,7 +60,7 @@ def infer_binary(settings: Scoring, evidence: ScoringEvidence, negative_label: i
     return decision
 
 
-def infer_loss_input(evidence: ScoringEvidence, negative_label: int) -> LossInputKind:
+def infer_loss_input_kind(evidence: ScoringEvidence, negative_label: int) -> LossInputKind:
     """Infer which kind of model output a loss for binary labels expects.
 
     The loss is evaluated on synthetic outputs.

@@ -1,7 +1,7 @@
 """Recognize the runs whose scores versions up to 0.7 computed with another meaning."""
 
 from fedlocal.objective.accuracy import get_ignore_index
-from fedlocal.objective.scoring.binary import infer_loss_input, is_neutral_score
+from fedlocal.objective.scoring.binary import infer_loss_input_kind, is_neutral_score
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.evidence import ScoringEvidence, has_integer_values
 from fedlocal.objective.scoring.multiclass import rank_class_axes
@@ -39,7 +39,7 @@ def is_scored_differently_in_0_7(decision: Decision, evidence: ScoringEvidence) 
         ignored is not None or rule.lowest < 0 or not has_integer_values(evidence.values)
     ):
         return True
-    if are_floats and infer_loss_input(evidence, rule.lowest) == "numbers":
+    if are_floats and infer_loss_input_kind(evidence, rule.lowest) == "numbers":
         return True
     # Their threshold was the score at which both labels cost the same.
     return not is_neutral_score(evidence.probe, rule.threshold, rule.lowest)

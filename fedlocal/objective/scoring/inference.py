@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.accuracy import get_ignore_index
-from fedlocal.objective.scoring.binary import infer_binary, infer_loss_input
-from fedlocal.objective.scoring.decision import Decision, ScoredSet, apply_decision
+from fedlocal.objective.scoring.binary import infer_binary_scoring, infer_loss_input_kind
+from fedlocal.objective.scoring.decision import Decision, ScoredSet, build_scored_set
 from fedlocal.objective.scoring.evidence import (
     ScoringEvidence,
     has_integer_values,
@@ -17,10 +17,10 @@ from fedlocal.objective.scoring.evidence import (
 from fedlocal.objective.scoring.multiclass import (
     applies_softmax,
     are_one_hot,
-    infer_from_labels,
-    infer_from_one_hot,
+    infer_class_index_scoring,
+    infer_one_hot_scoring,
 )
-from fedlocal.objective.scoring.regression import decline_soft_labels, infer_regression
+from fedlocal.objective.scoring.regression import decline_soft_labels, infer_regression_scoring
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise
 
@@ -40,7 +40,7 @@ def interpret_outputs(
             output, targets, loss, compute_perturbed=list, read_targets=lambda: [targets]
         )
         decision = infer_scoring(settings, evidence)
-    return apply_decision(decision, output, targets)
+    return build_scored_set(decision, output, targets)
 
 
 def _is_shape_compatible(decision: Decision, output: Tensor, targets: Tensor) -> bool:
@@ -68,10 +68,12 @@ def infer_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     axes = find_class_axes(output, targets)
     if is_elementwise(output, targets):
         if settings.task != "multiclass" or axes:
-            decision = _infer_elementwise(settings, evidence, axes)
+            decision = _infer_elementwise_scoring(settings, evidence, axes)
             return _add_range_conflict(decision, settings, evidence)
     elif axes := [axis for axis in axes if _is_class_count_allowed(settings, output[axis])]:
-        return _add_range_conflict(infer_from_labels(settings, evidence, axes), settings, evidence)
+        return _add_range_conflict(
+            infer_class_index_scoring(settings, evidence, axes), settings, evidence
+        )
     if settings.task == "regression" and evidence.targets.is_floating_point():
         # Outputs such as quantiles have no R².
         return Decision(Scoring(ignore_index=settings.ignore_index))
@@ -106,7 +108,9 @@ def _is_class_count_allowed(settings: Scoring, count: int) -> bool:
     return settings.task in (None, "multiclass") or (settings.task == "binary" and count == 2)
 
 
-def _infer_elementwise(settings: Scoring, evidence: ScoringEvidence, axes: list[int]) -> Decision:
+def _infer_elementwise_scoring(
+    settings: Scoring, evidence: ScoringEvidence, axes: list[int]
+) -> Decision:
     """Infer the task type of a model that has exactly one output value for each target value.
 
     This may be a regression, a binary or multilabel classification, or a multiclass classification
@@ -126,13 +130,13 @@ def _infer_elementwise(settings: Scoring, evidence: ScoringEvidence, axes: list[
     for value in {*ignored, settings.ignore_index} - {None}:
         values = values[values != value]
     if settings.task == "multiclass" or is_in_unit_range(values):
-        if (decision := _infer_one_hot(settings, evidence, axes)) is not None:
+        if (decision := _try_one_hot_scoring(settings, evidence, axes)) is not None:
             return decision
     lowest = -1 if values[:3].tolist() in ([-1], [-1, 1]) else 0
     are_labels = lowest < 0 or (is_in_unit_range(values) and has_integer_values(values))
     if not (are_labels or settings.task or settings.outputs):
-        return infer_regression(settings, evidence, values)
-    decision = infer_binary(settings, evidence, lowest)
+        return infer_regression_scoring(settings, evidence, values)
+    decision = infer_binary_scoring(settings, evidence, lowest)
     if not (are_labels or is_in_unit_range(values)):
         return decision.add_conflict(
             f"the targets range from {values[0]:g} to {values[-1]:g}, and the metrics leave out"
@@ -147,7 +151,7 @@ def _infer_elementwise(settings: Scoring, evidence: ScoringEvidence, axes: list[
     return decision
 
 
-def _infer_one_hot(
+def _try_one_hot_scoring(
     settings: Scoring, evidence: ScoringEvidence, axes: list[int]
 ) -> Decision | None:
     """Try to interpret targets of the outputs' shape as one-hot labels of a multiclass task.
@@ -165,10 +169,10 @@ def _infer_one_hot(
     ]
     if settings.task == "multiclass":
         one_hot = [axis for axis in axes if are_one_hot(evidence, axis)]
-        return infer_from_one_hot(settings, evidence, (normalized + one_hot + axes)[0])
+        return infer_one_hot_scoring(settings, evidence, (normalized + one_hot + axes)[0])
     if not normalized:
         return None
-    decision = infer_from_one_hot(settings, evidence, normalized[0])
+    decision = infer_one_hot_scoring(settings, evidence, normalized[0])
     if settings.task is not None:
         return decision
     if not has_integer_values(evidence.values):
@@ -227,7 +231,7 @@ def _add_range_conflict(
     if settings.outputs != "probabilities" or evidence.is_bounded:
         return decision
     has_one_output = is_elementwise(evidence.output.shape, evidence.targets.shape)
-    if has_one_output and infer_loss_input(evidence, decision.lowest) != "logits":
+    if has_one_output and infer_loss_input_kind(evidence, decision.lowest) != "logits":
         return decision
     return decision.add_conflict(
         "scoring.outputs=probabilities, but the model's outputs do not stay between 0 and 1; give"

@@ -20,7 +20,9 @@ from fedlocal.objective.steps.target_weights import has_known_weights
 _CERTAINTY = 0.875
 
 
-def infer_from_labels(settings: Scoring, evidence: ScoringEvidence, axes: list[int]) -> Decision:
+def infer_class_index_scoring(
+    settings: Scoring, evidence: ScoringEvidence, axes: list[int]
+) -> Decision:
     """Infer how to score a classifier whose targets are class indices.
 
     This determines the class axis among the candidates `axes`, whether the outputs are logits or
@@ -53,7 +55,7 @@ def infer_from_labels(settings: Scoring, evidence: ScoringEvidence, axes: list[i
     return _add_ignore_index_conflict(decision, settings, evidence, ignored)
 
 
-def infer_from_one_hot(settings: Scoring, evidence: ScoringEvidence, axis: int) -> Decision:
+def infer_one_hot_scoring(settings: Scoring, evidence: ScoringEvidence, axis: int) -> Decision:
     """Infer how to score a classifier whose targets are one-hot along `axis`.
 
     Unless `settings` states it, this infers whether the outputs are logits or probabilities.

@@ -19,7 +19,9 @@ from fedlocal.objective.scoring.settings import Scoring
 _SMALL = 1e-3
 
 
-def infer_regression(settings: Scoring, evidence: ScoringEvidence, values: Tensor) -> Decision:
+def infer_regression_scoring(
+    settings: Scoring, evidence: ScoringEvidence, values: Tensor
+) -> Decision:
     """Return the decision to score a model as a regression, after checking that this is plausible.
 
     The decision carries a warning if, for example, the loss favors outputs other than the targets.

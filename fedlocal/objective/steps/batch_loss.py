@@ -82,15 +82,15 @@ class BatchLoss:
         return ModelTensors(self.model)
 
     def compute_gradient(
-        self, x: Tensor, own: LocalParts, inputs: Tensor, targets: Tensor, batch: Batch
+        self, x: Tensor, parts: LocalParts, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> StepGradient:
         """Compute the loss and its gradient on the given inputs and targets.
 
-        `x` holds the shared parameters, and `own` the personal parameters and buffers. `batch`
+        `x` holds the shared parameters, and `parts` the personal parameters and buffers. `batch`
         supplies the padding mask, the random key and the client's context.
         """
-        point = (x, own.personal)
-        rest = (own.buffers, inputs, targets, batch)
+        point = (x, parts.personal)
+        rest = (parts.buffers, inputs, targets, batch)
         before = self._tensors.take_snapshot()
         # The backward pass may read the model's tensors again.
         try:

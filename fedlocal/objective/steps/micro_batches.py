@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.structures import is_array, map_arrays, map_fields
+from fedlocal.data.lazy.structures import is_array, map_fields, map_nested_values
 from fedlocal.objective.steps.accumulation import split_evenly
 from fedlocal.objective.steps.loss_means import MeanTerm, MeanTracker
 from fedlocal.utils.hook_error import HookError
@@ -104,7 +104,7 @@ def _map_columns(function: Callable[[Any], Any], batch: Any) -> Any:
             f"accumulate cannot split a batch with a {type(value).__name__}{ACCUMULATE_ADVICE}"
         )
 
-    return map_arrays(map_entry, batch, _is_scalar_list)
+    return map_nested_values(map_entry, batch, _is_scalar_list)
 
 
 def _is_scalar_list(value: Any) -> bool:

@@ -36,7 +36,7 @@ class PrivateGradients:
         self,
         gradient_on: Callable[[Tensor, LocalParts, Tensor, Tensor, Batch], StepGradient],
         x: Tensor,
-        own: LocalParts,
+        local_parts: LocalParts,
         examples: tuple[Tensor, Tensor],
         batch: Batch,
         l2: float,
@@ -47,7 +47,7 @@ class PrivateGradients:
         Args:
             gradient_on: `Objective.gradient_on` of an objective without an l2 term.
             x: The shared parameters, [P].
-            own: The personal parameters and buffers.
+            local_parts: The personal parameters and buffers.
             examples: Inputs and targets, each [B, ...].
             batch: The batch's key, and its actual and expected size.
             l2: Factor of the l2 term. That term reads no example, and is added after the noise.
@@ -57,18 +57,20 @@ class PrivateGradients:
 
         def compute_one(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor, Tensor]:
             single = Batch(batch.indices, key=key if is_random else ())
-            grad = gradient_on(x, own, example[None], target[None], single)
+            grad = gradient_on(x, local_parts, example[None], target[None], single)
             return join_vectors((grad.shared, grad.personal)), grad.loss
 
         rows, losses = map_examples(compute_one, *examples, stream.draw_bits((len(examples[0]),)))
-        point = join_vectors((x, own.personal))
+        point = join_vectors((x, local_parts.personal))
         joint = self.compute_noisy_mean(rows, batch.drawn, stream) + l2 * point
         # A loss that is not finite counts as zero, as its gradient does.
-        loss = torch.where(is_in_batch(losses, batch.drawn) & losses.isfinite(), losses, 0.0).sum()
+        loss = torch.where(
+            build_sampled_mask(losses, batch.drawn) & losses.isfinite(), losses, 0.0
+        ).sum()
         shared = joint[: len(x)]
-        personal = () if is_absent(own.personal) else joint[len(x) :]
+        personal = () if is_absent(local_parts.personal) else joint[len(x) :]
         return StepGradient(
-            shared, personal, loss / get_expected_batch_size(batch.drawn), own.buffers
+            shared, personal, loss / get_expected_batch_size(batch.drawn), local_parts.buffers
         )
 
     def compute_noisy_mean(self, rows: Tensor, drawn: Tensor, stream: KeyedStream) -> Tensor:
@@ -80,7 +82,7 @@ class PrivateGradients:
             stream: Source of the noise.
         """
         norms = l2_norm(rows)
-        is_counted = is_in_batch(rows, drawn) & norms.isfinite()
+        is_counted = build_sampled_mask(rows, drawn) & norms.isfinite()
         # The scale is exactly 1 for a gradient whose norm is at most `clip`.
         scales = torch.where(is_counted, self.clip / norms.clamp(min=self.clip), 0.0)
         # 0 times infinity is NaN, which nansum skips.
@@ -115,7 +117,7 @@ def join_vectors(parts: Tree) -> Tensor:
     return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
 
 
-def is_in_batch(rows: Tensor, batch_sizes: Tensor) -> Tensor:
+def build_sampled_mask(rows: Tensor, batch_sizes: Tensor) -> Tensor:
     """Return a mask [B] that is True for the sampled examples of a padded DP-SGD batch.
 
     Args:

@@ -125,10 +125,10 @@ class TrimmedGradient:
     targets: Tensor
     longest: int
 
-    def __call__(self, x: Tensor, own: LocalParts, batch: Batch) -> StepGradient:
+    def __call__(self, x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
         """Compute the gradient at the batch's encoded length, or else at the fixed length."""
         sized = encode_length(batch, self.longest) if is_absent(batch.draws) else batch
-        return self.function(x, own, sized)
+        return self.function(x, parts, sized)
 
     def find_length(self, indices: Tensor) -> int:
         """Return the shortest length that keeps the targets of these examples."""

@@ -17,7 +17,7 @@ from fedlocal.rounds.clock.workload import (
     PROCESS_NAMES,
     RoundLoad,
     Workload,
-    count_load,
+    count_round_load,
     read_workload,
 )
 from fedlocal.rounds.trace_status import find_checked_round
@@ -52,7 +52,7 @@ class RunTiming(NamedTuple):
     seconds: float
 
 
-def measure_run(run: FinishedRun) -> RunTiming:
+def read_run_timing(run: FinishedRun) -> RunTiming:
     """Extract a finished run's mean wall time per round and its workload, to fit a timing model.
 
     Rounds with evaluation, warm-up or checks are left out, as are the last round and rounds that
@@ -78,7 +78,7 @@ def measure_run(run: FinishedRun) -> RunTiming:
         )
     limit = OUTLIER_FACTOR * np.median(seconds[usable])
     usable = [index for index in usable if seconds[index] <= limit]
-    loads = [count_load(workload, records[index], runtime, processes) for index in usable]
+    loads = [count_round_load(workload, records[index], runtime, processes) for index in usable]
     return RunTiming(run.label, runtime, processes, workload, loads, fmean(seconds[usable]))
 
 

@@ -231,7 +231,7 @@ def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
     if clock.get("_target_") == f"{clocks.__name__}.Clock":
         # `RegionClock` is equivalent, and also accepts the settings of the regions' links.
         clock["_target_"] = f"{clocks.__name__}.RegionClock"
-    custom_targets = [name for name in _find_targets(clock) if name not in BUILT_IN_CLOCKS]
+    custom_targets = [name for name in _find_hydra_targets(clock) if name not in BUILT_IN_CLOCKS]
     if custom_targets:
         # The run folder may be untrusted.
         raise ValueError(
@@ -240,7 +240,7 @@ def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
     return instantiate_group("clock", DictConfig({"clock": clock}).clock)
 
 
-def _find_targets(value: Any) -> Iterator[Any]:
+def _find_hydra_targets(value: Any) -> Iterator[Any]:
     """Yield every Hydra `_target_` value and every `${...}` interpolation in a nested config.
 
     These are the entries through which instantiating the config could run code.
@@ -251,4 +251,4 @@ def _find_targets(value: Any) -> Iterator[Any]:
         yield from (each for key, each in value.items() if key == "_target_")
     if isinstance(value, dict | list):
         for each in value.values() if isinstance(value, dict) else value:
-            yield from _find_targets(each)
+            yield from _find_hydra_targets(each)

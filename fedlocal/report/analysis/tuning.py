@@ -13,7 +13,7 @@ from fedlocal.report.analysis.final_metrics import explain_unknown_direction, ge
 from fedlocal.report.analysis.series import collect_final_value_names, get_last_value
 from fedlocal.report.overrides import build_labels
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.selection.groups import select_finished
+from fedlocal.report.selection.groups import select_finished_groups
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.utils.escaping import is_number
 
@@ -59,8 +59,10 @@ def select_best_values(
     Raises:
         ValueError: A key does not vary, a run lacks the metric, or none is finished.
     """
-    notes = ["--best leaves out the unfinished runs"] * (len(select_finished(groups)) < len(groups))
-    if not (groups := select_finished(groups)):
+    notes = ["--best leaves out the unfinished runs"] * (
+        len(select_finished_groups(groups)) < len(groups)
+    )
+    if not (groups := select_finished_groups(groups)):
         raise ValueError("--best chooses among finished runs, and there is none")
     varied = [key for key in groups[0].settings if len({one.settings[key] for one in groups}) > 1]
     if unknown := [key for key in keys if key not in varied]:

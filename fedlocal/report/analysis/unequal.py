@@ -63,7 +63,7 @@ def note_unequal_protocols(
         for index in protocols
     }
     parts: dict[str, list[str]] = {"also differ": [], "may differ": []}
-    for aspect in _list_aspects(protocols.values()):
+    for aspect in _list_protocol_keys(protocols.values()):
         keys = get_aspect_keys(aspect)
         values = {index: protocol.get(aspect, "") for index, protocol in protocols.items()}
         if aspect == EXAMPLES_PER_STEP and all(
@@ -125,11 +125,11 @@ def _merge_protocols(group: Group) -> dict[str, str]:
     ]
     return {
         aspect: _format_range({one.get(aspect, "") for one in protocols})
-        for aspect in _list_aspects(protocols)
+        for aspect in _list_protocol_keys(protocols)
     }
 
 
-def _list_aspects(protocols: Iterable[dict[str, str]]) -> list[str]:
+def _list_protocol_keys(protocols: Iterable[dict[str, str]]) -> list[str]:
     """Return the names of all training settings, such as "optimizer", in order of appearance.
 
     Each of `protocols` describes how a run or group was trained, as {setting name: text}.

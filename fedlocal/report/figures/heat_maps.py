@@ -171,7 +171,7 @@ def _find_per_cell_keys(groups: list[Group], axes: Sequence[str]) -> list[str]:
     ]
 
 
-def choose_default_metric(groups: list[Group]) -> str:
+def choose_default_heat_map_metric(groups: list[Group]) -> str:
     """Return the name of the metric that a heat map shows without `--metric`.
 
     It is the first of accuracy, `train_loss` and `local_loss` for which any run has a final value.

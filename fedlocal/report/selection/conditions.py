@@ -49,7 +49,7 @@ def add_condition_overrides(
     override_keys = list_override_keys(runs)
     # All settings of a run from Python are overrides.
     configured = [run for run in runs if "choices" in run.summary and "config" in run.summary]
-    added = _find_hidden_keys(configured, override_keys)
+    added = _find_implicit_condition_keys(configured, override_keys)
     sources = [key for key in compared if key != "strategy"]
     named = [key for key in override_keys if is_fixed_condition(key) and not is_data_key(key)]
     candidates = added + named * (NAME in sources)
@@ -62,7 +62,9 @@ def add_condition_overrides(
     return [_add_overrides(run, added) for run in runs], [*dict.fromkeys([*compared, *selected])]
 
 
-def _find_hidden_keys(runs: list[FinishedRun], override_keys: Sequence[str]) -> list[str]:
+def _find_implicit_condition_keys(
+    runs: list[FinishedRun], override_keys: Sequence[str]
+) -> list[str]:
     """Return the keys of experimental conditions that differ between runs but were not overridden.
 
     Conditions are settings of the data, attack, privacy etc. A key is left out if its value follows

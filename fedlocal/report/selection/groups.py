@@ -183,7 +183,7 @@ def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list
 def note_unequal_repeats(groups: list[Group]) -> list[str]:
     """Return notes if folds are missing or the groups have different seeds."""
     notes = list[str]()
-    groups = select_finished(groups)
+    groups = select_finished_groups(groups)
     for group in groups:
         folds = {run.repeat.fold for run in group.runs}
         if min(folds) < 0:
@@ -216,7 +216,7 @@ def group_runs(runs: list[FinishedRun]) -> list[Group]:
     return [Group(*one) for one in zip(names, settings, members, strict=True)]
 
 
-def select_finished(groups: list[Group]) -> list[Group]:
+def select_finished_groups(groups: list[Group]) -> list[Group]:
     """Return the groups of finished runs."""
     return [group for group in groups if not is_unfinished(group.runs[0])]
 

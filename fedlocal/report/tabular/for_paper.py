@@ -12,7 +12,7 @@ from fedlocal.report.analysis.tuning import is_test_metric
 from fedlocal.report.overrides import SCHEDULED_FOR
 from fedlocal.report.report import Report
 from fedlocal.report.runs import Group
-from fedlocal.report.selection.groups import select_finished
+from fedlocal.report.selection.groups import select_finished_groups
 from fedlocal.report.tabular.comparison import (
     Comparison,
     build_comparison_table,
@@ -98,7 +98,7 @@ def build_paper_tables(
     notes = list[str]()
     if SCHEDULED_FOR in comparison_keys.conditions:
         notes.append(f"{SCHEDULED_FOR}: the run keeps the schedule of the length it began with.")
-    if len(select_finished(groups)) < len(groups):
+    if len(select_finished_groups(groups)) < len(groups):
         notes.append("Unfinished runs are shown at their last evaluation, and are not compared.")
     if tuned is not None:
         keys = " and ".join(design.names.format_keys([*tuned.best_values[0]]).values())
@@ -112,7 +112,7 @@ def build_paper_tables(
     paper = PaperTables(results._replace(notes=[*results.notes, *notes]), comparison_keys)
     if not design.compared:
         return paper
-    finals = finals._replace(groups=select_finished(groups))
+    finals = finals._replace(groups=select_finished_groups(groups))
     differences = compare_methods(finals, columns or scores[:1], comparison_keys, against)
     table = build_comparison_table(differences, finals, comparison_keys, design.names)
     table = table._replace(notes=[*table.notes, *notes])

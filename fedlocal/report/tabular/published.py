@@ -125,7 +125,7 @@ def build_published_table(
     """
     settings = _list_row_settings(comparisons)
     heads = names.format_keys([*settings[0]])
-    precisions = _count_decimals([one.result for one in comparisons])
+    precisions = _choose_published_decimals([one.result for one in comparisons])
     rows = [
         {heads[key]: names.format_value(key, text) for key, text in row.items()}
         | {
@@ -211,7 +211,7 @@ def _describe_statistic(result: PublishedResult, names: DisplayNames) -> str:
     return f"{result.statistic} {metric}{until}" + " (%)" * _is_percent(result)
 
 
-def _count_decimals(results: Sequence[PublishedResult]) -> list[int]:
+def _choose_published_decimals(results: Sequence[PublishedResult]) -> list[int]:
     """Return the number of decimals with which to print each published result.
 
     Results with the same source, metric and statistic all get the most decimals that any of them

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.rounds.clock.clock import Clock
-from fedlocal.rounds.clock.workload import PROCESS_NAMES, RoundLoad, Workload, count_load
+from fedlocal.rounds.clock.workload import PROCESS_NAMES, RoundLoad, Workload, count_round_load
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
@@ -119,7 +119,7 @@ class FittedClock(Clock):
                 "a fitted clock needs more than a ledger; pass it to simulate, or use"
                 " fedlocal-report --clock FILE"
             )
-        load = count_load(self.workload, record, self.runtime, self.processes)
+        load = count_round_load(self.workload, record, self.runtime, self.processes)
         return max(self.predict_seconds(load), record.duration_bounds[0])
 
     def predict_seconds(self, load: RoundLoad) -> float:

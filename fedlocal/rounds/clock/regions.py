@@ -52,14 +52,14 @@ def _build_link_clock(clock: Clock) -> Clock:
     )
 
 
-def compute_region_transfer(clock: Clock, nbytes: IntArray) -> FloatArray:
+def compute_region_transfer_seconds(clock: Clock, nbytes: IntArray) -> FloatArray:
     """Return the transfer time in seconds between each regional server and the global server.
 
     `nbytes` holds the message size for each of the G regions. A size of 0 means that there is no
     message, and takes no time.
 
     >>> clock = RegionClock(region_bandwidth_bytes=[10, 100])
-    >>> compute_region_transfer(clock, np.array([50, 50, 0]))
+    >>> compute_region_transfer_seconds(clock, np.array([50, 50, 0]))
     array([5.05, 0.55, 0.  ])
     """
     seconds = _build_link_clock(clock).travel_seconds(np.arange(len(nbytes)), nbytes)
@@ -86,5 +86,5 @@ def compute_region_end_times(
     slowest = np.full(len(up), min_seconds)
     np.maximum.at(slowest, client_regions[record.clients], clock.client_seconds(record, seed))
     ends = start_times + np.minimum(slowest, max_seconds)
-    arrived = (ends + compute_region_transfer(clock, up)).max(where=up > 0, initial=0.0)
-    return np.where(down > 0, arrived + compute_region_transfer(clock, down), ends)
+    arrived = (ends + compute_region_transfer_seconds(clock, up)).max(where=up > 0, initial=0.0)
+    return np.where(down > 0, arrived + compute_region_transfer_seconds(clock, down), ends)

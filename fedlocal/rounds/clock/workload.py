@@ -93,7 +93,9 @@ def read_workload(summary: dict[str, Any]) -> Workload:
     return Workload(*(entry[name] for name in Workload._fields))
 
 
-def count_load(workload: Workload, record: RoundRecord, runtime: str, processes: int) -> RoundLoad:
+def count_round_load(
+    workload: Workload, record: RoundRecord, runtime: str, processes: int
+) -> RoundLoad:
     """Count the local steps, compressions and transferred bytes that set a round's duration.
 
     Args:

@@ -223,7 +223,7 @@ def score_in_parts(
     values, count = combine_part_scores(
         score_part(group, rows)
         for group, size in zip(groups, sizes, strict=True)
-        for rows in _slice_parts(group.x, size)
+        for rows in _slice_into_chunks(group.x, size)
     )
     return values | metrics.compute_all_with(counts.compute, place), count
 
@@ -242,7 +242,7 @@ class PartScores(NamedTuple):
     weight: float
 
 
-def _slice_parts(inputs: Tensor, size: int | None) -> Iterable[slice]:
+def _slice_into_chunks(inputs: Tensor, size: int | None) -> Iterable[slice]:
     """Return slices that cut `inputs` into consecutive chunks of at most `size` examples.
 
     A `size` of None gives one slice of all inputs. Otherwise, inputs that come from a `DataLoader`

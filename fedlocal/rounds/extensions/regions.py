@@ -7,7 +7,7 @@ from typing import NamedTuple, cast
 import numpy as np
 import torch
 
-from fedlocal.rounds.clock.regions import compute_region_end_times, compute_region_transfer
+from fedlocal.rounds.clock.regions import compute_region_end_times, compute_region_transfer_seconds
 from fedlocal.rounds.extensions.availability import Availability, Markov, get_availability
 from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
 from fedlocal.rounds.extensions.deadline import get_deadline
@@ -113,7 +113,9 @@ class RegionLinks(Extension):
         Messages that regions have sent since the last call depart at `state.sim_seconds`.
         """
         up, down, arrival_times = (each.copy() for each in self.kept(state))
-        travel = compute_region_transfer(sim.timer, np.full(len(up), sim.messages.model.nbytes))
+        travel = compute_region_transfer_seconds(
+            sim.timer, np.full(len(up), sim.messages.model.nbytes)
+        )
         departs = (_count_sent_messages(sim, state) > up) & np.isinf(arrival_times)
         arrival_times[departs] = state.sim_seconds + travel[departs]
         mixing = cast(AsynchronousRegions, sim.strategy.mixing)

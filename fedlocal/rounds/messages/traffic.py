@@ -5,7 +5,7 @@ from typing import NamedTuple
 import numpy as np
 
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.messages.formats import count_unsent_bytes
+from fedlocal.rounds.messages.formats import count_unsent_optimizer_bytes
 from fedlocal.rounds.messages.packing import OVERHEAD, count_message_bytes, count_optional_bytes
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
@@ -87,7 +87,7 @@ def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, upload_bytes: I
     """
     strategy = sim.strategy
     formats = sim.messages
-    unsent = count_unsent_bytes(strategy, formats, plan.round_index)
+    unsent = count_unsent_optimizer_bytes(strategy, formats, plan.round_index)
     if isinstance(strategy.downlink, TracksDirection) and plan.round_index == 0:
         # The first direction is zero.
         model_layout, _ = formats.whole.layout

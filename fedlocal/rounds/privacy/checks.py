@@ -46,7 +46,7 @@ NUM_PROBE_ROWS = 64
 PUBLIC_COLUMN_PREFIXES = ("test_", "validation_", "epsilon")
 
 
-def check_strategy(strategy: Strategy) -> None:
+def check_client_dp_strategy(strategy: Strategy) -> None:
     """Raise ValueError if a strategy is incompatible with client-level differential privacy.
 
     The server must aggregate by a plain weighted mean, and no component may read the clients'
@@ -84,7 +84,7 @@ def check_no_client_reports(strategy: Strategy) -> None:
         _reject_release(f"sampling={sampling}", "what clients report", "sampling=poisson")
 
 
-def check_other_releases(sim: "Simulation") -> None:
+def check_no_unaccounted_leaks(sim: "Simulation") -> None:
     """Raise ValueError if a run reveals more about clients than client-level DP accounts for.
 
     Only the noisy sum of clipped updates is accounted for. So clients may not upload optimizer

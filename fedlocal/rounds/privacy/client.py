@@ -12,7 +12,7 @@ from fedlocal.rounds.privacy.accounting import (
     check_accountant_installed,
 )
 from fedlocal.rounds.privacy.base import RELEASE_DESCRIPTION, GaussianNoise, PrivateMethod
-from fedlocal.rounds.privacy.checks import check_other_releases, check_strategy
+from fedlocal.rounds.privacy.checks import check_client_dp_strategy, check_no_unaccounted_leaks
 from fedlocal.rounds.privacy.secrecy import is_sampled_like
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean
 from fedlocal.slots.sampling import PoissonSampling, Sampling, UniformSampling, cohort_size
@@ -55,7 +55,7 @@ class NoisySum(GaussianNoise):
         self, strategy: Strategy, num_clients: int, participation: float, rounds: int
     ) -> PrivateMethod:
         check_accountant_installed()
-        check_strategy(strategy)
+        check_client_dp_strategy(strategy)
         if self.delta >= 1 / num_clients:
             raise ValueError(
                 f"privacy.delta={self.delta:g} is large enough to reveal one of the {num_clients}"
@@ -66,7 +66,7 @@ class NoisySum(GaussianNoise):
         return PrivateMethod(strategy.beside(self.mean(cohorts, account.noise), None), account)
 
     def check(self, sim: "Simulation") -> None:
-        check_other_releases(sim)
+        check_no_unaccounted_leaks(sim)
         assert sim.account is not None
         expected = sim.account.cohorts.expected
         if sim.account.noise > expected:

@@ -113,7 +113,7 @@ def find_most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[floa
             yield float(rates[client]), max_steps
 
 
-def build_local_batches(sim: "Simulation") -> LocalBatches:
+def build_dp_sgd_sampling(sim: "Simulation") -> LocalBatches:
     """Build the sampling rates and step counts that the DP-SGD accounting needs.
 
     Clients that were sampled count as if they had taken all of their steps. With varying
@@ -212,7 +212,7 @@ class ExamplePrivacy(GaussianNoise):
         if sim.clients.here is not None and type(self).applied is ExamplePrivacy.applied:
             account = _create_site_account(self, sim, facts)
         else:
-            account = self.account(build_local_batches(sim), sim.strategy, sim.rounds, facts)
+            account = self.account(build_dp_sgd_sampling(sim), sim.strategy, sim.rounds, facts)
         private = PrivateGradients(float(self.clip), account.noise, has_float64(sim.start.device))
         return replace(sim, objective=replace(sim.objective, private=private), account=account)
 
@@ -234,7 +234,7 @@ def _create_site_account(
         ValueError: The server also trains on private examples, which its noise cannot protect
             because every site knows the seed.
     """
-    batches = build_local_batches(sim)
+    batches = build_dp_sgd_sampling(sim)
     noise = 1.0 if privacy.noise is None else privacy.noise
     if len(batches.rates) > len(sim.clients):
         raise ValueError(

@@ -22,7 +22,7 @@ from fedlocal.rounds.privacy.accounting import (
     PoissonCohorts,
     compute_gaussian_epsilon,
 )
-from fedlocal.rounds.privacy.example import LocalBatches, build_local_batches
+from fedlocal.rounds.privacy.example import LocalBatches, build_dp_sgd_sampling
 from fedlocal.rounds.privacy.ftrl import EpochsOfCohorts
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
@@ -177,7 +177,7 @@ def _build_release_counter(
     assert attempt.account is not None
     cohorts = attempt.account.cohorts
     if isinstance(cohorts, LocalBatches):
-        steps = build_local_batches(attempt).taken
+        steps = build_dp_sgd_sampling(attempt).taken
         offset = spent - steps.count_after(first)
         return lambda last: offset + steps.count_after(last)
     if isinstance(cohorts, EpochsOfCohorts):

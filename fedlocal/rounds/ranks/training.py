@@ -48,7 +48,7 @@ def train_share(
     positions = read_positions(sim, state, cohort.plan.members)
     work = build_cohort_work(sim, plan, lazy=True, places=places, positions=positions)
 
-    uploads = _create_uploads(
+    uploads = _create_upload_collector(
         sim, population, state, plan, shares=shares, local_choices=cohort.choice
     )
     early_messages = None
@@ -66,7 +66,7 @@ def train_share(
     return table, answers
 
 
-def _create_uploads(
+def _create_upload_collector(
     sim: Simulation,
     population: RankPopulation,
     state: RunState,

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from fedlocal._compat.checkpoint_v1 import is_pickled, read_pickled
-from fedlocal._compat.import_hooks import present_name
+from fedlocal._compat.import_hooks import find_current_name
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import Mode, check_mode
 from fedlocal.rounds.ledger import pack_records, unpack_records
@@ -287,7 +287,7 @@ def from_plain(value: Any) -> Any:
 def _restore_named_tuple(class_path: str, values: list[Any]) -> Any:
     """Build the named tuple of the class `class_path` ("module:name") from its field values."""
     module, _, name = class_path.partition(":")
-    if renamed := present_name(f"{module}.{name}"):
+    if renamed := find_current_name(f"{module}.{name}"):
         module, _, name = renamed.rpartition(".")
     tuple_class: Any = sys.modules.get(module)
     for part in name.split("."):

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal._compat.import_hooks import present_name
+from fedlocal._compat.import_hooks import find_current_name
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
@@ -87,7 +87,7 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
         "model.buffers": sim.buffers,
         "model.personal_steps": sim.personal_steps,
         "model.l2": objective.l2,
-        "the loss": _describe_shared_loss(objective.loss, sim.origin),
+        "the loss": _describe_loss_if_known(objective.loss, sim.origin),
         _INITIAL_WEIGHTS: sim.start,
         "dtype": str(sim.start.dtype),
         "K": len(sim.clients),
@@ -163,7 +163,7 @@ def _format_method_settings(sim: MethodSimulation, model_digest: str) -> dict[st
         "strategy": describe_value(type(method)),
         **{f"strategy.{name}": describe_value(value) for name, value in vars(method).items()},
         "initial model": model_digest,
-        "loss": _describe_shared_loss(sim.loss, sim.origin),
+        "loss": _describe_loss_if_known(sim.loss, sim.origin),
         **_describe_forward(data.task),
         **{name: repr(value) for name, value in settings.items()},
     }
@@ -186,7 +186,7 @@ def find_changed_settings(checkpoint_folder: Path, sim: AnySimulation) -> list[s
     return [
         f"{key}: {stored[key]} -> {text}"
         for key, text in _describe_settings(sim).items()
-        if key in stored and text not in (stored[key], present_name(stored[key]))
+        if key in stored and text not in (stored[key], find_current_name(stored[key]))
     ]
 
 
@@ -233,7 +233,7 @@ def _flatten_setting(key: str, value: Any) -> Iterator[tuple[str, str]]:
             yield from _flatten_setting(f"{key}[{index}]", item)
 
 
-def _describe_shared_loss(loss: Any, origin: DataOrigin) -> str:
+def _describe_loss_if_known(loss: Any, origin: DataOrigin) -> str:
     """Describe the loss by a string that is the same in every process, for the settings digest.
 
     The result is "" in a deployment with `dataset.structured=true` (`origin.is_structured`), where
@@ -291,7 +291,7 @@ def _describe_object(value: Any) -> str:
         return f"{value.__module__}.{value.__qualname__}"
     class_path = f"{type(value).__module__}.{type(value).__qualname__}"
     stored_path = f"fedlocal.slots.compress.wrappers.{type(value).__qualname__}"
-    if present_name(stored_path) == class_path:
+    if find_current_name(stored_path) == class_path:
         class_path = stored_path
     if not isinstance(value, nn.Module):
         if not hasattr(value, "__dict__"):

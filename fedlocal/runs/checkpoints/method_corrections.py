@@ -2,7 +2,7 @@
 
 from math import isfinite
 
-from fedlocal._compat.later_fields import list_restored_fields
+from fedlocal._compat.later_fields import list_fields_ignored_in_0_6
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.progress import Progress
@@ -55,6 +55,6 @@ def _is_affected_by_0_7_fixes(sim: MethodSimulation) -> bool:
     """
     if overrides_hook(sim.method, "setup_client", "setup_server", "train", "aggregate"):
         return True
-    if has_corrected_batches(sim) or list_restored_fields(sim.data.augment):
+    if has_corrected_batches(sim) or list_fields_ignored_in_0_6(sim.data.augment):
         return True
     return can_trigger_legacy_bugs(sim.create_model(0) if sim.model is None else sim.model)

@@ -2,7 +2,7 @@
 
 from torch import nn
 
-from fedlocal._compat.later_fields import list_restored_fields
+from fedlocal._compat.later_fields import list_fields_ignored_in_0_6
 from fedlocal.methods.module_structure import list_hooks
 from fedlocal.objective.network.writes import get_writes
 from fedlocal.rounds.progress import Progress
@@ -36,7 +36,7 @@ def migrate_progress(
     state = progress.state
     keeps_fields = parse_release(version) == (0, 5) or "legacy fields" in state.extensions
     components = (sim.strategy, sim.objective.augment)
-    may_change = not keeps_fields and bool(list_restored_fields(components))
+    may_change = not keeps_fields and bool(list_fields_ignored_in_0_6(components))
     if not sim.objective.task and isinstance(state.server, ServerState):
         may_change |= can_trigger_legacy_bugs(sim.objective.model)
         best = progress.best

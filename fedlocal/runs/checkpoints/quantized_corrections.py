@@ -7,7 +7,7 @@ from fedlocal.utils.formats import parse_release
 _CORRECTED_IN = (0, 8)
 
 
-def describe_8_bit_correction(
+def list_8_bit_bug_warnings(
     sim: Simulation, version: str | None, completed_rounds: int
 ) -> list[str]:
     """Return a warning if a resumed run may be affected by a fixed bug in 8-bit layers, or [].

@@ -43,7 +43,7 @@ def create_record(
     settings = reader.read(list_settings(sim))
     if reads_all:
         settings = SettingsReader().read(list_settings(sim)) | {INITIAL_MODEL: _digest_model(sim)}
-    packages = _list_method_packages(reader.definitions) | {get_package(strategy)}
+    packages = _list_algorithm_packages(reader.definitions) | {get_package(strategy)}
     code = digest_code([*reader.definitions, *network.definitions], targets, packages)
     code |= {
         f"{VARIABLE_PREFIX} {name}": digest_text(text)
@@ -84,7 +84,7 @@ def _digest_model(sim: AnySimulation) -> str:
     return _model_digests[sim]
 
 
-def _list_method_packages(definitions: list[Any]) -> set[str]:
+def _list_algorithm_packages(definitions: list[Any]) -> set[str]:
     """Return the top-level packages that define the run's federated algorithm.
 
     These are the packages of all subclasses of `Method` or `Component` among `definitions` and

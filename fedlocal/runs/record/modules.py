@@ -16,7 +16,7 @@ from fedlocal.runs.record.syntax import (
     digest_trees,
     list_imports,
     parse_source,
-    select_imported_statements,
+    select_import_time_statements,
 )
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.user_code import SCRIPT_NAMES, is_core_library, is_user_file
@@ -140,7 +140,7 @@ def _analyze_source(source: bytes) -> tuple[str, tuple[str, ...]]:
     """Return the syntax digest of Python source, and the dotted paths that it imports."""
     if (module := parse_source(source)) is None:
         return UNKNOWN_DIGEST, ()
-    statements = select_imported_statements(module)
+    statements = select_import_time_statements(module)
     return digest_trees(statements), tuple(list_imports(statements))
 
 

@@ -32,7 +32,7 @@ def parse_source(source: str | bytes) -> ast.Module | None:
         return None
 
 
-def select_imported_statements(module: ast.Module) -> list[ast.AST]:
+def select_import_time_statements(module: ast.Module) -> list[ast.AST]:
     """Return the top-level statements that run when a module is imported.
 
     The bodies of `if __name__ == "__main__"` and `if TYPE_CHECKING` are left out.

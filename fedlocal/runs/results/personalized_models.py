@@ -8,7 +8,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from fedlocal.data.arrays import place_like
-from fedlocal.data.examples import convert_examples, place_examples
+from fedlocal.data.examples import convert_examples, convert_like_training_data
 from fedlocal.data.lazy.opening import DatasetOpener
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.objective import BuiltObjective, Layout, check_test_set
@@ -138,7 +138,7 @@ def adapt_model(
     else:
         x, y = convert_examples(data, NEW_CLIENT, pixels)
     if objective.task is None:
-        x, y = place_examples(x, y, objective.x, objective.y, NEW_CLIENT)
+        x, y = convert_like_training_data(x, y, objective.x, objective.y, NEW_CLIENT)
         check_test_set(BuiltObjective(objective, sim.start, sim.initial_parts), x, y, NEW_CLIENT)
     x, y = (place_like(tensor, sim.start, NEW_CLIENT) for tensor in (x, y))
     tuning = replace(sim, objective=objective).derive_single_client_run(

@@ -22,7 +22,11 @@ from fedlocal.runs.results.model_files import export_pretrained, save_models
 from fedlocal.runs.results.model_privacy import get_guarantee
 from fedlocal.runs.results.personalized_models import adapt_model, copy_model_with_params
 from fedlocal.runs.results.result_files import find_last_defined
-from fedlocal.runs.results.result_folder import clear_run_folder, save_metrics, save_tables
+from fedlocal.runs.results.result_folder import (
+    prepare_result_folder,
+    save_metrics_and_summary,
+    save_tables,
+)
 from fedlocal.runs.results.save_warnings import (
     warn_of_stale_scores,
     warn_of_unsaved_broadcast_model,
@@ -309,7 +313,7 @@ class Result:
         """
         folder = Path(folder)
         adapter_only = bool(settings.pop("adapter_only", False))
-        clear_run_folder(folder, _get_module(self))
+        prepare_result_folder(folder, _get_module(self))
         with collect_warnings(WarningLog(vars(self).get("stored_warnings"))) as collected:
             self.save_files(folder, adapter_only)
         write_warnings(folder, collected.messages, is_private=bool(self.privacy))
@@ -317,7 +321,7 @@ class Result:
             save_record(folder, RunRecord(**record))
         summary = self.summary() | {"protocol": vars(self).get("training_protocol", {})}
         summary |= vars(self).get("workload", {})
-        save_metrics(self.history, summary, settings, folder)
+        save_metrics_and_summary(self.history, summary, settings, folder)
         return folder
 
     def to_pandas(self) -> "pd.DataFrame":

@@ -31,7 +31,7 @@ from fedlocal.utils.run_layout import (
 )
 
 
-def clear_run_folder(folder: Path, model: nn.Module) -> None:
+def prepare_result_folder(folder: Path, model: nn.Module) -> None:
     """Prepare a folder for `Result.save`: create it, and delete leftovers of an earlier result.
 
     Leftovers are files that the new result might not overwrite, such as best-round and per-client
@@ -62,7 +62,7 @@ def save_tables(ledger: Ledger, client_scores: Sequence[Row], folder: Path) -> N
         write_atomically(folder / CLIENT_SCORES, format_csv(client_scores))
 
 
-def save_metrics(
+def save_metrics_and_summary(
     history: Sequence[Row], summary: dict[str, Any], settings: Mapping[str, Any], folder: Path
 ) -> None:
     """Write `metrics.csv` for `Result.save`, and then the summary file that marks a finished run.

@@ -9,12 +9,12 @@ from copy import deepcopy
 from torch import nn
 
 from fedlocal.objective.network.frozen import (
-    can_copy,
     compute_checksums,
     copy_sharing_frozen,
     count_frozen_bytes,
     find_changed_parameter,
     find_frozen,
+    has_memory_to_copy,
 )
 from fedlocal.utils.run_warnings import get_logger
 
@@ -60,7 +60,7 @@ def unshare_frozen_parameters(model: nn.Module) -> nn.Module:
     """
     if not (frozen := find_frozen(model)):
         return model
-    if can_copy(frozen.values()):
+    if has_memory_to_copy(frozen.values()):
         return deepcopy(model)
     log.warning(
         "the memory is too small for another %.3g GB of frozen parameters, so this model shares"

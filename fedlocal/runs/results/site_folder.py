@@ -83,7 +83,7 @@ def write_site_model(
     write_atomically(folder / SITE_MODEL, text)
 
 
-def read_site_model(folder: Path) -> SiteModelInfo | None:
+def read_site_model_info(folder: Path) -> SiteModelInfo | None:
     """Read the metadata of a model that a deployment site has saved; None if the folder has none.
 
     Raises:

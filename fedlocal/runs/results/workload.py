@@ -67,9 +67,9 @@ def _describe_workload(sim: Simulation) -> Workload:
         model=_describe_model(sim),
         batch_size=",".join(map(str, np.unique(sim.batch_size or 0))),
         clients=len(sim.clients),
-        step="+".join(_list_step_parts(sim)),
-        uplink="+".join(_list_compressors(strategy.uplink)),
-        downlink="+".join(_list_compressors(strategy.downlink)),
+        step="+".join(_list_step_components(sim)),
+        uplink="+".join(_list_costly_compressors(strategy.uplink)),
+        downlink="+".join(_list_costly_compressors(strategy.downlink)),
         has_states=state_bytes > 0,
         ledger_copies=1.0 if links is None else max(1.0, float(links.sum()) / len(sim.clients)),
         upload_range=[int(formats.upload.min_nbytes), int(formats.upload.nbytes)],
@@ -101,7 +101,7 @@ def _describe_model(sim: Simulation) -> str:
     return f"{trained} trained {dtype} parameters (shapes {digest})"
 
 
-def _list_step_parts(sim: Simulation) -> Iterator[str]:
+def _list_step_components(sim: Simulation) -> Iterator[str]:
     """Yield the names of the components that determine the cost of a local training step.
 
     These are the class names of the optimizer, the gradient corrections and the personalization
@@ -116,7 +116,7 @@ def _list_step_parts(sim: Simulation) -> Iterator[str]:
         yield "privacy"
 
 
-def _list_compressors(compressor: Compressor) -> Iterator[str]:
+def _list_costly_compressors(compressor: Compressor) -> Iterator[str]:
     """Yield the class names of a compressor and of the compressors nested in it.
 
     Those with negligible compute time, such as `Identity` and `ErrorFeedback`, are left out.
@@ -125,4 +125,4 @@ def _list_compressors(compressor: Compressor) -> Iterator[str]:
         yield type(compressor).__name__
     for name in getattr(compressor, "__dataclass_fields__", ()):
         if isinstance(part := getattr(compressor, name, None), Compressor):
-            yield from _list_compressors(part)
+            yield from _list_costly_compressors(part)

@@ -100,7 +100,7 @@ class BatchedRunner(TracingRunner):
         if (watch := get_component_watch(self.client)) is not None and watch.reason:
             # A batch calls the components of only one of its runs.
             return self.fallback.run(states, broadcast, plan)
-        stacked_result = submit_and_wait(CohortTraining(self, states, broadcast, plan))
+        stacked_result = submit_and_wait(CohortTrainingRequest(self, states, broadcast, plan))
         return stacked_result or self.fallback.run(states, broadcast, plan)
 
     def gradients(
@@ -110,7 +110,7 @@ class BatchedRunner(TracingRunner):
         return self.fallback.gradients(models, parts, examples, keys)
 
 
-class CohortTraining(NamedTuple):
+class CohortTrainingRequest(NamedTuple):
     """A run's request to `SweepBatcher` to train the S clients of its current round.
 
     Attributes:

@@ -14,7 +14,7 @@ from fedlocal.rounds.client import Client
 from fedlocal.rounds.run_state import Broadcast, ClientState, LocalState, PaddedWork, Upload
 from fedlocal.rounds.runtime_interface import CohortWork, Runner
 from fedlocal.rounds.trace_status import TraceStatus
-from fedlocal.runtime.stacked.batched_runtime import BatchedRunner, CohortTraining
+from fedlocal.runtime.stacked.batched_runtime import BatchedRunner, CohortTrainingRequest
 from fedlocal.runtime.stacked.varying_numbers import FieldPath, replace_hyperparameters
 from fedlocal.runtime.tracing.trace import build_shape_key
 from fedlocal.runtime.vmap_trial import NotBatchable
@@ -113,7 +113,7 @@ class SweepBatcher:
     logged_keys: set[Hashable] = field(default_factory=set)
     unstacked_names: dict[str, list[str]] = field(default_factory=dict)
 
-    def train(self, trainings: list[CohortTraining]) -> list[Outcome]:
+    def train(self, trainings: list[CohortTrainingRequest]) -> list[Outcome]:
         """Train compatible cohorts together, and return one outcome per request.
 
         An outcome is (states, uploads), an exception, or None if the run must train by itself.
@@ -139,7 +139,9 @@ class SweepBatcher:
         self.unstacked_names.clear()
         return outcomes
 
-    def _train_group(self, key: GroupKey, trainings: list[CohortTraining]) -> Sequence[Outcome]:
+    def _train_group(
+        self, key: GroupKey, trainings: list[CohortTrainingRequest]
+    ) -> Sequence[Outcome]:
         """Train the cohorts with one batching key together; see `train` for the outcomes."""
         unstacked = [None] * len(trainings)
         if len(trainings) == 1:
@@ -178,7 +180,7 @@ class SweepBatcher:
             member.status.reason = status.reason
         return outcomes
 
-    def _find_dataset_index(self, training: CohortTraining) -> int:
+    def _find_dataset_index(self, training: CohortTrainingRequest) -> int:
         """Return the index of a run's dataset among the distinct datasets; cached for each run."""
         runner = training.runner
         objective = training.runner.runtime.objective
@@ -192,7 +194,7 @@ class SweepBatcher:
         return self.dataset_indices[runner]
 
     def _log_group_differences(
-        self, key: GroupKey, others: Iterable[GroupKey], trainings: list[CohortTraining]
+        self, key: GroupKey, others: Iterable[GroupKey], trainings: list[CohortTrainingRequest]
     ) -> None:
         """Log the settings in which a group differs from the most similar other group."""
         others = frozenset(others)
@@ -238,7 +240,7 @@ def _create_stacked_runner(
     return runner
 
 
-def build_group_key(training: CohortTraining) -> GroupKey:
+def build_group_key(training: CohortTrainingRequest) -> GroupKey:
     """Return the (name, value) pairs that must match for runs of a sweep to train in one batch."""
     one = take((training.states, training.broadcast, training.work.noise), 0)
     return (
@@ -269,7 +271,7 @@ def _has_same_data(a: Objective, b: Objective) -> bool:
 
 
 def _train_stacked_cohorts(
-    runner: Runner, trainings: list[CohortTraining], values: list[list[float]]
+    runner: Runner, trainings: list[CohortTrainingRequest], values: list[list[float]]
 ) -> list[TrainingResult]:
     """Train several runs' clients as one batch, and return each run's (client states, uploads).
 

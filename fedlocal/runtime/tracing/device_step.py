@@ -20,7 +20,7 @@ from fedlocal.runtime.tracing.graph_passes import (
 )
 from fedlocal.runtime.tracing.kernel_needs import pin_layouts
 from fedlocal.runtime.tracing.large_updates import OUT_VARIANTS
-from fedlocal.runtime.tracing.layer_updates import update_by_layer
+from fedlocal.runtime.tracing.layer_updates import use_per_layer_updates
 from fedlocal.runtime.tracing.split_parts import hoist_ops_before_splits
 from fedlocal.runtime.tracing.trace import FlatFunction, InPlaceStep
 from fedlocal.runtime.tracing.window_reads import HOST_READS
@@ -88,7 +88,7 @@ def _build_step_variants(graph: GraphModule) -> tuple[FlatFunction, FlatFunction
     fold_constants(graph)
     # The copy shares the constants.
     in_place = GraphModule(graph, deepcopy(graph.graph))
-    _update_in_place(in_place)
+    _rewrite_updates_in_place(in_place)
     substitute_fast_functions(graph)
     substitute_fast_functions(in_place)
     return graph.forward, in_place.forward
@@ -108,7 +108,7 @@ def _step_in_place(step: FlatFunction, *tensors: Tensor) -> None:
         old.copy_(new)
 
 
-def _update_in_place(graph: GraphModule) -> None:
+def _rewrite_updates_in_place(graph: GraphModule) -> None:
     """Rewrite a step's graph so that elementwise updates write into the old state, using `out=`.
 
     This saves a copy of the model. A graph that already has in-place operations is not changed.
@@ -128,7 +128,7 @@ def _update_in_place(graph: GraphModule) -> None:
         out.meta["val"] = new.meta["val"]
         new.target = OUT_VARIANTS[new.target]
         new.kwargs = {**new.kwargs, "out": out}
-    update_by_layer(graph)
+    use_per_layer_updates(graph)
 
 
 def _can_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:

@@ -25,7 +25,7 @@ LARGE_LAYER = 1 << 18
 MIN_WRITE_SHARE = 0.1
 
 
-def update_by_layer(graph: GraphModule) -> None:
+def use_per_layer_updates(graph: GraphModule) -> None:
     """Rewrite a traced step so that its optimizer updates each large layer separately.
 
     This saves copying these layers' gradients into one flat vector. It applies if the flat gradient

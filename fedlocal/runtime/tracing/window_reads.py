@@ -15,18 +15,18 @@ aten = torch.ops.aten
 HOST_READS = (READ_WINDOWS, READ_EXAMPLES)
 
 
-def index_window_reads(graph: GraphModule) -> GraphModule:
+def insert_index_after_file_reads(graph: GraphModule) -> GraphModule:
     """Return a graph in which each batch read from a file passes through a no-op `batch[arange]`.
 
     Batches of in-memory data are selected by indexing, and torch's compiler sums an indexed batch
     in a different order than a contiguous one. The no-op index makes file-backed data, such as
     token windows, give bit-identical results. `graph` itself is not modified.
     """
-    if not _find_host_reads(graph):
+    if not _find_file_reads(graph):
         return graph
     copy = GraphModule(graph, deepcopy(graph.graph))
     nodes = copy.graph
-    for read in _find_host_reads(copy):
+    for read in _find_file_reads(copy):
         batch = read.meta["val"]
         name = f"_places_{read.name}"
         lead = cast(Node, read.args[1]).meta["val"].shape
@@ -43,6 +43,6 @@ def index_window_reads(graph: GraphModule) -> GraphModule:
     return copy
 
 
-def _find_host_reads(graph: GraphModule) -> list[Node]:
+def _find_file_reads(graph: GraphModule) -> list[Node]:
     """Return the nodes that read token windows or examples from files."""
     return [node for node in graph.graph.nodes if node.target in HOST_READS]

@@ -208,7 +208,7 @@ def strip_error_feedback(compressor: Compressor) -> Compressor:
     return compressor.compressor if type(compressor) is ErrorFeedback else compressor
 
 
-def require_unbiased(strategy_name: str, compressor: Compressor) -> Compressor:
+def unwrap_unbiased_compressor(strategy_name: str, compressor: Compressor) -> Compressor:
     """Check that a compressor is unbiased, and return it without an outer `ErrorFeedback`.
 
     Raises:

@@ -9,7 +9,7 @@ from fedlocal.slots.inner.base import InnerOptimiser, descend
 from fedlocal.vectors.trees import Tree
 
 
-def has_post_step_shift(correction: Correction) -> bool:
+def has_post_step_correction(correction: Correction) -> bool:
     """Return whether the correction changes the model directly after each optimizer step.
 
     For a `Chain` of corrections, the result is True if any of them does.
@@ -18,7 +18,7 @@ def has_post_step_shift(correction: Correction) -> bool:
     return any(isinstance(part, CorrectsAfterStep) for part in parts)
 
 
-def shift_model(
+def apply_post_step_corrections(
     correction: Correction, x: Tensor, state: Tree, control: Tree, lr: Tensor
 ) -> Tensor:
     """Return the model after the corrections that act after an optimizer step, not on its gradient.
@@ -36,7 +36,7 @@ def shift_model(
         return descend(x, correction.compute_shift(state, control), lr)
     if isinstance(correction, Chain):
         for i, part in enumerate(correction.parts):
-            x = shift_model(part, x, state and state[i], control and control[i], lr)
+            x = apply_post_step_corrections(part, x, state and state[i], control and control[i], lr)
     return x
 
 
@@ -47,4 +47,4 @@ def compute_step_lengths(optimizer: InnerOptimiser, correction: Correction, lrs:
     steps' learning rates `lrs` if the correction is applied after the optimizer's step; otherwise
     it includes the amplification by the optimizer's momentum.
     """
-    return lrs if has_post_step_shift(correction) else optimizer.effective(lrs)
+    return lrs if has_post_step_correction(correction) else optimizer.effective(lrs)

@@ -60,7 +60,7 @@ class ShiftedMean(Mixing, ReadsSums):
         return update.unsqueeze(0), state + shift_change
 
 
-def check_shifts(uplink: Compressor, downlink: Compressor, mixing: Mixing) -> None:
+def check_shifted_compression(uplink: Compressor, downlink: Compressor, mixing: Mixing) -> None:
     """Raise ValueError if the compressors and the aggregation disagree on shifted compression.
 
     Shifted compression sends the difference from a running estimate, the shift, which sender and

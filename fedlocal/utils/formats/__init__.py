@@ -9,7 +9,7 @@ from math import isnan, nan
 from pathlib import Path
 from typing import Any
 
-from fedlocal._compat.import_hooks import present_name
+from fedlocal._compat.import_hooks import find_current_name
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import FileRefused
 
@@ -139,7 +139,7 @@ def update_target_paths(config: Any) -> Any:
     if not isinstance(config, dict):
         return config
     target = config.get("_target_")
-    renamed = {"_target_": present_name(target) or target} if isinstance(target, str) else {}
+    renamed = {"_target_": find_current_name(target) or target} if isinstance(target, str) else {}
     return {key: update_target_paths(each) for key, each in config.items()} | renamed
 
 
@@ -216,7 +216,7 @@ def _add_legacy_settings(
     if not isinstance(config, dict):
         return config
     target = str(config.get("_target_"))
-    name = present_name(target) or target
+    name = find_current_name(target) or target
     component = name if name.startswith(LIBRARY_TARGET_PREFIXES) else group
     # The first change after the run began tells what was done then.
     legacy = {

@@ -102,7 +102,7 @@ def test_a_layout_stands_in_place_of_all_guesses(tmp_path, monkeypatch):
     }
     for module, guesses in (
         (layout, ("find_separator", "infer_decimal_sign")),
-        (header, ("_count_titles", "_is_header_row", "_has_units")),
+        (header, ("_count_title_rows", "_is_header_row", "_starts_with_unit_row")),
         (examples, ("_is_last_row_footnote", "_is_last_row_totals")),
     ):
         for guess in guesses:

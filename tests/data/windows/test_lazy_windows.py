@@ -26,7 +26,7 @@ from fedlocal.objective.checks.padding_check import is_mean_over_examples
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.runs.checkpoints.fingerprint import digest_examples
 from fedlocal.runtime.tracing.trace import trace_function
-from fedlocal.runtime.tracing.window_reads import index_window_reads
+from fedlocal.runtime.tracing.window_reads import insert_index_after_file_reads
 from tests.support import fake_cuda
 
 CONTEXT = 4
@@ -238,7 +238,7 @@ def test_a_trace_reads_at_every_call_and_has_as_many_operations_as_in_memory():
     x, expected = lazy()[0], in_memory()[0]
     # The size of a group of clients, and so the rounding, depends on the number of operations.
     assert len(traced(x).graph.nodes) == len(traced(expected).graph.nodes)
-    to_compile = index_window_reads(traced(x))
+    to_compile = insert_index_after_file_reads(traced(x))
     assert to_compile.graph.find_nodes(op="call_function", target=torch.ops.aten.index.Tensor)
     for graph in (traced(x), to_compile):
         assert graph(ROWS - 2)[0].equal(expected[ROWS - 2] + 1)

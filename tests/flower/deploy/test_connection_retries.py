@@ -12,7 +12,7 @@ import httpx
 import pytest
 from flwr.supernode import fleet_http_connection
 
-from fedlocal.flower.deploy.connection_retries import retry_during_outages
+from fedlocal.flower.deploy.connection_retries import patch_connection_retries
 from tests.support.deploy.commands import findings, set_node
 
 
@@ -37,7 +37,7 @@ def forward(answer=b""):
 def is_retried(monkeypatch):
     name = "make_simple_http_retry_invoker"
     monkeypatch.setattr(fleet_http_connection, name, getattr(fleet_http_connection, name))
-    retry_during_outages()
+    patch_connection_retries()
 
     def connect(port, **options):
         pauses = []

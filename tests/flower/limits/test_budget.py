@@ -20,7 +20,7 @@ from fedlocal.flower.limits.budget import (
     charge_budget,
     choose_renyi_order,
     describe_budget,
-    read_budget,
+    read_remaining_budget,
 )
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node
@@ -257,7 +257,7 @@ def test_parallel_requests_cannot_overspend(limits):
             return True
         return False
 
-    left = read_budget(limits).count_steps(2, 0.4)
+    left = read_remaining_budget(limits).count_steps(2, 0.4)
     with ThreadPoolExecutor(8) as pool:
         assert sum(pool.map(is_charged, range(2 * left))) == left > 10
     assert f"steps: {left}," in describe_budget(limits)

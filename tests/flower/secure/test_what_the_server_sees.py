@@ -154,7 +154,7 @@ def test_sites_with_different_rosters_send_nothing(lab, caplog):
 
 
 @pytest.mark.parametrize(
-    "failing_step", [(Node, "train"), (local_files, "read_preprocessed_table")]
+    "failing_step", [(Node, "train"), (local_files, "read_and_preprocess_table")]
 )
 def test_the_text_of_an_error_stays_at_the_site(lab, failing_step, monkeypatch, caplog, capsys):
     def failing(*_):

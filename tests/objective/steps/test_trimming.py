@@ -178,7 +178,7 @@ def test_torchs_loss_takes_classes_along_the_second_axis(untrimmed):
 @pytest.mark.parametrize("runtime", [Loop(), Vmapped(1, program="direct")], ids=["loop", "vmapped"])
 def test_each_step_is_as_long_as_its_longest_example(runtime, monkeypatch):
     sim, expected = prepared(MIXED, runtime), []
-    runner_run, lengths = type(sim.cohort).run, torch.tensor(MIXED).flatten()
+    runner_run, lengths = type(sim.runner).run, torch.tensor(MIXED).flatten()
 
     def observed(runner, states, broadcast, plan):
         # The first call also plans the run.
@@ -190,7 +190,7 @@ def test_each_step_is_as_long_as_its_longest_example(runtime, monkeypatch):
         assert SEEN == [(2, length) for length in expected[-6:]]
         return result
 
-    monkeypatch.setattr(type(sim.cohort), "run", observed)
+    monkeypatch.setattr(type(sim.runner), "run", observed)
     final(sim)
     assert set(expected) == {17, 37, 67}
 
@@ -343,7 +343,7 @@ def test_planning_does_not_depend_on_the_first_batch():
     sim = prepared(MIXED, Vmapped())
     SEEN.clear()
     for rows in ([0, 2], [8, 9]):
-        sim.cohort._planner.client.gradients.step(sim.start, NO_PARTS, Batch(torch.tensor(rows)))
+        sim.runner._planner.client.gradients.step(sim.start, NO_PARTS, Batch(torch.tensor(rows)))
     assert SEEN == [(2, 67), (2, 67)]
 
 

@@ -5,7 +5,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.figures.heat_maps import choose_default_metric
+from fedlocal.report.figures.heat_maps import choose_default_heat_map_metric
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.show import print_rows, show_rounds
@@ -94,7 +94,7 @@ def test_the_clients_loss_stands_where_nobody_could_evaluate_a_model(tmp_path, c
     assert tabulate_runs(runs)["local_loss"].tolist() == [0.5, 0.5]
     (row,) = read_groups(tmp_path)
     assert row["local_loss"] == "0.5" and "train_loss" not in row
-    assert choose_default_metric(group_runs(runs)) == "local_loss"
+    assert choose_default_heat_map_metric(group_runs(runs)) == "local_loss"
     show_rounds(runs[0].history)
     head, first, last = capsys.readouterr().out.splitlines()
     assert "local loss" in head and "train loss" not in head
@@ -103,7 +103,7 @@ def test_the_clients_loss_stands_where_nobody_could_evaluate_a_model(tmp_path, c
     run_folder(tmp_path / "here", "K=3")
     runs = read_runs([tmp_path])
     assert "local_loss" not in tabulate_runs(runs)
-    assert choose_default_metric(group_runs(runs)) == "test_accuracy"
+    assert choose_default_heat_map_metric(group_runs(runs)) == "test_accuracy"
 
 
 def test_a_narrow_terminal_shows_all_columns_in_several_tables(tmp_path, monkeypatch, capsys):

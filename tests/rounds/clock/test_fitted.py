@@ -11,7 +11,7 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal.flower.node import map_clients_to_partitions
-from fedlocal.rounds.clock.workload import _find_sites, count_load, read_workload
+from fedlocal.rounds.clock.workload import _find_sites, count_round_load, read_workload
 from fedlocal.slots.compress import QSGD, TopK
 from tests.support.fitted_clocks import write_clock_for
 from tests.support.ranks import on_ranks
@@ -98,7 +98,7 @@ def count_round_bytes():
         before = simulate(strategy, **options).summary()["exchanged_bytes"]
         result = simulate(strategy, rounds=3, **options)
         summary = json.loads((result.save("run") / "summary.json").read_text())
-        load = count_load(read_workload(summary), result.ledger.records[-1], "distributed", 3)
+        load = count_round_load(read_workload(summary), result.ledger.records[-1], "distributed", 3)
         pairs.append((load.early_bytes + load.late_bytes, summary["exchanged_bytes"] - before))
     return pairs
 

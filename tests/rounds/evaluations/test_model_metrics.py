@@ -118,7 +118,7 @@ def test_it_changes_neither_the_training_nor_other_scores(kind):
 
 
 def test_a_write_to_frozen_weights_without_a_copy_stops_the_run(monkeypatch):
-    monkeypatch.setattr(frozen, "can_copy", lambda parameters: False)
+    monkeypatch.setattr(frozen, "has_memory_to_copy", lambda parameters: False)
     with pytest.raises(ValueError, match="ModelMetric has changed the frozen parameter"):
         run(strategies.fedavg, {"damage": damage})
 

@@ -169,9 +169,9 @@ def test_a_run_says_how_it_was_trained(caplog):
     stack(sims)
     alone = [line for line in caplog.messages if "one by one" in line]
     assert len(alone) == 1 and ": jobs 6, 7: jobs that differ in model" in alone[0]
-    assert [sim.cohort.about for sim in sims[:2]] == ["stacked with other jobs"] * 2
-    assert sims[2].cohort.about.startswith("not stacked: jobs that differ in model do not share")
-    assert "at once" in sims[2].cohort.about
+    assert [sim.runner.about for sim in sims[:2]] == ["stacked with other jobs"] * 2
+    assert sims[2].runner.about.startswith("not stacked: jobs that differ in model do not share")
+    assert "at once" in sims[2].runner.about
 
 
 def test_an_error_of_a_run_is_its_own_and_spares_the_other_runs():

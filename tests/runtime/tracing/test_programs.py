@@ -242,9 +242,9 @@ def test_words_that_mean_nothing_are_refused():
 def test_a_run_says_how_it_was_run():
     def said(runtime, rounds=1):
         sim = ragged.simulation(local_sgd(0.1, 3), runtime, rounds=rounds)
-        assert runtime == Loop() or sim.cohort.about == ""
+        assert runtime == Loop() or sim.runner.about == ""
         advanced(sim, init_run_state(sim), 1)
-        return sim.cohort.about
+        return sim.runner.about
 
     assert said(Loop()) == "one client after another"
     assert said(Vmapped(executor="vectorised")) == (

@@ -13,7 +13,7 @@ from fedlocal.data.arrays import as_float_tensor, to_channels_first
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import reject_unsupported_compression
 from fedlocal.data.loaders.nodes.local_tables import (
-    read_preprocessed_table,
+    read_and_preprocess_table,
     read_raw_table,
     read_shared_preprocessing,
 )
@@ -117,7 +117,7 @@ def read_local_dataset(
         raise FileNotFoundError(f"no local data at {path}; a table, a .npz or a folder is needed")
     is_table = not path.is_dir() and path.name.lower().endswith(SUFFIXES)
     if is_table and (shared := read_shared_preprocessing(path, columns)) is not None:
-        return read_preprocessed_table(path, shared)
+        return read_and_preprocess_table(path, shared)
     names = read_class_names(path, classes)
     preprocessing = Preparation(Target("class"), (), {}, path.name)
     if path.is_dir():

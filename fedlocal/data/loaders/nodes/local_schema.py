@@ -10,7 +10,7 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.hf_columns import infer_column_selection, is_hugging_face
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.loaders.class_lists import SHARED_CLASSES_ADVICE, list_numberings
+from fedlocal.data.loaders.class_lists import SHARED_CLASSES_ADVICE, list_class_numberings
 from fedlocal.data.loaders.custom_arrays import ARRAY_FIELDS
 from fedlocal.data.loaders.custom_clients import is_dataset
 from fedlocal.data.loaders.nodes.node_dataset import get_schema
@@ -103,7 +103,7 @@ def find_class_numberings(
     for name, dataset, y in zip(
         _SPLIT_DISPLAY_NAMES, sets, (data.y_train, data.y_test), strict=False
     ):
-        declared = list_numberings({name: dataset})
+        declared = list_class_numberings({name: dataset})
         is_used = _is_consistent_with_labels(declared, y, num_classes)
         numberings += [one for one in declared if one.is_strict or is_used]
     numberings = [

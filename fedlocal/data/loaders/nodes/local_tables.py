@@ -156,7 +156,7 @@ def build_raw_table_preprocessing(
     )
 
 
-def read_preprocessed_table(path: Path, shared: Preparation | PublicKnowledge) -> Dataset:
+def read_and_preprocess_table(path: Path, shared: Preparation | PublicKnowledge) -> Dataset:
     """Read a site's table file, and encode it with the preprocessing that all sites share.
 
     `shared` holds either fitted column statistics or publicly known ranges and categories. Rows
@@ -214,14 +214,14 @@ def read_preprocessed_table(path: Path, shared: Preparation | PublicKnowledge) -
         ),
         learnt=preprocessing.learnt,
         set_aside=(),
-        ties=_read_groups(frame[group]) if group in frame else None,
+        ties=_encode_named_groups(frame[group]) if group in frame else None,
         overview=build_local_overview(
             frame, preprocessing.target, [c.name for c in preprocessing.columns], group
         ),
     )
 
 
-def _read_groups(column: Column) -> NamedTies:
+def _encode_named_groups(column: Column) -> NamedTies:
     """Turn a column such as patient ids into groups of rows that a train/test split keeps whole.
 
     The result has each row's group index and its upper-cased group name ("" for an empty cell).

@@ -18,7 +18,7 @@ from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
 from fedlocal.data.loaders.text.tokens import select_evenly_spaced
-from fedlocal.data.stratified_split import check_test_fraction, split_by_position
+from fedlocal.data.stratified_split import check_test_fraction, split_within_clients
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.memory import read_available_memory
@@ -104,7 +104,9 @@ def instructions(
         train, tests = _unify_client_names(f"{path}: clients", train, tests)
     names = sorted({one.client for one in train}, key=_make_sort_key)
     if test is None:
-        parts = split_by_position(_build_client_ids(train, names), len(train), test_fraction, seed)
+        parts = split_within_clients(
+            _build_client_ids(train, names), len(train), test_fraction, seed
+        )
         train, tests = ([train[row] for row in rows] for rows in parts)
         categories = None if categories is None else categories[parts[0]]
     chat = load_chat_tokenizer(tokenizer, template)

@@ -92,7 +92,7 @@ def find_split_files(path: Path, test: str | Path | None, reading: int) -> Split
     train, validation, tests = ([*map(_require_token_file, files)] for files in split_files)
     if test is None:
         if reading > 1 and not (validation or tests):
-            _warn_of_split_folders(path)
+            _warn_of_unused_eval_folders(path)
         return SplitFiles(train, validation, tests)
     test_file = _require_token_file(test)
     train, validation = (
@@ -291,7 +291,7 @@ def _warn_of_other_files(folder: Path, split_files: SplitFiles) -> None:
     _warn_of_unused_files(folder, _list_unread_folders(folder), _SUBFOLDER_ADVICE)
 
 
-def _warn_of_split_folders(path: Path) -> None:
+def _warn_of_unused_eval_folders(path: Path) -> None:
     """Warn about unread validation and test folders next to a training file or folder."""
     path = path.absolute()
     train_folder = next((one for one in (path, path.parent) if _is_train_folder(one)), None)

@@ -268,7 +268,7 @@ def _find_test_client_ids(
     if train_file_indices is None or not tests:
         return None
     return client_of_file[train_file_indices][
-        tests.find_span_indices(_select_eval_rows(tests, max_windows))
+        tests.find_span_indices(_select_eval_windows(tests, max_windows))
     ]
 
 
@@ -316,7 +316,7 @@ def _build_window_source(
     return WindowSource(tuple(spans), context)
 
 
-def _select_eval_rows(source: WindowSource, max_windows: int | None) -> IntArray:
+def _select_eval_windows(source: WindowSource, max_windows: int | None) -> IntArray:
     """Return the indices of up to `max_windows` evenly spaced token sequences to evaluate on.
 
     If `max_windows` is None, all sequences of `source` are selected.
@@ -332,7 +332,7 @@ def _build_eval_set(source: WindowSource, max_windows: int | None) -> tuple[Tens
     """
     if source and max_windows is None:
         return create_lazy_examples(source)
-    rows = _select_eval_rows(source, max_windows)
+    rows = _select_eval_windows(source, max_windows)
     windows = torch.from_numpy(source.read(rows, range(source.context + 1)))
     return windows[:, :-1], windows[:, 1:]
 

@@ -25,7 +25,7 @@ from fedlocal.data.loaders.vision.scaling import (
     normalize_images,
     resolve_mean_std,
 )
-from fedlocal.data.stratified_split import check_test_fraction, split_by_position
+from fedlocal.data.stratified_split import check_test_fraction, split_within_clients
 from fedlocal.utils.reading import explain_parse_errors
 
 _CLASS_NAMES = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
@@ -69,7 +69,7 @@ def femnist(
         "femnist", ("image", "writer_id", "character"), path, revision, download
     )
     names, client_ids = split.read_client_ids("writer_id")
-    train, test = split_by_position(client_ids, len(client_ids), test_fraction, seed)
+    train, test = split_within_clients(client_ids, len(client_ids), test_fraction, seed)
     with explain_parse_errors(
         Path(split.source), "FEMNIST", "give an unchanged copy of flwrlabs/femnist"
     ):

@@ -125,7 +125,7 @@ def describe_non_numeric(
     }
     first_lines = find_lines([cells.index[0] for cells in cells_by_column.values()])
     return {
-        name: _describe_cells(cells_by_column[name], line)
+        name: _describe_non_numeric_cells(cells_by_column[name], line)
         for name, line in zip(cells_by_column, first_lines, strict=True)
     }
 
@@ -153,7 +153,7 @@ def _suggest_number_fix(cell: str) -> str:
     )
 
 
-def _describe_cells(cells: Any, line: int) -> str:
+def _describe_non_numeric_cells(cells: Any, line: int) -> str:
     """Format a message about a column's non-numeric `cells`, with a suggested fix.
 
     The message quotes the first cell, whose line number in the file is `line`, and counts the rest.

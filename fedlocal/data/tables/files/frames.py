@@ -33,8 +33,8 @@ from fedlocal.data.tables.files.layout import Layout, find_layout
 from fedlocal.data.tables.files.malformed_rows import find_line_numbers
 from fedlocal.data.tables.files.packing import (
     Source,
+    check_size_and_read_magic,
     open_table_file,
-    read_magic_bytes,
     read_parquet,
 )
 from fedlocal.data.tables.files.parsing import parse_table_body
@@ -125,7 +125,7 @@ def read_sheet(
     path = Path(path)
     options = options | {"texts": texts, "target": target, "client": client}
     with explain_memory_errors(path):
-        if read_magic_bytes(path) == b"PAR1":
+        if check_size_and_read_magic(path) == b"PAR1":
             return _read_parquet_sheet(path, options)
         with open_table_file(path, options.get("sheet")) as source:
             return _read_text_sheet(source, {**options, **source.fixed_options, "keep": keep})

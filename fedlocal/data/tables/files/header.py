@@ -28,7 +28,7 @@ def find_header(
     header = options.get("header")
     num_titles = sum(row.line <= options.get("above", 0) for row in rows[:-1])
     if "above" not in options and header is not False:
-        num_titles = _count_titles(rows)
+        num_titles = _count_title_rows(rows)
     first, *below = rows[num_titles:]
     if first.cells[0].startswith("#"):
         # numpy.savetxt writes the names as a comment.
@@ -47,11 +47,11 @@ def find_header(
             rows[0].line, f"{cause}; delete it, or write the column names below it"
         )
     if (units := header and options.get("units")) is None:
-        units = _has_units(below) and below[0].cells != first.cells
+        units = _starts_with_unit_row(below) and below[0].cells != first.cells
     return num_titles, first, bool(header), bool(units)
 
 
-def _count_titles(rows: list[Row]) -> int:
+def _count_title_rows(rows: list[Row]) -> int:
     """Count the rows of titles or comments that precede the table in a file's first `rows`.
 
     Such a row contains text and fills at most half of the table's columns, or ends in an empty cell
@@ -109,7 +109,7 @@ def _is_header_row(row: Row, rows_below: list[Row]) -> bool | None:
     is_all_text = not any(map(is_numeric, row.sampled_cells))
     below = [
         each.sampled_cells
-        for each in rows_below[_has_units(rows_below) :]
+        for each in rows_below[_starts_with_unit_row(rows_below) :]
         if each.sampled_cells != first or not is_all_text
     ]
     header_votes = 0
@@ -142,7 +142,7 @@ def _is_header_row(row: Row, rows_below: list[Row]) -> bool | None:
     )
 
 
-def _has_units(rows: list[Row]) -> bool:
+def _starts_with_unit_row(rows: list[Row]) -> bool:
     """Return whether the first of the `rows` below a header gives measurement units, such as kg.
 
     A row of units has no numbers. Its cells are typically in brackets, or lie above at least two

@@ -56,7 +56,7 @@ class _SizeLimitedGzipFile(gzip.GzipFile):
         return data
 
 
-def read_magic_bytes(path: Path) -> bytes:
+def check_size_and_read_magic(path: Path) -> bytes:
     """Check that a table file fits into memory, and return the 4 bytes that identify its format.
 
     Raises:
@@ -76,7 +76,7 @@ def open_table_file(path: Path, sheet: str | None) -> Iterator[Source]:
 
     `sheet` selects a worksheet; None detects it.
     """
-    magic = read_magic_bytes(path)
+    magic = check_size_and_read_magic(path)
     reject_unsupported_compression(path)
     if magic == b"\xd0\xcf\x11\xe0":
         raise FileRefused(f"{path}: an old Excel file; save it as .xlsx or CSV")

@@ -111,7 +111,7 @@ class _MachineOutline(NamedTuple):
         return ClassNumbering(self.name, self.schema.classes, is_strict, self.schema.is_short)
 
 
-def _read_machine(name: str, text: str) -> _MachineOutline:
+def _parse_machine_outline(name: str, text: str) -> _MachineOutline:
     """Parse the JSON summary of columns, classes and preprocessing that machine `name` has sent.
 
     If the summary lacks a schema, which holds the class indices and hashes of the column names, one
@@ -138,7 +138,7 @@ def check_machines_agree(outlines: Mapping[str, str]) -> None:
     Raises:
         ValueError: Two machines disagree. The one-line message names them and the remedy.
     """
-    machines = [_read_machine(*named) for named in outlines.items()]
+    machines = [_parse_machine_outline(*named) for named in outlines.items()]
     units = {one.name: one.facts.get("units", {}) for one in machines}
     for name in {name: None for column_units in units.values() for name in column_units}:
         resolve_unit(
@@ -217,7 +217,7 @@ def warn_of_differences(outlines: Mapping[str, str]) -> None:
     These differences may be harmless, so they do not stop the run. `outlines` maps each machine's
     name to its JSON summary of columns, classes and preprocessing.
     """
-    machines = [_read_machine(name, text) for name, text in outlines.items() if text]
+    machines = [_parse_machine_outline(name, text) for name, text in outlines.items() if text]
     for describe in (_describe_class_difference, _describe_column_difference):
         for one, other in combinations(machines, 2):
             if difference := describe(one, other):

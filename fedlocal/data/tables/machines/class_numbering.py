@@ -60,12 +60,12 @@ def find_conflict(one: ClassNumbering, other: ClassNumbering) -> str:
         return find_difference(one, other)
     for indices, names in permutations((one.numbers, other.numbers)):
         # The names "1" and "2" may stand for "0" and "1".
-        if _are_indices(indices) and names.keys() - indices.keys():
+        if _are_named_by_index(indices) and names.keys() - indices.keys():
             return ""
     return _find_moved_class(one, other)
 
 
-def _are_indices(class_indices: Mapping[str, int]) -> bool:
+def _are_named_by_index(class_indices: Mapping[str, int]) -> bool:
     """Return whether every class is named after its own label index: "0", "1", ..."""
     return all(name == str(number) for name, number in class_indices.items())
 
@@ -108,7 +108,7 @@ def _match_spellings(one: ClassNumbering, other: ClassNumbering) -> tuple[Mappin
     second = other.numbers
     for indices, names in permutations((first, second)):
         # The names "0", "1", ... say nothing about classes with real names.
-        if _are_indices(indices) and not any(map(str.isdigit, names)):
+        if _are_named_by_index(indices) and not any(map(str.isdigit, names)):
             return {}, {}
     spellings = {fold_name(name): name for name in first}
     if len(spellings) < len(first) or len({*map(fold_name, second)}) < len(second):

@@ -22,7 +22,7 @@ from fedlocal.data.tables.overview import (
     ROWS,
     SUM,
     Overview,
-    label_class_rows,
+    format_class_headings,
 )
 from fedlocal.data.tables.preparation import Preparation
 
@@ -90,14 +90,14 @@ def _find_unshared_categories(stats_by_file: Descriptions) -> dict[str, list[str
         known = collect_categories({file: categorical[file] for file in holders})
         if (
             not may_be_rare
-            or any(_has_substitute(part, known) for part in others)
+            or any(_has_category_synonym(part, known) for part in others)
             or any(are_similar_spellings(text, other) for other in texts - {text})
         ):
             unshared[text] = holders
     return unshared
 
 
-def _has_substitute(description: Mapping[str, Any], known_categories: set[str]) -> bool:
+def _has_category_synonym(description: Mapping[str, Any], known_categories: set[str]) -> bool:
     """Return whether a machine seems to use a synonym for a category of other machines.
 
     The evidence is that the machine lists a category that the others do not. If it also has
@@ -155,7 +155,7 @@ def build_joint_overview(descriptions: Descriptions, preparation: Preparation) -
         counts[SUM, f"mean of {target.name}"] = rows * [stats["mean"] for stats in target_stats]
     elif target.classes and all("counts" in stats for stats in target_stats):
         sizes = [dict(zip(stats["values"], stats["counts"], strict=True)) for stats in target_stats]
-        for place, label in label_class_rows(target).items():
+        for place, label in format_class_headings(target).items():
             counts[CLASS, label] = [each.get(target.classes[place], 0) for each in sizes]
     known = [{part["name"].casefold(): part["known"] for part in e["columns"]} for e in tables]
     for column in preparation.columns:

@@ -32,7 +32,7 @@ _IDLE_SECONDS = 0.5
 _BUSY_SECONDS = 0.1
 
 
-def launch_tasks(node_folder: Path, address: str, parent_pid: int) -> None:
+def serve_allowed_tasks(node_folder: Path, address: str, parent_pid: int) -> None:
     """Poll a SuperNode for tasks, and run those that the site's allowlist permits.
 
     Each task is checked and answered in a forked process, one at a time.
@@ -52,7 +52,7 @@ def launch_tasks(node_folder: Path, address: str, parent_pid: int) -> None:
             _run_and_exit(partial(api.serve, claim, partial(reply_to, node_folder, claim.kind)))
 
 
-def launch_programs(address: str, parent_pid: int) -> None:
+def serve_all_tasks(address: str, parent_pid: int) -> None:
     """Poll a SuperNode for tasks, and run each unchecked with Flower's standard executable.
 
     This serves a node whose node.toml has no section [allow]. Tasks run concurrently, since one may
@@ -148,6 +148,6 @@ if __name__ == "__main__":
     keep_one_heap()
     patch_message_polling()
     if len(sys.argv) > 3:
-        launch_tasks(Path(sys.argv[3]), sys.argv[1], int(sys.argv[2]))
+        serve_allowed_tasks(Path(sys.argv[3]), sys.argv[1], int(sys.argv[2]))
     else:
-        launch_programs(sys.argv[1], int(sys.argv[2]))
+        serve_all_tasks(sys.argv[1], int(sys.argv[2]))

@@ -15,8 +15,8 @@ from fedlocal.flower.refusals import SITE_CHANGE_CAUSES, read_refusal_cause
 from fedlocal.flower.server.asynchrony.event_file import EventFile
 from fedlocal.flower.server.asynchrony.readiness import SiteReadiness
 from fedlocal.flower.server.asynchrony.update_store import UpdateStore
-from fedlocal.flower.server.quorum import check_declined, prepare_content
-from fedlocal.flower.server.round_requests import Request, create_payload_reader, process_replies
+from fedlocal.flower.server.quorum import check_declined, finalize_request
+from fedlocal.flower.server.round_requests import Request, create_upload_validator, process_replies
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Stopped
 from fedlocal.rounds.clock.arrivals import Event, EventKind
@@ -168,7 +168,7 @@ class Dispatcher:
         request_state, plan = build_request(open_request(sim, state, event), site)
         content = write(sim, request_state, {site: Request(plan, whole=True)})[site]
         message = Message(
-            prepare_content(registry, site, content),
+            finalize_request(registry, site, content),
             registry.get_node_id(site),
             "train",
             ttl=registry.timeout_seconds,
@@ -214,7 +214,7 @@ class Dispatcher:
         request = Request(
             plan._replace(round_index=state.round_index), whole=True, resets_state=is_fresh
         )
-        read = create_payload_reader(sim, plan)
+        read = create_upload_validator(sim, plan)
         processed = process_replies(sim, {site: request}, replies, read, registry.sites)
         if processed.values:
             self._answered.add(name)

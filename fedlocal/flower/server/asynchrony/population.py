@@ -9,8 +9,8 @@ from fedlocal.flower.server.attendance import count_updates
 from fedlocal.flower.server.remote_population import FlowerNodes, commit_uploads
 from fedlocal.flower.server.round_requests import (
     RemoteClients,
-    create_payload_reader,
     create_upload_reader,
+    create_upload_validator,
 )
 from fedlocal.flower.sites import format_site_names
 from fedlocal.methods.simulation import AnySimulation
@@ -58,7 +58,7 @@ class AsynchronousNodes(FlowerNodes):
                 return _unpack_uploads(sim, plan, self.store.load(state, plan))
             except ValueError as error:
                 log.warning("a stored update is requested again: %s", error)
-        payloads, _ = self.request_training(sim, state, plan, create_payload_reader(sim, plan))
+        payloads, _ = self.request_training(sim, state, plan, create_upload_validator(sim, plan))
         self.store.save(state, plan, payloads)
         return _unpack_uploads(sim, plan, payloads)
 

@@ -207,9 +207,9 @@ def test_nothing_runs_without_the_log(site):
 def test_the_launcher_needs_no_torch_and_ends_without_its_parent():
     code = """
 import sys
-from fedlocal.flower.deploy.allow.launcher import launch_programs, launch_tasks
-launch_programs("127.0.0.1:1", parent=-1)
-launch_tasks(None, "127.0.0.1:1", parent=-1)
+from fedlocal.flower.deploy.allow.launcher import serve_all_tasks, serve_allowed_tasks
+serve_all_tasks("127.0.0.1:1", parent=-1)
+serve_allowed_tasks(None, "127.0.0.1:1", parent=-1)
 assert "torch" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
