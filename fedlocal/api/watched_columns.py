@@ -2,13 +2,9 @@
 
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE, infer_direction
 from fedlocal.rounds.goal import Mode, choose_mode
-from fedlocal.rounds.metrics import (
-    LOCAL_LOSS,
-    is_model_metric_column,
-    list_evaluation_columns,
-    list_held_out_sets,
-)
+from fedlocal.rounds.metrics import LOCAL_LOSS, is_model_metric_column
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.state_scores import list_evaluation_columns, list_held_out_sets
 from fedlocal.utils.checks import did_you_mean
 
 

@@ -54,7 +54,7 @@ from fedlocal.utils.secret_files import inherit_file_mode, is_private, protect_s
 from fedlocal.utils.warnings_file import append_warnings
 
 if TYPE_CHECKING:
-    from fedlocal.config.build import Job
+    from fedlocal.config.job import Job
 
 # Number of clients from which their preparation is announced. A million take up to ten seconds,
 # and longer with a partition scheme that draws one client after another.

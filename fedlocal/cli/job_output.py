@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.build import Job
+from fedlocal.config.job import Job
 from fedlocal.config.run_banner import print_run_banner
 from fedlocal.data.folds import Site
 from fedlocal.jobs.job_names import format_log_name

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-from fedlocal.config.build import Job
+from fedlocal.config.job import Job
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Vmapped

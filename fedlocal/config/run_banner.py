@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from math import ceil
 from typing import Any
 
-from fedlocal.config.build import Job
+from fedlocal.config.job import Job
 from fedlocal.data.clients import compute_assigned_mask
 from fedlocal.methods.simulation import get_scoring_decision
 from fedlocal.rounds.attacks import Attack, NoAttack

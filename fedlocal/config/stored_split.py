@@ -18,9 +18,10 @@ import torch
 from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.arguments import format_override_value
-from fedlocal.config.build import Job, build
+from fedlocal.config.build import build
 from fedlocal.config.data_function import REPLAY_KEY, Replay, has_data_function, silence_warnings
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.config.partitions_used import digest, label_histogram, load_npz
 from fedlocal.data.lazy.prefetch import stop_workers_on_exit
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, load_checkpoint

@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from fedlocal.config.build import Job
 from fedlocal.config.compose import is_command
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.engine import Engine, EngineError, TooBusy, check_operating_system, run_app
 from fedlocal.flower.gpu_needs import estimate_gpu_memory

@@ -6,7 +6,7 @@ from math import ceil
 from pathlib import Path
 
 from fedlocal.config.baselines import override_key
-from fedlocal.config.build import Job
+from fedlocal.config.job import Job
 from fedlocal.jobs.provenance import (
     TARGET,
     Origin,

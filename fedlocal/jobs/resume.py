@@ -4,8 +4,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.config.stored_split import is_partition_unchanged
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.jobs.kept_settings import record_first_version

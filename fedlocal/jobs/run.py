@@ -10,9 +10,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.build import Job
 from fedlocal.config.compose import add_option_names
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.config.run_banner import print_run_banner, print_sweep_banner
 from fedlocal.config.unused_settings import fill_step_counts
 from fedlocal.data.lazy.prefetch import stop_workers_on_exit

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.config.build import Job
+from fedlocal.config.job import Job
 from fedlocal.config.partitions_used import digest, save_npz
 from fedlocal.config.protocol import complete_published_record
 from fedlocal.data.folds import Fold, Site

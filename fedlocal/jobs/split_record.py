@@ -8,7 +8,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.build import Job
+from fedlocal.config.job import Job
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.jobs.run_files import DATA_DIGEST_KEY
 from fedlocal.runs.checkpoints.fingerprint import digest_examples

@@ -3,8 +3,8 @@
 from collections.abc import Collection
 from pathlib import Path
 
-from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.jobs.provenance import (
     TARGET,
     Origin,

@@ -22,7 +22,8 @@ from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
 from fedlocal.rounds.evaluations.l2_term import sum_squares
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
-from fedlocal.rounds.metrics import ATTACK_SUCCESS, prefix_score_names
+from fedlocal.rounds.metrics import ATTACK_SUCCESS
+from fedlocal.rounds.state_scores import prefix_score_names
 
 # Returns the model with its stored values, whatever the last evaluation did to it.
 LoadModel = Callable[[], nn.Module]

@@ -25,7 +25,7 @@ from fedlocal.methods.logs import (
     STEPPED_OPTIMIZER,
 )
 from fedlocal.methods.protocol import RunProtocol
-from fedlocal.rounds.server import average_learning_rates
+from fedlocal.rounds.round_info import average_learning_rates
 from fedlocal.slots import Rate
 from fedlocal.utils.arrays import FloatArray
 

@@ -16,8 +16,9 @@ import torch
 import yaml
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.build import Job, build
+from fedlocal.config.build import build
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.config.natural_partition import CSV_TARGET
 from fedlocal.config.stored_split import UNRECORDED, restore_data_split
 from fedlocal.config.user_modules import keep_modules

@@ -2,8 +2,8 @@
 
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.evaluations.l2_term import has_objective_column
-from fedlocal.rounds.metrics import list_evaluation_columns
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.state_scores import list_evaluation_columns
 
 
 def check_columns_measured(sim: Simulation, away: bool) -> None:

@@ -9,8 +9,8 @@ from fedlocal.rounds.extensions.guard import SKIPPING_MODES, describe_bad_update
 from fedlocal.rounds.memory_needs import list_single_update_readers
 from fedlocal.rounds.population import InProcessPopulation, iterate_member_chunks
 from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
+from fedlocal.rounds.round_info import build_round_info
 from fedlocal.rounds.run_state import RoundPlan, RunState
-from fedlocal.rounds.server import build_round_info
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import list_stack_readers
 from fedlocal.utils.arrays import IntArray

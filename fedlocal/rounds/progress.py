@@ -6,9 +6,10 @@ from typing import NamedTuple, Protocol
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import Row, list_evaluation_columns
+from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
+from fedlocal.rounds.state_scores import list_evaluation_columns
 from fedlocal.vectors.shared_rows import materialize_shared_rows
 
 

@@ -1,7 +1,6 @@
 """The server's part of a round: decode the updates, aggregate them, and take the outer step."""
 
 from collections.abc import Callable
-from math import fsum
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -10,21 +9,21 @@ from torch import Tensor
 
 from fedlocal.rounds.messages.summed import SummedMessages, decode_uploads
 from fedlocal.rounds.region_rows import wrap_region_rows
+from fedlocal.rounds.round_info import (
+    build_round_info,
+    weigh_by_targets,
+)
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.start_models import build_start_models
-from fedlocal.slots import Compressor, Round, Timing, Updates
+from fedlocal.slots import Compressor, Round, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, RunsOnClients, TracksDirection
-from fedlocal.slots.correction.after_step import compute_step_lengths
-from fedlocal.slots.correction.example_weights import is_example_weighted
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.hook_error import HookError
-from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.shared_rows import SharedRows, get_distinct_rows
-from fedlocal.vectors.trees import Tree, is_absent, map_rows, weighted_mean
+from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
 
 
 class ReceivedUpdates(NamedTuple):
@@ -57,102 +56,6 @@ class LateUpdates(NamedTuple):
     seconds: float
 
 
-class _LazyRound(Round):
-    """A `Round` that builds its field `read`, the models that the clients received, on access.
-
-    This saves a tensor with one model per client if no strategy component reads it.
-    """
-
-    __slots__ = ()
-
-    @property
-    def read(self) -> Tensor:  # type: ignore[override]
-        return self[Round._fields.index("read")][:]  # type: ignore[index]
-
-
-def build_round_info(
-    sim: Simulation,
-    state: RunState,
-    plan: RoundPlan,
-    members: IntArray,
-    choice: Tree = (),
-    lazy: bool = False,
-) -> Round:
-    """Build the `Round` that tells server components the clients' weights, steps and learning rate.
-
-    Args:
-        sim: The run.
-        state: State of the run before the round.
-        plan: Plan of the round.
-        members: Ids of the clients whose updates are aggregated, [S].
-        choice: Index of the global model that each client has chosen, [S]; () unless clients choose
-            among several models.
-        lazy: Whether to stack the models that the clients received only on access. Set it in rounds
-            that sum the updates instead of stacking them.
-    """
-    like = sim.start
-    # Only steps of the shared parameters count.
-    personal_steps = sim.personal_steps
-    shared_steps = plan.steps_of(members) - personal_steps
-    steps = torch.from_numpy(shared_steps.astype(np.float64))
-    lrs = sim.compute_learning_rates(plan)[personal_steps:]
-    effective_lrs = compute_step_lengths(
-        sim.strategy.inner, sim.strategy.correction, torch.tensor(lrs)
-    )
-    weights, scale = _compute_aggregation_weights(sim, plan, members, steps)
-
-    def to_run_tensor(value: Any) -> Tensor:
-        # With a dtype: a Python number would be rounded to float32 first.
-        return torch.as_tensor(value, dtype=like.dtype).to(like.device)
-
-    rows = torch.as_tensor(members, device=like.device) if is_absent(choice) else choice
-    start_models = build_start_models(
-        sim, state.server.anchor, rows, members, round_index=plan.round_index, lazy=lazy
-    )
-    round_class = _LazyRound if isinstance(start_models, LazyRows) else Round
-    return round_class(
-        round_index=plan.round_index,
-        read=start_models,
-        weights=to_run_tensor(weights),
-        fraction=_compute_cohort_fraction(sim, members),
-        lr=to_run_tensor(average_learning_rates(lrs)),
-        steps=to_run_tensor(steps),
-        step_sums=to_run_tensor(torch.cumsum(effective_lrs, 0)[torch.from_numpy(shared_steps - 1)]),
-        seed=sim.seed,
-        scale=scale,
-        staleness=like.new_full((len(members),), get_round_staleness(sim)),
-        batch_sizes=to_run_tensor(sim.widths[members]),
-    )
-
-
-def _compute_aggregation_weights(
-    sim: Simulation, plan: RoundPlan, members: IntArray, steps: Tensor
-) -> tuple[Tensor, float]:
-    """Return the weights [S] of the clients `members`, and a factor for their aggregated update.
-
-    Usually the aggregation rule derives the weights from the clients' example counts and numbers of
-    local `steps`, and the factor is 1. If the sampler reports its probabilities, the weights are
-    the normalized importance weights `plan.factors`, and the factor is the sum of `plan.factors`.
-    """
-    counts = torch.as_tensor(sim.weight_counts[members])
-    weights = sim.strategy.mixing.weigh(counts, steps)
-    if len(plan.factors) == 0:
-        return weights, 1.0
-    factors = torch.as_tensor(plan.factors[np.isin(plan.invited, members)])
-    return factors / factors.sum(), float(plan.factors.sum())
-
-
-def _compute_cohort_fraction(sim: Simulation, members: IntArray) -> float:
-    """Return the fraction of all clients that the clients `members` make up.
-
-    If the strategy's gradient correction weights clients by their examples, return their fraction
-    of all examples instead.
-    """
-    if is_example_weighted(sim.strategy.correction):
-        return float(sim.weight_counts[members].sum() / sim.weight_counts.sum())
-    return len(members) / len(sim.clients)
-
-
 def build_received_updates(
     sim: Simulation, state: RunState, plan: RoundPlan, answers: Answers
 ) -> ReceivedUpdates | None:
@@ -173,38 +76,6 @@ def build_received_updates(
         info=info,
         ages=np.zeros_like(members),
     )
-
-
-def weigh_by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
-    """Return `info` with each client's weight scaled by its number of targets, and renormalized.
-
-    Targets are the labels or tokens behind an uploaded gradient, so the gradients are averaged as
-    in one combined batch. The result also has the run's gradient clipping norm and a `scale` of 1.
-    If the uploads carry no target counts, as with model updates, `info` is returned unchanged.
-    """
-    if is_absent(uploads.targets):
-        return info
-    shares = info.weights * uploads.targets
-    weights = torch.where(shares.sum() > 0, shares / shares.sum(), info.weights)
-    return info._replace(weights=weights, scale=1.0, clip_norm=sim.objective.clip_norm)
-
-
-def compute_mean_lr(sim: Simulation, plan: RoundPlan) -> float:
-    """Return the clients' learning rate, averaged over the local steps of the planned round.
-
-    Initial steps that train only personal parameters are left out.
-    """
-    return average_learning_rates(sim.compute_learning_rates(plan)[sim.personal_steps :])
-
-
-def average_learning_rates(rates: FloatArray) -> float:
-    """Return the mean of the learning rates, without rounding error if they are all equal."""
-    return float(rates[0]) if (rates == rates[0]).all() else fsum(rates) / len(rates)
-
-
-def get_round_staleness(sim: Simulation) -> int:
-    """Return the staleness of a synchronous round: 1 with overlapped communication, else 0."""
-    return int(sim.strategy.timing is Timing.OVERLAPPED)
 
 
 def run_server_round(

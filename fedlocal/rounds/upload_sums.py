@@ -10,9 +10,9 @@ from torch import Tensor
 
 from fedlocal.rounds.messages.summed import SummedMessages, has_finite_reports
 from fedlocal.rounds.ranks.group import Ranks
+from fedlocal.rounds.round_info import build_round_info, weigh_by_targets
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import order_longest_first
-from fedlocal.rounds.server import build_round_info, weigh_by_targets
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import get_clipping_norm, list_sum_weights
 from fedlocal.slots import Round

@@ -127,7 +127,7 @@ class RankTrainer(SlotTrainer):
         threads = min(gather_values(torch.get_num_threads()))
         population = RankPopulation(self.offload_folder, ranks=self.ranks, threads=threads)
         sharded_sim = replace(derive_single_process_run(sim), population=population)
-        vars(sharded_sim).update(cohort=runner.inner, watch=sim.watch, tracing=sim.tracing)
+        vars(sharded_sim).update(runner=runner.inner, watch=sim.watch, tracing=sim.tracing)
         return sharded_sim
 
     def _pop_sent_bytes(self) -> int:

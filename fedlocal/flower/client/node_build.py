@@ -8,10 +8,11 @@ from typing import NamedTuple
 
 from omegaconf import DictConfig, open_dict
 
-from fedlocal.config.build import Job, build
+from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.data import build_dataset_conversion_flags
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.config.scoring import build_scoring
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.examples import is_read_error

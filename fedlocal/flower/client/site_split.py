@@ -13,7 +13,7 @@ import numpy as np
 from flwr.app import ConfigRecord
 from numpy.typing import NDArray
 
-from fedlocal.config.build import Job
+from fedlocal.config.job import Job
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
 from fedlocal.data.loaders.nodes.on_nodes import cache_local_examples
 from fedlocal.data.loaders.nodes.resplit import apply_split_assignment

@@ -8,8 +8,8 @@ from torch import Tensor
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.secure.summands import ROUND_WEIGHTS_ROW, STRATEGY_WEIGHTS_ROW
 from fedlocal.rounds.messages.summed import SummedMessages
+from fedlocal.rounds.round_info import build_round_info
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
-from fedlocal.rounds.server import build_round_info
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import list_sum_weights
 from fedlocal.utils.arrays import IntArray

@@ -5,8 +5,8 @@ from pathlib import Path
 import torch
 from flwr.serverapp import Grid
 
-from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.data.tables.machines.agreement import build_data_outline
 from fedlocal.data.tables.machines.schema import add_schema
 from fedlocal.flower.records import RunSpec

@@ -11,9 +11,10 @@ from typing import Any
 from flwr.serverapp import Grid
 from omegaconf import DictConfig
 
-from fedlocal.config.build import Job, build
+from fedlocal.config.build import build
 from fedlocal.config.compose import ComposedConfig, compose, describe_run
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.config.scoring import build_scoring
 from fedlocal.config.stored_split import restore_data_split
 from fedlocal.config.unused_settings import fill_step_counts

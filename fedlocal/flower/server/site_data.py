@@ -8,8 +8,9 @@ from math import ceil
 import torch
 from omegaconf import DictConfig, open_dict
 
-from fedlocal.config.build import Job, build
+from fedlocal.config.build import build
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.job import Job
 from fedlocal.data.clients import Clients
 from fedlocal.data.tables.machines.agreement import read_outline, warn_of_differences
 from fedlocal.data.tables.machines.schema import add_schema, read_schema

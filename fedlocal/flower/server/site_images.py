@@ -4,7 +4,7 @@ import json
 
 from omegaconf import DictConfig
 
-from fedlocal.config.build import Job
+from fedlocal.config.job import Job
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.server.site_registry import SiteRegistry

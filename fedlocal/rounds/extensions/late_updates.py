@@ -5,12 +5,8 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.rounds.extensions.base import Outcome
-from fedlocal.rounds.server import (
-    LateUpdates,
-    ReceivedUpdates,
-    get_round_staleness,
-    weigh_by_targets,
-)
+from fedlocal.rounds.round_info import get_round_staleness, weigh_by_targets
+from fedlocal.rounds.server import LateUpdates, ReceivedUpdates
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Round
 from fedlocal.vectors.trees import Tree, concatenate, is_absent, take

@@ -31,8 +31,9 @@ from fedlocal.rounds.extensions.server_training import ServerTraining
 from fedlocal.rounds.extensions.stacks import AdapterStackTraffic
 from fedlocal.rounds.extensions.tokens import TrainedTokens
 from fedlocal.rounds.ledger import REGION_BYTES
-from fedlocal.rounds.metrics import NON_EVALUATION_COLUMNS, list_evaluation_columns
+from fedlocal.rounds.metrics import NON_EVALUATION_COLUMNS
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.state_scores import list_evaluation_columns
 from fedlocal.slots.conflicts import describe_guarantee
 from fedlocal.utils.stable_repr import get_stored_name
 

@@ -3,8 +3,9 @@
 from typing import Any
 
 from fedlocal.rounds.directions import select_direction_overrides
-from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, list_evaluation_columns
+from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.state_scores import list_evaluation_columns
 from fedlocal.runs.results.result_files import find_last_defined
 
 # Metrics of the last row that a result prints.
