@@ -20,7 +20,9 @@ def set_thread_count(sim: AnySimulation) -> None:
     The choice uses only the configuration, not timings, so that results are reproducible: the
     thread count affects the rounding of matrix products.
     """
-    torch.set_num_threads(1 if _has_small_steps(sim) else _get_default_thread_count())
+    # Read the default before a small run overwrites it.
+    default = _get_default_thread_count()
+    torch.set_num_threads(1 if _has_small_steps(sim) else default)
 
 
 def share_cores(processes: int) -> None:

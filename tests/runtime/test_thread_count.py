@@ -22,9 +22,9 @@ def two_threads():
 def test_the_number_follows_from_the_run(two_threads, monkeypatch):
     small, pictures = simulation(local_sgd(0.1, 1)), of_pictures(local_sgd(0.1, 1))
     found = []
-    for sim in (pictures, small, pictures):
+    for sim in (small, pictures, small):
         thread_count.set_thread_count(sim)
         found.append(torch.get_num_threads())
     monkeypatch.setattr(thread_count, "SMALL_STEP_MULTIPLICATIONS", 1)
     thread_count.set_thread_count(small)
-    assert [*found, torch.get_num_threads()] == [2, 1, 2, 2]
+    assert [*found, torch.get_num_threads()] == [1, 2, 1, 2]
