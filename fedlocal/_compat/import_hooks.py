@@ -11,7 +11,7 @@ from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec
-from inspect import signature
+from inspect import get_annotations, signature
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -109,6 +109,9 @@ class AliasAddingLoader(SourceFileLoader):
                     setattr(kind, legacy_name, LegacyMember(legacy_name, current_name))
                 if hasattr(kind, "_fields"):
                     _accept_legacy_arguments(kind, "__new__", members)
+                    _accept_legacy_arguments(kind, "_replace", members)
+                elif get_annotations(kind).keys() & members.values():
+                    _accept_legacy_pickles(kind, members)
         for name, arguments in ARGUMENTS.items():
             module_name, kind, method = name.rsplit(".", 2)
             if module_name == module.__name__:
@@ -235,6 +238,20 @@ def _bind_as_method(function: Callable[..., Any], instance: Any) -> Callable[...
         )
 
     return call
+
+
+def _accept_legacy_pickles(kind: Any, names: Mapping[str, str]) -> None:
+    """Let a class load pickles that hold its fields under their old names.
+
+    Args:
+        kind: A class without a `__setstate__` of its own.
+        names: Maps each legacy field to the current one.
+    """
+
+    def set_state(instance: Any, state: dict[str, Any]) -> None:
+        vars(instance).update({names.get(key, key): value for key, value in state.items()})
+
+    kind.__setstate__ = set_state
 
 
 def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) -> None:

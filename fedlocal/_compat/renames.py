@@ -324,6 +324,10 @@ NAMES = {
     "fedlocal.data.loaders.nodes.local_files.read_local": (
         "fedlocal.data.loaders.nodes.local_files.read_local_dataset"
     ),
+    "fedlocal.data.tables.rows.Roles": "fedlocal.data.tables.rows.ColumnRoles",
+    "fedlocal.data.tables.rows.Rows": "fedlocal.data.tables.rows.TableRows",
+    "fedlocal.data.tables.unprepared.Draft": "fedlocal.data.tables.unprepared.PreparationDraft",
+    "fedlocal.data.tables.unprepared.Unprepared": "fedlocal.data.tables.unprepared.RawTableDataset",
     "fedlocal.deadline.FixedTime": "fedlocal.slots.period.FixedTime",
     "fedlocal.flower.gpu_shares.placed": "fedlocal.flower.gpu_shares.assign_gpus",
     "fedlocal.flower.sites.STOP": "fedlocal.utils.run_layout.STOP",
@@ -487,6 +491,7 @@ NAMES = {
     ),
     "fedlocal.slots.compress.shifted.Stepped": "fedlocal.slots.compress.shifted.ShiftedMessage",
     "fedlocal.slots.compress.shifted.Tracked": "fedlocal.slots.compress.shifted.ReceiverState",
+    "fedlocal.slots.compress.shifted.unbiased": "fedlocal.slots.compress.shifted.require_unbiased",
     "fedlocal.slots.compress.sparse.Values": "fedlocal.slots.compress.sparse.RandomKMessage",
     "fedlocal.slots.compress.steered.Order": "fedlocal.slots.compress.steered.UplinkControl",
     "fedlocal.slots.compress.wrappers.Around": "fedlocal.slots.compress.wrappers.CompressorWrapper",
@@ -519,6 +524,9 @@ NAMES = {
         "fedlocal.slots.compress.feedback.has_error_feedback"
     ),
     "fedlocal.slots.compress.wrappers.link": "fedlocal.slots.compress.link_options.link",
+    "fedlocal.slots.correction.sharpness.unit": (
+        "fedlocal.slots.correction.sharpness.normalize_vector"
+    ),
     "fedlocal.slots.inner.adamw.Decayed": "fedlocal.slots.inner.adamw.DecayedParameters",
     "fedlocal.slots.inner.adamw.adam_move": "fedlocal.slots.inner.adamw.compute_adam_update",
     "fedlocal.slots.inner.adamw.decaying": "fedlocal.slots.inner.adamw.restrict_weight_decay",
@@ -530,12 +538,16 @@ NAMES = {
     "fedlocal.slots.mixing.gossip.OwnAndPublicCopy": (
         "fedlocal.slots.mixing.gossip.GossipClientState"
     ),
+    "fedlocal.slots.mixing.graph.product": "fedlocal.slots.mixing.graph.apply_mixing_matrix",
+    "fedlocal.slots.mixing.graph.pull": "fedlocal.slots.mixing.graph.compute_gossip_update",
+    "fedlocal.slots.mixing.graph.spread": "fedlocal.slots.mixing.graph.compute_laplacian_norm",
     "fedlocal.slots.mixing.own_controls.Own": "fedlocal.slots.mixing.per_client_controls.PerClient",
     "fedlocal.slots.mixing.partial.OwnModel": "fedlocal.slots.mixing.partial.PartialClientState",
     "fedlocal.slots.mixing.partial.in_parts": "fedlocal.slots.mixing.partial.restrict_to_mask",
     "fedlocal.slots.mixing.robust.centered_clipping.Centre": (
         "fedlocal.slots.mixing.robust.centered_clipping.ClippingCenter"
     ),
+    "fedlocal.slots.mixing.topology.linked": "fedlocal.slots.mixing.topology.build_links",
     "fedlocal.slots.period.adacomm.Block": "fedlocal.slots.period.adacomm.AdaCommState",
     "fedlocal.slots.period.around.Around": "fedlocal.slots.period.around.PeriodWrapper",
     "fedlocal.slots.sampling.oort.Known": "fedlocal.slots.sampling.oort.OortState",
@@ -545,6 +557,10 @@ NAMES = {
     "fedlocal.tracking.guarded.Guarded": "fedlocal.tracking.TrackerGroup",
     "fedlocal.trees.each_row": "fedlocal.vectors.trees.map_rows",
     "fedlocal.utils.memory.use_one_heap": "fedlocal.utils.memory.keep_one_heap",
+    "fedlocal.vectors.lengths.length": "fedlocal.vectors.lengths.l2_norm",
+    "fedlocal.vectors.quotients.Quotients": "fedlocal.vectors.quotients.QuotientWeights",
+    "fedlocal.vectors.rng.generator": "fedlocal.vectors.rng.create_generator",
+    "fedlocal.vectors.trees.weighted_sums": "fedlocal.vectors.trees.compute_weighted_sums",
     "partitions._apportion.level_down": "partitions._apportion.split_evenly_with_caps",
     "partitions._grouping.deal": "partitions._grouping.assign_by_class_counts",
     "partitions._repair.repair": "partitions._repair.enforce_min_size",
@@ -597,8 +613,37 @@ NAMES = {
 }
 
 # Members of present classes; a present name with dots is a function of the object. Those of a
-# NamedTuple are arguments of it as well.
+# NamedTuple are arguments of it as well, and the fields of a dataclass are renamed in pickles.
 MEMBERS = {
+    "fedlocal.data.tables.overview.Overview": {"lines": "format_table"},
+    "fedlocal.data.tables.preparation.Preparation": {
+        "adopted": "adapt_sheet",
+        "encoded": "encode_rows",
+        "sheet_of": "wrap_frame",
+        "texts": "text_columns",
+    },
+    "fedlocal.data.tables.rows.TableRows": {
+        "lost": "dropped_rows",
+        "names": "client_names",
+        "owners": "client_ids",
+    },
+    "fedlocal.data.tables.unprepared.PreparationDraft": {
+        "known": "preparation",
+        "public": "is_public",
+    },
+    "fedlocal.rounds.simulation.Simulation": {
+        "alone_on": "derive_single_client_run",
+        "cohort": "runner",
+        "dishonest": "byzantine",
+        "fresh_client": "init_client_state",
+        "having": "with_extension",
+        "own": "initial_parts",
+        "pads": "can_pad",
+        "smallest_half": "min_paired_batch_size",
+        "starts": "compute_start_models",
+        "step_sizes": "compute_learning_rates",
+    },
+    "fedlocal.vectors.quotients.QuotientWeights": {"of": "from_divisors"},
     "fedlocal.rounds.ledger.RoundRecord": {"lasts": "duration_bounds"},
     "fedlocal.objective.objective.Objective": {"alone": "sequential_reason"},
     "fedlocal.rounds.run_state.ClientState": {"own": "personal"},

@@ -14,6 +14,7 @@ from hydra.utils import instantiate
 import fedlocal
 from fedlocal._compat.import_hooks import ISSUED_WARNINGS, PACKAGES, find_current_name
 from fedlocal._compat.renames import ARGUMENTS, MEMBERS, MODULES, NAMES
+from fedlocal.rounds.run_state import PersonalState
 from tests.support.paths import ROOT
 from tests.support.undocumented import OURS
 
@@ -68,7 +69,12 @@ def test_former_members_and_arguments_exist():
         module, _, kind = name.rpartition(".")
         found = getattr(import_module(module), kind)
         for former, present in members.items():
-            member, said = said_by(partial(getattr, found, former))
+            owner = found
+            if "__setstate__" in vars(found) and present in found.__annotations__:
+                owner = object.__new__(found)
+                owner.__setstate__({former: "stored"})
+                assert vars(owner) == {present: "stored"}
+            member, said = said_by(partial(getattr, owner, former))
             assert member is not None and said == [f"{kind}.{former} is now {present}; use that"]
     for name, arguments in ARGUMENTS.items():
         module, kind, method = name.rsplit(".", 2)
@@ -144,3 +150,8 @@ def test_a_moved_module_may_be_imported_before_torch():
         "assert old.__file__ == new.__file__"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+def test_a_tuple_replaces_a_field_by_its_former_name():
+    state, said = said_by(lambda: PersonalState()._replace(personal=1))
+    assert state.params == 1 and len(said) == 1
