@@ -281,7 +281,10 @@ def _note_untimed_duplicates(runs: list[FinishedRun]) -> list[str]:
 
 
 def _note_untimed_batch_sizes(runs: list[FinishedRun]) -> list[str]:
-    """Return a note if batch sizes differ but the simulated time per step ignores them."""
+    """Return a report note if runs with different batch sizes get the same simulated step time.
+
+    This happens if no run sets `clock.seconds_per_example`. Otherwise the list is empty.
+    """
     runs = [run for run in runs if not has_measured_seconds(run)]
     # The time of a step is for the smallest size of a list.
     lists = (get_resolved_value(run, "batch_size").strip("[]").split(",") for run in runs)

@@ -126,8 +126,6 @@ def _predict_from_files(
 ) -> "DataFrame":
     """Load a run's stored model and preprocessing, and return the predictions for new inputs.
 
-    `model_dir` is the run's `folder`, or a temporary export of an unfinished run's checkpoint.
-
     Args:
         folder: The run folder.
         model_dir: The folder with the model files: `folder`, or a temporary export of an unfinished

@@ -60,12 +60,12 @@ def list_changed_attributes(before: dict[str, Any], after: dict[str, Any]) -> li
 def omit_metric_state(
     model: nn.Module, paths: Iterable[str], keeps_aggregates: bool = False
 ) -> list[str]:
-    """Filter out attribute paths inside torchmetrics objects, which only serve logging.
+    """Return `paths` without those inside torchmetrics objects, which only serve logging.
 
     Args:
         model: The model.
         paths: Paths of its attributes.
-        keeps_aggregates: Also return the state of running means and sums, which a loss may read.
+        keeps_aggregates: Keep the paths inside running means and sums, which a loss may read.
     """
     prefixes = list[str]()
     for name, module in model.named_modules():

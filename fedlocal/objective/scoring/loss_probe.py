@@ -142,5 +142,5 @@ def are_losses_equal(first: float, second: float) -> bool:
 
 
 def is_loss_lower(first: float, second: float) -> bool:
-    """Return whether the loss `first` is below `second` by more than a rounding error."""
+    """Return whether `first` is below `second` by more than a rounding error."""
     return first < second and not are_losses_equal(first, second)

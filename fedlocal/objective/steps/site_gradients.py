@@ -19,7 +19,7 @@ from fedlocal.vectors.trees import is_absent
 
 
 class StepAllowance:
-    """Counter of the DP-SGD steps that a deployed client has paid for but not yet taken.
+    """Counter of the DP-SGD steps that a deployed client is still allowed to take.
 
     Steps are charged to the client's privacy budget in advance. Taking more steps than were granted
     raises RuntimeError.

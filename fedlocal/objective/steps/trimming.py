@@ -22,7 +22,7 @@ _BLOCK = 1024
 
 @dataclass(frozen=True)
 class Trimming:
-    """The lengths (buckets) to which batches of padded token sequences may be shortened.
+    """The lengths to which batches of padded token sequences may be shortened.
 
     Cutting off the padding after a batch's last target saves computation and does not change the
     loss.
@@ -30,7 +30,7 @@ class Trimming:
     Attributes:
         lengths: The allowed lengths in ascending order. All are primes, so that the generator of
             dropout masks can recognize the sequence axis by its size.
-        context: Length of an untrimmed sequence, which is larger than all buckets.
+        context: Length of an untrimmed sequence, which is larger than all `lengths`.
         ignored: The target value that marks padding, which the loss ignores.
 
     >>> trimming, targets = Trimming((2, 5), 6, -100), torch.full((3, 6), -100)

@@ -32,7 +32,10 @@ def note_measured_seconds(runs: list[FinishedRun]) -> list[str]:
 
 
 def has_measured_seconds(run: FinishedRun) -> bool:
-    """Return whether a run's `sim_seconds` are real arrival times of asynchronous updates."""
+    """Return whether a run logged measured wall-clock times instead of simulated times.
+
+    Such a run stores the real arrival times of asynchronous updates in the column `sim_seconds`.
+    """
     if get_resolved_value(run, "runtime.arrivals") == "real":
         return True
     if get_resolved_value(run, "clock") == "arrivals":

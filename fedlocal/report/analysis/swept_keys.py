@@ -112,7 +112,7 @@ def _has_key(run: FinishedRun, key: str) -> bool:
 
 
 def note_identical_weights(runs: list[FinishedRun]) -> list[str]:
-    """Return a report note on swept settings that did not affect the final weights; else []."""
+    """Return a report note on swept settings whose values gave identical final models; else []."""
     runs = [run for run in runs if run.summary.get("params_sha256")]
     runs = [run for run in runs if not run.diverged and not is_unfinished(run)]
     if len({*map(_fingerprint_models, runs)}) == len(runs):

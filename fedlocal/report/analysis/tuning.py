@@ -118,7 +118,7 @@ def is_test_metric(metric: str) -> bool:
 
 
 def _choose_selection_metric(groups: list[Group], by: str | None) -> str:
-    """Return the metric for model selection: `by`, or by default a validation metric.
+    """Return the metric to tune on: `by`, or by default a validation metric.
 
     Raises:
         ValueError: A run lacks the metric, or it is unknown whether larger values are better.

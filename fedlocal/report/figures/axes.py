@@ -32,7 +32,7 @@ def limit_loss_axis(plot: Any, curves: Sequence[Series]) -> None:
 
 
 def is_out_of_view(line: Any) -> bool:
-    """Return whether a nonempty matplotlib line has only points above the plot's y range or nan."""
+    """Return whether a matplotlib line has points, and each is above the y range or is nan."""
     values = line.get_ydata()
     return len(values) > 0 and not any(value <= line.axes.dataLim.y1 for value in values)
 

@@ -93,9 +93,9 @@ def note_unequal_training_sets(runs: list[FinishedRun]) -> list[str]:
 
 
 def note_selection_privacy_cost(runs: list[FinishedRun]) -> list[str]:
-    """Return notes on the privacy cost of selecting one of several runs on the same data.
+    """Return report notes on the privacy cost of picking the best of several DP runs.
 
-    The selection reads the results of all runs, so their privacy costs add up.
+    Tuning reads the results of all runs on the same data, so their privacy costs add up.
     """
     compared: dict[tuple[str, ...], list[FinishedRun]] = {}
     for run in (_add_privacy_cost_so_far(run, runs) for run in runs):

@@ -42,7 +42,7 @@ _DEFAULT_ROUNDS_KEYS = ("rate.rounds", "rate.rate.rounds", "outer_rate.rounds", 
 
 
 class OriginalSchedule(NamedTuple):
-    """The settings that still reflect a run's first length after it was resumed for more rounds.
+    """The schedule settings that a run kept from its start when it was resumed for more rounds.
 
     For example, a cosine learning rate schedule keeps the number of rounds that it started with.
 
@@ -134,7 +134,7 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
 
 
 def _find_original_schedule(run: FinishedRun) -> OriginalSchedule:
-    """Return the settings that a run kept from its first length when it was resumed with another.
+    """Return the schedule settings that a run kept when it was resumed with another length.
 
     An example is the number of rounds of a cosine learning rate schedule. The result is empty if
     the run's length never changed, or no setting depends on it.

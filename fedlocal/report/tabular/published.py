@@ -175,7 +175,7 @@ def write_published(
 
 
 def _find_legacy_deviations(run: FinishedRun) -> list[str]:
-    """Return the reason why an old run is not comparable with its paper's result; [] if none.
+    """List the reasons why an old run is not comparable with its paper's result; [] if none.
 
     In older fedlocal versions, some recipes (experiment configs that reproduce a paper) deviated
     from the paper, and their runs did not record that.

@@ -163,7 +163,10 @@ def _build_chart(
 
 
 def _lay_out_panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> dict[str, Any]:
-    """Return the plotly layout of panels that share the axes `x` and `y` and zoom together."""
+    """Return the plotly layout of subplots, one per title, that share their axes and zoom.
+
+    `x` and `y` hold the plotly settings of the two axes.
+    """
     rows = ceil(len(titles) / PANELS_PER_ROW)
     grid = {
         "rows": rows,
