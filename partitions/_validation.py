@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike, NDArray
 def check_arguments(
     labels: ArrayLike, num_clients: int, seed: int, kinds: str = "iu"
 ) -> tuple[NDArray[Any], np.random.Generator]:
-    """Check the arguments that every scheme takes.
+    """Validate a partition scheme's common arguments; return the labels and a seeded generator.
 
     A scheme is a function that partitions a dataset over clients, such as `partitions.iid`.
 

@@ -23,14 +23,14 @@ def honest_only(
     base: Callable[[ArrayLike, int, int], Partition] = iid,
     min_size: int = 10,
 ) -> Partition:
-    """Split the data over all clients but the last `dishonest`, which copy random examples.
+    """Split the data over the honest clients; give Byzantine clients copies of random examples.
 
     Args:
         labels: Class of each example, [n], or another column that `base` takes.
         num_clients: Number of clients, the Byzantine ones included.
         seed: Random seed. The same seed gives the same split.
-        dishonest: Number of Byzantine clients.
-        copies: Number of examples of a Byzantine client, at most all.
+        dishonest: Number of Byzantine clients, which have the highest ids.
+        copies: Number of examples that each Byzantine client copies, capped at the dataset size.
         base: Partition scheme for the honest clients.
         min_size: Not used; accepted as in the other schemes. `base` applies its own.
 

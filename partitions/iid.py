@@ -13,7 +13,7 @@ from .partition import Partition
 
 
 def iid(labels: ArrayLike, num_clients: int, seed: int, min_size: int = 10) -> Partition:
-    """Divide shuffled examples evenly.
+    """Partition a dataset IID: shuffle the examples, and divide them evenly among the clients.
 
     Args:
         labels: Class of each example, [n]; only its length matters.

@@ -15,8 +15,9 @@ from .partition import IntArray, Partition
 
 
 def natural(client_ids: ArrayLike, num_clients: int, seed: int, min_size: int = 10) -> Partition:
-    """Keep the examples of one id together and balance the ids over the clients.
+    """Partition by the dataset's own ids, such as users, keeping each id on one client.
 
+    If there are more ids than clients, the ids are grouped so as to balance the clients' sizes.
     Clients are numbered by their smallest id: with as many ids as clients, client i is the i-th id.
 
     Args:

@@ -21,7 +21,7 @@ def quantity(
     sigma: float = 1.0,
     min_size: int = 10,
 ) -> Partition:
-    """Divide shuffled examples in shares drawn from a skewed distribution.
+    """Partition with quantity skew: clients get random examples, in randomly unequal numbers.
 
     Args:
         labels: Class of each example, [n]; only its length matters.

@@ -37,7 +37,7 @@ def redundant(
     base: Callable[[ArrayLike, int, int], Partition] = iid,
     min_size: int = 10,
 ) -> Partition:
-    """Add to each client of `base` the following chunks, up to a fraction mu of the dataset.
+    """Partition with overlap: each client also holds copies of a fraction `mu` of the dataset.
 
     This builds the overlapping partition of RI-SGD, in which clients also store copies of other
     clients' data. Chunk j is the set of examples that the disjoint scheme `base` gives to client j.

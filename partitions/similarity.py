@@ -16,7 +16,7 @@ from .partition import Partition
 def similarity(
     labels: ArrayLike, num_clients: int, seed: int, similarity: float = 0.1, min_size: int = 10
 ) -> Partition:
-    """Divide a random fraction of the data evenly, and the rest, sorted by class, into blocks.
+    """Partition a fraction of the data IID, and the rest in class-sorted blocks, one per client.
 
     Args:
         labels: Class of each example, [n].

@@ -177,10 +177,10 @@ def _count_holders(partition: Partition) -> NDArray[Any]:
 
 
 def credit(partition: Partition) -> NDArray[np.float64]:
-    """Return each client's weight by example count, [K], with shared examples counted once.
+    """Return each client's example count, [K], where an example held by m clients counts 1 / m.
 
-    Every example counts one in total, divided equally among its holders. Without overlap these are
-    the sizes; they always sum to the number of distinct examples.
+    The counts serve as client weights for overlapping partitions. Without overlap they are the
+    clients' sizes; they always sum to the number of distinct examples.
 
     >>> credit(Partition([[0, 1, 2], [2, 3]])).tolist()
     [2.5, 1.5]

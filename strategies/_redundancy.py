@@ -27,7 +27,7 @@ def ri_sgd(
     buffers: Buffers,
     weights: Weights,
 ) -> Strategy:
-    """Return `local_sgd` with these arguments, and check `mu`, which the partition reads.
+    """Return the training strategy of RI-SGD, which is `local_sgd`, after validating `mu`.
 
     This implements `strategy=ri_sgd` (redundancy-infused SGD): local SGD in which each client also
     stores copies of other clients' examples. The copies are added when the data are partitioned, so

@@ -38,7 +38,7 @@ from .diloco import diloco
 
 @dataclass(frozen=True)
 class EachArrival(WeightedMean):
-    """An aggregation rule that passes on the arriving client's update without scaling it."""
+    """Asynchronous aggregation that passes each client update unscaled to the server optimizer."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:

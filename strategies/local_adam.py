@@ -40,7 +40,7 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class UncorrectedAdam(LayeredAdamW):
-    """Adam without bias correction, as in the paper.
+    """A client optimizer: Adam without bias correction, as in the Local Adam paper.
 
     A step follows mean / sqrt(square + eps^2), where mean and square are the first and second
     moments.

@@ -43,7 +43,7 @@ from .diloco import diloco
 
 @dataclass(frozen=True)
 class GossipMomentum(OnGraph):
-    """An outer momentum step for each client, with gossip in place of a server.
+    """NoLoCo's gossip rule: each client takes a momentum step on its own and its peer's update.
 
     delta <- momentum delta + lr W Delta - pull (phi - W phi), then phi <- phi + delta.
     phi holds the clients' models, Delta their updates, and delta their momentum buffers. W is the

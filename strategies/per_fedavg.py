@@ -44,7 +44,7 @@ Form = Literal["first_order", "difference"]
 
 @dataclass(frozen=True)
 class LookAhead(Tuned):
-    """Train the global model on its loss after one adaptation step of size `lr`, as in MAML.
+    """Per-FedAvg's MAML objective: train on the loss after one adaptation step of size `lr`.
 
     Attributes:
         form: "first_order" omits the Hessian from the meta-gradient. "difference" estimates the

@@ -47,9 +47,9 @@ from fedlocal.vectors.trees import Tree
 
 
 class DriftState(NamedTuple):
-    """State of a client between rounds.
+    """A VRL-SGD client's drift estimate, and the values from which the next round updates it.
 
-    drift: Delta_i, [P]. Its mean over all clients, with the aggregation weights, is zero.
+    drift: Delta_i, the client's gradient minus the mean gradient, [P]. Its weighted mean is zero.
     local: The client's model as the server decoded it at the end of its last round, [P].
     step_sum: Sum of that round's effective learning rates, []; zero before the first round.
     """
@@ -61,7 +61,7 @@ class DriftState(NamedTuple):
 
 @dataclass(frozen=True)
 class DriftCorrection(Correction):
-    """A gradient correction that subtracts the client's drift Delta_i from every local gradient."""
+    """Subtract from each local gradient the client's estimated deviation from the mean gradient."""
 
     @property
     def requires(self) -> frozenset[Guarantee]:

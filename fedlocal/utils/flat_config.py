@@ -22,8 +22,8 @@ def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 def is_gpu_selection(key: str, value: Any) -> bool:
     """Return whether a configuration entry sets `device` to anything other than the CPU.
 
-    Runs that differ only in such an entry count as the same experiment. For example, a run may be
-    resumed on another GPU.
+    This includes "auto". Runs that differ only in such an entry
+    count as the same experiment. For example, a run may be resumed on another GPU.
 
     >>> [is_gpu_selection("device", name) for name in ("auto", "cuda", "cuda:1", "cpu")]
     [True, True, True, False]

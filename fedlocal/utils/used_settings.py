@@ -8,7 +8,7 @@ STRATEGIES_WITH_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 
 def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings for which a run did not use the configured top-level value.
+    """Return the settings whose effective value in a run replaced the top-level config value.
 
     For example, a strategy may have its own learning rate, which takes precedence over `lr`.
 

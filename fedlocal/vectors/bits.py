@@ -105,7 +105,7 @@ def _iter_block_ranges(num_groups: int, layout: _Layout) -> Iterator[tuple[int, 
 def _make_lane_mask(bits: int, lane: int) -> np.uint64:
     """Return a 64-bit mask with the lowest `bits` bits set in every field of `lane` bits.
 
-    For example, bits=4 and lane=16 give 0x000F000F000F000F.
+    For example, 4 bits in fields of 16 give 0x000F000F000F000F.
     """
     return np.uint64(sum(((1 << bits) - 1) << start for start in range(0, 64, lane)))
 

@@ -108,7 +108,7 @@ def map_to_unit_interval(keys: NDArray[np.uint64]) -> NDArray[np.float64]:
 def derive_step_keys(
     seed: int, purpose: Purpose, clients: NDArray[np.int64], round_index: int, steps: int
 ) -> NDArray[np.int64]:
-    """Derive a pseudo-random 64-bit seed for each client's local steps, [len(clients), steps].
+    """Derive a pseudo-random 64-bit seed per client and local step, [clients, steps].
 
     Each value is a deterministic hash of the seed, purpose, client id, round and step index.
     """

@@ -16,7 +16,7 @@ PROPORTIONALITY_ULPS = 8
 
 
 def is_too_large_to_stack(count: int, size: int) -> bool:
-    """Return whether a tensor [count, size] would exceed the memory limit `MAX_STACK_ELEMENTS`.
+    """Return whether a matrix of this shape would have more than `MAX_STACK_ELEMENTS` elements.
 
     Above this limit, vectors such as client updates are processed in blocks instead of stacked.
     """
@@ -32,7 +32,7 @@ def count_rows_per_block(size: int) -> int:
 
 
 def split_row_indices(count: int, size: int) -> list[NDArray[np.int64]]:
-    """Split the row indices of a matrix [count, size] into consecutive blocks to bound memory.
+    """Split the row indices of a matrix of this shape into consecutive blocks to bound memory.
 
     A matrix of at most `MAX_STACK_ELEMENTS` elements gives a single block.
 

@@ -44,7 +44,7 @@ class StackBuilder:
 
 
 def assemble_rows(parts: Iterable[tuple[RowIndices, Tree]], count: int) -> Tree:
-    """Stack batches of rows, which may come in any order, into tensors [count, ...].
+    """Stack batches of rows, which may come in any order, into tensors of `count` rows.
 
     Args:
         parts: Pairs of n positions in the result and the rows for these positions. The rows are a

@@ -97,7 +97,7 @@ def check_static_graph(graph: Graph, num_clients: int, strategy_name: str) -> No
 
 
 def recover_gradient(change: Tensor, lr: Tensor) -> Tensor:
-    """Return -change / lr, the gradient for which an SGD step changes the model by `change`.
+    """Return -`change` / `lr`, the gradient for which an SGD step moves the model by `change`.
 
     `lr` is the learning rate, a scalar tensor. If it is 0, the result is all zeros.
     """

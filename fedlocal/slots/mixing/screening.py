@@ -16,7 +16,7 @@ from fedlocal.vectors.trees import Tree, tree_map
 
 @dataclass(frozen=True)
 class Screening(Mixing):
-    """Base class of robust and private aggregation rules, which hide individual client updates.
+    """Base class of robust and private aggregation rules, which expose only their aggregate.
 
     The rule reduces the clients' updates to one vector, which replaces every client's update.
     Whatever another component of the strategy computes from the updates, for example a control

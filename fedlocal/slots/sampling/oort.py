@@ -150,8 +150,9 @@ def compute_statistical_utility(examples: IntArray, losses: FloatArray) -> Float
 def compute_speed_factor(seconds: FloatArray, preferred: float, penalty: float) -> FloatArray:
     """Return the factor by which Oort lowers each client's selection score for being slow.
 
-    The factor is min(1, preferred / seconds) ** penalty, where `seconds` holds each client's round
-    duration, and `preferred` is the longest duration that is not penalized.
+    The factor is min(1, `preferred` / `seconds`) ** `penalty`.
+    `seconds` holds each client's round duration in seconds.
+    `preferred` is the longest duration that is not penalized.
 
     >>> compute_speed_factor(np.array([5.0, 20.0]), 10.0, 2.0)
     array([1.  , 0.25])

@@ -90,7 +90,7 @@ def compute_krum_scores(distances: Tensor, f: int) -> Tensor:
 
     Args:
         distances: Pairwise distances of the updates, already raised to a power (usually 2), [S, S].
-        f: Number of Byzantine clients.
+        f: Number f of Byzantine clients.
     """
     others = distances.sort(dim=1).values[:, 1:]
     return others[:, : max(1, len(distances) - f - 2)].sum(1)
