@@ -100,11 +100,14 @@ def _build_client(sim: "Simulation", gradients: Gradients) -> Client:
 
 
 def _select_client_objective(sim: "Simulation") -> Objective:
-    """Return the clients' objective, without clipping if the server clips the mean gradient.
+    """Return the objective (model, loss and gradient clipping) with which clients train.
+
+    This is the run's objective. If clients upload gradients instead of models, its clipping is
+    turned off, because the server clips the mean gradient.
 
     Raises:
-        ValueError: Clients also train personal parameters or personalized models, whose
-            gradients would not be clipped.
+        ValueError: The server clips, but clients also train personal parameters or personalized
+            models, whose gradients would stay unclipped.
     """
     norm = sim.objective.clip_norm
     if norm is None or not sim.strategy.sends_gradients:

@@ -19,7 +19,7 @@ log = get_logger(__name__)
 
 
 def resolve_timing(strategy: Strategy) -> Strategy:
-    """Return the strategy with a timing that its aggregation rule can achieve.
+    """Return the strategy with overlapped timing turned off if its aggregation rule must wait.
 
     Overlapped timing hides communication behind the local steps. This is impossible if each round
     needs the previous round's aggregate, so such a strategy gets synchronous (barrier) timing, with
@@ -38,7 +38,8 @@ def resolve_timing(strategy: Strategy) -> Strategy:
 def _is_aggregation_blocking(strategy: Strategy) -> bool:
     """Return whether a round must wait for the aggregation of the previous round.
 
-    Unless the aggregation rule declares this, built-in rules block and custom rules do not.
+    An aggregation rule may declare the answer. Without a declaration, the result is True for a
+    built-in rule and False for a user-defined one.
     """
     if (waits := Hooks(strategy).waits) is not None:
         return waits

@@ -41,9 +41,11 @@ def is_token_likelihood(loss: Any, y: Tensor) -> bool:
 def can_accumulate_scores(objective: Objective, metrics: CustomMetrics) -> bool:
     """Return whether an evaluation can add up per-batch results instead of keeping all outputs.
 
-    The model must treat examples independently. A plain mean loss over tokens without extra metrics
-    then qualifies. Class-weighted cross-entropy and count-based metrics qualify only if the
-    examples are windows of a token stream, whose evaluation sets may be huge.
+    The model must treat examples independently, and one of these conditions must hold:
+
+    - The loss is a plain mean over tokens, and there are no extra `metrics`.
+    - The examples are windows of a token stream, which may be huge; the loss is such a mean or a
+      (class-weighted) cross-entropy; and all `metrics` can be computed from counts.
     """
     loss = objective.loss
     is_plain = is_mean_over_tokens(objective.loss, objective.y)

@@ -110,7 +110,7 @@ def list_custom_extensions(sim: Simulation) -> list[Extension]:
 
 
 def _find_order_index(extension: Extension) -> int:
-    """Return an extension's rank in the calling order; user-defined extensions share one rank."""
+    """Return an extension's position in the calling order; all user-defined ones tie."""
     kinds = [kind for kind in ORDER if kind is not Extension and isinstance(extension, kind)]
     return ORDER.index(kinds[0] if kinds else Extension)
 

@@ -37,7 +37,7 @@ ALIGNMENT = 64
 
 
 class Header(NamedTuple):
-    """Header of a message.
+    """The metadata that precedes the tensors in a serialized client upload or server broadcast.
 
     Attributes:
         client: Sender of an upload, or receiver of a broadcast.

@@ -8,7 +8,7 @@ SELECTION_METHODS = "cohort", "select", "choose"
 
 
 def is_sampled_like(sampling: Sampling, *kinds: type[Sampling]) -> bool:
-    """Return whether a sampler is one of the classes `kinds`, with unchanged client selection.
+    """Return whether a client sampler is an instance of one of `kinds`, and selects alike.
 
     It is false for a subclass that overrides a selection method. Privacy accounting cannot rely on
     such a sampler, which may favor some clients or reveal which clients take part.

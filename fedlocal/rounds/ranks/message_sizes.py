@@ -84,10 +84,10 @@ def unpack_messages(sim: Simulation, data: memoryview, count: int) -> Tree:
 
 
 def _can_pack_probe(sim: Simulation) -> bool:
-    """Return whether a compressed test update is unchanged by bit packing and unpacking.
+    """Return False if bit packing fails on, or alters, a compressed test update; else True.
 
-    This tests the bit widths that a user's compressor declares. The result is also True if the
-    compressor rejects the test update, because real updates are verified anyway.
+    This tests the bit widths that a user's compressor declares. If the compressor cannot encode
+    the test update, the test counts as passed, because real updates are verified anyway.
     """
     try:
         message = _encode_probe(sim)

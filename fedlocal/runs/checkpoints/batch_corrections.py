@@ -51,7 +51,7 @@ def describe_batch_correction(
 
 
 def _has_client_models(sim: AnySimulation) -> bool:
-    """Return whether the clients have personalized models."""
+    """Return whether clients keep a personal model, or personal parts of one, between rounds."""
     if isinstance(sim, MethodSimulation):
         return sim.keeps_models
     return sim.has_personal

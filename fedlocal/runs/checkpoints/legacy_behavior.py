@@ -81,10 +81,10 @@ def _inherit_decode_rows(component: Any) -> Any:
 
 
 def _restore_legacy_default(component: Any) -> Any:
-    """Return the earlier default of a strategy component that became the default in version 0.6.
+    """Replace a strategy component by the one that was the default before version 0.6.
 
-    An old run thus resumes with the component that it began with. A component that does not
-    implement `ReplacesDefault` is returned unchanged.
+    This applies only to a component that implements `ReplacesDefault`; any other is returned
+    unchanged. An old run thus resumes with the component that it began with.
     """
     return component.restore_former() if isinstance(component, ReplacesDefault) else component
 
