@@ -355,7 +355,7 @@ class CategorizedDataset(Dataset):
 
 
 def get_categories(dataset: Dataset) -> NDArray[np.int64] | None:
-    """Return each training example's non-target label (such as a topic), [n]; None if absent."""
+    """Return the non-target labels (such as topics) to partition the training set by, or None."""
     return dataset.categories if isinstance(dataset, CategorizedDataset) else None
 
 

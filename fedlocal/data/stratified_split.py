@@ -301,7 +301,7 @@ def _mark_first_in_groups(
     relative position in their group are selected, with ties broken at random.
 
     Returns:
-        A Boolean mask over all examples, [sum(sizes)].
+        A Boolean mask over all examples, which is True for the selected ones.
     """
     ends = np.cumsum(sizes)
     # Place of each example among those of its group, from 0 to 1.

@@ -213,7 +213,10 @@ class Prefetcher:
 
 @contextmanager
 def stop_workers_on_exit() -> Iterator[None]:
-    """Stop all prefetching workers on exit; a run's result would otherwise keep them alive."""
+    """Stop all prefetching worker processes when the `with` block ends.
+
+    A run's result would otherwise keep them alive.
+    """
     try:
         yield
     finally:

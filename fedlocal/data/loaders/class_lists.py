@@ -121,10 +121,11 @@ def _find_numberings(
 def _read_numbering(name: str, dataset: Any) -> ClassNumbering:
     """Read the mapping from class name to label index that a dataset declares; it may be empty.
 
-    The source is a Hugging Face `ClassLabel`, or the attribute `class_to_idx` or `classes`. The
-    result is strict (other strict mappings must use the same names) only for a `ClassLabel` or an
-    unwrapped dataset's `class_to_idx` of 0, 1, 2, ..., which are the cases that release 0.7
-    checked.
+    The source is a Hugging Face `ClassLabel`, or the attribute `class_to_idx` or `classes`.
+
+    Two mappings that are both marked `is_strict` must use the same class names. For compatibility
+    with release 0.7, only two sources get that mark: a `ClassLabel`, and a `class_to_idx` that
+    counts 0, 1, 2, ... and does not belong to a wrapper such as `Subset`.
     """
     if is_hugging_face(dataset):
         is_transformed = dataset.format["type"] == "custom"

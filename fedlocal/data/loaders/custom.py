@@ -335,8 +335,9 @@ def _find_partition_labels(sets_by_name: Mapping[str, Any], dataset: Dataset) ->
     """Return labels [n] that serve only to partition unlabeled Hugging Face data among clients.
 
     They come from an attribute `targets` that the user has set on the training sets `sets_by_name`.
-    The result is None if it is missing or invalid, or if `dataset` has class labels. As training
-    targets, they would change the model, validation set and digest of earlier releases' runs.
+    The result is None if that attribute is missing or invalid, or if `dataset` has class labels.
+    The labels are never trained on, so that runs of earlier releases keep their model, validation
+    set and data digest.
     """
     sets = sets_by_name.values()
     if not any(map(is_hugging_face, walk_datasets(sets))) or not has_dataset_attribute(

@@ -117,9 +117,10 @@ def list_parquet_files(folder: Path) -> list[Path]:
 
 
 def list_json_and_csv_files(folder: Path) -> list[list[Path]]:
-    """Find the data files below a folder, as a list of JSON files and a list of CSV or TSV files.
+    """Find the data files below a folder, grouped by format: first JSON, then CSV and TSV.
 
-    An empty list is left out. Hidden files and metadata such as dataset_info.json are skipped.
+    A format without files gets no group. Hidden files and metadata such as dataset_info.json are
+    skipped.
     """
     files = [
         file

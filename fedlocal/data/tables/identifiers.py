@@ -130,9 +130,9 @@ def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
 def _count_identifiers(column: Column) -> int:
     """Count the distinct values of a suspected ID column; return 0 if they do not look like IDs.
 
-    Non-integer numbers are not IDs, nor are the values of a column with only one or two. Up to 20
-    distinct values may name sites, so they count only if the column's name refers to persons or
-    their cases.
+    A column with fractional numbers, or with at most two distinct values, gives 0. A column with 3
+    to 20 distinct values may list sites rather than persons, so it gives 0 unless its name refers
+    to persons or their cases, as "patient_id" does.
     """
     values = column.dropna().drop_duplicates()
     name = str(column.name)

@@ -140,11 +140,17 @@ def _check_settings_match_statistics(
 def build_raw_table_preprocessing(
     test_preprocessing: Preparation | None, num_classes: int | None
 ) -> Preparation | None:
-    """Return the column and class description to save for a deployment that reads unscaled tables.
+    """Return the column and class names to save for a deployment that reads tables unscaled.
 
     If the machines share no preprocessing file, the server knows the columns only from its test
-    table. The result is that table's `test_preprocessing`, with the class names "0", "1", ... if it
-    has none and `num_classes` is set. It is None if the server's test data are not a table.
+    table.
+
+    Args:
+        test_preprocessing: The columns and classes of the server's test table, if any.
+        num_classes: If set, missing class names are filled in as "0", "1", ...
+
+    Returns:
+        The completed `test_preprocessing`, or None if the server has no test table.
     """
     if test_preprocessing is None or not test_preprocessing.columns:
         return None

@@ -126,7 +126,7 @@ def pad_with_placeholders(local_data: Dataset, rows: IntArray, count: int) -> tu
         count: The total number of rows.
 
     Returns:
-        The inputs and the targets, each [count, ...].
+        The inputs and the targets, each with `count` rows.
     """
     x = local_data.x_train
     y = local_data.y_train

@@ -83,10 +83,11 @@ def memmap_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat)
 
 
 def warn_of_assumed_dtype(paths: Sequence[Path], file_format: BinaryFormat) -> None:
-    """Warn that .bin token files without a header are assumed to hold uint16 values.
+    """Warn if the dtype of .bin token files is only assumed, or if a stated dtype has no effect.
 
-    A further warning names the files whose content does not look like uint16. If `file_format`
-    specifies a dtype, a warning is logged only if there is no headerless file to apply it to.
+    If `file_format` states no dtype, one warning says that files without a header are read as
+    uint16, and another names those that do not look like uint16. If it states a dtype, the only
+    warning is for the case that every file has a header, which takes precedence.
     """
     headerless = list[str]()
     files_by_reason = defaultdict[str, list[str]](list)

@@ -207,7 +207,7 @@ def _build_client_ids(examples: Sequence[Conversation], names: Sequence[str]) ->
 def _tokenize_conversations(
     path: str | Path, examples: Sequence[Conversation], chat: ChatTokenizer, context: int
 ) -> tuple[Tensor, Tensor]:
-    """Tokenize conversations into inputs and next-token targets, both [n, context].
+    """Tokenize conversations into inputs and next-token targets, both [n, `context`].
 
     Each row is padded or truncated to `context` tokens. Targets outside the assistant's answers are
     -100, which the loss ignores. A warning that cites `path` counts the conversations that are

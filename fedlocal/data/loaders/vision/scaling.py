@@ -108,9 +108,9 @@ def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
 def _standardize_images(data: Dataset, split_inputs: Sequence[Tensor]) -> Dataset:
     """Standardize images in place with the training set's per-channel mean and std.
 
-    This handles `normalize="standard"` for inputs that are not images in the range 0 to 1, because
-    two released experiment recipes apply that setting to any data. Inputs that are not shaped like
-    images stay unchanged, with a warning.
+    Regular normalization rejects inputs that lie outside 0 to 1 or are not shaped like images. This
+    fallback accepts both for `normalize="standard"`, which two released experiment recipes apply to
+    any data. Images of any range are standardized; other inputs stay unchanged, with a warning.
 
     Args:
         data: The dataset.
