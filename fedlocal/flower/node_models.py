@@ -123,7 +123,7 @@ def write_models(
 ) -> None:
     """Write a run's final models, with their preprocessing, to `models/RUN/` in a node's folder.
 
-    A global model is written once. Several personalized models get a subfolder per client.
+    A global model is written once. Several personal models get a subfolder per client.
 
     Args:
         models: For each requested client, the model, the names of its trained tensors, and the
@@ -201,7 +201,7 @@ def _decode_global_model(
 def _compute_personal_models(
     node: Node, state: NodeState, request: TrainRequest
 ) -> list[tuple[Tensor, LocalParts]]:
-    """Compute the final personalized model of each client that the server's request names.
+    """Compute the final personal model of each client that the server's request names.
 
     Returns:
         For each client, a pair: its values of the federated parameters as a flat vector, [P], and

@@ -287,7 +287,15 @@ def csv(
 
 
 def _check_split(test: Any, split_by: Any, test_from: Any, preparation: Any) -> None:
-    """Raise ValueError if the settings that define the test set are incomplete or conflict."""
+    """Raise ValueError if the settings that define the test set are incomplete or conflict.
+
+    Args:
+        test: Path of separate test data, or None.
+        split_by: Column of dates by which to split off the test set instead, or None.
+        test_from: Date at which the test set begins; None derives it from the rows.
+        preparation: File with public preprocessing, or None. With such a file, the date may not
+            be derived from the rows.
+    """
     if split_by is None and test_from is not None:
         raise ValueError(f"test_from={test_from} needs the column of dates; give split_by=COLUMN")
     if split_by is not None and test is not None:

@@ -21,8 +21,8 @@ def load_or_compute_scan(key: str, num_tokens: int, compute: Callable[[], Any]) 
 
     Args:
         key: Everything that the result depends on.
-        num_tokens: Number of tokens that the pass reads.
-        compute: Makes the pass, and returns a value that JSON preserves.
+        num_tokens: Number of tokens that the scan reads.
+        compute: Runs the scan, and returns a value that JSON preserves.
     """
     if num_tokens < MIN_CACHED_TOKENS:
         return compute()

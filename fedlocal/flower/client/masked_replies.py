@@ -78,7 +78,7 @@ def rotate_key_offer(masker: Masker, stored_records: RecordDict) -> bytes:
     The private key replaces the previous one in `stored_records`.
 
     Returns:
-        The key offer: the signed public key, which the server relays to the other sites.
+        The signed public key, which the server relays to the other sites.
     """
     secret, offer = masker.generate_key_offer()
     stored_records[MASK_SECRET_RECORD] = ConfigRecord({"secret": secret, "offer": offer})

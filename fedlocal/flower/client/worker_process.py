@@ -32,7 +32,7 @@ WATCH_SECONDS = 0.5
 
 
 def main(folder: Path, ticket: bytes, ready: int) -> None:
-    """Serve calls until the node ends, the worker is idle, or a caller needs another worker.
+    """Serve calls until the node ends, the idle timeout passes, or the worker is replaced.
 
     Args:
         folder: Folder of the worker's socket and authentication key.

@@ -42,7 +42,7 @@ class RunningProgram:
 
     Attributes:
         process: The program's main process.
-        mark: Marker in the environment of that process and of all its descendants.
+        mark: Tag in the environment of that process and of all its descendants.
     """
 
     process: subprocess.Popen[bytes]
@@ -52,8 +52,8 @@ class RunningProgram:
 def create_marker(parent_marker: str = "") -> str:
     """Return a unique string with which to tag a process and its descendants for later cleanup.
 
-    The processes inherit the marker in an environment variable. The new marker has the prefix
-    `parent_marker`, so killing the processes with that marker also kills those with the new one.
+    The processes inherit the tag in an environment variable. The new tag has the prefix
+    `parent_marker`, so killing the processes with that tag also kills those with the new one.
     """
     return f"{parent_marker}/{secrets.token_hex(8)}"
 

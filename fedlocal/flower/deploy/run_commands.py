@@ -256,7 +256,7 @@ class _RunLogPrinter:
 
 
 def _format_command(subcommand: str, superlink: Path) -> str:
-    """Return the shell command `fedlocal-deploy NAME SUPERLINK`."""
+    """Return the shell command `fedlocal-deploy SUBCOMMAND SUPERLINK_FOLDER`."""
     return shlex.join(["fedlocal-deploy", subcommand, str(superlink)])
 
 

@@ -15,7 +15,7 @@ from fedlocal.utils.source_code import identify_code
 
 
 class Service(NamedTuple):
-    """A running SuperLink or SuperNode.
+    """The kind and code version of a running SuperLink or SuperNode.
 
     Attributes:
         name: "SuperLink" or "SuperNode".

@@ -17,7 +17,7 @@ _MAX_CLASS_WEIGHT_RATIO = 100
 
 
 def check_loss_weights(loss: DictConfig, min_rows: int) -> None:
-    """Raise Declined if the loss ignores a class, or weights classes more than 100 times apart.
+    """Raise Declined if the loss ignores a class, or its class weights differ over 100-fold.
 
     The site releases only losses over at least `min_rows` examples, and such a loss may in effect
     cover fewer. The examples are not actually counted, because that would reveal the labels.

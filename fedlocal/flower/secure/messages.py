@@ -74,10 +74,9 @@ def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> MaskedS
 
 
 def encode_offer_request(run_spec: RunSpec, run: str) -> RecordDict:
-    """Encode a request that asks a site only for a new key offer for secure aggregation.
+    """Encode a request that asks a site only for a new signed one-time public key.
 
-    A key offer is a site's signed one-time public key, from which the masks are derived. `run` is
-    the run's unique id.
+    The masks of secure aggregation are derived from these keys. `run` is the run's unique id.
     """
     return RecordDict({**encode_handshake(run_spec, run), NEW_OFFER: ConfigRecord()})
 

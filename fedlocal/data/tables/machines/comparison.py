@@ -100,8 +100,9 @@ def _find_unshared_categories(stats_by_file: Descriptions) -> dict[str, list[str
 def _has_category_synonym(description: Mapping[str, Any], known_categories: set[str]) -> bool:
     """Return whether a machine seems to use a synonym for a category of other machines.
 
-    The evidence is that the machine lists a category that the others do not. If it also has
-    unlisted rare categories, at most half of the shorter list may be shared.
+    The evidence is that the machine lists a category that the others do not. A machine that
+    withholds rare categories may differ by chance, so for it the result is True only if, in
+    addition, the two lists have at most half of the shorter list in common.
 
     Args:
         description: The machine's summary statistics of a categorical column.

@@ -167,8 +167,8 @@ def _describe_column(
     """Return a column's shareable statistics, withholding any that could expose a few persons.
 
     If fewer than `min_persons` persons differ from the most common value, only that value is
-    described. A constant column gets the same description, or withholding would show that somebody
-    differs.
+    described. The result then looks like that of a constant column, and so does not reveal
+    whether anybody differs.
 
     Args:
         column: The column's cells.
