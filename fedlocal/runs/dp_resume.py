@@ -46,8 +46,8 @@ def bound_rounds_after_checkpoint(
         sim: The run.
         saved: Its checkpoint.
         folder: Folder of the run.
-        every: Checkpoint interval, in rounds, of the resuming `simulate` call. If the checkpoint
-            fits it, the interrupted call is assumed to have had the same interval.
+        every: Checkpoint interval, in rounds, of the resuming `simulate` call.
+            If it divides the checkpoint's round, the interrupted call is assumed to have used it.
         matches_record: Whether the stored `RunRecord` shows that the settings are unchanged.
 
     Raises:
@@ -79,11 +79,11 @@ def bound_rounds_after_checkpoint(
 
 
 def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
-    """Return whether another fedlocal version began this private run but saved no checkpoint.
+    """Return whether a differentially private run must account for an earlier, killed attempt.
 
-    The evidence is a marker file in the run's folder. The result is also False if the privacy
-    mechanism cannot restart with new noise. Either way, a warning states what the reported epsilon
-    assumes about earlier attempts.
+    This holds if a marker file in `folder` shows that another fedlocal version was killed before
+    its first checkpoint, and the privacy mechanism can restart with new noise. Every call also
+    logs a warning that states what the reported epsilon assumes about earlier attempts.
     """
     if not ((folder / CHECKPOINT / KILLED).exists() and can_restart(sim)):
         log.warning(

@@ -187,7 +187,7 @@ class _CodeReader:
 
 
 def _get_owner_type(value: Any) -> type:
-    """Return a value's class: the value itself if it is a class, the owner's for a bound method."""
+    """Return the class of an object, or of a bound method's object; return a class unchanged."""
     owner = value.__self__ if isinstance(value, MethodType) else value
     return owner if isinstance(owner, type) else type(owner)
 

@@ -240,7 +240,7 @@ def _deep_copy_state(value: Any) -> Any:
 
 
 def _load_client(load: Callable[..., Any], stored: Sequence[Any], client: int) -> Any:
-    """Return a client's (model, state dict) by calling `load(client, stored[client])`."""
+    """Return a client's (model, state dict); `load` gets its id and entry of `stored`."""
     return load(client, stored[client])
 
 

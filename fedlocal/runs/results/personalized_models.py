@@ -39,10 +39,10 @@ NEW_CLIENT = "the new client"
 
 
 def strip_simulation(sim: Simulation) -> Simulation:
-    """Return a single-process copy of a simulation without its datasets, for a `Result` to keep.
+    """Return a single-process copy of a simulation, with only the data that a `Result` needs.
 
-    The result needs it to fine-tune models later. The datasets stay if the clients' personalized
-    models are computed by training on their examples.
+    The result uses the copy to fine-tune models later. All datasets are dropped, unless the
+    clients' personalized models are computed by training on their examples.
     """
     sim = derive_single_process_run(sim)
     if sim.adaptation is not None or isinstance(sim.strategy.companion, LearnsOnReceipt):

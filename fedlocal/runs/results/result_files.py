@@ -110,7 +110,7 @@ def find_last_defined(history: Sequence[Row], key: str) -> Any:
 
 
 def get_final_value_if_finite(history: Sequence[Row], key: str) -> float | None:
-    """Return a column's last value for a hyperparameter search; None unless it is finite.
+    """Return a metric's latest value for a hyperparameter search; None if missing or non-finite.
 
     Optuna stops at a trial with NaN, but continues after a trial without a value.
     """

@@ -22,12 +22,12 @@ log = get_logger(__name__)
 
 
 class SharedModel:
-    """Wraps a trained model whose frozen parameters still share memory with the initial model.
+    """A trained model that shares the memory of its frozen parameters with the initial model.
 
-    A `Result` holds this wrapper to defer copying them until the user reads `result.model`.
+    A `Result` holds this wrapper, and copies those parameters only when `result.model` is read.
 
     Attributes:
-        module: The model; it must not be written to.
+        module: The trained model, which must not be modified.
     """
 
     def __init__(self, module: nn.Module) -> None:

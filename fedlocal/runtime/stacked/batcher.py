@@ -275,7 +275,7 @@ def _train_stacked_cohorts(
 ) -> list[TrainingResult]:
     """Train several runs' clients as one batch, and return each run's (client states, uploads).
 
-    `values[i]` holds the values, for `trainings[i]`, of the hyperparameters that differ by run.
+    `values` lists, for each request, the hyperparameters that differ by run.
     """
     counts = [len(training.work.clients) for training in trainings]
     like = trainings[0].broadcast.model

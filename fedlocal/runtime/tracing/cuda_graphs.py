@@ -157,11 +157,16 @@ class CapturedScan:
 
 
 def _is_replay_close(replayed: Tensor, expected: Tensor, before: Tensor) -> bool:
-    """Return whether a CUDA graph replay has updated a tensor about as an ordinary step does.
+    """Return whether a step replayed from a CUDA graph approximately matches the ordinary step.
 
-    An entry of `replayed` is wrong if its error exceeds 1 % of the update `expected - before`. Up
-    to half as many entries as were updated may be wrong, because atomic additions round differently
-    at each call, and Adam amplifies that in gradients near zero.
+    An entry is a mismatch if its error exceeds 1 % of its update, `expected - before`. The check
+    passes if the number of mismatches is at most half the number of updated entries. It is lenient
+    because atomic additions round differently at each call, which Adam amplifies in tiny gradients.
+
+    Args:
+        replayed: A state tensor after the replayed step.
+        expected: The same tensor after the ordinary step.
+        before: The same tensor before the step.
     """
     replayed, expected, before = (t.float().nan_to_num() for t in (replayed, expected, before))
     change = (expected - before).abs()

@@ -216,9 +216,10 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
 
 
 def _locate_rank_slice(spec: ParamSpec, first: int, end: int) -> IntArray:
-    """Return the indices, in the flat parameter vector, of ranks `first:end` of all LoRA adapters.
+    """Return the indices, in the flat parameter vector, of a range of ranks of all LoRA adapters.
 
-    For each adapter in turn, these are the entries of `A[first:end]`, then of `B[:, first:end]`.
+    For each adapter in turn, these are the entries of the rows of A, then of the columns of B,
+    from `first` up to but excluding `end`.
     """
     shapes = dict(zip(spec.names, spec.shapes, strict=True))
     indices = list[IntArray]()

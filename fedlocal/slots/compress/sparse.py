@@ -163,11 +163,11 @@ def keep_largest(v: Tensor, scores: Tensor, k: int) -> Sparse:
 
 
 def keep_largest_in_order(v: Tensor, k: int) -> Sparse:
-    """Return the k largest-magnitude entries of v with their indices, in a reproducible order.
+    """Return the k largest-magnitude entries of v with their indices, breaking ties reproducibly.
 
-    The entries are not sorted. Torch's order depends on the device, so float64 vectors are copied
-    to the CPU for the selection. Other dtypes keep the device's order, since their rounding errors
-    change the order anyway.
+    The entries are in the order of `torch.topk(sorted=False)`, which depends on the device. For
+    float64, the selection runs on the CPU, so that all devices give the same result. Other dtypes
+    are selected on their own device, since their rounding errors change the order anyway.
     """
     ranked = break_ties(v, k, fixes_order=True)
     if v.is_cpu or v.dtype != torch.float64:

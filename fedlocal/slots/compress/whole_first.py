@@ -61,7 +61,11 @@ class WholeFirstBroadcast(ShiftedBroadcast):
 
 
 def is_first_uncompressed(first_message: str) -> bool:
-    """Return True for the setting "whole" and False for "compressed"; else raise ValueError."""
+    """Return whether a strategy's option asks to send the first model update uncompressed.
+
+    Raises:
+        ValueError: The option is neither "whole" (uncompressed) nor "compressed".
+    """
     if first_message not in ("compressed", "whole"):
         raise ValueError(f"first_message must be compressed or whole, got {first_message!r}")
     return first_message == "whole"

@@ -159,8 +159,8 @@ def resolve_gossip_step(
 ) -> float | SafeStep:
     """Turn the setting `gossip_step` into a step size, or into an object that computes one.
 
-    A number is returned unchanged. "theory" gives `rule(compressor)`, which later derives a
-    provably convergent step size from the graph and the compressor's error bound.
+    A number is returned unchanged. "theory" gives an instance of `rule`, which later
+    derives a provably convergent step size from the graph and the compressor's error bound.
     """
     return rule(compressor) if step == "theory" else step
 
