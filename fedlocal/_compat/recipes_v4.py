@@ -61,5 +61,5 @@ def is_legacy_override(override: str) -> bool:
 
 
 def is_experiment_override(override: str) -> bool:
-    """Return whether an override selects an experiment."""
+    """Return whether a Hydra override has the form `experiment=NAME`, with or without `+`."""
     return override.lstrip("+").startswith("experiment=")

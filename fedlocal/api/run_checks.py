@@ -40,7 +40,7 @@ def check_strategy_compatibility(sim: Simulation) -> None:
 
 
 def check_clock(clock: Clock, num_clients: int) -> None:
-    """Raise ValueError if the step time distribution does not fit this number of clients."""
+    """Raise ValueError if the simulated clock's step times cannot apply to this many clients."""
     if isinstance(clock.law, Law):
         view_as_base(clock.law).check(num_clients)
 

@@ -7,7 +7,7 @@ from importlib import import_module
 
 
 def import_libraries() -> None:
-    """Import torch and the code of a run, and exempt their objects from garbage collection.
+    """Import torch and fedlocal's training code, and exempt them from garbage collection.
 
     These objects last as long as the process, and each full collection would visit all of them. If
     torch is imported already, the process may hold a user's objects, and is left alone.

@@ -125,7 +125,9 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_alone: bool) -> 
 def broadcast_settings(
     cfg: DictConfig, before: Mapping[str, Any], preprocessing_file: Path | None
 ) -> Iterator[Path | None]:
-    """Broadcast the settings that rank 0 restored from the run's folder to all ranks.
+    """Give all ranks a resumed run's settings and preprocessing file, as a context manager.
+
+    Rank 0 has restored both from the run's folder, and broadcasts them on entry.
 
     Args:
         cfg: This rank's configuration, in which only the restored keys are changed, in place.

@@ -70,7 +70,10 @@ def expand_resume_argument(arguments: list[str]) -> list[str]:
 
 
 def _is_gpu_override(argument: str) -> bool:
-    """Return whether an argument gives one value of `device` that is not the CPU."""
+    """Return whether a command-line argument is `device=NAME` with a name other than "cpu".
+
+    Examples are `device=cuda:1` and `device=auto`. A sweep over several devices does not count.
+    """
     value = argument.partition("=")[2]
     return is_gpu_selection(override_key(argument), value) and "," not in argument
 

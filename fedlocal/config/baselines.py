@@ -38,7 +38,7 @@ def is_algorithm_key(key: str) -> bool:
 
 
 def is_optimizer_key(key: str) -> bool:
-    """Return whether a key belongs to the group that chooses the client optimizer."""
+    """Return whether a config key is `inner` or `inner.*`, which configure the client optimizer."""
     return key.partition(".")[0] == "inner"
 
 
@@ -58,7 +58,7 @@ def append_baseline_jobs(
             returns the baseline's final overrides. The default leaves them unchanged.
 
     Raises:
-        ValueError: The length of the runs is given in rounds, which the baselines do not have.
+        ValueError: A job sets `rounds` instead of `steps`; centralized training has no rounds.
 
     >>> for job in append_baseline_jobs([["strategy=fedprox", "strategy.mu=1", "seed=3"]]):
     ...     print(*job)

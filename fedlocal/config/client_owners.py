@@ -60,13 +60,13 @@ def find_test_client_ids(
 
 
 def _assign_client_ids(ids: IntArray, partition: Partition) -> list[IntArray] | None:
-    """Find which simulated client owns each client id (such as a writer) of the dataset.
+    """Group the dataset's natural ids, such as writers, by the simulated client that owns them.
 
     The owner is the first simulated client that holds all examples with that id. Examples that the
     partition leaves out do not count, and a client's primary examples take precedence over copies.
 
     Args:
-        ids: The client id of each training example.
+        ids: The natural id of each training example.
         partition: The example indices of each simulated client.
 
     Returns:

@@ -311,7 +311,10 @@ def preprocess_dataset(cfg: DictConfig, dataset: Dataset, partition: Partition) 
 
 
 def build_digest_function(dataset: Dataset) -> Callable[[], str]:
-    """Return a function that hashes the examples, independently of the seed and the partition."""
+    """Return a function that computes a hash of the dataset's training and test examples.
+
+    The hash does not depend on the run's seed or on the partition among clients.
+    """
     table = dataset.unprepared
     if not isinstance(table, RawTableDataset):
         sets = dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test

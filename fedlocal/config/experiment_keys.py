@@ -91,8 +91,8 @@ def _list_refused_keys(
 ) -> Iterator[str]:
     """Yield an experiment's keys that a component chosen by the user does not accept.
 
-    This covers recipes (experiment files that reproduce a paper) among the merged YAML `files`. A
-    key is left out if one of the `overrides` sets it or another setting refers to it.
+    Of the merged YAML `files`, only experiment files that reproduce a paper are searched. A
+    key is not yielded if one of the `overrides` sets it or another setting refers to it.
     """
     refused = [
         key for key in _list_replaced_keys(cfg, files) if not is_accepted_by_target(cfg, key)

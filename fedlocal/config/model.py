@@ -248,12 +248,12 @@ def check_initial_weights(cfg: DictConfig, dataset: Dataset) -> None:
 
 
 def load_weights(model: nn.Module, path: Path) -> None:
-    """Copy the tensors of a file into a model.
+    """Load a weights file into `model` in place, after checking the tensors' names and shapes.
 
     Args:
         model: Model of the same architecture as that of the file.
-        path: A safetensors file, or a state_dict written by `torch.save`, also as the entry
-            `state_dict` of a checkpoint, or of a model within `DataParallel`.
+        path: A safetensors file, or a state_dict written by `torch.save`. It may be nested under
+            a checkpoint's key "state_dict", and may have the "module." prefixes of `DataParallel`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.

@@ -29,7 +29,7 @@ def check_yaml_depth(stream: TextIO) -> None:
 
     Raises:
         ValueError: It is beyond `MAX_DEPTH` or `MAX_ALIASED`.
-        yaml.YAMLError: It is no YAML.
+        yaml.YAMLError: The file is not valid YAML.
     """
     # Depth and number of values of each anchor, and of each open collection with its anchor.
     anchors: dict[str | None, tuple[int, int]] = {}

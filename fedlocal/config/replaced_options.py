@@ -140,7 +140,10 @@ def map_keys_to_files(files: Sequence[ConfigFile]) -> dict[str, ConfigFile]:
 
 
 def select_unused_keys(cfg: DictConfig, keys: Sequence[str], overrides: Sequence[str]) -> list[str]:
-    """Return the distinct keys that no override sets and no setting refers to."""
+    """Return those of the dotted `keys` that can be removed from `cfg`, without duplicates.
+
+    A key must stay if a command-line override sets it, or if a setting refers to it as `${key}`.
+    """
     untyped = (key for key in dict.fromkeys(keys) if not is_set_by_override(key, overrides))
     return [key for key in untyped if f"${{{key}}}" not in str(_read_settings(cfg))]
 

@@ -177,7 +177,7 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
 
     Args:
         job: The run.
-        choices: The option of each group.
+        choices: The chosen option of each Hydra config group.
     """
     sim = job.simulation
     split = choices["partition"]

@@ -69,7 +69,7 @@ def parse_config(source: Any, text: str, path: Path) -> ConfigResult:
 
     Raises:
         ValueError: The file is nested too deeply.
-        yaml.YAMLError: It is no YAML.
+        yaml.YAMLError: The text is not valid YAML.
     """
     check_yaml_depth(_create_named_stream(text, path))
     config = OmegaConf.load(_create_named_stream(text, path))

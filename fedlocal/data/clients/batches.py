@@ -95,13 +95,13 @@ def interleave_batch_pairs(columns: list[IntArray]) -> IntArray:
 
 
 def merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
-    """Group a client's index arrays (`chunks`) into pools that are sampled separately.
+    """Group a client's index arrays (`chunks`) into strata: subsets that are sampled separately.
 
-    Every pool is sampled at the rate `batch_size / len(chunks[0])`, at most 1; None takes all
-    examples. A chunk too small to give one example per batch joins the previous pool.
+    Every stratum is sampled at the rate `batch_size / len(chunks[0])`, at most 1; None takes all
+    examples. A chunk too small to give one example per batch joins the previous stratum.
 
     Returns:
-        For each pool, its example indices and how many of them go into each mini-batch.
+        For each stratum, its example indices and how many of them go into each mini-batch.
     """
     primary, *redundant = chunks
     if batch_size is None or batch_size >= len(primary):

@@ -16,8 +16,8 @@ class EpochPlan:
 
     Attributes:
         size: The number of the client's examples.
-        length: The number of examples that a pass draws.
-        batch_size: The number of examples in a whole batch.
+        length: The number of examples drawn in one epoch.
+        batch_size: The number of examples in a complete mini-batch.
         options: The options of the user's loader, or None.
     """
 
@@ -46,7 +46,7 @@ class EpochPlan:
 
 
 def plan_epoch(clients: Clients, client: int, batch_size: int) -> EpochPlan:
-    """Return the sampling plan for a client's epochs."""
+    """Return the epoch length, batch size and `DataLoader` options of the client with this id."""
     size = int(clients.sizes[client])
     if isinstance(clients, LoaderClients):
         return EpochPlan(

@@ -115,7 +115,7 @@ class BatchSequences:
         )
 
     def _get_or_create_pools(self, client: int) -> list[_Pool]:
-        """Return a client's sampling pools, from the cache if possible."""
+        """Return a client's mini-batch samplers, from the cache if possible."""
         pools = self._pools.get(client)
         if pools is None:
             pools = self._create_pools(client)
@@ -127,7 +127,7 @@ class BatchSequences:
         return pools
 
     def _create_pools(self, client: int) -> list[_Pool]:
-        """Create the pools from which a client samples its batches; [] if it uses full batches."""
+        """Create a mini-batch sampler for each subset of a client's data; [] for full batches."""
         clients = self.clients
         chunks = clients.chunks[client]
         size = get_client_batch_size(self.batch_size, client)
@@ -147,7 +147,7 @@ class BatchSequences:
 
 
 def _create_shuffled_pool(rows: IntArray, width: int) -> _Pool:
-    """Create a sampler of `width` of the example indices `rows` per step, in shuffled epochs."""
+    """Create a sampler that draws mini-batches from `rows` in shuffled epochs."""
     passes = ceil(_MIN_BLOCK_DRAWS / len(rows))
     steps = passes * (len(rows) // width)
     return _Pool(rows, steps, partial(_draw_shuffled_epochs, len(rows), passes, width))
@@ -164,7 +164,7 @@ def _draw_shuffled_epochs(size: int, passes: int, width: int, rng: np.random.Gen
 
 
 def _create_replacement_pool(rows: IntArray, width: int) -> _Pool:
-    """Create a sampler of `width` of the example indices `rows` per step, with replacement."""
+    """Create a sampler that draws mini-batches from `rows` with replacement."""
     steps = ceil(_MIN_BLOCK_DRAWS / width)
     return _Pool(rows, steps, partial(_draw_with_replacement, len(rows), steps, width))
 
@@ -175,7 +175,7 @@ def _draw_with_replacement(size: int, steps: int, width: int, rng: np.random.Gen
 
 
 def _create_weighted_pool(rows: IntArray, epoch: EpochPlan) -> _Pool:
-    """Create a sampler of the example indices `rows` that imitates a `WeightedRandomSampler`.
+    """Create a mini-batch sampler over `rows` that imitates a `WeightedRandomSampler`.
 
     `epoch` gives the weights, the batch size, and whether to sample with replacement.
     """
