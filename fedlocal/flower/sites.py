@@ -65,7 +65,7 @@ class Site:
 
 @dataclass
 class PayloadCount:
-    """The bytes of a run's messages in both directions.
+    """Running totals of the payload bytes that the server and the sites have sent each other.
 
     Attributes:
         total: The bytes of all messages.

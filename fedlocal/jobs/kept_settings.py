@@ -262,14 +262,14 @@ def _restore_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
 
 
 def _pin_partition(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
-    """Fix the data partition and the number of clients, `K`, to those that a run began with.
+    """Pin the data partition and the number of clients, `K`, to those that a run began with.
 
     Otherwise both could be inferred from the data again, with another result.
 
     Args:
         cfg: Configuration of the run; changed in place.
         stored: The run's stored settings by dotted key. If empty, the configured defaults are
-            fixed, as versions up to 0.4 used them.
+            pinned, as versions up to 0.4 used them.
 
     Returns:
         The "key=value" overrides that reproduce this choice.
@@ -290,17 +290,17 @@ def _pin_partition(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
 def find_legacy_version(sweep: Path) -> str | None:
     """Return the fedlocal version that began a sweep if it is older than 0.5; otherwise None.
 
-    As a side effect, any earlier version is saved in the sweep's folder, `sweep`.
+    If fedlocal has changed since the sweep began, that version is also saved in the sweep's folder.
     """
     version = record_first_version(sweep)
     return version if version is not None and _is_legacy_version(version) else None
 
 
 def record_first_version(sweep: Path) -> str | None:
-    """Return the fedlocal version that began a sweep, and save it in the sweep's folder.
+    """Return the fedlocal version that began a sweep before an upgrade, and save it in a file.
 
-    It needs a file of its own, because a resumed job overwrites the version that it has stored.
-    Return None and save nothing if the sweep has no jobs yet, or began with the current code.
+    The file in the sweep's folder is needed because a resumed job overwrites its own stored
+    version. Return None and save nothing if the sweep has no jobs, or began with the current code.
     """
     if (sweep / BEGAN).is_file():
         with explain_parse_errors(sweep / BEGAN, "the version that began a sweep"):
@@ -420,10 +420,10 @@ def _select_length_overrides(overrides: Sequence[str]) -> dict[str, str]:
 
 
 def _is_direct_key(cfg: DictConfig, key: str) -> bool:
-    """Return whether a dotted key is in `cfg` itself, not only reachable through an interpolation.
+    """Return whether a resumed run may write its stored value of a dotted key into `cfg`.
 
-    A key that a later fedlocal version introduced also counts if its parent group exists, since a
-    user's config file may lack such a key.
+    It may in two cases. Either `cfg` contains the key, without following interpolations. Or a
+    fedlocal release added the key, which an older config file thus lacks, and `cfg` has its group.
     """
     settings = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")

@@ -278,7 +278,7 @@ def _select_comparable_parts(stored: Origin, current: Origin) -> tuple[Origin, O
 
 
 def is_fixed_on_resume(key: str) -> bool:
-    """Return whether a resumed run must keep a setting."""
+    """Return whether the setting with this dotted key must stay the same when a run is resumed."""
     return key in FIXED_KEYS or not (is_changeable_key(key) or key in FLOWER_WAIT_KEYS)
 
 
@@ -291,13 +291,16 @@ def is_changeable_key(key: str) -> bool:
 
 
 def is_fixed_override(override: str) -> bool:
-    """Return whether a resumed run must keep an override; the choice of GPU may change."""
+    """Return whether a "key=value" override must stay the same when a run is resumed.
+
+    The result is False if its setting may change on resume, or if it only selects a GPU.
+    """
     key = override_key(override)
     return is_fixed_on_resume(key) and not is_gpu_selection(key, override.partition("=")[2])
 
 
 def select_fixed_overrides(origin: Origin) -> list[str]:
-    """Return the overrides that a resumed run must keep."""
+    """Return those of a run's command-line overrides that must stay the same on resume."""
     return [one for one in origin.overrides if is_fixed_override(one)]
 
 
@@ -322,7 +325,7 @@ def list_setting_changes(before: Origin, now: Origin, unread: Collection[str] = 
 
 
 def list_code_changes(before: Origin, now: Origin) -> list[str]:
-    """Return the source files and packages that differ, a short line each."""
+    """Return a line for each source file or package version that differs between two runs."""
     code = _list_changes(before.code, now.code)
     versions = _list_changes(before.versions, now.versions)
     return [

@@ -194,11 +194,14 @@ def densify_gradients(optimizer: torch.optim.Optimizer) -> None:
 
 
 def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
-    """Return how far the next SGD step would move a parameter whose gradient is always 1.
+    """Return the next SGD step's effective learning rate, which includes the effect of momentum.
 
-    This is the step's effective learning rate with momentum. The velocity of that imaginary
-    parameter is updated in the parameter group's entry `unit_velocity`. `has_state` says whether
-    the optimizer has momentum from an earlier step.
+    That rate is how far the step would move an imaginary parameter whose gradient is always 1.
+
+    Args:
+        group: The optimizer's parameter group. Its entry `unit_velocity`, the momentum buffer
+            of the imaginary parameter, is advanced by one step.
+        has_state: Whether the optimizer has momentum from an earlier step.
     """
     momentum = group["momentum"]
     velocity = 1.0

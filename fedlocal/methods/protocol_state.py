@@ -32,7 +32,7 @@ class _ArrayPacker(Packer):
 def add_protocol_state(
     graph: dict[str, Any], tensors: tuple[Tensor, ...], protocol_state: Any
 ) -> tuple[Tensor, ...]:
-    """Add fedlocal's internal state, such as a compressor's residual, to a serialized state.
+    """Append internal state, such as a compressor's residual, to a saved client or server state.
 
     Args:
         graph: The JSON graph of a client's or the server's state; modified in place.

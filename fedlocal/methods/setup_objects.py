@@ -193,9 +193,10 @@ def _read_public_attributes(value: Any) -> dict[str, Any]:
 
 
 def _is_third_party(value: Any) -> bool:
-    """Return whether an object's class is from outside the standard library, torch and fedlocal.
+    """Return whether an object's class comes from user code or a third-party package.
 
-    The result is always False for classes, enums, datasets and objects without a `__dict__`.
+    The standard library, torch and fedlocal do not count. The result is also False for classes,
+    enums, datasets and objects without a `__dict__`.
     """
     package = str(type(value).__module__).partition(".")[0]
     is_core = package in sys.stdlib_module_names or package in ("fedlocal", "torch")

@@ -26,7 +26,11 @@ from fedlocal.vectors.trees import expand, stack, take, tree_map
 
 
 def should_sum_uploads(sim: Simulation, num_uploads: int) -> bool:
-    """Return whether so many uploads are aggregated as running sums instead of being stacked."""
+    """Return whether to add up a round's client uploads one at a time, to save server memory.
+
+    This is done if `num_uploads` model updates are too large to stack in one tensor, and the run
+    can work with their sums alone.
+    """
     return (
         is_too_large_to_stack(num_uploads, len(sim.start))
         and has_cohorts(sim)

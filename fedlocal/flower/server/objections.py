@@ -79,7 +79,7 @@ def sort_by_agreement(greetings: Sequence[HandshakeReply]) -> list[HandshakeRepl
 
 
 def _are_outlines_compatible(outline: str, other: str) -> bool:
-    """Return whether two data outlines (JSON of columns, classes and scaling) are compatible."""
+    """Return whether two data schemas (JSON of columns, classes and scaling) are compatible."""
     try:
         check_machines_agree({"one": outline, "other": other})
     except ValueError:

@@ -299,8 +299,12 @@ def check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> No
 def _can_retry_succeed(previous: Request, retry: Request, reply: RecordDict | None) -> bool:
     """Return whether an immediate retry is likely to fix a site's failed request.
 
-    It is if `retry`, unlike `previous`, sends the full model or resets the clients' states. For the
-    first few attempts, it also is if `reply` reports a change that a new handshake resolves.
+    Args:
+        previous: The request that failed.
+        retry: The next request. The result is True if it sends the full model or resets the
+            clients' states, and `previous` did not.
+        reply: The site's error reply, if any. In the first few attempts, the result is also True if
+            it reports a change that a new handshake resolves.
     """
     is_different = (previous.whole, previous.resets_state) != (retry.whole, retry.resets_state)
     has_changed = reply is not None and read_refusal_cause(reply) in SITE_CHANGE_CAUSES

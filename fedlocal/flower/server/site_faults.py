@@ -99,7 +99,7 @@ class SiteFaultPolicy:
 
 
 def _read_reasons(refusals: Mapping[str, RecordDict]) -> dict[str, str]:
-    """Return the error text of each refusal, by site name."""
+    """Return the reason from each error reply with which a site refused a request, by site name."""
     return {
         name: refused[1].removeprefix(CANNOT_READ)
         for name, content in refusals.items()

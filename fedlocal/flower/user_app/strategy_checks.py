@@ -165,7 +165,10 @@ def can_send_state_dict(strategy: Strategy, x: Tensor) -> bool:
 
 
 def needs_guarantee(strategy: Strategy, guarantee: Guarantee) -> bool:
-    """Return whether any component of the strategy relies on a property, such as equal steps."""
+    """Return whether any component of the strategy lists `guarantee` among its requirements.
+
+    A guarantee is an assumption about training, such as that all clients take equally many steps.
+    """
     return any(guarantee in part.requires for _, part in strategy.components())
 
 

@@ -96,12 +96,18 @@ def check_gradient(objective: Objective, x: Tensor, local_parts: LocalParts, row
 def _find_gradient_epsilon(
     objective: Objective, x: Tensor, parts: LocalParts, batch: Batch
 ) -> float:
-    """Return the machine epsilon of the coarsest dtype used in computing the gradient.
+    """Return the machine epsilon that sets the tolerance for comparing gradients on `batch`.
 
-    The result sets the tolerance of the gradient check. The gradient is computed on `batch`, at the
-    flat shared parameters `x` and the personal parameters and buffers in `parts`. The result is 0
-    if the model reads one of its original parameters instead of these values: a 16-bit tolerance
-    would hide that error if the parameter's gradient is small.
+    Args:
+        objective: The model, the loss and the training examples.
+        x: The flat shared parameters at which the gradient is computed, [P].
+        parts: The personal parameters and the buffers.
+        batch: The batch.
+
+    Returns:
+        The epsilon of the coarsest dtype used in computing the gradient. It is 0 instead if the
+        model bypasses `x` and `parts` and reads one of its original parameters, because a 16-bit
+        tolerance could hide that error.
     """
     replaced = {find_storage(one) for one in objective.model.parameters() if one.requires_grad}
     # The model's own parameters may be views of x.

@@ -167,9 +167,10 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
 
 
 def _try_evaluation(dry_run: DryRun) -> DryRunResult:
-    """Run a model that is in eval mode without gradients; if that fails, run it with gradients.
+    """Run a model that is in eval mode, and its loss, on the sample batch of `dry_run`.
 
-    Gradients are avoided because eval mode turns off gradient checkpointing.
+    Autograd is off at first, to save memory: eval mode disables gradient checkpointing. If that
+    call fails, it is repeated with autograd on.
     """
     with suppress_failure():
         return dry_run.run_model_and_loss(needs_gradients=False)
