@@ -324,6 +324,7 @@ NAMES = {
     "fedlocal.data.loaders.nodes.local_files.read_local": (
         "fedlocal.data.loaders.nodes.local_files.read_local_dataset"
     ),
+    "fedlocal.data.tables.files.frames._line": "fedlocal.data.tables.files.frames._find_row_line",
     "fedlocal.data.tables.rows.Roles": "fedlocal.data.tables.rows.ColumnRoles",
     "fedlocal.data.tables.rows.Rows": "fedlocal.data.tables.rows.TableRows",
     "fedlocal.data.tables.unprepared.Draft": "fedlocal.data.tables.unprepared.PreparationDraft",
@@ -649,6 +650,12 @@ MEMBERS = {
     "fedlocal.rounds.run_state.ClientState": {"own": "personal"},
     "fedlocal.rounds.run_state.PersonalState": {"personal": "params"},
     "fedlocal.rounds.goal.Goal": {"asked": "is_set"},
+    "fedlocal.slots.compress.casts.FloatFormat": {
+        "last": "max_index",
+        "lowest": "min_exponent",
+        "mantissa": "mantissa_bits",
+        "top": "max_value",
+    },
     "fedlocal.slots.correction.base.Correction": {
         "surveyed": "combine_gradients",
         "surveys": "needs_gradient_exchange",

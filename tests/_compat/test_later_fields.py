@@ -172,7 +172,7 @@ def test_a_stored_run_warns_if_its_field_was_ignored(version, most, warns):
     period = f"period=epochs period._target_={__name__}.Longer period.max_epochs={most}"
     sim = build(compose(f"strategy=fedavg K=2 model=logistic {period}").cfg).simulation
     warnings = SlotTrainer(sim).begin(version=version).warnings
-    assert any("the field Longer.max_epochs was ignored" in one for one in warnings) == warns
+    assert any("versions before 0.7 had faults" in one for one in warnings) == warns
 
 
 def test_a_subclass_of_epochs_keeps_max_epochs():

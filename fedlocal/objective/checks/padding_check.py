@@ -81,7 +81,7 @@ def is_mean_over_examples(loss: Any, targets: Tensor) -> bool:
 def padding_is_exact(
     objective: Objective,
     x: Tensor,
-    local_parts: LocalParts,
+    own: LocalParts,
     widths: Sequence[int] = (1, 8),
     examples: IntArray | None = None,
 ) -> bool:
@@ -93,13 +93,13 @@ def padding_is_exact(
     Args:
         objective: Model, loss and examples.
         x: The initial shared parameters, [P].
-        local_parts: The initial personal parameters and buffers.
+        own: The initial personal parameters and buffers.
         widths: Batch sizes that occur in the run.
         examples: Indices of the examples that may be tried, as many as the largest batch has or
             more; None for all.
     """
     if (
-        is_present(local_parts.buffers)
+        is_present(own.buffers)
         or objective.in_context is not None
         or objective.task
         or get_writes(objective.model).sequential_reason
@@ -124,7 +124,7 @@ def padding_is_exact(
     # A smaller batch would prove nothing about a model that reads the size of its batch.
     return run_check(
         "that batches of different sizes may be padded; they are not padded",
-        lambda _: _is_padded_gradient_exact(objective, x, local_parts, batch, num_real),
+        lambda _: _is_padded_gradient_exact(objective, x, own, batch, num_real),
         fallback=False,
     )
 

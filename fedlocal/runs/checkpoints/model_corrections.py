@@ -86,7 +86,7 @@ def describe_possible_change(completed_rounds: int) -> str:
     if completed_rounds:
         change = f"may change after round {completed_rounds}"
     return (
-        f"{change}, because versions before 0.7 had faults with some custom models, methods and"
-        " data loaders, and with 16 bits; the changelog lists them. Run again in a new folder to"
-        " correct all rounds"
+        f"{change}, because versions before 0.7 had faults with 16 bits, and with some custom"
+        " models, methods, components and data loaders; the changelog lists them. Run again in a"
+        " new folder to correct all rounds"
     )
