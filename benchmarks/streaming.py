@@ -159,7 +159,7 @@ def compare_rounds(
         Observation(Evaluate(every=10**6, train_examples=BATCH)),
     )
     with stop_workers_on_exit():
-        run_rounds(SlotTrainer(sim).begin(), take_turn, release=True)
+        run_rounds(SlotTrainer(sim).begin(), take_turn, free_old_states=True)
     # The first two rounds start workers and trace the step, and the last one evaluates.
     seconds = np.diff(marks, axis=0)[2:-1]
     theirs, ours = seconds[0::2][:rounds], seconds[1::2][:rounds]

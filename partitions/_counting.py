@@ -37,19 +37,19 @@ def count_distinct(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     return values, totals
 
 
-def encode_classes(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
+def encode_classes(labels: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     """Return each example's class as 0..C-1 in a small type, [n], and the classes' sizes, [C].
 
-    `column` holds the labels of n examples. Its C distinct values are numbered in increasing order,
+    `labels` holds the labels of n examples. Its C distinct values are numbered in increasing order,
     and these numbers are stored in a narrow unsigned dtype to save memory.
 
     >>> [each.tolist() for each in encode_classes(np.array([7, 5, 7]))]
     [[1, 0, 1], [1, 2]]
     """
-    values, sizes = count_distinct(column)
-    codes = np.empty(len(column), np.min_scalar_type(len(values)))
-    for part in iter_block_slices(len(column)):
-        codes[part] = values.searchsorted(column[part])
+    values, sizes = count_distinct(labels)
+    codes = np.empty(len(labels), np.min_scalar_type(len(values)))
+    for part in iter_block_slices(len(labels)):
+        codes[part] = values.searchsorted(labels[part])
     return codes, sizes
 
 

@@ -75,28 +75,30 @@ def classes_per_client(
     return partition
 
 
-def _explain_class_mismatch(assignment: NDArray[np.bool_], classes: int, min_size: int) -> str:
-    """Return the reason, for a warning, why some clients do not hold exactly `classes` classes.
+def _explain_class_mismatch(
+    assignment: NDArray[np.bool_], requested_classes: int, min_size: int
+) -> str:
+    """Return the reason, for a warning, why some clients do not hold exactly `requested_classes` classes.
 
     `assignment` [C, K] is True where class c is assigned to client k.
     """
     num_classes, num_clients = assignment.shape
-    if classes > num_classes:
+    if requested_classes > num_classes:
         return f"the data have only {num_classes}"
-    if num_clients * classes < num_classes:
+    if num_clients * requested_classes < num_classes:
         return (
             f"{num_clients} clients must cover all {num_classes} classes; use at least"
-            f" {-(-num_classes // classes)} clients"
+            f" {-(-num_classes // requested_classes)} clients"
         )
-    if assignment.sum() < num_clients * classes:
+    if assignment.sum() < num_clients * requested_classes:
         return f"some classes have too few examples for {num_clients} clients; use fewer clients"
     return f"small clients are filled up to min_size={min_size}; set partition.min_size=1"
 
 
 def _assign_classes(
-    class_sizes: IntArray, num_clients: int, classes: int, rng: np.random.Generator
+    class_sizes: IntArray, num_clients: int, requested_classes: int, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
-    """Randomly choose which classes each client holds, aiming at `classes` classes per client.
+    """Randomly choose which classes each client holds, aiming at `requested_classes` classes per client.
 
     Every class goes to at least one client, and to at most as many clients as it has examples
     (`class_sizes`). These limits can give a client more or fewer classes.
@@ -105,7 +107,7 @@ def _assign_classes(
         A mask [number of classes, num_clients] that is True where a client holds a class.
     """
     max_holders = np.minimum(class_sizes, num_clients)
-    total = min(max(num_clients * classes, len(max_holders)), int(max_holders.sum()))
+    total = min(max(num_clients * requested_classes, len(max_holders)), int(max_holders.sum()))
     order = rng.permutation(len(max_holders))
     free_places = np.empty_like(max_holders)
     free_places[order] = split_evenly_with_caps(max_holders[order], total)

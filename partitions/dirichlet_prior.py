@@ -64,34 +64,36 @@ def dirichlet_prior(
 
 
 def _draw_class_weighted_counts(
-    size: int, prior: NDArray[np.float64], remaining: IntArray, rng: np.random.Generator
+    size: int, prior: NDArray[np.float64], remaining_counts: IntArray, rng: np.random.Generator
 ) -> IntArray:
     """Draw the class counts [C] of one client with `size` examples from its class `prior` [C].
 
-    No count exceeds `remaining` [C], the number of unassigned examples of each class.
+    No count exceeds `remaining_counts` [C], the number of unassigned examples of each class.
     """
     # Draws beyond the rest of a class are redrawn from the other classes. The distribution is that
     # of drawing one example at a time, with at most one iteration per exhausted class.
-    counts = np.zeros_like(remaining)
+    counts = np.zeros_like(remaining_counts)
     while (open_draws := size - counts.sum()) > 0:
-        class_weights = np.where(counts < remaining, prior, 0.0)
+        class_weights = np.where(counts < remaining_counts, prior, 0.0)
         if class_weights.sum() == 0:  # The prior has mass only on exhausted classes: use the rest.
-            class_weights = (remaining - counts).astype(np.float64)
+            class_weights = (remaining_counts - counts).astype(np.float64)
         drawn = rng.multinomial(open_draws, class_weights / class_weights.sum())
-        counts = np.minimum(counts + drawn, remaining)
+        counts = np.minimum(counts + drawn, remaining_counts)
     return counts
 
 
 def _draw_example_weighted_counts(
-    size: int, prior: NDArray[np.float64], remaining: IntArray, rng: np.random.Generator
+    size: int, prior: NDArray[np.float64], remaining_counts: IntArray, rng: np.random.Generator
 ) -> IntArray:
     """Draw `size` unassigned examples for one client, and return their class counts [C].
 
-    Each example is weighted by the `prior` [C] of its class. `remaining` [C] is the number of
+    Each example is weighted by the `prior` [C] of its class. `remaining_counts` [C] is the number of
     unassigned examples of each class.
     """
     # The largest log-weights plus Gumbel noise are a weighted sample without replacement.
-    classes = np.repeat(np.arange(len(remaining)), remaining)
+    classes = np.repeat(np.arange(len(remaining_counts)), remaining_counts)
     log_prior = np.log(np.maximum(prior, np.finfo(np.float64).tiny))
     keys = log_prior[classes] + rng.gumbel(size=len(classes))
-    return np.bincount(classes[np.argpartition(keys, -size)[-size:]], minlength=len(remaining))
+    return np.bincount(
+        classes[np.argpartition(keys, -size)[-size:]], minlength=len(remaining_counts)
+    )

@@ -56,29 +56,29 @@ def natural(client_ids: ArrayLike, num_clients: int, seed: int, min_size: int = 
 
 
 def _assign_ids_to_clients(
-    id_sizes: IntArray, num_clients: int, rng: np.random.Generator
+    source_sizes: IntArray, num_clients: int, rng: np.random.Generator
 ) -> IntArray:
     """Distribute data sources, such as writers or users, over clients to balance the client sizes.
 
     Starting with the largest, each source goes to the client with the fewest examples so far.
 
     Args:
-        id_sizes: Number of examples of each source, that is, of each distinct id in the dataset.
+        source_sizes: Number of examples of each source, that is, of each distinct id in the dataset.
         num_clients: Number of clients.
         rng: Generator that orders sources of equal size.
 
     Returns:
         The client of each source. Clients are numbered in the order of their first source.
     """
-    shuffled = rng.permutation(len(id_sizes))
-    largest_first = shuffled[np.argsort(-id_sizes[shuffled], kind="stable")]
+    shuffled = rng.permutation(len(source_sizes))
+    largest_first = shuffled[np.argsort(-source_sizes[shuffled], kind="stable")]
     loads = [(0, client) for client in range(num_clients)]
     assigned_clients = []
-    for size in id_sizes[largest_first].tolist():
+    for size in source_sizes[largest_first].tolist():
         load, client = loads[0]
         heapq.heapreplace(loads, (load + size, client))
         assigned_clients.append(client)
-    clients = np.empty_like(id_sizes)
+    clients = np.empty_like(source_sizes)
     clients[largest_first] = assigned_clients
     _, first_ids = np.unique(clients, return_index=True)
     return np.argsort(np.argsort(first_ids))[clients]

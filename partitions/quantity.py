@@ -54,20 +54,22 @@ def quantity(
 
 
 def _draw_relative_sizes(
-    law: str, alpha: float, sigma: float, num_clients: int, rng: np.random.Generator
+    distribution: str, alpha: float, sigma: float, num_clients: int, rng: np.random.Generator
 ) -> NDArray[np.float64]:
     """Draw the clients' relative sizes [K] from a Dirichlet or lognormal distribution.
 
-    `law` is "dirichlet", with the concentration `alpha`, or "lognormal", with the standard
+    `distribution` is "dirichlet", with the concentration `alpha`, or "lognormal", with the standard
     deviation `sigma` of the logarithm. The sizes need not sum to 1. Invalid arguments raise
     ValueError.
     """
     check_alpha(alpha)
     if not (sigma >= 0 and math.isfinite(sigma)):
         raise ValueError(f"sigma must be finite and not negative, got {sigma}; 0 means equal sizes")
-    if law == "dirichlet":
+    if distribution == "dirichlet":
         return draw_dirichlet_shares(rng, np.full(num_clients, float(alpha)), 1)[0]
-    if law == "lognormal":
+    if distribution == "lognormal":
         logarithms = sigma * rng.standard_normal(num_clients)
         return np.exp(logarithms - logarithms.max())  # Only ratios matter; this cannot overflow.
-    raise ValueError(f'law must be "dirichlet" or "lognormal", got {law!r}; choose one of the two')
+    raise ValueError(
+        f'law must be "dirichlet" or "lognormal", got {distribution!r}; choose one of the two'
+    )

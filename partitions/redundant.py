@@ -98,21 +98,24 @@ def redundant(
     )
 
 
-def _count_extra_examples(base_partition: Partition, mu: float, min_copies: int) -> int:
+def _count_extra_examples(
+    base_partition: Partition, redundant_fraction: float, min_copies: int
+) -> int:
     """Return how many of the other clients' examples each client should store as copies.
 
-    This is the fraction `mu` of the dataset, or more if `min_copies` requires that. The result may
+    This is the fraction `redundant_fraction` of the dataset, or more if `min_copies` requires that. The result may
     exceed the number of examples that are available to a large client.
 
     Args:
         base_partition: The disjoint partition before any copies are added.
-        mu: Redundant fraction of the whole dataset.
+        redundant_fraction: Redundant fraction of the whole dataset.
         min_copies: Minimum number of copies of each example, not counting the original.
     """
     sizes = np.array([len(chunk) for chunk in base_partition], dtype=np.int64)
     total = int(sizes.sum())
     return max(
-        round(mu * total), int(split_evenly_with_caps(total - sizes, min_copies * total).max())
+        round(redundant_fraction * total),
+        int(split_evenly_with_caps(total - sizes, min_copies * total).max()),
     )
 
 
@@ -197,7 +200,7 @@ def _count_copies(client_chunks: list[list[IntArray]], base_partition: Partition
 
 def _replace_surplus_copies(
     chunks: list[IntArray],
-    lacking: IntArray,
+    under_replicated: IntArray,
     copy_counts: IntArray,
     min_copies: int,
     rng: np.random.Generator,
@@ -207,7 +210,7 @@ def _replace_surplus_copies(
     Args:
         chunks: The client's arrays of example indices (chunks). The first holds its
             original examples, and does not change.
-        lacking: Indices of the examples that have too few copies.
+        under_replicated: Indices of the examples that have too few copies.
         copy_counts: Number of copies of each example, [n]; updated in place.
         min_copies: Minimum number of copies of each example.
         rng: Generator that chooses the examples.
@@ -215,11 +218,11 @@ def _replace_surplus_copies(
     Returns:
         The client's new chunks: first those that stay whole, then all other examples as one.
     """
-    if not len(lacking):
+    if not len(under_replicated):
         return chunks
     is_held = np.zeros(len(copy_counts), dtype=bool)
     is_held[np.concatenate(chunks)] = True
-    candidates = lacking[~is_held[lacking]]
+    candidates = under_replicated[~is_held[under_replicated]]
     # Drop from the last groups, so that most of the others stay whole.
     surplus_by_chunk = [
         rng.permutation(group[copy_counts[group] > min_copies]) for group in chunks[1:]

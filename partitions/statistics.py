@@ -108,47 +108,51 @@ def overlap_matrix(partition: Partition) -> IntArray:
     return overlap
 
 
-def _count_overlap_by_product(shared: list[NDArray[Any]], count: int) -> IntArray:
+def _count_overlap_by_product(shared_indices: list[NDArray[Any]], num_shared: int) -> IntArray:
     """Count the examples that each pair of clients shares, [K, K], by a matrix product.
 
     Args:
-        shared: For each client, the sorted positions of its examples among all
+        shared_indices: For each client, the sorted positions of its examples among all
             examples that have several holders.
-        count: Number of examples that have several holders.
+        num_shared: Number of examples that have several holders.
     """
-    overlap = np.zeros((len(shared), len(shared)), dtype=np.int64)
-    for start in range(0, count, _EXAMPLES_PER_PRODUCT):
-        block = np.zeros((len(shared), _EXAMPLES_PER_PRODUCT), dtype=np.float32)
-        for row, positions in zip(block, shared, strict=True):
-            bounds = np.array([start, min(start + _EXAMPLES_PER_PRODUCT, count)], positions.dtype)
+    overlap = np.zeros((len(shared_indices), len(shared_indices)), dtype=np.int64)
+    for start in range(0, num_shared, _EXAMPLES_PER_PRODUCT):
+        block = np.zeros((len(shared_indices), _EXAMPLES_PER_PRODUCT), dtype=np.float32)
+        for row, positions in zip(block, shared_indices, strict=True):
+            bounds = np.array(
+                [start, min(start + _EXAMPLES_PER_PRODUCT, num_shared)], positions.dtype
+            )
             low, high = positions.searchsorted(bounds)
             row[positions[low:high] - start] = 1
         overlap += (block @ block.T).astype(np.int64)
     return overlap
 
 
-def _count_overlap_by_pairs(shared: list[NDArray[Any]], holders: IntArray) -> IntArray:
+def _count_overlap_by_pairs(
+    shared_indices: list[NDArray[Any]], holder_counts: IntArray
+) -> IntArray:
     """Count the examples that each pair of clients shares, [K, K], by enumerating the pairs.
 
     This is fast if every example has few holders. The diagonal is 0.
 
     Args:
-        shared: For each client, the sorted positions of its examples among all
+        shared_indices: For each client, the sorted positions of its examples among all
             examples that have several holders.
-        holders: Number of clients that hold each of these examples.
+        holder_counts: Number of clients that hold each of these examples.
     """
-    num_clients = len(shared)
-    holders = holders.astype(np.int64)
-    ends = np.cumsum(holders)
+    num_clients = len(shared_indices)
+    holder_counts = holder_counts.astype(np.int64)
+    ends = np.cumsum(holder_counts)
     # The holders of each position, in order of positions.
-    owner = np.empty(holders.sum(), dtype=np.int64)
-    next_entry = ends - holders
-    for client, positions in enumerate(shared):
+    owner = np.empty(holder_counts.sum(), dtype=np.int64)
+    next_entry = ends - holder_counts
+    for client, positions in enumerate(shared_indices):
         owner[next_entry[positions]] = client
         next_entry[positions] += 1
-    remaining_holders = np.repeat(ends, holders) - np.arange(len(owner))
+    remaining_holders = np.repeat(ends, holder_counts) - np.arange(len(owner))
     overlap = np.zeros(num_clients**2, dtype=np.int64)
-    for offset in range(1, holders.max()):
+    for offset in range(1, holder_counts.max()):
         # Holders with another holder of the same position `offset` entries later.
         first = np.flatnonzero(remaining_holders > offset)
         pairs = owner[first] * num_clients + owner[first + offset]

@@ -157,19 +157,19 @@ class MergedOnArrival(AsynchronousRegions):
 
 
 def _build_server_optimizer(
-    level: str, lr: float, momentum: float, buffer_size: int
+    argument_prefix: str, lr: float, momentum: float, buffer_size: int
 ) -> DelayedNesterov:
     """Check the hyperparameters of a server, and build its Delayed Nesterov optimizer.
 
     Args:
-        level: "region" or "outer", the prefix of the arguments' names in error messages.
+        argument_prefix: "region" or "outer", the prefix of the arguments' names in error messages.
         lr: Learning rate, which multiplies a single update.
         momentum: Nesterov momentum, in [0, 1).
         buffer_size: Number of arriving updates between two updates of the momentum buffer.
     """
-    check_number(f"{level}_lr", lr, above=0)
-    check_momentum(f"{level}_momentum", momentum)
-    check_integer(f"{level}_buffer", buffer_size, 1, "; 1 is plain Nesterov momentum")
+    check_number(f"{argument_prefix}_lr", lr, above=0)
+    check_momentum(f"{argument_prefix}_momentum", momentum)
+    check_integer(f"{argument_prefix}_buffer", buffer_size, 1, "; 1 is plain Nesterov momentum")
     return DelayedNesterov(lr * buffer_size, momentum, buffer_size)
 
 

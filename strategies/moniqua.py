@@ -188,19 +188,21 @@ class ModuloOnClients(OnClients):
         return replies - anchor, state
 
 
-def _iter_neighbors(graph: Graph, info: Round, rows: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+def _iter_neighbors(
+    graph: Graph, round_info: Round, like: Tensor
+) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield, for each client in order, its neighbors' ids and their gossip weights in this round.
 
     Each pair is a row of the sparse mixing matrix, so it may include the client itself.
 
     Args:
         graph: Communication graph.
-        info: The current round, whose index selects the mixing matrix.
-        rows: Tensor with one row per client. Only its length, dtype and device are used.
+        round_info: The current round, whose index selects the mixing matrix.
+        like: Tensor with one row per client. Only its length, dtype and device are used.
     """
-    matrix = get_sparse_matrix(graph, info.round_index, len(rows))
-    nodes = torch.from_numpy(matrix.indices).to(rows.device, torch.int64)
-    weights = torch.from_numpy(matrix.data).to(rows)
+    matrix = get_sparse_matrix(graph, round_info.round_index, len(like))
+    nodes = torch.from_numpy(matrix.indices).to(like.device, torch.int64)
+    weights = torch.from_numpy(matrix.data).to(like)
     for first, last in pairwise(matrix.indptr):
         yield nodes[first:last], weights[first:last]
 

@@ -20,7 +20,7 @@ def draw_dots(results: pd.DataFrame, path: Path, metric: str, keys: list[str]) -
     plot = figure.subplots()
     plot.errorbar(rows["mean"], labels, xerr=rows.deviation, fmt="o", color=PALETTE[0])
     plot.set(xlabel=get_metric_label(metric))
-    set_scale(plot, "x", rows["mean"].tolist(), wide=8, inches=5)
+    set_scale(plot, "x", rows["mean"].tolist(), min_log_ratio=8, axis_inches=5)
     plot.grid(alpha=0.3, which="both")
     # The same results give the same file.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none"}):

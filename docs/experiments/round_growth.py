@@ -90,8 +90,8 @@ def draw_growth(results: pd.DataFrame, path: Path, label: str, steps: int | None
         bound = rows["mean"].iloc[0] * (sizes / sizes[0]) ** bounds[strategy]
         plot.plot(sizes, bound, ":", color=color, label=f"{name}, bound: slope {bounds[strategy]}")
     plot.set(xlabel=label, ylabel="fewest rounds", xscale="log")
-    set_scale(plot, "y", [*measured["mean"], *ceiling], wide=1, inches=3)
-    set_value_ticks(plot, sizes, inches=6)
+    set_scale(plot, "y", [*measured["mean"], *ceiling], min_log_ratio=1, axis_inches=3)
+    set_value_ticks(plot, sizes, axis_inches=6)
     plot.grid(alpha=0.3)
     figure.legend(loc="outside lower center", ncols=2, frameon=False)
     # The same results give the same file.

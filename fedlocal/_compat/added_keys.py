@@ -105,17 +105,19 @@ PASSED_IF_REQUIRED = {
 }
 
 
-def list_added_keys(option: str, table: dict[str, str]) -> list[str]:
+def list_added_keys(option: str, added_keys_by_option: dict[str, str]) -> list[str]:
     """Return the dotted config keys that a Hydra option gained after its first release.
 
     Args:
         option: The config group and its option, as "group/name".
-        table: Maps such options to their added keys, which are separated by spaces.
+        added_keys_by_option: Maps such options to their added keys, which are separated by spaces.
 
     >>> list_added_keys("model/cnn", PASSED_IF_REQUIRED)
     ['model.padding']
     """
-    return [f"{option.partition('/')[0]}.{key}" for key in table.get(option, "").split()]
+    return [
+        f"{option.partition('/')[0]}.{key}" for key in added_keys_by_option.get(option, "").split()
+    ]
 
 
 _ALL_ADDED_KEYS = frozenset(

@@ -52,9 +52,9 @@ class _StandIn(tuple[Any, ...]):
         return super().__new__(cls, values)
 
 
-def _make_stand_in_class(path: str) -> type[_StandIn]:
+def _make_stand_in_class(class_path: str) -> type[_StandIn]:
     """Create the `_StandIn` subclass to unpickle in place of the class with this dotted name."""
-    return type(path.rpartition(".")[2], (_StandIn,), {"path": path})
+    return type(class_path.rpartition(".")[2], (_StandIn,), {"path": class_path})
 
 
 def _resolve_numpy_global(name: str) -> Any:

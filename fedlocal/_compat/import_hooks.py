@@ -149,7 +149,9 @@ def adopt_legacy_overrides(subclass: type) -> None:
         names = MEMBERS.get(f"{base.__module__}.{base.__qualname__}", {})
         for legacy_name, current_name in names.items():
             # A user's unrelated helper or field may have the legacy name.
-            if has_direct_override(subclass, legacy_name, vars(base)[current_name], by_name=False):
+            if has_direct_override(
+                subclass, legacy_name, vars(base)[current_name], match_parameter_name=False
+            ):
                 _warn_renamed(
                     f"{subclass.__name__}.{legacy_name}", current_name, "rename it", stacklevel=5
                 )
@@ -158,22 +160,22 @@ def adopt_legacy_overrides(subclass: type) -> None:
 
 
 def _make_module_getattr(
-    module: str, original_getattr: Callable[[str], Any] | None = None
+    module_name: str, original_getattr: Callable[[str], Any] | None = None
 ) -> Callable[[str], Any]:
     """Return a module-level `__getattr__` that resolves renamed objects, with a warning.
 
     Args:
-        module: The module's name.
+        module_name: The module's name.
         original_getattr: The `__getattr__` that the module itself defines.
     """
 
     def get(name: str) -> Any:
-        legacy_name = f"{module}.{name}"
+        legacy_name = f"{module_name}.{name}"
         if original_getattr is not None and legacy_name not in NAMES:
             return original_getattr(name)
-        if name == "__all__" and (current_name := find_current_name(module)):
-            return _list_public_names(module, current_name)
-        if name == "__file__" and (current_name := find_current_name(module)):
+        if name == "__all__" and (current_name := find_current_name(module_name)):
+            return _list_public_names(module_name, current_name)
+        if name == "__file__" and (current_name := find_current_name(module_name)):
             # `inspect` reads this of all modules, also in the middle of an import of torch.
             path = Path(__file__).parents[2].joinpath(*current_name.split("."))
             return str(path / "__init__.py" if path.is_dir() else path.with_suffix(".py"))
@@ -181,9 +183,9 @@ def _make_module_getattr(
             not (current_name := find_current_name(legacy_name))
             or (value := _import_object(current_name)) is None
         ):
-            raise AttributeError(f"module {module!r} has no attribute {name!r}", name=name)
+            raise AttributeError(f"module {module_name!r} has no attribute {name!r}", name=name)
         if not name.startswith("__"):
-            changed = legacy_name if legacy_name in NAMES else module
+            changed = legacy_name if legacy_name in NAMES else module_name
             _warn_renamed(changed, find_current_name(changed))
         return value
 
@@ -240,40 +242,44 @@ def _bind_as_method(function: Callable[..., Any], instance: Any) -> Callable[...
     return call
 
 
-def _accept_legacy_pickles(kind: Any, names: Mapping[str, str]) -> None:
+def _accept_legacy_pickles(cls: Any, renamed_fields: Mapping[str, str]) -> None:
     """Let a class load pickles that hold its fields under their old names.
 
     Args:
-        kind: A class without a `__setstate__` of its own.
-        names: Maps each legacy field to the current one.
+        cls: A class without a `__setstate__` of its own.
+        renamed_fields: Maps each legacy field to the current one.
     """
 
     def set_state(instance: Any, state: dict[str, Any]) -> None:
-        vars(instance).update({names.get(key, key): value for key, value in state.items()})
+        vars(instance).update({renamed_fields.get(key, key): value for key, value in state.items()})
 
-    kind.__setstate__ = set_state
+    cls.__setstate__ = set_state
 
 
-def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) -> None:
+def _accept_legacy_arguments(
+    cls: type, method_name: str, renamed_keywords: Mapping[str, str]
+) -> None:
     """Patch a method in place to accept the old names of renamed keywords, with a warning.
 
     Args:
-        kind: The class that defines the method.
-        method: The method's name.
-        names: Maps each legacy keyword to the current one.
+        cls: The class that defines the method.
+        method_name: The method's name.
+        renamed_keywords: Maps each legacy keyword to the current one.
     """
-    raw = vars(kind)[method]
+    raw = vars(cls)[method_name]
     function = getattr(raw, "__func__", raw)
 
     @wraps(function)
     def call(*args: Any, **named: Any) -> Any:
-        for legacy_name in names.keys() & named.keys():
-            _warn_renamed(f"{function.__qualname__}({legacy_name}=)", f"{names[legacy_name]}=")
-            named[names[legacy_name]] = named.pop(legacy_name)
+        for legacy_name in renamed_keywords.keys() & named.keys():
+            _warn_renamed(
+                f"{function.__qualname__}({legacy_name}=)", f"{renamed_keywords[legacy_name]}="
+            )
+            named[renamed_keywords[legacy_name]] = named.pop(legacy_name)
         return function(*args, **named)
 
     # A classmethod or a staticmethod wraps its function.
-    setattr(kind, method, call if function is raw else type(raw)(call))
+    setattr(cls, method_name, call if function is raw else type(raw)(call))
 
 
 def _warn_renamed(

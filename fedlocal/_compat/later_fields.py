@@ -149,29 +149,29 @@ class _ProtectedMember:
 
 
 @cache
-def _find_repurposed_names(later: LaterFields, kind: type) -> frozenset[str]:
-    """Return the names of newer base-class fields that the subclass `kind` uses for itself.
+def _find_repurposed_names(later: LaterFields, subclass: type) -> frozenset[str]:
+    """Return the names of newer base-class fields that the subclass `subclass` uses for itself.
 
     The candidates are the fields that `later.base` gained after its first release. A name counts if
     the subclass replaces the base's computation, declares the name again, and either reads the
     attribute or defines it as a method or property.
     """
-    subclasses = _list_derived_classes(later.base, kind)
+    subclasses = _list_derived_classes(later.base, subclass)
     return frozenset(
         name
-        for name in _find_redeclared_names(later, kind)
+        for name in _find_redeclared_names(later, subclass)
         if any(_reads_attribute(one, name) or _is_descriptor(one, name) for one in subclasses)
     )
 
 
-def _find_redeclared_names(later: LaterFields, kind: type) -> frozenset[str]:
-    """Return the names of newer base-class fields that the subclass `kind` declares again.
+def _find_redeclared_names(later: LaterFields, subclass: type) -> frozenset[str]:
+    """Return the names of newer base-class fields that the subclass `subclass` declares again.
 
     The candidates are the fields that `later.base` gained after its first release. A name counts
     only if it is defined or used by a class that replaces the base's computation, by overriding one
     of `later.methods`.
     """
-    subclasses = _list_derived_classes(later.base, kind)
+    subclasses = _list_derived_classes(later.base, subclass)
     overriders = [one for one in subclasses if vars(one).keys() & {*later.methods}]
     return frozenset(
         name
@@ -186,34 +186,34 @@ def _list_later_fields(base: type) -> list[str]:
     return [one.name for one in fields(base) if one.kw_only]
 
 
-def _list_derived_classes(base: type, kind: type) -> list[type]:
-    """Return the classes in the MRO of `kind` that are neither `base` nor its ancestors."""
-    return [one for one in kind.__mro__ if one not in base.__mro__]
+def _list_derived_classes(base: type, subclass: type) -> list[type]:
+    """Return the classes in the MRO of `subclass` that are neither `base` nor its ancestors."""
+    return [one for one in subclass.__mro__ if one not in base.__mro__]
 
 
-def _defines_name(kind: type, name: str) -> bool:
+def _defines_name(cls: type, name: str) -> bool:
     """Return whether the class body declares an attribute or field with this name."""
-    return name in vars(kind) or name in list_declared_fields(kind)
+    return name in vars(cls) or name in list_declared_fields(cls)
 
 
-def _is_descriptor(kind: type, name: str) -> bool:
+def _is_descriptor(cls: type, name: str) -> bool:
     """Return whether the class body defines `name` as a method, property or other descriptor."""
-    return hasattr(vars(kind).get(name), "__get__") and name not in list_declared_fields(kind)
+    return hasattr(vars(cls).get(name), "__get__") and name not in list_declared_fields(cls)
 
 
-def _has_method_using(kind: type, name: str) -> bool:
+def _has_method_using(cls: type, name: str) -> bool:
     """Return whether a non-dunder method of the class uses the attribute `name`."""
-    methods = (one for key, one in vars(kind).items() if isfunction(one) and key[:2] != "__")
+    methods = (one for key, one in vars(cls).items() if isfunction(one) and key[:2] != "__")
     return any(name in one.__code__.co_names for one in methods)
 
 
-def _reads_attribute(kind: type, name: str) -> bool:
-    """Return whether the code of the class `kind` may read the attribute `name`.
+def _reads_attribute(cls: type, name: str) -> bool:
+    """Return whether the code of the class `cls` may read the attribute `name`.
 
     This is a guess from bytecode. The name must occur, as an identifier or a string, in a method or
     property of the class, or in a user's module-level function that one of them refers to.
     """
-    members = (one for key, one in vars(kind).items() if key not in _GENERATED_METHODS)
+    members = (one for key, one in vars(cls).items() if key not in _GENERATED_METHODS)
     functions = (unwrap(getattr(one, "fget", getattr(one, "func", one))) for one in members)
     for method in filter(isfunction, functions):
         words = {*_list_names_and_strings(method.__code__)}

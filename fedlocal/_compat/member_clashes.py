@@ -75,12 +75,12 @@ def view_as_base(component: T) -> T:
 
 
 @cache
-def find_later_members(kind: type) -> frozenset[str]:
-    """Return the public names that the fedlocal base classes of `kind` gained in later releases.
+def find_later_members(subclass: type) -> frozenset[str]:
+    """Return the public names that the fedlocal base classes of `subclass` gained in later releases.
 
     A user's subclass that was written for the first release may use these names by accident.
     """
-    bases = _list_released_bases(kind)
+    bases = _list_released_bases(subclass)
     known = {
         name
         for base in bases
@@ -90,17 +90,17 @@ def find_later_members(kind: type) -> frozenset[str]:
 
 
 @cache
-def resolve_member(kind: type, name: str) -> Any:
-    """Return the definition of the member `name` that fedlocal uses for the subclass `kind`.
+def resolve_member(subclass: type, name: str) -> Any:
+    """Return the definition of the member `name` that fedlocal uses for the subclass `subclass`.
 
     It is the first real override along the MRO, or else the fedlocal base class's definition. A
     user's dataclass field, or a member of another signature or type, is skipped as an accidental
     name clash.
     """
-    base_member = _get_base_member(kind, name)
+    base_member = _get_base_member(subclass, name)
     return next(
         vars(base)[name]
-        for base in kind.__mro__
+        for base in subclass.__mro__
         if name in vars(base)
         and not _is_field(base, name)
         and is_override(vars(base)[name], base_member)
@@ -121,9 +121,9 @@ def list_name_clash_warnings(component: Any) -> Iterator[str]:
         user_member = getattr_static(kind, name)
         base_member = _get_base_member(kind, name)
         if isfunction(base_member):
-            if is_override(user_member, base_member, by_name=False) and not is_override(
-                user_member, base_member
-            ):
+            if is_override(
+                user_member, base_member, match_parameter_name=False
+            ) and not is_override(user_member, base_member):
                 call = ", ".join([*signature(base_member).parameters][1:])
                 yield (
                     f"{kind.__name__}: {name} is treated as a helper of this class, not as an"
@@ -136,7 +136,7 @@ def list_name_clash_warnings(component: Any) -> Iterator[str]:
             )
 
 
-def is_override(definition: Any, base_member: Any, by_name: bool = True) -> bool:
+def is_override(definition: Any, base_member: Any, match_parameter_name: bool = True) -> bool:
     """Return whether a definition overrides the base class's member, or only shares its name.
 
     A method is an override if it accepts the same call. Any other member is an override if it is a
@@ -145,10 +145,12 @@ def is_override(definition: Any, base_member: Any, by_name: bool = True) -> bool
     Args:
         definition: The subclass's definition.
         base_member: The base class's definition.
-        by_name: Whether a method must have the name of an argument in common, too.
+        match_parameter_name: Whether a method must have the name of an argument in common, too.
     """
     if isfunction(base_member):
-        return _accepts_arguments(definition, [*signature(base_member).parameters][1:], by_name)
+        return _accepts_arguments(
+            definition, [*signature(base_member).parameters][1:], match_parameter_name
+        )
     if hasattr(definition, "__get__"):
         return not callable(definition)
     base_type = (
@@ -163,13 +165,15 @@ def is_override(definition: Any, base_member: Any, by_name: bool = True) -> bool
         return True
 
 
-def _accepts_arguments(definition: Any, base_names: list[str], by_name: bool) -> bool:
+def _accepts_arguments(
+    definition: Any, base_parameters: list[str], match_parameter_name: bool
+) -> bool:
     """Return whether a subclass's method accepts the positional call of the base class's method.
 
     Args:
         definition: The subclass's definition, which may not be callable at all.
-        base_names: The parameter names of the base class's method, without `self`.
-        by_name: Whether the method must also take `*args`, or have at least one of these names at
+        base_parameters: The parameter names of the base class's method, without `self`.
+        match_parameter_name: Whether the method must also take `*args`, or have at least one of these names at
             the same position.
     """
     if not callable(definition):
@@ -178,91 +182,95 @@ def _accepts_arguments(definition: Any, base_names: list[str], by_name: bool) ->
         bound_signature = signature(
             definition.__get__(()) if hasattr(definition, "__get__") else definition
         )
-        bound_signature.bind(*base_names)
+        bound_signature.bind(*base_parameters)
     except (TypeError, ValueError):
         return False
     parameters = [*bound_signature.parameters.values()]
     shares_name = any(
-        one.name.strip("_") == name for one, name in zip(parameters, base_names, strict=False)
+        one.name.strip("_") == name for one, name in zip(parameters, base_parameters, strict=False)
     )
-    return shares_name or not by_name or any(one.kind is one.VAR_POSITIONAL for one in parameters)
+    return (
+        shares_name
+        or not match_parameter_name
+        or any(one.kind is one.VAR_POSITIONAL for one in parameters)
+    )
 
 
-def has_direct_override(kind: type, name: str, base_member: Any, by_name: bool = True) -> bool:
-    """Return whether the body of the class `kind` overrides the base class's member `name`.
+def has_direct_override(
+    subclass: type, name: str, base_member: Any, match_parameter_name: bool = True
+) -> bool:
+    """Return whether the body of the class `subclass` overrides the base class's member `name`.
 
     An inherited definition, a dataclass field, and a member of another signature or type do not
     count.
 
     Args:
-        kind: The subclass.
+        subclass: The subclass.
         name: The member's name.
         base_member: The base class's definition.
-        by_name: Whether a method must also share a parameter name with the base class's method.
+        match_parameter_name: Whether a method must also share a parameter name with the base class's method.
     """
-    namespace = vars(kind)
-    is_member = name in namespace and name not in list_declared_fields(kind)
-    return is_member and is_override(namespace[name], base_member, by_name)
+    namespace = vars(subclass)
+    is_member = name in namespace and name not in list_declared_fields(subclass)
+    return is_member and is_override(namespace[name], base_member, match_parameter_name)
 
 
-def allow_clashing_fields(kind: type) -> None:
+def allow_clashing_fields(cls: type) -> None:
     """Patch a new subclass so that its dataclass fields may be named like base-class members.
 
     This concerns members that a fedlocal base class gained or renamed after its first release,
     whose names a user's class may already have. Without the patch, a field without a default would
     take the member as its default, and a property would refuse the field's value.
     """
-    for name in find_later_members(kind) & vars(kind).keys():
-        if isinstance(member := vars(kind)[name], property):
-            setattr(kind, name, replaceable_property(member.fget))
-    reserved_names = find_later_members(kind).union(
-        *map(_get_renamed_members, _list_released_bases(kind))
+    for name in find_later_members(cls) & vars(cls).keys():
+        if isinstance(member := vars(cls)[name], property):
+            setattr(cls, name, replaceable_property(member.fget))
+    reserved_names = find_later_members(cls).union(
+        *map(_get_renamed_members, _list_released_bases(cls))
     )
-    for name in reserved_names.intersection(list_declared_fields(kind)) - vars(kind).keys():
-        setattr(kind, name, field())
+    for name in reserved_names.intersection(list_declared_fields(cls)) - vars(cls).keys():
+        setattr(cls, name, field())
 
 
 @cache
-def _is_clash_free(kind: type) -> bool:
-    """Return whether instances of `kind` cannot hide a base-class member by accident.
+def _is_clash_free(cls: type) -> bool:
+    """Return whether instances of `cls` cannot hide a base-class member by accident.
 
     Only members that its fedlocal base classes gained after their first release matter. The result
     is False if a field or helper has such a name, or a custom `__init__` might set one.
     """
-    members = {name: getattr_static(kind, name) for name in find_later_members(kind)}
+    members = {name: getattr_static(cls, name) for name in find_later_members(cls)}
     has_clash = any(
-        _is_field(kind, name) or one is not resolve_member(kind, name)
+        _is_field(cls, name) or one is not resolve_member(cls, name)
         for name, one in members.items()
     )
     # A custom `__init__` may set any attribute.
-    return not has_clash and signature(kind).parameters.keys() == {
-        each.name for each in fields(kind)
-    }
+    return not has_clash and signature(cls).parameters.keys() == {each.name for each in fields(cls)}
 
 
-def _get_base_member(kind: type, name: str) -> Any:
+def _get_base_member(cls: type, name: str) -> Any:
     """Return a member as defined by the most distant fedlocal base class that has it."""
     return next(
-        vars(base)[name] for base in reversed(_list_released_bases(kind)) if name in vars(base)
+        vars(base)[name] for base in reversed(_list_released_bases(cls)) if name in vars(base)
     )
 
 
-def _is_field(kind: type, name: str) -> bool:
-    """Return whether `kind` is a dataclass with a field of this name, declared or inherited."""
-    return is_dataclass(kind) and any(each.name == name for each in fields(kind))
+def _is_field(cls: type, name: str) -> bool:
+    """Return whether `cls` is a dataclass with a field of this name, declared or inherited."""
+    return is_dataclass(cls) and any(each.name == name for each in fields(cls))
 
 
-def _list_released_bases(kind: type) -> list[type]:
-    """Return the classes in the MRO of `kind` that fedlocal has released for subclassing.
+def _list_released_bases(cls: type) -> list[type]:
+    """Return the classes in the MRO of `cls` that fedlocal has released for subclassing.
 
     These are the keys of `FIRST_MEMBERS`, the table of each class's members at its first release.
     """
-    return [base for base in kind.__mro__ if _get_qualified_name(base) in FIRST_MEMBERS]
+    return [base for base in cls.__mro__ if _get_qualified_name(base) in FIRST_MEMBERS]
 
 
-def _list_original_members(kind: type) -> list[str]:
+def _list_original_members(cls: type) -> list[str]:
     """Return the member names that a base class had in its first release."""
-    return FIRST_MEMBERS[_get_qualified_name(kind)].split()
+    return FIRST_MEMBERS[_get_qualified_name(cls)].split()
 
 
 def _get_renamed_members(kind: type) -> Mapping[str, str]:
@@ -270,6 +278,6 @@ def _get_renamed_members(kind: type) -> Mapping[str, str]:
     return MEMBERS.get(_get_qualified_name(kind), {})
 
 
-def _get_qualified_name(kind: type) -> str:
+def _get_qualified_name(cls: type) -> str:
     """Return the fully qualified name of a class."""
-    return f"{kind.__module__}.{kind.__qualname__}"
+    return f"{cls.__module__}.{cls.__qualname__}"

@@ -32,27 +32,27 @@ def map_nested(function: Callable[[Any], Any], root: Any) -> Any:
     return visit(root)
 
 
-def map_children(function: Callable[[Any], Any], owner: Any) -> Any:
-    """Return a copy of `owner` with `function` applied to its direct items or attributes.
+def map_children(function: Callable[[Any], Any], parent: Any) -> Any:
+    """Return a copy of `parent` with `function` applied to its direct items or attributes.
 
-    Lists, tuples and dicts have their items mapped, and other objects their attributes. `owner`
+    Lists, tuples and dicts have their items mapped, and other objects their attributes. `parent`
     itself is returned if nothing changes, or if it is a class or another object of torch, NumPy,
     pandas, SciPy or the standard library.
     """
-    if isinstance(owner, list | tuple):
-        children = dict(enumerate(owner))
-    elif isinstance(owner, dict):
-        children = owner
-    elif type(owner).__module__.partition(".")[0] in _OPAQUE_PACKAGES or isinstance(owner, type):
-        return owner
+    if isinstance(parent, list | tuple):
+        children = dict(enumerate(parent))
+    elif isinstance(parent, dict):
+        children = parent
+    elif type(parent).__module__.partition(".")[0] in _OPAQUE_PACKAGES or isinstance(parent, type):
+        return parent
     else:
-        children = getattr(owner, "__dict__", {})
+        children = getattr(parent, "__dict__", {})
     mapped = {key: function(child) for key, child in children.items()}
     if all(mapped[key] is child for key, child in children.items()):
-        return owner
-    if isinstance(owner, list | tuple):
+        return parent
+    if isinstance(parent, list | tuple):
         # A named tuple takes an iterable only through `_make`.
-        return getattr(owner, "_make", type(owner))(mapped.values())
-    changed = copy(owner)
+        return getattr(parent, "_make", type(parent))(mapped.values())
+    changed = copy(parent)
     dict.update(changed if isinstance(changed, dict) else vars(changed), mapped)
     return changed

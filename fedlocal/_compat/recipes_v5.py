@@ -57,23 +57,23 @@ CHANGED_SETTINGS = {
 }
 
 
-def restore_recipes(texts: Mapping[str, str]) -> dict[str, str]:
+def restore_recipes(yaml_by_path: Mapping[str, str]) -> dict[str, str]:
     """Rebuild the 0.5 versions of the experiment configs `flamby_heart` and `stich_speedup`.
 
     Sweeps of release 0.5 need these files, which have changed by more than a setting's value.
 
     Args:
-        texts: The YAML text of the current config files, by their paths in conf/.
+        yaml_by_path: The YAML text of the current config files, by their paths in conf/.
 
     Returns:
         The YAML text of the two rebuilt files, by their paths in conf/.
     """
-    flamby = yaml.safe_load(texts["experiment/flamby_heart.yaml"])
+    flamby = yaml.safe_load(yaml_by_path["experiment/flamby_heart.yaml"])
     del flamby["per_strategy"]["fedadagrad"]
     del flamby["published"]["sources"][0]["results"]["strategy=fedadagrad"]
     flamby["hydra"]["sweeper"]["params"]["strategy"] = "fedavg,fedprox,scaffold,fedadam,fedyogi"
     body = yaml.safe_dump(flamby, sort_keys=False)
     return {
         "experiment/flamby_heart.yaml": f"# @package _global_\n{body}",
-        "experiment/stich_speedup.yaml": texts["experiment/legacy/stich_speedup.yaml"],
+        "experiment/stich_speedup.yaml": yaml_by_path["experiment/legacy/stich_speedup.yaml"],
     }

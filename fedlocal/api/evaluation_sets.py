@@ -41,33 +41,36 @@ class EvaluationSets(NamedTuple):
 
 
 def place_evaluation_sets(
-    data: RunData, root: Any, built: BuiltObjective, seed: int
+    data: RunData, server_examples: Any, built_objective: BuiltObjective, seed: int
 ) -> EvaluationSets:
     """Return the evaluation sets on the run's device, after checking the model on each.
 
     Args:
         data: The datasets of a `Strategy` run.
-        root: The examples that the server trains on (FLTrust's root dataset), or the number of them
+        server_examples: The examples that the server trains on (FLTrust's root dataset), or the number of them
             to take from the validation set; None if the server does not train.
-        built: The model, the loss and the training examples, already on the device.
+        built_objective: The model, the loss and the training examples, already on the device.
         seed: Seed for drawing the server's examples from the validation set.
     """
     clients = data.clients
     held_out = data.client_test
-    if built.objective.task is not None:
+    if built_objective.objective.task is not None:
         sets = {
-            name: Examples(one.x, one.y) for name, one in place_sources(data, built.shared).items()
+            name: Examples(one.x, one.y)
+            for name, one in place_sources(data, built_objective.shared).items()
         }
         client_test = held_out and HeldOut(*sets.get("client_test", sets["clients"]), held_out.rows)
         return EvaluationSets(sets.get("test"), sets.get("validation"), client_test, root=None)
-    client_test = None if held_out is None else _place_client_test(held_out, clients, built)
-    validation = _place_set(data.validation, clients, built, "validation")
-    if isinstance(root, int):
-        root, validation = split_root_dataset(root, validation, seed)
+    client_test = (
+        None if held_out is None else _place_client_test(held_out, clients, built_objective)
+    )
+    validation = _place_set(data.validation, clients, built_objective, "validation")
+    if isinstance(server_examples, int):
+        server_examples, validation = split_root_dataset(server_examples, validation, seed)
     else:
-        root = _place_set(root, clients, built, "root")
-    test = _place_set(data.test, clients, built, "test")
-    return EvaluationSets(test, validation, client_test, root)
+        server_examples = _place_set(server_examples, clients, built_objective, "root")
+    test = _place_set(data.test, clients, built_objective, "test")
+    return EvaluationSets(test, validation, client_test, server_examples)
 
 
 def place_sources(
@@ -105,39 +108,43 @@ def place_sources(
     return sources
 
 
-def _place_client_test(held_out: HeldOut, clients: Clients, built: BuiltObjective) -> HeldOut:
+def _place_client_test(
+    held_out: HeldOut, clients: Clients, built_objective: BuiltObjective
+) -> HeldOut:
     """Move the per-client test sets to the run's device, and check that they fit the model.
 
-    `built` has the model and the training examples on that device. Test examples that are on other
+    `built_objective` has the model and the training examples on that device. Test examples that are on other
     machines are not checked.
     """
-    objective = built.objective
+    objective = built_objective.objective
     if held_out.x is clients.x and clients.here is not None:
         # The examples are on other machines.
         return held_out._replace(x=objective.x, y=objective.y)
     x, y = convert_like_training_data(
         held_out.x, held_out.y, objective.x, objective.y, "client_test"
     )
-    check_test_set(built, x, y, "client_test")
+    check_test_set(built_objective, x, y, "client_test")
     return held_out._replace(x=x, y=y)
 
 
-def _place_set(dataset: Any, clients: Clients, built: BuiltObjective, name: str) -> Examples | None:
+def _place_set(
+    dataset: Any, clients: Clients, built_objective: BuiltObjective, name: str
+) -> Examples | None:
     """Move an evaluation set to the run's device, and check that it fits the model.
 
     Args:
         dataset: The examples; for None, None is returned.
         clients: The training data, whose image format the set must follow.
-        built: The model, the loss and the training examples, already on the device.
+        built_objective: The model, the loss and the training examples, already on the device.
         name: The set's name in error messages, such as "test".
     """
     if dataset is None:
         return None
-    x = built.objective.x
-    y = built.objective.y
+    x = built_objective.objective.x
+    y = built_objective.objective.y
     check_single_test_set(dataset, x, name)
     inputs, targets = convert_like_training_data(
         *convert_examples(dataset, name, clients.pixels), x, y, name
     )
-    check_test_set(built, inputs, targets, name)
+    check_test_set(built_objective, inputs, targets, name)
     return Examples(inputs, targets)

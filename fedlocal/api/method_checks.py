@@ -125,9 +125,9 @@ def _check_signature(method: Method, hook: str) -> None:
         ) from None
 
 
-def _list_dataclass_fields(kind: type) -> list[str]:
+def _list_dataclass_fields(cls: type) -> list[str]:
     """Return a class's dataclass field names; empty unless the class itself is a dataclass."""
-    return [*vars(kind).get("__dataclass_fields__", ())]
+    return [*vars(cls).get("__dataclass_fields__", ())]
 
 
 def _list_unsupported_settings(

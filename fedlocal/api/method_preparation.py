@@ -96,7 +96,7 @@ def prepare_method(
     warn_of_ignored_hooks(first_model, problem.forward, method)
 
     poisons_data = isinstance(environment.attack, DataAttack)
-    data = open_data(problem, algorithm, observation, needs_pairs=poisons_data)
+    data = open_data(problem, algorithm, observation, needs_xy_tensors=poisons_data)
     check_batch_compatibility(problem, algorithm, environment, data)
     clients = data.clients
     evaluate = data.evaluate
@@ -147,7 +147,7 @@ def prepare_method(
             dense=_resolve_dense_targets(augment, source, loss),
         ),
         train=_select_train_loss_examples(
-            clients, attack=protocol.attack, source=source, evaluate=evaluate, seed=seed
+            clients, attack=protocol.attack, train_set=source, evaluate=evaluate, seed=seed
         ),
         test=sets.get("test"),
         validation=sets.get("validation"),
@@ -202,18 +202,18 @@ def _check_accumulation(sim: MethodSimulation) -> None:
     run_check(ACCUMULATION_CHECK, try_examples, size, least=2)
 
 
-def _place_public_inputs(public: Any, like: Tensor, source: Source) -> Any:
+def _place_public_inputs(public: Any, like: Tensor, train_set: Source) -> Any:
     """Move the unlabeled inputs that the server and all clients share to the run's device.
 
     Args:
         public: The inputs. Anything but a tensor or a NumPy array is returned unchanged.
         like: A tensor with the device and the floating-point dtype to use.
-        source: The training set, whose image normalization is applied to the inputs too.
+        train_set: The training set, whose image normalization is applied to the inputs too.
     """
     if not isinstance(public, Tensor | np.ndarray):
         return public
     inputs = place_like(as_tensor(load_inputs(public), "public"), like, "public")
-    return inputs if source.scale is None else source.scale.normalize(inputs)
+    return inputs if train_set.scale is None else train_set.scale.normalize(inputs)
 
 
 def _create_model(
@@ -255,10 +255,10 @@ def _check_model_factory(function: Callable[..., Any]) -> None:
         ) from None
 
 
-def _resolve_dense_targets(augment: Augment, source: Source, loss: Any) -> DenseTargets | None:
+def _resolve_dense_targets(augment: Augment, train_set: Source, loss: Any) -> DenseTargets | None:
     """Detect per-pixel targets, such as masks, that augmentation must move with their images.
 
-    `source` is the training set, and `loss` may name a target value for pixels outside the image.
+    `train_set` is the training set, and `loss` may name a target value for pixels outside the image.
 
     Returns:
         The properties of these targets; None if the augmentation leaves the targets unchanged.
@@ -268,7 +268,7 @@ def _resolve_dense_targets(augment: Augment, source: Source, loss: Any) -> Dense
     """
     if augment == NoAugment():
         return None
-    sample = source.read(select_batch_rows(source, 2))
+    sample = train_set.read(select_batch_rows(train_set, 2))
     is_pair = isinstance(sample, tuple | list) and len(sample) == 2
     if not (is_pair and all(isinstance(part, Tensor) for part in sample)):
         raise ValueError(
@@ -277,22 +277,22 @@ def _resolve_dense_targets(augment: Augment, source: Source, loss: Any) -> Dense
         )
     images, batch_targets = sample
     augment.check(images)
-    targets = batch_targets if isinstance(source.x, CollatedInputs) else source.y
+    targets = batch_targets if isinstance(train_set.x, CollatedInputs) else train_set.y
     return detect_dense_targets(augment, images.shape[1:], targets, loss)
 
 
 def _select_train_loss_examples(
-    clients: Clients, attack: Attack | None, source: Source, evaluate: Evaluate, seed: int
+    clients: Clients, attack: Attack | None, train_set: Source, evaluate: Evaluate, seed: int
 ) -> ExampleSet | None:
     """Return the examples for measuring the training loss; None if clients are remote.
 
-    They are chosen from the training set `source`, among the examples of the clients that do not
+    They are chosen from the training set `train_set`, among the examples of the clients that do not
     take part in `attack`. `evaluate` may limit their number.
     """
     if clients.here is not None:
         return None
     rows = find_honest_rows(clients, attack).astype(np.int64)
-    return ExampleSet(source, select_train_rows(evaluate, rows, seed))
+    return ExampleSet(train_set, select_train_rows(evaluate, rows, seed))
 
 
 def _resolve_monitored_metrics(
@@ -314,13 +314,13 @@ def _resolve_monitored_metrics(
     return replace(sim, goal=goal, keep_best=best)
 
 
-def _resolve_mode(sim: MethodSimulation, key: str, column: str, mode: Mode) -> Mode:
+def _resolve_mode(sim: MethodSimulation, config_key: str, metric_name: str, mode: Mode) -> Mode:
     """Return whether larger ("max") or smaller ("min") values of a monitored metric are better.
 
     Args:
         sim: The run.
-        key: The setting that names the metric, such as "goal.metric", for error messages.
-        column: The metric's name in the run's history, such as "test_loss".
+        config_key: The setting that names the metric, such as "goal.metric", for error messages.
+        metric_name: The metric's name in the run's history, such as "test_loss".
         mode: The user's choice; "auto" infers the direction from the metric.
     """
-    return choose_mode(key, column, mode, find_direction(sim, column))
+    return choose_mode(config_key, metric_name, mode, find_direction(sim, metric_name))

@@ -30,9 +30,9 @@ from fedlocal.utils.run_warnings import warn
 
 
 def apply_optimizer_and_uplink(
-    algorithm: Algorithm, inner: InnerOptimiser | None, uplink: Compressor | None
+    algorithm: Algorithm, client_optimizer: InnerOptimiser | None, uplink: Compressor | None
 ) -> Algorithm:
-    """Return the algorithm with the client optimizer `inner` and the compressor `uplink` applied.
+    """Return the algorithm with the client optimizer `client_optimizer` and the compressor `uplink` applied.
 
     A `Strategy` has these components replaced, and a user's `Method` gets them through
     `algorithm.protocol`; None keeps the default. If a `Method` keeps the default `aggregate` hook,
@@ -43,21 +43,23 @@ def apply_optimizer_and_uplink(
     """
     check_types(uplink=(uplink, Compressor))
     strategy = algorithm.strategy
-    optimizer = cast(Any, inner)
-    if inner is not None and (type(inner) not in OPTIMIZERS or optimizer.buffers == "average"):
+    optimizer = cast(Any, client_optimizer)
+    if client_optimizer is not None and (
+        type(client_optimizer) not in OPTIMIZERS or optimizer.buffers == "average"
+    ):
         raise ValueError(
             f"inner must be SGD, Momentum, Adam or AdamW of fedlocal.slots.inner, without averaged"
-            f" buffers, got {inner!r:.80}; create another optimizer in a Method's train"
+            f" buffers, got {client_optimizer!r:.80}; create another optimizer in a Method's train"
         )
     if isinstance(strategy, Strategy):
-        if inner is None and uplink is None:
+        if client_optimizer is None and uplink is None:
             return algorithm
         return replace(algorithm, strategy=_replace_components(strategy, optimizer, uplink))
     protocol = RunProtocol(uplink=uplink or Identity())
     if type(mean := algorithm.mixing) is WeightedMean and not overrides_hook(strategy, "aggregate"):
         protocol = replace(protocol, weights=mean.weights)
         algorithm = replace(algorithm, mixing=None)
-    if inner is not None:
+    if client_optimizer is not None:
         _warn_of_lr_conflict(strategy.lr, optimizer.lr)
         lr_schedule = optimizer.lr if isinstance(optimizer.lr, Rate) else None
         strategy = copy(strategy)
@@ -147,10 +149,12 @@ def _compose_fedavg(protocol: RunProtocol) -> Strategy:
     )
 
 
-def _replace_components(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strategy:
-    """Return the strategy with the client optimizer `inner` and the update compressor `uplink`.
+def _replace_components(
+    strategy: Strategy, client_optimizer: Any, uplink: Compressor | None
+) -> Strategy:
+    """Return the strategy with the client optimizer `client_optimizer` and the update compressor `uplink`.
 
-    None keeps the strategy's component. Warns if `inner` overrides a learning rate, momentum or
+    None keeps the strategy's component. Warns if `client_optimizer` overrides a learning rate, momentum or
     weight decay that the strategy was given.
 
     Raises:
@@ -161,7 +165,7 @@ def _replace_components(strategy: Strategy, inner: Any, uplink: Compressor | Non
         raise ValueError(
             f"uplink would replace {strategy.uplink}; give it to the method's function"
         )
-    if inner is not None:
+    if client_optimizer is not None:
         is_plain = type(optimizer) in OPTIMIZERS and type(strategy.mixing) is WeightedMean
         has_dependents = (
             strategy.companion or strategy.reads_all_data or decay_of(strategy.correction)
@@ -171,11 +175,11 @@ def _replace_components(strategy: Strategy, inner: Any, uplink: Compressor | Non
                 "inner would replace an optimizer on which other parts of this method depend; give"
                 " lr, momentum and weight_decay to the method's function"
             )
-        _warn_of_lr_conflict(optimizer.lr, inner.lr)
+        _warn_of_lr_conflict(optimizer.lr, client_optimizer.lr)
         for name in ("momentum", "weight_decay"):
-            if getattr(optimizer, name, 0) not in (0, getattr(inner, name, 0)):
+            if getattr(optimizer, name, 0) not in (0, getattr(client_optimizer, name, 0)):
                 warn(f"inner replaces the method's {name}={getattr(optimizer, name)}", stacklevel=4)
-        optimizer = replace(inner, buffers=optimizer.buffers)
+        optimizer = replace(client_optimizer, buffers=optimizer.buffers)
     return replace(strategy, inner=optimizer, uplink=uplink or strategy.uplink)
 
 

@@ -308,10 +308,10 @@ def simulate(
         return run_to_result(
             sim,
             callbacks=user_callbacks,
-            schedule=checkpoint,
-            resume=resume,
+            checkpoint_schedule=checkpoint,
+            run_folder=resume,
             progress_bar=progress,
-            network=network,
+            model_description=network,
         )
 
 

@@ -78,11 +78,11 @@ class RunData(NamedTuple):
 
 
 def open_data(
-    problem: Problem, algorithm: Algorithm, observation: Observation, needs_pairs: bool = False
+    problem: Problem, algorithm: Algorithm, observation: Observation, needs_xy_tensors: bool = False
 ) -> RunData:
     """Open the run's datasets, hold out client test sets, and resolve the batch sizes.
 
-    With `needs_pairs`, datasets are opened as (x, y) tensors where possible, even if the hooks of a
+    With `needs_xy_tensors`, datasets are opened as (x, y) tensors where possible, even if the hooks of a
     user's `Method` would read the batches. Data-poisoning attacks require this.
 
     Raises:
@@ -90,7 +90,7 @@ def open_data(
     """
     is_partitioned = isinstance(problem.clients, Clients)
     opened = dict[str, JoinedDatasets]()
-    opener = _create_opener(problem, algorithm, needs_pairs)
+    opener = _create_opener(problem, algorithm, needs_xy_tensors)
     evaluate = observation.evaluate or Evaluate()
     with opener.cleanup:
         clients = _open_clients(problem.clients, opener, opened)
@@ -147,13 +147,13 @@ def open_data(
     )
 
 
-def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) -> DatasetOpener:
+def _create_opener(problem: Problem, algorithm: Algorithm, needs_xy_tensors: bool) -> DatasetOpener:
     """Return the `DatasetOpener` that loads or streams the run's datasets.
 
-    With `needs_pairs`, it produces (x, y) tensors where possible, even if the hooks of a user's
+    With `needs_xy_tensors`, it produces (x, y) tensors where possible, even if the hooks of a user's
     `Method` would read the batches.
     """
-    strategy = None if needs_pairs else algorithm.strategy
+    strategy = None if needs_xy_tensors else algorithm.strategy
     return DatasetOpener(
         stream=problem.stream,
         workers=problem.workers,
@@ -167,20 +167,20 @@ def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) ->
 
 
 def _open_clients(
-    client_data: Any, opener: DatasetOpener, opened: dict[str, JoinedDatasets]
+    client_data: Any, opener: DatasetOpener, opened_datasets: dict[str, JoinedDatasets]
 ) -> Clients:
     """Concatenate the clients' training datasets into one `Clients` object.
 
     Args:
         client_data: One dataset per client, or a `Clients` object, which is returned unchanged.
         opener: Loads or streams the datasets.
-        opened: Receives the concatenated datasets under the key "clients".
+        opened_datasets: Receives the concatenated datasets under the key "clients".
     """
     if isinstance(client_data, Clients):
         return client_data
     named = {f"client {k}": one for k, one in enumerate(list_client_datasets(client_data))}
-    opened["clients"] = opener.open_datasets(named)
-    x, y, sizes, *_ = opened["clients"]
+    opened_datasets["clients"] = opener.open_datasets(named)
+    x, y, sizes, *_ = opened_datasets["clients"]
     chunks = tuple((rows,) for rows in _list_consecutive_rows(sizes))
     metadata: Any = vars(client_data) if isinstance(client_data, PreparedClients) else {}
     counts = np.array(sizes, dtype=np.float64)
@@ -190,7 +190,10 @@ def _open_clients(
 
 
 def _open_client_tests(
-    client_test: Any, num_clients: int, opener: DatasetOpener, opened: dict[str, JoinedDatasets]
+    client_test: Any,
+    num_clients: int,
+    opener: DatasetOpener,
+    opened_datasets: dict[str, JoinedDatasets],
 ) -> HeldOut | None:
     """Concatenate the per-client test sets into one `HeldOut` object.
 
@@ -199,7 +202,7 @@ def _open_client_tests(
             `HeldOut`, it is returned unchanged.
         num_clients: Number of clients.
         opener: Loads or streams the datasets.
-        opened: Receives the concatenated datasets under the key "client_test".
+        opened_datasets: Receives the concatenated datasets under the key "client_test".
     """
     if client_test is None or isinstance(client_test, HeldOut):
         return client_test
@@ -207,7 +210,7 @@ def _open_client_tests(
     sizes = np.zeros(num_clients, dtype=np.int64)
     tested_ids = list_tested_clients(test_sets, num_clients)
     named = {f"client_test of client {k}": test_sets[k] for k in tested_ids}
-    joined = opened["client_test"] = opener.open_datasets(named, is_evaluated=True)
+    joined = opened_datasets["client_test"] = opener.open_datasets(named, is_evaluated=True)
     sizes[tested_ids] = joined.sizes
     return HeldOut(joined.x, joined.y, tuple(_list_consecutive_rows(sizes)))
 

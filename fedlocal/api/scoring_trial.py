@@ -190,14 +190,18 @@ class ScoringTrial:
         return [targets for _, targets in filter(None, pairs)]
 
 
-def _are_soft_labels(batches: list[Tensor]) -> bool:
+def _are_soft_labels(target_batches: list[Tensor]) -> bool:
     """Return whether all targets lie in [0, 1], and some are fractional."""
-    return all(map(is_in_unit_range, batches)) and not all(map(has_integer_values, batches))
+    return all(map(is_in_unit_range, target_batches)) and not all(
+        map(has_integer_values, target_batches)
+    )
 
 
-def _are_hard_labels(batches: list[Tensor]) -> bool:
+def _are_hard_labels(target_batches: list[Tensor]) -> bool:
     """Return whether all targets are integers, and some are nonzero."""
-    return all(map(has_integer_values, batches)) and any(targets.any() for targets in batches)
+    return all(map(has_integer_values, target_batches)) and any(
+        targets.any() for targets in target_batches
+    )
 
 
 def _select_spaced_rows(rows: IntArray | range, count: int) -> IntArray:

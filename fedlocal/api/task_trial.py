@@ -133,7 +133,9 @@ def infer_task_and_loss(
         # A model or a loss may refuse a batch that is smaller than the run's.
         with suppress(MemoryError):
             if limit < size and (
-                full_batch_result := retry_with_smaller_batches(run_trial, size, least=size)
+                full_batch_result := retry_with_smaller_batches(
+                    run_trial, size, min_batch_size=size
+                )
             ):
                 return full_batch_result
         raise
@@ -145,14 +147,14 @@ def infer_task_and_loss(
     return task, loss
 
 
-def _list_loader_sizes(sets: Mapping[str, Source]) -> list[int]:
+def _list_loader_sizes(datasets: Mapping[str, Source]) -> list[int]:
     """Return the batch size of every user DataLoader behind these datasets."""
-    streams = (one.x.stream for one in sets.values() if isinstance(one.x, StreamedInputs))
+    streams = (one.x.stream for one in datasets.values() if isinstance(one.x, StreamedInputs))
     return [one.options.batch_size for each in streams for one in each.examples.sets if one.options]
 
 
 def _run_task_trial(
-    trial: "_Trial",
+    dry_run: "_Trial",
     user_loss: Loss | None,
     data: RunData,
     observation: Observation,
@@ -161,7 +163,7 @@ def _run_task_trial(
     """Make one dry run of the model on sample batches, to choose and check the loss.
 
     Args:
-        trial: The copy of the model, the datasets and the batch size to try.
+        dry_run: The copy of the model, the datasets and the batch size to try.
         user_loss: The user's loss; None chooses a default.
         data: Says which clients are on this machine.
         observation: Gives the metrics, which are checked if `forward` returns only a loss.
@@ -171,30 +173,30 @@ def _run_task_trial(
         The `Task`, which calls the model on a batch, and the loss. None if the default call does
         not work, and the hooks of a user's `Method` may call the model in another way.
     """
-    if (train := trial.sample_outputs("clients")) is None:
+    if (train := dry_run.sample_outputs("clients")) is None:
         return None
     if train.output.dim() == 0:
         _check_scalar_forward(user_loss, observation)
-        trial.check_sets(train, take_scalar_loss)
-        task = replace(trial.task, logit_count=trial.logit_count)
+        dry_run.check_sets(train, take_scalar_loss)
+        task = replace(dry_run.task, logit_count=dry_run.logit_count)
         return replace(task, output=train.output, targets=train.targets), take_scalar_loss
     if user_loss is None and uses_legacy_loss:
         user_loss = _choose_binary_float_loss(train)
-    loss = trial.resolve_loss(user_loss, train)
+    loss = dry_run.resolve_loss(user_loss, train)
     # The examples of clients on other machines are placeholders.
     starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
     if are_all_remote(data.clients.here):
-        source = [*trial.sets.values()][-1]
+        source = [*dry_run.sets.values()][-1]
     else:
-        source = trial.sets["clients"]
-    task = probe_outputs(trial.task, trial.model, source, min(starts, default=0))
+        source = dry_run.sets["clients"]
+    task = probe_outputs(dry_run.task, dry_run.model, source, min(starts, default=0))
     task = replace(
         task,
         output=widen_to_float32(train.output[:1]).clone(),
         targets=train.targets,
         has_labels=train.has_labels,
-        check=trial.select_target_check(loss),
-        logit_count=trial.logit_count,
+        check=dry_run.select_target_check(loss),
+        logit_count=dry_run.logit_count,
     )
     return task, loss
 
@@ -328,20 +330,20 @@ class _Trial:
         return partial(check_targets_for_known_loss, loss) if is_checked else None
 
 
-def _choose_binary_float_loss(train: DatasetSample) -> Loss | None:
+def _choose_binary_float_loss(train_sample: DatasetSample) -> Loss | None:
     """Return the legacy default loss, the squared error, for float targets that are all 0 or 1.
 
     Programs for earlier releases rely on this default when a `fedlocal.Method` streams its
     examples. A warning advises the user to state the loss.
 
     Args:
-        train: The model's output on a training batch, and the training targets.
+        train_sample: The model's output on a training batch, and the training targets.
 
     Returns:
         The loss; None if the targets have other values, or another shape than the output.
     """
-    targets = train.targets
-    fits = targets.is_floating_point() and train.first.shape == train.output.shape
+    targets = train_sample.targets
+    fits = targets.is_floating_point() and train_sample.first.shape == train_sample.output.shape
     if not (fits and ((targets == 0) | (targets == 1)).all()):
         return None
     warn(

@@ -8,47 +8,49 @@ from fedlocal.rounds.state_scores import list_evaluation_columns, list_held_out_
 from fedlocal.utils.checks import did_you_mean
 
 
-def resolve_mode(sim: Simulation, key: str, column: str, mode: Mode) -> Mode:
+def resolve_mode(sim: Simulation, config_key: str, metric_name: str, mode: Mode) -> Mode:
     """Return whether larger ("max") or smaller ("min") values of a monitored metric are better.
 
     Args:
         sim: The run.
-        key: The setting that names the metric, such as "goal.metric", for error messages.
-        column: The metric's name in the run's history, such as "test_loss".
+        config_key: The setting that names the metric, such as "goal.metric", for error messages.
+        metric_name: The metric's name in the run's history, such as "test_loss".
         mode: The user's choice; "auto" infers the direction from the metric.
 
     Raises:
         ValueError: The run does not measure the metric, or its direction cannot be inferred.
     """
     columns = {**list_evaluation_columns(sim), LOCAL_LOSS: False}
-    if column not in columns and is_model_metric_column(sim, column):
-        return choose_mode(key, column, mode, sim.metrics.find_direction(column))
+    if metric_name not in columns and is_model_metric_column(sim, metric_name):
+        return choose_mode(config_key, metric_name, mode, sim.metrics.find_direction(metric_name))
     columns |= {
         f"{one}_{name}": None
         for one, _ in list_held_out_sets(sim)
         for name in sim.metrics.model_metrics
     }
     defined = [name for name in columns if not _is_undefined(sim, name)]
-    if column == TRAIN_OBJECTIVE and column not in columns:
+    if metric_name == TRAIN_OBJECTIVE and metric_name not in columns:
         raise ValueError(
-            f"{key}={column} is not a column of this run, which has no L2 term; use train_loss, or"
+            f"{config_key}={metric_name} is not a column of this run, which has no L2 term; use train_loss, or"
             " set model.l2"
         )
-    if column not in columns:
+    if metric_name not in columns:
         raise ValueError(
-            f"{key}={column} is not a column of this run{did_you_mean(column, columns)}; it has"
+            f"{config_key}={metric_name} is not a column of this run{did_you_mean(metric_name, columns)}; it has"
             f" {', '.join(defined)}"
         )
-    if column not in defined:
+    if metric_name not in defined:
         raise ValueError(
-            f"{key}={column} is not defined for this dataset; it has {', '.join(defined)}"
+            f"{config_key}={metric_name} is not defined for this dataset; it has {', '.join(defined)}"
         )
-    is_larger_better = infer_direction(column) if columns[column] is None else columns[column]
-    return choose_mode(key, column, mode, is_larger_better)
+    is_larger_better = (
+        infer_direction(metric_name) if columns[metric_name] is None else columns[metric_name]
+    )
+    return choose_mode(config_key, metric_name, mode, is_larger_better)
 
 
-def _is_undefined(sim: Simulation, column: str) -> bool:
-    """Return whether the metric named `column` can have no value in this run.
+def _is_undefined(sim: Simulation, metric_name: str) -> bool:
+    """Return whether the metric named `metric_name` can have no value in this run.
 
     This holds for an accuracy in a regression, and for a `test_*` metric without a test set.
     """
@@ -56,5 +58,5 @@ def _is_undefined(sim: Simulation, column: str) -> bool:
     is_regression = (
         objective.sample_targets.is_floating_point() and not objective.decision.has_classes
     )
-    lacks_classes = is_regression and "accuracy" in column
-    return lacks_classes or (column.startswith("test_") and sim.test is None)
+    lacks_classes = is_regression and "accuracy" in metric_name
+    return lacks_classes or (metric_name.startswith("test_") and sim.test is None)

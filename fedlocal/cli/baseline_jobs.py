@@ -37,7 +37,7 @@ _KEYS_BY_OPTIMIZER = {"muon": _MUON_KEYS, "adam": _ADAM_KEYS, "adamw": _ADAM_KEY
 
 
 def add_baselines(
-    jobs: Sequence[Job], sweep: DictConfig, compose: Composer
+    jobs: Sequence[Job], sweep_config: DictConfig, compose: Composer
 ) -> tuple[list[list[str]], list[str]]:
     """Add centralized (`pooled`) and `local_only` baseline jobs to a sweep.
 
@@ -45,19 +45,19 @@ def add_baselines(
 
     Args:
         jobs: Overrides of each job.
-        sweep: Configuration of the sweep.
+        sweep_config: Configuration of the sweep.
         compose: Returns the configuration for a job's overrides; None if they are invalid.
 
     Returns:
         The overrides of all jobs, and messages for the user on baselines that train differently.
     """
-    if _has_legacy_sgd_baselines(folder := Path(sweep.hydra.sweep.dir)):
+    if _has_legacy_sgd_baselines(folder := Path(sweep_config.hydra.sweep.dir)):
         line = (
             f"the baselines in {folder} use plain SGD whatever the clients' optimizer, as at the"
             " start of the sweep; in a new folder they use the clients' optimizer"
         )
         return append_baseline_jobs(jobs), [line]
-    matcher = _BaselineMatcher(sweep, compose)
+    matcher = _BaselineMatcher(sweep_config, compose)
     return append_baseline_jobs(jobs, matcher.build_overrides), [*matcher.messages]
 
 

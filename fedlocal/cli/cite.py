@@ -104,9 +104,9 @@ def _find_option_entries(name: str) -> list[str]:
     return entries
 
 
-def _find_target_entries(target: str) -> list[str]:
+def _find_target_entries(import_path: str) -> list[str]:
     """Return the BibTeX entries for the dotted path of a function or class."""
-    package, *subpackages, name = target.split(".")
+    package, *subpackages, name = import_path.split(".")
     folder = _locate_package(package)
     # In the folder of the target's module, or in one around it.
     folders = [folder.joinpath(*subpackages[:depth]) for depth in range(len(subpackages), -1, -1)]

@@ -52,11 +52,11 @@ def report_user_error(error: Exception) -> int:
     return 2
 
 
-def handle_job_failure(conf: Any, error: Exception) -> int:
+def handle_job_failure(hydra_config: Any, error: Exception) -> int:
     """Print why a job failed, and clean up if it never began; return the exit code.
 
     Args:
-        conf: Hydra's part of the job's configuration.
+        hydra_config: Hydra's part of the job's configuration.
         error: The exception that ended the job.
     """
     if get_rank():
@@ -66,34 +66,34 @@ def handle_job_failure(conf: Any, error: Exception) -> int:
     # A note of several lines is the traceback of another process.
     notes = [note for note in getattr(error, "__notes__", ()) if "\n" not in note]
     # Keep the sweep's folder: other jobs need it, and in a search it may be empty.
-    sweep = Path(conf.sweep.dir) if conf.mode == RunMode.MULTIRUN else None
+    sweep = Path(hydra_config.sweep.dir) if hydra_config.mode == RunMode.MULTIRUN else None
     if is_out_of_memory(error):
-        remove_unused_folder(Path(conf.runtime.output_dir), sweep)
+        remove_unused_folder(Path(hydra_config.runtime.output_dir), sweep)
         # Before the rounds nothing else is large.
         default_notes = ["the data, the model or the graph of the clients is too large"]
         reason = "; ".join(
             [f"not enough memory: {format_error_line(error)}", *(notes or default_notes)]
         )
     elif isinstance(error, ConfigError):
-        remove_unused_folder(Path(conf.runtime.output_dir), sweep)
+        remove_unused_folder(Path(hydra_config.runtime.output_dir), sweep)
         code = 2
         reason = format_error_line(error)
     elif isinstance(error, HookError):
         code = 2
         reason = format_error_line(error)
-        _write_error_file(Path(conf.runtime.output_dir), reason)
+        _write_error_file(Path(hydra_config.runtime.output_dir), reason)
     elif not isinstance(error, Diverged | RankError):
         print_traceback(error)
         reason = "; ".join([f"{type(error).__name__}: {format_error_line(error)}", *notes])
-        if conf.mode != RunMode.MULTIRUN:
-            _write_error_file(Path(conf.runtime.output_dir), reason)
+        if hydra_config.mode != RunMode.MULTIRUN:
+            _write_error_file(Path(hydra_config.runtime.output_dir), reason)
             return code
     if code == 1:
-        _write_error_file(Path(conf.runtime.output_dir), reason)
-    if conf.mode == RunMode.MULTIRUN:
-        folder = str(conf.sweep.subdir)
-        number = int(folder) if folder.isdecimal() else conf.job.num
-        record_failed_job(conf.sweep.dir, number, conf.overrides.task, code, reason)
+        _write_error_file(Path(hydra_config.runtime.output_dir), reason)
+    if hydra_config.mode == RunMode.MULTIRUN:
+        folder = str(hydra_config.sweep.subdir)
+        number = int(folder) if folder.isdecimal() else hydra_config.job.num
+        record_failed_job(hydra_config.sweep.dir, number, hydra_config.overrides.task, code, reason)
     else:
         print_notice(reason)
     return code
@@ -123,23 +123,23 @@ def _write_error_file(folder: Path, reason: str) -> None:
 
 
 def record_failed_job(
-    sweep: str, number: int, overrides: Sequence[str], code: int, reason: str
+    sweep_folder: str, job_number: int, overrides: Sequence[str], exit_code: int, reason: str
 ) -> None:
     """Print why a sweep job failed, and append the line to the sweep's failed.txt.
 
     Args:
-        sweep: Path of the sweep's folder.
-        number: The job's number.
+        sweep_folder: Path of the sweep's folder.
+        job_number: The job's number.
         overrides: The job's overrides, of which those that vary in the sweep are shown.
-        code: The job's exit code.
+        exit_code: The job's exit code.
         reason: The error message.
     """
-    varying = format_varying_settings(sweep, overrides)
-    line = escape_controls(f"job {number}{f' ({varying})' if varying else ''}: {reason}")
+    varying = format_varying_settings(sweep_folder, overrides)
+    line = escape_controls(f"job {job_number}{f' ({varying})' if varying else ''}: {reason}")
     print_notice(line)
-    (Path(sweep) / FAILED).touch(inherit_file_mode(Path(sweep) / SWEEP) or 0o666)
-    with (Path(sweep) / FAILED).open("a", encoding="utf-8") as file:
-        file.write(f"{code} in {line}\n")
+    (Path(sweep_folder) / FAILED).touch(inherit_file_mode(Path(sweep_folder) / SWEEP) or 0o666)
+    with (Path(sweep_folder) / FAILED).open("a", encoding="utf-8") as file:
+        file.write(f"{exit_code} in {line}\n")
 
 
 def should_keep_optuna_record(record: logging.LogRecord) -> bool:
@@ -151,18 +151,18 @@ def should_keep_optuna_record(record: logging.LogRecord) -> bool:
     return "Got 'None'" not in record.getMessage()
 
 
-def collect_exit_codes(sweep: Path) -> list[int]:
+def collect_exit_codes(sweep_folder: Path) -> list[int]:
     """Return the exit codes of the jobs that failed.txt in the sweep's folder lists.
 
     The file is deleted if all these jobs have a result anyway, which happens when they had finished
     before and only an attempt to extend them failed.
     """
-    file = sweep / FAILED
+    file = sweep_folder / FAILED
     if not file.exists():
         return []
     # For example "2 in job 1 (lr=-1): ...".
     lines = [line.split(maxsplit=4) for line in file.read_text(encoding="utf-8").splitlines()]
-    if all((sweep / job.rstrip(":") / SUMMARY).exists() for _, _, _, job, *_ in lines):
+    if all((sweep_folder / job.rstrip(":") / SUMMARY).exists() for _, _, _, job, *_ in lines):
         # These jobs had finished before, and only their extension failed.
         file.unlink()
     return [int(code) for code, *_ in lines]

@@ -66,7 +66,7 @@ def prepare_guarded_job(
     exit_codes: list[int],
     deferred_signals: list[int] | None = None,
     stacked: bool = False,
-    inherited: WarningLog = COMMAND_WARNINGS,
+    command_warnings: WarningLog = COMMAND_WARNINGS,
 ) -> Callable[[], float | None]:
     """Build a job, and return a function that runs it; errors are printed instead of raised.
 
@@ -79,10 +79,10 @@ def prepare_guarded_job(
         deferred_signals: List in which the caller collects interrupt signals, so that the job can
             stop after its round. With None, the job installs its own signal handlers.
         stacked: Whether the job trains in one batch with other jobs of its sweep.
-        inherited: Warnings that the command issued before the job, to store with the job's own.
+        command_warnings: Warnings that the command issued before the job, to store with the job's own.
     """
     conf = HydraConfig.get()
-    collected = WarningLog(inherited.messages | get_config_warnings(conf))
+    collected = WarningLog(command_warnings.messages | get_config_warnings(conf))
 
     def run_guarded(step: Callable[[], Any]) -> Any:
         try:
@@ -97,14 +97,14 @@ def prepare_guarded_job(
     return partial(run_guarded, run) if run else lambda: None
 
 
-def _store_build_warnings(folder: Path, collected: WarningLog) -> None:
+def _store_build_warnings(folder: Path, warning_log: WarningLog) -> None:
     """Write the collected warnings into the folder of a job that failed before its first round.
 
     Only rank 0 writes, and only if the folder was kept to hold the job's error file.
     """
     if not get_rank() and (folder / ERROR).exists() and not (folder / ORIGIN).exists():
         append_warnings(
-            folder, collected.messages, is_private=bool(inherit_file_mode(folder / ERROR))
+            folder, warning_log.messages, owner_only=bool(inherit_file_mode(folder / ERROR))
         )
 
 

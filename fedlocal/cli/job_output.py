@@ -27,12 +27,12 @@ from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import SUMMARY
 
 
-def print_setup(job: Job, description: dict[str, Any], sweep: str | None) -> None:
+def print_setup(job: Job, run_metadata: dict[str, Any], sweep_name: str | None) -> None:
     """Print notes on a job before its training starts.
 
-    One note counts the examples that several clients hold, if any. A single run (`sweep` is None)
+    One note counts the examples that several clients hold, if any. A single run (`sweep_name` is None)
     also describes its aggregation rule. On Flower it prints the run's banner too, from the name and
-    configuration in `description`.
+    configuration in `run_metadata`.
     """
     if job.num_redundant_examples and NOTICES.is_new(
         f"{job.num_shared_examples} {job.num_redundant_examples}"
@@ -50,21 +50,21 @@ def print_setup(job: Job, description: dict[str, Any], sweep: str | None) -> Non
             " weights by example count are split among the copies, so that each example counts"
             " once"
         )
-    if sweep is not None:
+    if sweep_name is not None:
         return
     sim = job.simulation
     if isinstance(sim, Simulation) and (mixing := sim.strategy.mixing.describe(len(sim.clients))):
         print(escape_controls(mixing))
     if job.engine is not None:
         # The output of the engine's server process is not shown.
-        print_run_banner(job, description)
+        print_run_banner(job, run_metadata)
 
 
 def print_result(
     job: Job,
     folder: Path,
-    description: dict[str, Any],
-    sweep: str | None,
+    run_metadata: dict[str, Any],
+    sweep_name: str | None,
     history: list[Row],
     was_finished: bool,
 ) -> str:
@@ -75,21 +75,21 @@ def print_result(
     Args:
         job: The job.
         folder: Its folder, with the summary.
-        description: Its name, overrides and configuration.
-        sweep: Name of its sweep, if any.
+        run_metadata: Its name, overrides and configuration.
+        sweep_name: Name of its sweep, if any.
         history: Its rows of metrics.
         was_finished: Whether the run was finished before this command.
     """
-    name = description["name"]
+    name = run_metadata["name"]
     note = spent = ""
     if was_finished:
         # This command may have given another length, which is part of the default name.
         stored = read_json(folder / SUMMARY)
         name = stored["name"]
         note = " (finished before)"
-        if (old := stored["config"].get("name")) != description["config"].get("name"):
+        if (old := stored["config"].get("name")) != run_metadata["config"].get("name"):
             note = f" (finished before, and keeps its name {old or '(unnamed)'})"
-    if sweep is None:
+    if sweep_name is None:
         is_measured = isinstance(job.simulation.clock, RealClock)
         show_rounds(
             history, names=DisplayNames(time_kind="measured") if is_measured else DEFAULT_NAMES
@@ -97,14 +97,14 @@ def print_result(
         if isinstance(job.simulation, Simulation) and (executor := job.simulation.runner.about):
             print(explain_execution(executor))
         _print_goal(job.simulation.goal, history)
-        if PUBLISHED in description:
+        if PUBLISHED in run_metadata:
             show_published_run(folder)
         summary = read_json(folder / SUMMARY)
         if isinstance(job.simulation, Simulation):
             show_exchanged_bytes(summary)
         spent = format_time_spent(summary)
     else:
-        name = format_log_name(folder, description, sweep)
+        name = format_log_name(folder, run_metadata, sweep_name)
     row = _select_comparable_metrics(job, history[-1])
     print(
         escape_controls(

@@ -72,7 +72,7 @@ def main() -> None:
     def app(cfg: DictConfig) -> float | None:
         if not get_rank():
             record_run_folder(command_line, HydraConfig.get().runtime.output_dir)
-        return prepare_guarded_job(cfg, exit_codes, inherited=COMMAND_WARNINGS)()
+        return prepare_guarded_job(cfg, exit_codes, command_warnings=COMMAND_WARNINGS)()
 
     # Otherwise Hydra prints an abridged traceback and exits with 1.
     os.environ["HYDRA_FULL_ERROR"] = "1"

@@ -18,24 +18,24 @@ BIBTEX_TEMPLATE = """\
 
 
 def build_fedlocal_citation(
-    home: Path = INSTALL_ROOT, installed: Distribution | None = None
+    source_root: Path = INSTALL_ROOT, package_metadata: Distribution | None = None
 ) -> str:
     """Return the BibTeX entry of fedlocal, with its version and, if known, commit and URL.
 
     Args:
-        home: Folder of the source code.
-        installed: Package metadata, used outside a checkout; by default that of fedlocal.
+        source_root: Folder of the source code.
+        package_metadata: Package metadata, used outside a checkout; by default that of fedlocal.
     """
-    installed = installed or distribution("fedlocal")
-    if is_fedlocal_project(home):
+    package_metadata = package_metadata or distribution("fedlocal")
+    if is_fedlocal_project(source_root):
         options = "--always", "--abbrev=40", "--exclude=*", "--dirty= with changes"
-        commit = run_git(home, "describe", *options).strip()
-        file = home / "CITATION.cff"
+        commit = run_git(source_root, "describe", *options).strip()
+        file = source_root / "CITATION.cff"
         citation_text = file.read_text(encoding="utf-8") if file.is_file() else None
     else:
-        origin = json.loads(installed.read_text("direct_url.json") or "{}")
+        origin = json.loads(package_metadata.read_text("direct_url.json") or "{}")
         commit = origin.get("vcs_info", {}).get("commit_id", "")
-        citation_text = installed.read_text("extra_metadata/CITATION.cff")
+        citation_text = package_metadata.read_text("extra_metadata/CITATION.cff")
     address = _parse_project_url(citation_text or "{}")
     return BIBTEX_TEMPLATE.format(
         version=__version__ + (commit and f", commit {commit}"),

@@ -56,7 +56,7 @@ def expand_resume_on_ranks(command_line: list[str]) -> Iterator[list[str]]:
         export_torchrun_variables()
     if (is_distributed_run or needs_rank_zero) and count_ranks() > 1:
         yield _broadcast_resume_arguments(
-            command_line, may_be_alone=needs_rank_zero and tasks is not None
+            command_line, may_be_standalone=needs_rank_zero and tasks is not None
         )
     elif is_distributed_run and RANK_VARIABLE not in os.environ:
         print_notice("the run resumes in one process; torchrun or srun starts several")
@@ -83,14 +83,14 @@ def _has_distributed_run(folder: Path) -> bool:
     return False
 
 
-def _broadcast_resume_arguments(command_line: list[str], may_be_alone: bool) -> list[str]:
+def _broadcast_resume_arguments(command_line: list[str], may_be_standalone: bool) -> list[str]:
     """Return the resumed run's arguments on every rank, after rank 0 has read them from disk.
 
     Each rank also changes to the working directory of rank 0, if it exists on its host.
 
     Args:
         command_line: The arguments on this rank's command line.
-        may_be_alone: Whether this Slurm task lacks the run's folder, and so cannot tell if the run
+        may_be_standalone: Whether this Slurm task lacks the run's folder, and so cannot tell if the run
             is distributed. It then uses a shorter timeout, and reports the missing folder if it
             cannot connect.
     """
@@ -98,9 +98,9 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_alone: bool) -> 
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect
 
     try:
-        connect(GUESS_SECONDS if may_be_alone else TIMEOUT_SECONDS)
+        connect(GUESS_SECONDS if may_be_standalone else TIMEOUT_SECONDS)
     except ValueError:
-        if may_be_alone:
+        if may_be_standalone:
             expand_resume_argument(command_line)
         raise
     arguments = list[str]()
@@ -123,7 +123,7 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_alone: bool) -> 
 
 @contextmanager
 def broadcast_settings(
-    cfg: DictConfig, before: Mapping[str, Any], preprocessing_file: Path | None
+    cfg: DictConfig, original_config: Mapping[str, Any], preprocessing_file: Path | None
 ) -> Iterator[Path | None]:
     """Give all ranks a resumed run's settings and preprocessing file, as a context manager.
 
@@ -131,7 +131,7 @@ def broadcast_settings(
 
     Args:
         cfg: This rank's configuration, in which only the restored keys are changed, in place.
-        before: The configuration, with interpolations unresolved, before anything was restored.
+        original_config: The configuration, with interpolations unresolved, before anything was restored.
         preprocessing_file: On rank 0, the file with the resumed run's table preprocessing, if any.
 
     Yields:
@@ -146,12 +146,12 @@ def broadcast_settings(
     except ValueError as error:
         raise ConfigError(str(error)) from error
     after: Any = OmegaConf.to_container(cfg, resolve=False)
-    before, after, content = broadcast_from_rank_zero(
-        (before, after, preprocessing_file and preprocessing_file.read_bytes())
+    original_config, after, content = broadcast_from_rank_zero(
+        (original_config, after, preprocessing_file and preprocessing_file.read_bytes())
     )
     if get_rank():
         with open_dict(cfg):
-            _apply_config_changes(cfg, before, after)
+            _apply_config_changes(cfg, original_config, after)
     if get_rank() == 0 or content is None:
         yield preprocessing_file
         return

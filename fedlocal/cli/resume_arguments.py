@@ -78,19 +78,19 @@ def _is_gpu_override(argument: str) -> bool:
     return is_gpu_selection(override_key(argument), value) and "," not in argument
 
 
-def _drop_gpu_overrides(original: list[str], new_device: str) -> list[str]:
-    """Remove `device` from a run's original arguments, so that `new_device` replaces it.
+def _drop_gpu_overrides(original_arguments: list[str], new_device_override: str) -> list[str]:
+    """Remove `device` from a run's original arguments, so that `new_device_override` replaces it.
 
     Raises:
         ConfigError: The original arguments chose the CPU, or swept over devices.
     """
-    for argument in original:
+    for argument in original_arguments:
         if override_key(argument) == "device" and not _is_gpu_override(argument):
             raise ConfigError(
-                f"{new_device} would change the resumed run (it has {argument}); a run can only"
+                f"{new_device_override} would change the resumed run (it has {argument}); a run can only"
                 " move from one GPU to another"
             )
-    return [argument for argument in original if not _is_gpu_override(argument)]
+    return [argument for argument in original_arguments if not _is_gpu_override(argument)]
 
 
 def _check_added_argument(argument: str, folder: Path) -> None:

@@ -38,13 +38,13 @@ MAY_DIFFER = (
 )  # fmt: skip
 
 
-def use_batched_runtime(job: Job, config: Mapping[str, Any], name: str) -> Job:
+def use_batched_runtime(job: Job, config: Mapping[str, Any], folder_name: str) -> Job:
     """Return the job with a runtime that batches its clients with those of compatible jobs.
 
     Args:
         job: The job; returned unchanged if it cannot be batched.
         config: Its resolved configuration, which decides which jobs are compatible.
-        name: The name of its folder.
+        folder_name: The name of its folder.
     """
     sim = job.simulation
     if job.engine is not None or not isinstance(sim, Simulation):
@@ -55,7 +55,7 @@ def use_batched_runtime(job: Job, config: Mapping[str, Any], name: str) -> Job:
     key = {name: json.dumps(config.get(name), sort_keys=True, default=str) for name in MUST_MATCH}
     # The noise may follow from the number of rounds, so equal settings do not suffice.
     key["privacy"] = repr(sim.objective.private)
-    batched = BatchedRuntime(runtime, sim.objective, key, name)
+    batched = BatchedRuntime(runtime, sim.objective, key, folder_name)
     return replace(job, simulation=replace(sim, runtime=batched))
 
 

@@ -60,16 +60,18 @@ class FolderAssignment(NamedTuple):
     lines: list[str]
 
 
-def assign_job_folders(jobs: Sequence[Job], sweep: Path, compose: Composer) -> FolderAssignment:
+def assign_job_folders(
+    jobs: Sequence[Job], sweep_folder: Path, compose: Composer
+) -> FolderAssignment:
     """Drop duplicate jobs, and assign each other job its existing folder or a free number.
 
     Args:
         jobs: Overrides of each job.
-        sweep: Folder of the sweep, which may hold runs.
+        sweep_folder: Folder of the sweep, which may hold runs.
         compose: Returns the configuration for a job's overrides; None if they are invalid.
     """
-    origins = dict(_read_run_origins(sweep))
-    is_legacy = bool(origins and find_legacy_version(sweep))
+    origins = dict(_read_run_origins(sweep_folder))
+    is_legacy = bool(origins and find_legacy_version(sweep_folder))
     folder_by_job = _match_jobs_to_folders(jobs, origins, compose, is_legacy)
     duplicates, lines = _find_duplicate_jobs(jobs, folder_by_job, compose)
     taken = {*origins, *range(len(jobs))}
@@ -88,9 +90,9 @@ def assign_job_folders(jobs: Sequence[Job], sweep: Path, compose: Composer) -> F
         job_by_folder[number] = _restore_unrounded_values(jobs[index], origins[number])
     if origins:
         num_finished = sum(
-            (sweep / str(number) / SUMMARY).exists() for number in folder_by_job.values()
+            (sweep_folder / str(number) / SUMMARY).exists() for number in folder_by_job.values()
         )
-        lines.append(f"{num_finished} of {len(job_by_folder)} runs are in {sweep} already")
+        lines.append(f"{num_finished} of {len(job_by_folder)} runs are in {sweep_folder} already")
     if others := [number for number in origins if number not in job_by_folder]:
         shared = set.intersection(*map(set, jobs))
         names = [
@@ -105,42 +107,46 @@ def assign_job_folders(jobs: Sequence[Job], sweep: Path, compose: Composer) -> F
     return FolderAssignment(job_by_folder, lines)
 
 
-def list_overrides_exempt_from_rounding(sweep: Path, is_numbered: bool) -> Iterator[str]:
+def list_overrides_exempt_from_rounding(
+    sweep_folder: Path, has_numbered_folders: bool
+) -> Iterator[str]:
     """Yield the overrides of a sweep's existing runs that must not be rounded when it resumes.
 
     Values of `range(...)` are normally corrected, such as 0.30000000000000004 to 0.3. That must not
     keep a job from finding its earlier run. Runs with a damaged origin.json are skipped.
 
     Args:
-        sweep: Folder of the sweep.
-        is_numbered: Whether the jobs' folders are numbered. A run can then be found by its rounded
+        sweep_folder: Folder of the sweep.
+        has_numbered_folders: Whether the jobs' folders are numbered. A run can then be found by its rounded
             values, so only the overrides that rounding leaves unchanged are yielded.
     """
-    for path in sweep.rglob(ORIGIN):
+    for path in sweep_folder.rglob(ORIGIN):
         # A job reports its own damaged file.
         with suppress(ValueError):
             stored = load_origin(path.parent).overrides
-            yield from (one for one in stored if not is_numbered or round_override(one) == one)
+            yield from (
+                one for one in stored if not has_numbered_folders or round_override(one) == one
+            )
 
 
-def _list_rounding_variants(stored: Job) -> set[tuple[str, ...]]:
+def _list_rounding_variants(saved_overrides: Job) -> set[tuple[str, ...]]:
     """Return the spellings of an existing run's overrides that count as the same sweep job.
 
-    These are the overrides as `stored`, the overrides without floating-point error (0.3 for
+    These are the overrides as `saved_overrides`, the overrides without floating-point error (0.3 for
     0.30000000000000004), and the latter without a trailing ".0" on the corrected values.
     """
-    rounded = (*map(round_override, stored),)
-    short = tuple(one if one in stored else one.removesuffix(".0") for one in rounded)
-    return {(*stored,), rounded, short}
+    rounded = (*map(round_override, saved_overrides),)
+    short = tuple(one if one in saved_overrides else one.removesuffix(".0") for one in rounded)
+    return {(*saved_overrides,), rounded, short}
 
 
-def _restore_unrounded_values(job: Job, run: Origin) -> Job:
+def _restore_unrounded_values(job: Job, saved_run: Origin) -> Job:
     """Return a sweep job's overrides with the exact floats of the existing run that it resumes.
 
-    If `run`, that run's stored record, has lr=0.30000000000000004, this replaces the job's lr=0.3,
+    If `saved_run`, that run's stored record, has lr=0.30000000000000004, this replaces the job's lr=0.3,
     so that the run's settings do not change.
     """
-    for stored in (one for one in run.overrides if round_override(one) != one):
+    for stored in (one for one in saved_run.overrides if round_override(one) != one):
         key = override_key(stored)
         if key in map(override_key, job):
             job = [stored if _is_rounded_form(one, stored) else one for one in job]
@@ -149,27 +155,27 @@ def _restore_unrounded_values(job: Job, run: Origin) -> Job:
     return job
 
 
-def _is_rounded_form(override: str, stored: str) -> bool:
-    """Return whether `override` equals the override `stored` without its floating-point error.
+def _is_rounded_form(override: str, saved_override: str) -> bool:
+    """Return whether `override` equals the override `saved_override` without its floating-point error.
 
     For example, "lr=0.3" is the rounded form of "lr=0.30000000000000004".
     """
     value = override.partition("=")[2]
-    if override_key(override) != override_key(stored) or not is_number(value):
+    if override_key(override) != override_key(saved_override) or not is_number(value):
         return False
-    return float(value) == float(round_override(stored).partition("=")[2])
+    return float(value) == float(round_override(saved_override).partition("=")[2])
 
 
-def _read_run_origins(sweep: Path) -> Iterator[tuple[int, Origin]]:
+def _read_run_origins(sweep_folder: Path) -> Iterator[tuple[int, Origin]]:
     """Yield (folder number, content of origin.json) for each started run in a sweep's folder.
 
     That file has the overrides and the configuration that the run began with. A damaged file is
     skipped silently, because its job reports the damage.
     """
-    numbers = (path.parent.name for path in sweep.glob(f"*/{ORIGIN}"))
+    numbers = (path.parent.name for path in sweep_folder.glob(f"*/{ORIGIN}"))
     for number in sorted(int(name) for name in numbers if name.isdecimal()):
         try:
-            yield number, load_origin(sweep / str(number))
+            yield number, load_origin(sweep_folder / str(number))
         except ValueError:
             # Its job says what is damaged.
             continue
@@ -233,7 +239,7 @@ def _match_jobs_to_folders(
     return folder_by_job
 
 
-def _matches_run_given_client_count(job: Job, run: Origin, compose: Composer) -> bool:
+def _matches_run_given_client_count(job: Job, saved_run: Origin, compose: Composer) -> bool:
     """Return whether a sweep job that uses `${K}` has the same overrides as an existing run.
 
     This is for jobs whose number of clients `K` is unknown until the data are loaded, so the run's
@@ -241,16 +247,16 @@ def _matches_run_given_client_count(job: Job, run: Origin, compose: Composer) ->
 
     Args:
         job: The job's overrides.
-        run: The stored overrides and configuration of the run.
+        saved_run: The stored overrides and configuration of the run.
         compose: Returns the configuration for a job's overrides; None if they are invalid.
     """
     cfg = compose(job) if any("${K}" in one for one in job) else None
     if cfg is None or not (cfg.K is None or "K" in cfg.get(DATA_DERIVED_KEY, ())):
         return False
-    cfg.K = run.config["K"]
+    cfg.K = saved_run.config["K"]
     try:
         overrides = interpolate_overrides(get_task_overrides(cfg), cfg)
-        return [*_restore_unrounded_values(overrides, run)] == run.overrides
+        return [*_restore_unrounded_values(overrides, saved_run)] == saved_run.overrides
     except OmegaConfBaseException:
         # Another reference may need the job's own folder.
         return False

@@ -256,28 +256,28 @@ def _list_parameters(cfg: DictConfig, group: str, given_keys: set[str]) -> set[s
     return {f"{group}.{name}" for name in accepted}
 
 
-def _call_in_subprocess(read: Callable[[], set[str] | None]) -> set[str] | None:
-    """Return the result of calling `read` in a child process; None if that process dies.
+def _call_in_subprocess(read_keys: Callable[[], set[str] | None]) -> set[str] | None:
+    """Return the result of calling `read_keys` in a child process; None if that process dies.
 
-    `read` imports user code, which may initialize CUDA. If that happened in this process, the jobs
+    `read_keys` imports user code, which may initialize CUDA. If that happened in this process, the jobs
     that are forked from it later could not use the GPU.
     """
     from fedlocal.cli.processes import run_in_processes
 
-    return run_in_processes([lambda _: read()], 1, lambda *_: None, assigns_gpus=False)[0]
+    return run_in_processes([lambda _: read_keys()], 1, lambda *_: None, assigns_gpus=False)[0]
 
 
-def _rewrite_job(job: Job, dropped: set[str], unlisted: set[str]) -> Iterator[str]:
-    """Yield a job's overrides, without those whose keys are in `dropped`.
+def _rewrite_job(job: Job, dropped_keys: set[str], undeclared_keys: set[str]) -> Iterator[str]:
+    """Yield a job's overrides, without those whose keys are in `dropped_keys`.
 
-    Overrides of the `unlisted` keys, which no YAML file defines, get the prefix ++ so that Hydra
+    Overrides of the `undeclared_keys` keys, which no YAML file defines, get the prefix ++ so that Hydra
     adds them.
     """
     for one in job:
         # With its sign, the key of a `+` or `~` is in neither set.
         key = one.partition("=")[0]
-        if key not in dropped:
-            yield f"++{one}" if key in unlisted else one
+        if key not in dropped_keys:
+            yield f"++{one}" if key in undeclared_keys else one
 
 
 def _find_nearest_options(options: Options, others: Iterable[Options]) -> list[Options]:
@@ -295,7 +295,7 @@ def _format_differing_options(options: Options, other: Options) -> str:
     return " ".join(one for one in options if one not in other)
 
 
-def _check_similar_keys(key: str, option: str, unset: Iterable[str]) -> None:
+def _check_similar_keys(key: str, option: str, unset_keys: Iterable[str]) -> None:
     """Raise ConfigError if a sweep would drop `key` from jobs that have it under another name.
 
     For example, a strategy may have `local_momentum` in place of `momentum`. Silently dropping the
@@ -304,11 +304,11 @@ def _check_similar_keys(key: str, option: str, unset: Iterable[str]) -> None:
     Args:
         key: The dotted key that would be dropped.
         option: The config choice of these jobs, such as "strategy=bmuf", for the message.
-        unset: Keys that are specific to the option and that no override sets. Such a key is similar
+        unset_keys: Keys that are specific to the option and that no override sets. Such a key is similar
             if its last part contains the last part of `key` as whole words.
     """
     name = to_stored_spelling(key.rpartition(".")[2])
-    candidates = (one for one in unset if not one.endswith("_"))
+    candidates = (one for one in unset_keys if not one.endswith("_"))
     if others := sorted(x for x in candidates if f"_{name}_" in f"_{x.rpartition('.')[2]}_"):
         raise ConfigError(
             f"{option}: there is no key {key}, but there is {' and '.join(others)}, so leaving the"

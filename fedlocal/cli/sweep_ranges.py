@@ -9,7 +9,7 @@ from fedlocal.config.rounding import round_setting
 
 
 def round_ranges(
-    jobs: list[list[str]], overrides: Sequence[Override], preserved: Iterable[str]
+    jobs: list[list[str]], overrides: Sequence[Override], preserved_overrides: Iterable[str]
 ) -> list[list[str]]:
     """Return the jobs' overrides without the floating-point error of `range(...)` values.
 
@@ -18,13 +18,13 @@ def round_ranges(
     Args:
         jobs: Overrides of each job.
         overrides: The sweep's parsed overrides, which have the ranges.
-        preserved: Overrides to leave as they are. They are iterated only if some value is inexact.
+        preserved_overrides: Overrides to leave as they are. They are iterated only if some value is inexact.
     """
     effective = {one.get_key_element(): one for one in overrides}
     rounded = dict(pair for one in effective.values() for pair in _list_corrections(one))
     if not rounded:
         return jobs
-    for old in rounded.keys() & preserved:
+    for old in rounded.keys() & preserved_overrides:
         del rounded[old]
     return [[rounded.get(one, one) for one in job] for job in jobs]
 

@@ -58,16 +58,18 @@ def shorten_warnings() -> Iterator[None]:
         warnings.formatwarning = original
 
 
-def _has_user_frames(report: TracebackException) -> bool:
+def _has_user_frames(exception: TracebackException) -> bool:
     """Return whether an exception, or one that it was raised from, passed through user code."""
-    cause = report.__cause__
-    return any(map(_is_user_frame, report.stack)) or (cause is not None and _has_user_frames(cause))
+    cause = exception.__cause__
+    return any(map(_is_user_frame, exception.stack)) or (
+        cause is not None and _has_user_frames(cause)
+    )
 
 
-def _walk_chain(report: TracebackException) -> Iterator[TracebackException]:
+def _walk_chain(exception: TracebackException) -> Iterator[TracebackException]:
     """Yield an exception and, recursively, its causes and contexts."""
-    yield report
-    for earlier in filter(None, (report.__cause__, report.__context__)):
+    yield exception
+    for earlier in filter(None, (exception.__cause__, exception.__context__)):
         yield from _walk_chain(earlier)
 
 

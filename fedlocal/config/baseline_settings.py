@@ -70,37 +70,37 @@ def describe_training(cfg: DictConfig) -> TrainingSetup:
         return TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds))
 
 
-def _describe_optimizer(inner: Any, extra_decay: float) -> Settings:
-    """Return the config values, by dotted key, that reproduce the client optimizer `inner`.
+def _describe_optimizer(client_optimizer: Any, extra_weight_decay: float) -> Settings:
+    """Return the config values, by dotted key, that reproduce the client optimizer `client_optimizer`.
 
-    `extra_decay` is weight decay that the strategy applies outside the optimizer; it is added to
+    `extra_weight_decay` is weight decay that the strategy applies outside the optimizer; it is added to
     the optimizer's own. The result is empty for an optimizer other than SGD, Adam, AdamW or Muon.
     """
-    if not isinstance(inner, SGD | AdamW):
+    if not isinstance(client_optimizer, SGD | AdamW):
         return {}
-    has_momentum = isinstance(inner, Momentum)
+    has_momentum = isinstance(client_optimizer, Momentum)
     settings: Settings = {
-        "strategy.momentum": inner.momentum if has_momentum else 0.0,
-        "strategy.nesterov": inner.nesterov if has_momentum else False,
-        "strategy.weight_decay": inner.weight_decay + extra_decay,
+        "strategy.momentum": client_optimizer.momentum if has_momentum else 0.0,
+        "strategy.nesterov": client_optimizer.nesterov if has_momentum else False,
+        "strategy.weight_decay": client_optimizer.weight_decay + extra_weight_decay,
     }
-    if isinstance(inner, SGD):
+    if isinstance(client_optimizer, SGD):
         return {"inner": "sgd"} | settings
-    if isinstance(inner, Muon):
+    if isinstance(client_optimizer, Muon):
         option = "muon"
-    elif isinstance(inner, Adam):
+    elif isinstance(client_optimizer, Adam):
         option = "adam"
     else:
         option = "adamw"
     names = ["betas", "eps"]
-    if isinstance(inner, Muon):
+    if isinstance(client_optimizer, Muon):
         inherited = {one.name for one in fields(LayeredAdamW)}
         names += [one.name for one in fields(Muon) if one.repr and one.name not in inherited]
-    if isinstance(inner, LayeredAdamW) and inner.decayed != "all":
+    if isinstance(client_optimizer, LayeredAdamW) and client_optimizer.decayed != "all":
         names.append("decayed")
-        if not isinstance(inner, Muon):
+        if not isinstance(client_optimizer, Muon):
             settings["inner._target_"] = f"{LayeredAdamW.__module__}.{LayeredAdamW.__name__}"
-    values = {f"inner.{name}": getattr(inner, name) for name in names}
+    values = {f"inner.{name}": getattr(client_optimizer, name) for name in names}
     lists = {key: [*value] for key, value in values.items() if isinstance(value, tuple)}
     return {"inner": option} | settings | values | lists
 
@@ -143,10 +143,12 @@ def match_rounds(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
         return settings | dict(_rescale_lr_schedule(job.cfg, baseline.cfg, ratio))
 
 
-def _rescale_lr_schedule(job: DictConfig, baseline: DictConfig, ratio: float) -> Iterator[Any]:
+def _rescale_lr_schedule(
+    job: DictConfig, baseline: DictConfig, rounds_ratio: float
+) -> Iterator[Any]:
     """Yield the (config key, value) pairs that stretch a job's lr schedule for its baseline job.
 
-    The baseline has `ratio` times as many rounds as the job. Nothing is yielded unless both use the
+    The baseline has `rounds_ratio` times as many rounds as the job. Nothing is yielded unless both use the
     same built-in schedule.
     """
     rate = job.get("rate")
@@ -154,14 +156,14 @@ def _rescale_lr_schedule(job: DictConfig, baseline: DictConfig, ratio: float) ->
     if rate is None or rate._target_ != target or not target.startswith("fedlocal."):
         return
     if target.endswith(".ExponentialRate"):
-        yield "rate.factor", rate.factor ** (1 / ratio)
+        yield "rate.factor", rate.factor ** (1 / rounds_ratio)
     if "shift" in rate and OmegaConf.is_interpolation(rate, "shift"):
         yield "rate.shift", rate.shift
     unresolved: Any = OmegaConf.to_container(rate)
     # A reference to `rounds` follows the baseline's rounds.
     if "at" in unresolved and "${rounds}" not in str(unresolved["at"]):
-        yield "rate.at", [ceil(one * ratio) for one in rate.at]
+        yield "rate.at", [ceil(one * rounds_ratio) for one in rate.at]
     for key in ("rounds", "rate.rounds"):
         value = OmegaConf.select(rate, key)
         if value is not None and "${rounds}" not in str(unresolved):
-            yield f"rate.{key}", ceil(value * ratio)
+            yield f"rate.{key}", ceil(value * rounds_ratio)

@@ -209,20 +209,20 @@ def _build_adamw_replacement(cfg: DictConfig, original: InnerOptimiser) -> Inner
 
 
 def _convert_adam_to_chosen_optimizer(
-    cfg: DictConfig, inner: InnerOptimiser, make_optimizer: OptimizerFactory
+    cfg: DictConfig, original_optimizer: InnerOptimiser, make_optimizer: OptimizerFactory
 ) -> Buffered:
     """Build the SGD, Adam or AdamW that the user chose in place of a strategy's Adam or AdamW.
 
     Args:
         cfg: The run's configuration.
-        inner: The strategy's client optimizer. Its learning rate, weight decay and treatment of
+        original_optimizer: The strategy's client optimizer. Its learning rate, weight decay and treatment of
             state between rounds carry over, as do its betas and eps where they apply.
         make_optimizer: Factory of the new optimizer, whose own settings take precedence.
 
     Raises:
         ValueError: The strategy depends on its own optimizer, or a setting is given twice.
     """
-    original: Any = unwrap_optimizer(inner)
+    original: Any = unwrap_optimizer(original_optimizer)
     if type(original) not in (Adam, AdamW, LayeredAdamW):
         raise _build_incompatibility_error(
             cfg, f"its optimizer {type(original).__name__} is part of the method"
@@ -243,7 +243,7 @@ def _convert_adam_to_chosen_optimizer(
         return make_optimizer(
             **shared, **{"betas": original.betas, "eps": original.eps} | make_optimizer.keywords
         )
-    if isinstance(inner, Desynced):
+    if isinstance(original_optimizer, Desynced):
         raise _build_incompatibility_error(cfg, "it averages Adam's two moments")
     return make_optimizer(**shared)
 
@@ -347,20 +347,20 @@ def _infer_state_policy(
     return optimizer.buffers if "buffers" in parameters else "reset"
 
 
-def _find_momentum_key(keys: Any) -> str:
+def _find_momentum_key(strategy_keys: Any) -> str:
     """Return the strategy setting for client momentum: "local_momentum" or "momentum".
 
-    The first is returned if it is among `keys`, the names of the strategy's settings.
+    The first is returned if it is among `strategy_keys`, the names of the strategy's settings.
     """
-    return "local_momentum" if "local_momentum" in keys else "momentum"
+    return "local_momentum" if "local_momentum" in strategy_keys else "momentum"
 
 
-def _check_given_once(cfg: DictConfig, keys: list[str]) -> None:
+def _check_given_once(cfg: DictConfig, optimizer_keys: list[str]) -> None:
     """Raise ValueError if a hyperparameter is set for both the optimizer and the strategy.
 
-    `keys` has the names, such as "betas", that are set under `cfg.inner`, the client optimizer.
+    `optimizer_keys` has the names, such as "betas", that are set under `cfg.inner`, the client optimizer.
     """
-    for key in (key for key in keys if key in cfg.strategy):
+    for key in (key for key in optimizer_keys if key in cfg.strategy):
         raise ValueError(f"inner.{key} would hide strategy.{key}; set strategy.{key} instead")
 
 
@@ -369,9 +369,9 @@ def _get_companion_decay(companion: Companion | None) -> float:
     return getattr(companion, "weight_decay", 0.0)
 
 
-def _get_hyperparameters(inner: InnerOptimiser) -> dict[str, Any]:
+def _get_hyperparameters(optimizer: InnerOptimiser) -> dict[str, Any]:
     """Return the hyperparameters of an optimizer by name."""
-    return {one.name: getattr(inner, one.name) for one in fields(inner) if one.repr}
+    return {one.name: getattr(optimizer, one.name) for one in fields(optimizer) if one.repr}
 
 
 def _build_incompatibility_error(cfg: DictConfig, reason: str, alternative: str = "") -> ValueError:

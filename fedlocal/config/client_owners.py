@@ -59,27 +59,27 @@ def find_test_client_ids(
     return None
 
 
-def _assign_client_ids(ids: IntArray, partition: Partition) -> list[IntArray] | None:
+def _assign_client_ids(natural_ids: IntArray, partition: Partition) -> list[IntArray] | None:
     """Group the dataset's natural ids, such as writers, by the simulated client that owns them.
 
     The owner is the first simulated client that holds all examples with that id. Examples that the
     partition leaves out do not count, and a client's primary examples take precedence over copies.
 
     Args:
-        ids: The natural id of each training example.
+        natural_ids: The natural id of each training example.
         partition: The example indices of each simulated client.
 
     Returns:
         The ids that each simulated client owns; None if some id has no owner.
     """
-    is_used = np.zeros(len(ids), dtype=bool)
+    is_used = np.zeros(len(natural_ids), dtype=bool)
     for rows in partition:
         is_used[rows] = True
-    unique_ids, totals = np.unique(ids[is_used], return_counts=True)
+    unique_ids, totals = np.unique(natural_ids[is_used], return_counts=True)
     holders = np.full(len(unique_ids), -1)
     for parts in (_list_first_chunks(partition), partition):
         for client, rows in enumerate(parts):
-            client_ids, counts = np.unique(ids[rows], return_counts=True)
+            client_ids, counts = np.unique(natural_ids[rows], return_counts=True)
             positions = np.searchsorted(unique_ids, client_ids)
             holders[positions[(counts == totals[positions]) & (holders[positions] < 0)]] = client
         if (holders >= 0).all():

@@ -178,29 +178,29 @@ def _choose_default_loss(dataset: Dataset) -> Loss:
     return loss_for(dataset.num_classes is not None)
 
 
-def instantiate_loss(group: DictConfig) -> Loss:
-    """Build the loss callable from its `_target_` and keyword arguments in `group`.
+def instantiate_loss(loss_config: DictConfig) -> Loss:
+    """Build the loss callable from its `_target_` and keyword arguments in `loss_config`.
 
     The backward-compatibility key `CONTEXT_BY_NAME_ATTRIBUTE` is not passed as an argument. If it
     is true, it is set as an attribute of the loss.
     """
     # The copy keeps its parent: a loss may refer to the rest of the configuration.
-    group = deepcopy(group)
-    with open_dict(group):
-        by_name = group.pop(CONTEXT_BY_NAME_ATTRIBUTE, False)
-    loss = build_callable("loss", group)
+    loss_config = deepcopy(loss_config)
+    with open_dict(loss_config):
+        by_name = loss_config.pop(CONTEXT_BY_NAME_ATTRIBUTE, False)
+    loss = build_callable("loss", loss_config)
     if by_name:
         setattr(loss, CONTEXT_BY_NAME_ATTRIBUTE, True)
     return loss
 
 
-def _check_loss_signature(path: str, loss: Any) -> None:
+def _check_loss_signature(import_path: str, loss: Any) -> None:
     """Raise ValueError unless the loss with this dotted path takes (output, target)."""
     try:
         signature(drop_context_argument(loss)).bind(None, None)
     except TypeError as error:
         raise ValueError(
-            f"loss._target_={path} must be a function (output, target) -> mean over the batch, or"
+            f"loss._target_={import_path} must be a function (output, target) -> mean over the batch, or"
             f" a class of such functions; calling it with two arguments fails: {error}"
         ) from error
 
@@ -224,33 +224,33 @@ def _check_loss_fits_labels(loss: Any, dataset: Dataset) -> None:
         )
 
 
-def _check_compressor_used(cfg: DictConfig, slot: str) -> None:
+def _check_compressor_used(cfg: DictConfig, direction: str) -> None:
     """Raise ValueError if the user chose a compressor that the strategy would ignore.
 
-    Call this for a direction `slot`, "uplink" or "downlink", in which the strategy already has a
+    Call this for a direction `direction`, "uplink" or "downlink", in which the strategy already has a
     compressor of its own.
     """
-    is_referenced = f"${{{slot}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
-    if not is_referenced and instantiate_group(slot, cfg[slot]) != Identity():
+    is_referenced = f"${{{direction}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
+    if not is_referenced and instantiate_group(direction, cfg[direction]) != Identity():
         raise ValueError(
-            f"{cfg.strategy._target_} has its own {slot}, so {slot}= would do nothing; leave"
-            f" {slot}=identity, or give the compressor to the strategy"
+            f"{cfg.strategy._target_} has its own {direction}, so {direction}= would do nothing; leave"
+            f" {direction}=identity, or give the compressor to the strategy"
         )
 
 
-def _warn_of_forced_feedback(cfg: DictConfig, slot: str, compressor: Compressor) -> None:
+def _warn_of_forced_feedback(cfg: DictConfig, direction: str, compressor: Compressor) -> None:
     """Warn if `error_feedback=false` is ignored because the strategy always uses error feedback.
 
-    `slot` is "uplink" or "downlink", and `compressor` is the strategy's compressor for it.
+    `direction` is "uplink" or "downlink", and `compressor` is the strategy's compressor for it.
     """
     if (
-        cfg[slot].get("error_feedback") is False
+        cfg[direction].get("error_feedback") is False
         and has_error_feedback(compressor)
         and not compressor.lossless
     ):
         log.warning(
             "%s.error_feedback=false does nothing: error feedback is part of %s;"
-            " strategy=local_sgd uses %s= as configured", slot, cfg.strategy._target_, slot,
+            " strategy=local_sgd uses %s= as configured", direction, cfg.strategy._target_, direction,
         )  # fmt: skip
 
 

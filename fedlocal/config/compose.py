@@ -174,10 +174,10 @@ def format_run_name(overrides: Sequence[str]) -> str:
     return ",".join(description) or "fedlocal"
 
 
-def add_option_names(description: Mapping[str, Any]) -> dict[str, Any]:
+def add_option_names(run_metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's config for experiment trackers, with each group's chosen option as `name`.
 
-    `description` is the run's saved metadata. Settings that had no effect, such as an overruled
+    `run_metadata` is the run's saved metadata. Settings that had no effect, such as an overruled
     `lr`, are replaced by the values that the run used.
 
     >>> config = {"K": 2, "strategy": {"lr": 0.1}}
@@ -185,8 +185,8 @@ def add_option_names(description: Mapping[str, Any]) -> dict[str, Any]:
     >>> add_option_names(description)
     {'K': 2, 'strategy': {'name': 'fedavg', 'lr': 0.1}}
     """
-    config: dict[str, Any] = description["config"] | read_used_settings(description)
-    groups = {key: name for key, name in description["choices"].items() if key in config}
+    config: dict[str, Any] = run_metadata["config"] | read_used_settings(run_metadata)
+    groups = {key: name for key, name in run_metadata["choices"].items() if key in config}
     pairs = ((key, name, config[key]) for key, name in groups.items())
     return config | {
         key: {"name": name, **settings} for key, name, settings in pairs if settings is not None

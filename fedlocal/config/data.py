@@ -189,7 +189,7 @@ def _load_and_split_dataset(
             warn_of_random_evaluation(key)
     is_public = has_public_preprocessing(dataset)
     limit_size = partial(
-        subsample_dataset, by_place=is_public, by_client=not has_optional_ids(dataset)
+        subsample_dataset, ignores_labels=is_public, by_client=not has_optional_ids(dataset)
     )
     if limit is not None:
         dataset = limit_size(dataset, limit)
@@ -258,23 +258,23 @@ def _needs_client_ids(cfg: DictConfig) -> bool:
 
 
 def _warn_unless_streamed(
-    group: DictConfig, dataset: Dataset, generic_keys: Collection[str]
+    dataset_config: DictConfig, dataset: Dataset, generic_keys: Collection[str]
 ) -> None:
     """Warn if `dataset.stream` or `dataset.workers` is set, but the data are held in memory.
 
     Args:
-        group: The dataset settings.
+        dataset_config: The dataset settings.
         dataset: The loaded dataset.
         generic_keys: The settings that fedlocal applies instead of passing them to the loader. For
             a user's loader, only these can cause a warning.
     """
     if isinstance(dataset.x_train, StreamedInputs) or are_all_remote(dataset.here):
         return
-    is_builtin = str(group._target_).startswith("fedlocal.")
+    is_builtin = str(dataset_config._target_).startswith("fedlocal.")
     set_keys = [
         key
         for key in ("stream", "workers")
-        if group.get(key) and (is_builtin or key in generic_keys)
+        if dataset_config.get(key) and (is_builtin or key in generic_keys)
     ]
     if "stream" in set_keys:
         log.warning(

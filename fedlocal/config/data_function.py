@@ -72,10 +72,10 @@ class Replay:
             raise ValueError(f"the data of release {self.release!r} cannot be rebuilt")
 
 
-def has_data_function(dataset: Any) -> bool:
-    """Return whether the config `dataset` has a user-written loader as its `_target_`."""
-    is_named = isinstance(dataset, Mapping) and "_target_" in dataset
-    return is_named and not str(dataset["_target_"]).startswith("fedlocal.")
+def has_data_function(dataset_config: Any) -> bool:
+    """Return whether the config `dataset_config` has a user-written loader as its `_target_`."""
+    is_named = isinstance(dataset_config, Mapping) and "_target_" in dataset_config
+    return is_named and not str(dataset_config["_target_"]).startswith("fedlocal.")
 
 
 class DataFunction:

@@ -25,9 +25,9 @@ def attach_config_warnings(cfg: DictConfig, messages: Mapping[str, str]) -> None
             cfg.hydra.runtime[_KEY] = json.dumps(messages).replace("$", r"\u0024")
 
 
-def get_config_warnings(hydra: Any) -> dict[str, str]:
+def get_config_warnings(hydra_config: Any) -> dict[str, str]:
     """Return the warnings issued while a configuration was composed, as {text: category}.
 
-    `hydra` is the node `cfg.hydra`, in which they were stored.
+    `hydra_config` is the node `cfg.hydra`, in which they were stored.
     """
-    return json.loads(hydra.runtime[_KEY]) if _KEY in hydra.runtime.keys() else {}
+    return json.loads(hydra_config.runtime[_KEY]) if _KEY in hydra_config.runtime.keys() else {}

@@ -178,14 +178,14 @@ def _explain_malformed_override(error: OverrideParseException) -> str:
     )
 
 
-def prefix_group_name(error: Exception, line: str) -> str:
-    """Return the error message `line`, prefixed by the config group that failed, as "model: ...".
+def prefix_group_name(error: Exception, message: str) -> str:
+    """Return the error message `message`, prefixed by the config group that failed, as "model: ...".
 
     The group's name is the first note of `error`. The message is unchanged if there is no note, or
     if it already starts with that name.
     """
     place = next(iter(getattr(error, "__notes__", ())), "")
-    return line if line.startswith(place) else f"{place}: {line}"
+    return message if message.startswith(place) else f"{place}: {message}"
 
 
 def _explain_unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
@@ -217,25 +217,25 @@ def _has_user_target(group: Any) -> bool:
     return not plain.get("_target_", BUILTIN_TARGET_PREFIXES[0]).startswith(BUILTIN_TARGET_PREFIXES)
 
 
-def suggest_key(group: Any, group_key: str, key: str, known: Sequence[str]) -> str:
+def suggest_key(group: Any, group_key: str, key: str, valid_keys: Sequence[str]) -> str:
     """Return a hint such as " (did you mean lr?)" for an unknown key; "" if there is none.
 
     Args:
         group: The config node that lacks the key; its nested nodes are searched for it.
         group_key: The dotted name of that node; "" for the top level.
         key: The unknown key.
-        known: The valid keys of the node.
+        valid_keys: The valid keys of the node.
     """
     content: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
     names = [name for name in flatten(content) if not name.startswith("hydra.")]
     endings = f".{key}", f".{spelling.to_stored_spelling(key)}"
     matches = [f"{group_key}.{name}".lstrip(".") for name in names if name.endswith(endings)]
     # A user's target has no aliases.
-    matches = matches[:3] or [name for name in known if name == key.replace("iz", "is")]
+    matches = matches[:3] or [name for name in valid_keys if name == key.replace("iz", "is")]
     # The keys of a user's class, or of a dataset, may mean something else.
     has_usual_meaning = group_key in ("", "strategy") and not _has_user_target(group)
     hint = find_setting_hint(key) if has_usual_meaning else ""
-    return format_suggestions(matches) or (f" ({hint})" if hint else did_you_mean(key, known))
+    return format_suggestions(matches) or (f" ({hint})" if hint else did_you_mean(key, valid_keys))
 
 
 def _split_message_lines(error: BaseException) -> list[str]:

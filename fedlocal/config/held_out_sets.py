@@ -46,35 +46,35 @@ def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
 
 
 def load_with_test_part(
-    part: Fold | Site, group: DictConfig, load: Callable[[DictConfig], Dataset]
+    fold_or_client: Fold | Site, dataset_config: DictConfig, load: Callable[[DictConfig], Dataset]
 ) -> Dataset:
     """Load the dataset with a cross-validation fold or one client's examples as its test set.
 
     Args:
-        part: The fold or client to hold out.
-        group: The dataset settings; their test split options are changed in place.
+        fold_or_client: The fold or client to hold out.
+        dataset_config: The dataset settings; their test split options are changed in place.
         load: Loads a dataset from such settings. It may be called a second time, to fit the
             preprocessing without the test examples.
     """
-    if TEST_FRACTION_KEY in group:
-        group[TEST_FRACTION_KEY] = 0.0
-    full_dataset = load(group)
+    if TEST_FRACTION_KEY in dataset_config:
+        dataset_config[TEST_FRACTION_KEY] = 0.0
+    full_dataset = load(dataset_config)
     if full_dataset.here is not None:
         raise ValueError("folds and held_out cannot be taken from examples on other machines")
     if isinstance(full_dataset.unprepared, RawTableDataset):
         full_dataset = replace(full_dataset.unprepared, tests=None)
-    is_fold = isinstance(part, Fold)
+    is_fold = isinstance(fold_or_client, Fold)
     ignores_ids = is_fold and has_optional_ids(full_dataset)
     source = (
         replace(full_dataset, client_ids=None, client_names=None) if ignores_ids else full_dataset
     )
-    test_rows = part.select_test_rows(source, has_public_preprocessing(full_dataset))
-    if str(group._target_).startswith("fedlocal.") and can_take_parameter(
-        "dataset", group, TEST_ROWS_KEY
+    test_rows = fold_or_client.select_test_rows(source, has_public_preprocessing(full_dataset))
+    if str(dataset_config._target_).startswith("fedlocal.") and can_take_parameter(
+        "dataset", dataset_config, TEST_ROWS_KEY
     ):
-        with open_dict(group):
-            group[TEST_ROWS_KEY] = test_rows.tolist()
-        dataset = load(group)
+        with open_dict(dataset_config):
+            dataset_config[TEST_ROWS_KEY] = test_rows.tolist()
+        dataset = load(dataset_config)
         return dataset if is_fold else replace(dataset, test_client_ids=None)
     if full_dataset.learnt and not isinstance(full_dataset, RawTableDataset):
         log.warning(
@@ -126,10 +126,10 @@ def to_optional_pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor
     return None if x is None or y is None else (x, y)
 
 
-def warn_of_overlap(dataset: Dataset, key: str) -> None:
+def warn_of_overlap(dataset: Dataset, config_key: str) -> None:
     """Warn that examples held out of a character-level text dataset overlap its training data.
 
-    The examples are sliding windows over a text, so the held-out scores are too high. `key` is the
+    The examples are sliding windows over a text, so the held-out scores are too high. `config_key` is the
     setting that holds them out, for the message. Other datasets cause no warning.
     """
     has_characters = dataset.num_tokens is not None and dataset.num_tokens == dataset.num_classes
@@ -137,17 +137,21 @@ def warn_of_overlap(dataset: Dataset, key: str) -> None:
         log.warning(
             "%s holds out random windows, which overlap the training windows, so their scores are"
             " too high; the dataset's own test set with partition=natural has no overlap",
-            key,
+            config_key,
         )
 
 
-def select_generic_options(group: DictConfig) -> dict[str, Any]:
+def select_generic_options(dataset_config: DictConfig) -> dict[str, Any]:
     """Return the dataset settings, such as `limit`, that fedlocal applies on the loader's behalf.
 
-    A setting of `group` is left out if the loader accepts it as an argument.
+    A setting of `dataset_config` is left out if the loader accepts it as an argument.
     """
-    keys = [key for key in (*SHARED_DATASET_KEYS, "seed") if key in group.keys()]
-    return {key: group[key] for key in keys if not can_take_parameter("dataset", group, key)}
+    keys = [key for key in (*SHARED_DATASET_KEYS, "seed") if key in dataset_config.keys()]
+    return {
+        key: dataset_config[key]
+        for key in keys
+        if not can_take_parameter("dataset", dataset_config, key)
+    }
 
 
 def has_public_preprocessing(dataset: Dataset) -> bool:

@@ -72,11 +72,11 @@ class ImageFormat:
 
 
 def infer_image_format(
-    dataset: Dataset, model: nn.Module, group: DictConfig | None = None
+    dataset: Dataset, model: nn.Module, dataset_config: DictConfig | None = None
 ) -> ImageFormat | None:
     """Return the size and normalization of the images that reach the model's first layer.
 
-    With the dataset settings `group`, the result also says how image files are preprocessed.
+    With the dataset settings `dataset_config`, the result also says how image files are preprocessed.
     Returns None if neither the dataset nor the model declares an image format.
     """
     scaling = get_image_scaling(dataset)
@@ -91,12 +91,14 @@ def infer_image_format(
         scaling=(conversion.given and conversion.expected) or scaling,
         pretrained=conversion.expected is not None,
         transform_input=getattr(model, "transform_input", False) is True,
-        reading=None if group is None else _infer_file_preprocessing(dataset, group),
+        reading=None
+        if dataset_config is None
+        else _infer_file_preprocessing(dataset, dataset_config),
     )
 
 
-def _infer_file_preprocessing(dataset: Dataset, group: DictConfig) -> ImageReading | None:
-    """Return how the dataset with the settings `group` turns image files into model inputs.
+def _infer_file_preprocessing(dataset: Dataset, dataset_config: DictConfig) -> ImageReading | None:
+    """Return how the dataset with the settings `dataset_config` turns image files into model inputs.
 
     Returns None unless the dataset has labeled images with a known scaling.
     """
@@ -104,13 +106,15 @@ def _infer_file_preprocessing(dataset: Dataset, group: DictConfig) -> ImageReadi
     shape = dataset.input_shape
     if scaling is None or not dataset.has_labels or len(shape) < 2 or shape[:-2] not in _CHANNELS:
         return None
-    loader = getattr(locate_target("dataset", group._target_), "__module__", "")
+    loader = getattr(locate_target("dataset", dataset_config._target_), "__module__", "")
     fit = (
         _RESIZE_MODES.get(loader.removeprefix("fedlocal.data.loaders."))
-        if group.get("size")
+        if dataset_config.get("size")
         else None
     )
-    background = tuple(group.background) if fit and group.get("background") else None
+    background = (
+        tuple(dataset_config.background) if fit and dataset_config.get("background") else None
+    )
     holder = dataset.preparation.target if dataset.preparation else get_vocabulary(dataset)
     names = getattr(holder, "classes", None) or ()
     names = names if len(names) == dataset.num_outputs else range(dataset.num_outputs)
@@ -141,19 +145,19 @@ def read_image_format(path: Path) -> ImageFormat:
         )
 
 
-def _parse_file_preprocessing(stored: dict[str, Any]) -> ImageReading:
+def _parse_file_preprocessing(json_entry: dict[str, Any]) -> ImageReading:
     """Parse the preprocessing of image files from its entry in `image_format.json`."""
-    if stored["fit"] not in (None, *_RESIZE_MODES.values()):
-        raise ValueError(f"the fit {stored['fit']!r} is unknown")
+    if json_entry["fit"] not in (None, *_RESIZE_MODES.values()):
+        raise ValueError(f"the fit {json_entry['fit']!r} is unknown")
     return ImageReading(
-        shape=tuple(map(int, stored["shape"])),
-        scaling=_parse_scaling(stored["scaling"]),
-        fit=stored["fit"],
-        background=stored["background"] and tuple(map(int, stored["background"])),
-        classes=tuple(map(str, stored["classes"])),
+        shape=tuple(map(int, json_entry["shape"])),
+        scaling=_parse_scaling(json_entry["scaling"]),
+        fit=json_entry["fit"],
+        background=json_entry["background"] and tuple(map(int, json_entry["background"])),
+        classes=tuple(map(str, json_entry["classes"])),
     )
 
 
-def _parse_scaling(stored: dict[str, Any]) -> Pixels:
+def _parse_scaling(json_entry: dict[str, Any]) -> Pixels:
     """Parse the per-channel mean and std from their entry in `image_format.json`."""
-    return Pixels(*(tuple(map(float, stored[key])) for key in ("mean", "std")))
+    return Pixels(*(tuple(map(float, json_entry[key])) for key in ("mean", "std")))

@@ -15,13 +15,13 @@ log = get_logger(__name__)
 _SETTINGS = {"tokens": "tokenizer", "text": "preparation", "text_csv": "preparation"}
 
 
-def check_vocabulary(weights: Path, dataset: Dataset) -> None:
+def check_vocabulary(weights_file: Path, dataset: Dataset) -> None:
     """Warn if the vocabulary stored next to the weights differs from the dataset's.
 
     Raises:
         ValueError: The stored file is damaged.
     """
-    stored = _read_stored_vocabulary(weights.parent)
+    stored = _read_stored_vocabulary(weights_file.parent)
     current = _get_current_vocabulary(dataset)
     if current is None:
         return
@@ -30,7 +30,7 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
             log.warning(
                 "%s has no %s next to it, so fedlocal cannot check that its %s have the same"
                 " indices as in this run",
-                weights,
+                weights_file,
                 VOCABULARY,
                 _describe_unit(current),
             )
@@ -38,14 +38,14 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
     setting = _SETTINGS.get(dataset.name)
     reuse_advice = (
         setting
-        and f"dataset.{setting}={weights.with_name(VOCABULARY)} reuses the indices of that run"
+        and f"dataset.{setting}={weights_file.with_name(VOCABULARY)} reuses the indices of that run"
     )
     for difference in (
         _describe_token_mismatch(stored, current, reuse_advice),
         _describe_class_mismatch(stored, current, reuse_advice),
     ):
         if difference:
-            log.warning("%s was trained with %s", weights, difference)
+            log.warning("%s was trained with %s", weights_file, difference)
 
 
 def _read_stored_vocabulary(folder: Path) -> Vocabulary | None:
@@ -78,67 +78,82 @@ def _describe_unit(vocabulary: Vocabulary) -> str:
 
 
 def _describe_token_mismatch(
-    stored: Vocabulary, current: Vocabulary, reuse_advice: str | None
+    saved_vocabulary: Vocabulary, current_vocabulary: Vocabulary, reuse_advice: str | None
 ) -> str:
     """Describe how the tokens of two vocabularies differ; "" if they agree or are unknown.
 
     `reuse_advice` tells the user how to reuse the stored vocabulary, if the dataset can.
     """
-    if stored.characters and current.characters:
-        is_covered = {*current.characters} <= {*stored.characters}
+    if saved_vocabulary.characters and current_vocabulary.characters:
+        is_covered = {*current_vocabulary.characters} <= {*saved_vocabulary.characters}
         advice = (
             reuse_advice if is_covered else "train both runs with the same characters, or on bytes"
         )
-        return _describe_index_changes("characters", stored.characters, current.characters, advice)
-    if stored.words and current.words:
-        return _describe_index_changes("words", stored.words, current.words, reuse_advice)
-    if not (_describe_unit(stored) and _describe_unit(current)):
+        return _describe_index_changes(
+            "characters", saved_vocabulary.characters, current_vocabulary.characters, advice
+        )
+    if saved_vocabulary.words and current_vocabulary.words:
+        return _describe_index_changes(
+            "words", saved_vocabulary.words, current_vocabulary.words, reuse_advice
+        )
+    if not (_describe_unit(saved_vocabulary) and _describe_unit(current_vocabulary)):
         return ""
-    if stored.tokenizer and stored.tokenizer_sha256 == current.tokenizer_sha256:
+    if (
+        saved_vocabulary.tokenizer
+        and saved_vocabulary.tokenizer_sha256 == current_vocabulary.tokenizer_sha256
+    ):
         return ""
     return (
-        f"another vocabulary: {_describe_unit(stored)}, but this run has"
-        f" {_describe_unit(current)}; use the tokenizer of that run"
+        f"another vocabulary: {_describe_unit(saved_vocabulary)}, but this run has"
+        f" {_describe_unit(current_vocabulary)}; use the tokenizer of that run"
     )
 
 
 def _describe_class_mismatch(
-    stored: Vocabulary, current: Vocabulary, reuse_advice: str | None
+    saved_vocabulary: Vocabulary, current_vocabulary: Vocabulary, reuse_advice: str | None
 ) -> str:
     """Describe how the classes of two vocabularies differ; "" if they agree or are unknown.
 
     `reuse_advice` tells the user how to reuse the stored vocabulary, if the dataset can.
     """
-    if not (stored.classes and current.classes):
+    if not (saved_vocabulary.classes and current_vocabulary.classes):
         return ""
-    can_reuse = stored.words and {*current.classes} <= {*stored.classes}
+    can_reuse = saved_vocabulary.words and {*current_vocabulary.classes} <= {
+        *saved_vocabulary.classes
+    }
     return _describe_index_changes(
-        "classes", stored.classes, current.classes, reuse_advice if can_reuse else None
+        "classes",
+        saved_vocabulary.classes,
+        current_vocabulary.classes,
+        reuse_advice if can_reuse else None,
     )
 
 
 def _describe_index_changes(
-    kind: str, stored: Sequence[str], current: Sequence[str], advice: str | None
+    entry_type: str,
+    saved_entries: Sequence[str],
+    current_entries: Sequence[str],
+    advice: str | None,
 ) -> str:
     """Return warning text on how a vocabulary differs from that of the initial weights; or "".
 
     The text counts the renumbered, new and missing entries.
 
     Args:
-        kind: What the entries are: "words", "characters" or "classes".
-        stored: The entries with which the weights were trained, in index order.
-        current: The entries of this run, in index order.
+        entry_type: What the entries are: "words", "characters" or "classes".
+        saved_entries: The entries with which the weights were trained, in index order.
+        current_entries: The entries of this run, in index order.
         advice: A remedy to append, if any.
     """
-    if [*stored] == [*current]:
+    if [*saved_entries] == [*current_entries]:
         return ""
-    index = {name: at for at, name in enumerate(stored)}
+    index = {name: at for at, name in enumerate(saved_entries)}
     groups = {
         "numbered differently": [
-            name for at, name in enumerate(current) if index.get(name, at) != at
+            name for at, name in enumerate(current_entries) if index.get(name, at) != at
         ],
-        "new": [name for name in current if name not in index],
-        "missing": sorted(index.keys() - {*current}),
+        "new": [name for name in current_entries if name not in index],
+        "missing": sorted(index.keys() - {*current_entries}),
     }
     counts = ", ".join(
         f"{len(names):,} {what} (such as {names[0]!r:.40})"
@@ -146,6 +161,6 @@ def _describe_index_changes(
         if names
     )
     return (
-        f"other {kind}, so its weights do not fit this run's {kind}: {counts}"
+        f"other {entry_type}, so its weights do not fit this run's {entry_type}: {counts}"
         + f"; {advice}" * bool(advice)
     )

@@ -32,36 +32,38 @@ _TOLERANCE = 0.01
 _ABSENT = object()
 
 
-def check_source_run(weights: Path, cfg: DictConfig, images: ImageFormat | None) -> None:
+def check_source_run(weights_file: Path, cfg: DictConfig, image_format: ImageFormat | None) -> None:
     """Warn if the initial weights were trained with other model settings or image preprocessing.
 
     The settings of the run that trained them are read from the folder of the weights. Also warns if
     the file lacks that run's personalized layers.
 
     Args:
-        weights: The file of initial weights.
+        weights_file: The file of initial weights.
         cfg: The configuration of this run.
-        images: The format of this run's images; None for other data.
+        image_format: The format of this run's images; None for other data.
 
     Raises:
         ValueError: A file of that run is damaged.
     """
-    summary = _read_summary(weights.parent)
+    summary = _read_summary(weights_file.parent)
     stored = summary.get("config", {})
     keys = [*_MODEL_KEYS]
-    if images is not None and (path := weights.with_name(IMAGE_FORMAT)).exists():
-        _warn_of_changed_images(weights, read_image_format(path), images, "image_size" in cfg.model)
-    elif images is not None:
+    if image_format is not None and (path := weights_file.with_name(IMAGE_FORMAT)).exists():
+        _warn_of_changed_images(
+            weights_file, read_image_format(path), image_format, "image_size" in cfg.model
+        )
+    elif image_format is not None:
         # A pretrained network undoes the dataset's scaling.
-        is_undone = images.pretrained and _get_setting(stored, "model.pretrained")
+        is_undone = image_format.pretrained and _get_setting(stored, "model.pretrained")
         keys += [*_SIZE_KEYS, *([] if is_undone else [_SCALING_KEY])]
-    _warn_of_changed_settings(weights, stored, cfg, keys)
-    if summary.get("own_models") == "parts" and weights.name.startswith("model."):
+    _warn_of_changed_settings(weights_file, stored, cfg, keys)
+    if summary.get("own_models") == "parts" and weights_file.name.startswith("model."):
         log.warning(
             "%s holds only the shared layers of its run; the personal layers start from their"
             " untrained values, because %s is not loaded",
-            weights,
-            weights.name.replace("model", "personal", 1),
+            weights_file,
+            weights_file.name.replace("model", "personal", 1),
         )
 
 
@@ -75,52 +77,56 @@ def _read_summary(folder: Path) -> dict[str, Any]:
 
 
 def _warn_of_changed_images(
-    weights: Path, stored: ImageFormat, current: ImageFormat, can_resize: bool
+    weights_file: Path, saved_format: ImageFormat, current_format: ImageFormat, can_resize: bool
 ) -> None:
     """Warn if the weights were trained on another image format than this run's.
 
     `can_resize` says whether the model has the setting `image_size`.
     """
     size_key = "model.image_size" if can_resize else "dataset.size"
-    mismatches = [*_list_image_differences(stored, current, size_key)]
+    mismatches = [*_list_image_differences(saved_format, current_format, size_key)]
     if not mismatches:
         return
     differences, remedies = zip(*mismatches, strict=True)
     advice = " and ".join(remedies)
-    if stored.pretrained != current.pretrained:
-        advice = f"model.pretrained={str(stored.pretrained).lower()}, as in that run"
+    if saved_format.pretrained != current_format.pretrained:
+        advice = f"model.pretrained={str(saved_format.pretrained).lower()}, as in that run"
     log.warning(
         "%s was trained on another image format, so its weights do not fit this run: %s; use %s",
-        weights,
+        weights_file,
         "; ".join(differences),
         advice,
     )
 
 
 def _list_image_differences(
-    stored: ImageFormat, current: ImageFormat, size_key: str
+    saved_format: ImageFormat, current_format: ImageFormat, size_key: str
 ) -> Iterator[tuple[str, str]]:
     """Yield (description, remedy) texts for each difference between two image formats.
 
     Args:
-        stored: The format on which the initial weights were trained.
-        current: The format of this run.
+        saved_format: The format on which the initial weights were trained.
+        current_format: The format of this run.
         size_key: The config key that sets the image size, to name in the remedy.
     """
-    if stored.size and current.size and stored.size != current.size:
-        before, after = ("x".join(map(str, each.size)) for each in (stored, current))
-        yield f"their size was {before} and is {after}", f"{size_key}={stored.size[0]}"
-    if stored.scaling and current.scaling and not _is_same_scaling(stored.scaling, current.scaling):
-        before = _format_scaling(stored.scaling)
-        after = _format_scaling(current.scaling)
+    if saved_format.size and current_format.size and saved_format.size != current_format.size:
+        before, after = ("x".join(map(str, each.size)) for each in (saved_format, current_format))
+        yield f"their size was {before} and is {after}", f"{size_key}={saved_format.size[0]}"
+    if (
+        saved_format.scaling
+        and current_format.scaling
+        and not _is_same_scaling(saved_format.scaling, current_format.scaling)
+    ):
+        before = _format_scaling(saved_format.scaling)
+        after = _format_scaling(current_format.scaling)
         remedy = (
-            "the model.name of that run" if current.pretrained else f"'{_SCALING_KEY}={before}'"
+            "the model.name of that run"
+            if current_format.pretrained
+            else f"'{_SCALING_KEY}={before}'"
         )
         yield f"their scaling was {before} and is {after}", remedy
-    if stored.transform_input != current.transform_input:
-        difference = (
-            f"transform_input was {stored.transform_input} and is {current.transform_input}"
-        )
+    if saved_format.transform_input != current_format.transform_input:
+        difference = f"transform_input was {saved_format.transform_input} and is {current_format.transform_input}"
         yield f"the network's {difference}", "the model of that run"
 
 
@@ -146,17 +152,17 @@ def _format_scaling(scaling: Pixels) -> str:
 
 
 def _warn_of_changed_settings(
-    weights: Path, stored: Mapping[str, Any], cfg: DictConfig, keys: list[str]
+    weights_file: Path, saved_config: Mapping[str, Any], cfg: DictConfig, keys: list[str]
 ) -> None:
     """Warn if any of `keys` differs between this run and the run that wrote the weights.
 
-    `stored` is the configuration of that earlier run. Keys that either run lacks are skipped.
+    `saved_config` is the configuration of that earlier run. Keys that either run lacks are skipped.
     """
     current = {
         group: OmegaConf.to_container(cfg[group], resolve=True) for group in ("model", "dataset")
     }
     pairs = {
-        key: (_get_setting(stored, key, _ABSENT), _get_setting(current, key, _ABSENT))
+        key: (_get_setting(saved_config, key, _ABSENT), _get_setting(current, key, _ABSENT))
         for key in keys
     }
     changed = {
@@ -170,7 +176,7 @@ def _warn_of_changed_settings(
         log.warning(
             "%s was trained with %s, but this run has %s, so the same weights may give other"
             " outputs; use the settings of that run",
-            weights,
+            weights_file,
             before,
             after,
         )

@@ -47,20 +47,20 @@ def read_deterministic_flag(cfg: DictConfig) -> bool | None:
     return None if is_variable else cfg.deterministic
 
 
-def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
+def check_top_level(cfg: DictConfig, *other_configs: DictConfig) -> None:
     """Validate the top-level config keys, and warn of those that nothing reads.
 
     Unknown keys are not errors, because a user may add one with + just to tag a run.
 
     Args:
         cfg: The configuration.
-        readers: Other configurations whose `${...}` references also count as reading a key.
+        other_configs: Other configurations whose `${...}` references also count as reading a key.
 
     Raises:
         ValueError: A config group has settings, such as `rate.lr`, but no chosen option.
     """
     keys, groups = read_top_level_names()
-    text = "".join(str(OmegaConf.to_container(one, resolve=False)) for one in (cfg, *readers))
+    text = "".join(str(OmegaConf.to_container(one, resolve=False)) for one in (cfg, *other_configs))
     for variable in cfg.get(USER_NAMESPACE) or ():
         if not _is_referenced(f"{USER_NAMESPACE}.{variable}", text):
             log.warning("nothing reads the key %s", variable)
@@ -82,9 +82,9 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
             raise ValueError(_explain_missing_option(key, value))
 
 
-def _is_referenced(key: str, text: str) -> bool:
+def _is_referenced(key: str, config_text: str) -> bool:
     """Return whether a configuration's text interpolates a key or a part of it, as `${key.a}`."""
-    return re.search(rf"\$\{{{re.escape(key)}(?!\w)", text) is not None
+    return re.search(rf"\$\{{{re.escape(key)}(?!\w)", config_text) is not None
 
 
 def _explain_missing_option(group: str, settings: DictConfig) -> str:

@@ -28,7 +28,7 @@ log = get_logger(__name__)
 
 
 def compose_per_strategy(
-    load: ComposeFunction,
+    compose_config: ComposeFunction,
     overrides: Sequence[str],
     list_strategies: Callable[[], Collection[str]],
     is_sweep: bool = False,
@@ -36,21 +36,21 @@ def compose_per_strategy(
     """Compose a configuration, applying `per_strategy.NAME.KEY=VALUE` if its strategy is NAME.
 
     Args:
-        load: Composes a configuration from ordinary Hydra overrides.
+        compose_config: Composes a configuration from ordinary Hydra overrides.
         overrides: The command-line overrides, including those with `per_strategy`.
         list_strategies: Returns the valid strategy names.
         is_sweep: Whether this is the configuration of a whole sweep, which only checks the settings
             and passes them on to its jobs.
     """
     ordinary = select_ordinary_overrides(overrides)
-    cfg = load(ordinary)
+    cfg = compose_config(ordinary)
     if ordinary == [*overrides] and PER_STRATEGY not in cfg.keys():
         return cfg
     unresolved: Any = OmegaConf.to_container(cfg, resolve=False)
     # A stored run has values in place of the references to a variable.
     is_scalar = ordinary == [*overrides] and not isinstance(unresolved[PER_STRATEGY], dict)
     if is_scalar or has_per_strategy_reference(unresolved, *overrides):
-        return load([*overrides])
+        return compose_config([*overrides])
     settings = collect_strategy_settings(
         overrides, unresolved.get(PER_STRATEGY, {}), list_strategies()
     )
@@ -75,7 +75,7 @@ def compose_per_strategy(
             *select_ordinary_overrides(selected),
             *(one.ordinary_override for one in strategy_settings),
         ]
-        cfg, missing = compose_known_keys(load, applied, optional)
+        cfg, missing = compose_known_keys(compose_config, applied, optional)
         record_dropped_keys(cfg, map(override_key, missing))
     with open_dict(cfg):
         cfg.pop(PER_STRATEGY, None)

@@ -39,9 +39,9 @@ def get_group(key: str) -> str:
 
 
 def compose_known_keys(
-    load: ComposeFunction, overrides: Sequence[str], optional: Collection[str]
+    compose_config: ComposeFunction, overrides: Sequence[str], optional_overrides: Collection[str]
 ) -> tuple[DictConfig, list[str]]:
-    """Compose a configuration, skipping the `optional` overrides whose keys do not exist.
+    """Compose a configuration, skipping the `optional_overrides` overrides whose keys do not exist.
 
     Returns:
         The configuration, and the skipped overrides.
@@ -50,10 +50,12 @@ def compose_known_keys(
     while True:
         remaining = [one for one in overrides if one not in missing]
         try:
-            return load(remaining), missing
+            return compose_config(remaining), missing
         except ConfigCompositionException as error:
             unknown = [
-                one for one in remaining if one in optional and _is_unknown_key_error(one, error)
+                one
+                for one in remaining
+                if one in optional_overrides and _is_unknown_key_error(one, error)
             ]
             if not unknown:
                 raise
@@ -94,22 +96,25 @@ def compose_sweep(load: ComposeFunction, overrides: list[str]) -> DictConfig:
 
 
 def restore_overrides(
-    cfg: DictConfig, recorded: Sequence[str], overrides: Sequence[str], left_out: Collection[str]
+    cfg: DictConfig,
+    applied_overrides: Sequence[str],
+    overrides: Sequence[str],
+    skipped_overrides: Collection[str],
 ) -> DictConfig:
     """Put skipped overrides back into Hydra's record of a job's overrides; return `cfg`.
 
     Args:
         cfg: The configuration; changed in place.
-        recorded: The job's overrides that composition has applied.
+        applied_overrides: The job's overrides that composition has applied.
         overrides: All overrides, in their original order.
-        left_out: The skipped overrides, which get their original positions.
+        skipped_overrides: The skipped overrides, which get their original positions.
     """
-    task = [*recorded]
+    task = [*applied_overrides]
     job_overrides = (
         one for one in overrides if not override_key(one).startswith(("hydra.", "hydra/"))
     )
     for position, one in enumerate(job_overrides):
-        if one in left_out:
+        if one in skipped_overrides:
             task.insert(position, one)
     cfg.hydra.overrides.task = task
     return cfg
@@ -131,25 +136,25 @@ def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], check_in_sweep: bo
             cfg.hydra.runtime[_DROPPED] = added | get_dropped_keys(cfg.hydra)
 
 
-def get_dropped_keys(hydra: Any) -> dict[str, bool]:
+def get_dropped_keys(hydra_config: Any) -> dict[str, bool]:
     """Return the experiment file's keys that were dropped because the user replaced a component.
 
-    `hydra` is the node `cfg.hydra`. Each key maps to whether a sweep should fail if the new
+    `hydra_config` is the node `cfg.hydra`. Each key maps to whether a sweep should fail if the new
     component has the same setting under another name.
     """
-    return dict(hydra.runtime[_DROPPED]) if _DROPPED in hydra.runtime.keys() else {}
+    return dict(hydra_config.runtime[_DROPPED]) if _DROPPED in hydra_config.runtime.keys() else {}
 
 
-def print_dropped_keys(hydra: Any, file: TextIO | None = None) -> None:
+def print_dropped_keys(hydra_config: Any, file: TextIO | None = None) -> None:
     """Print which settings of the experiment file were dropped because a component lacks them.
 
-    `hydra` is the node `cfg.hydra`. There is one line per config group, printed once in a sweep.
+    `hydra_config` is the node `cfg.hydra`. There is one line per config group, printed once in a sweep.
     """
     by_group: dict[str, list[str]] = {}
-    for key in sorted(get_dropped_keys(hydra)):
+    for key in sorted(get_dropped_keys(hydra_config)):
         by_group.setdefault(get_group(key), []).append(key)
     for group, keys in by_group.items():
-        option = f"{group}={OmegaConf.select(hydra.runtime.choices, group)}"
+        option = f"{group}={OmegaConf.select(hydra_config.runtime.choices, group)}"
         line = f"{option} runs without the experiment's {', '.join(keys)}, which it does not have"
         if NOTICES.is_new(line):
             print(escape_controls(line), file=file)

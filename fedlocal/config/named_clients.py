@@ -100,12 +100,14 @@ def pop_data_derived_settings(cfg: DictConfig) -> list[str]:
         return [*cfg.pop(DATA_DERIVED_KEY, ())]
 
 
-def fill_data_derived_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset") -> str:
+def fill_data_derived_settings(
+    cfg: DictConfig, unset_keys: Collection[str], dataset: "Dataset"
+) -> str:
     """Set the client count `K` and the partition so that each client id in the data is a client.
 
     Args:
         cfg: The configuration of a run; changed in place. A null `K` is always filled in.
-        keys: Those of "K" and "partition" that the user did not set, and that may be changed.
+        unset_keys: Those of "K" and "partition" that the user did not set, and that may be changed.
         dataset: The loaded data.
 
     Returns:
@@ -121,13 +123,13 @@ def fill_data_derived_settings(cfg: DictConfig, keys: Collection[str], dataset: 
         return ""
     # Another scheme may be unable to fill as many clients as the data name.
     can_fill = count * (cfg.partition.get("min_size") or 0) <= len(dataset.y_train)
-    if "K" in keys and ("partition" in keys or has_natural_partition(cfg) or can_fill):
+    if "K" in unset_keys and ("partition" in unset_keys or has_natural_partition(cfg) or can_fill):
         cfg.K = count
-    if "partition" in keys and count >= cfg.K:
+    if "partition" in unset_keys and count >= cfg.K:
         use_natural_partition(cfg)
     if (split := _describe_split(cfg)) == default_split:
         return ""
-    chosen, advice = (" ".join(one[key] for key in keys) for one in (split, default_split))
+    chosen, advice = (" ".join(one[key] for key in unset_keys) for one in (split, default_split))
     return (
         f"the client ids of the data chose {chosen}; for the default split of fedlocal 0.4,"
         f" add {advice}"

@@ -160,17 +160,19 @@ def _check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
             )
 
 
-def _wrap_in_redundant(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the partition function `scheme`, with data redundancy added for `strategy=ri_sgd`.
+def _wrap_in_redundant(
+    cfg: DictConfig, partition_function: Callable[..., Any]
+) -> Callable[..., Any]:
+    """Return the partition function `partition_function`, with data redundancy added for `strategy=ri_sgd`.
 
     In RI-SGD, each client also holds copies of some examples of the others. For other strategies,
-    `scheme` is returned unchanged.
+    `partition_function` is returned unchanged.
 
     Raises:
         ValueError: `strategy=ri_sgd` is combined with `partition=redundant`, which adds copies too.
     """
     if OmegaConf.select(cfg, "strategy._target_") != RI_SGD:
-        return scheme
+        return partition_function
     if cfg.partition._target_ == REDUNDANT:
         raise ValueError(
             "strategy=ri_sgd adds the copies of partition=redundant itself; choose a partition"
@@ -178,22 +180,26 @@ def _wrap_in_redundant(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[
         )
 
     def base(column: NDArray[Any], num_clients: int, seed: int) -> Partition:
-        return Partition.of(scheme(column, num_clients, seed=seed), num_clients, len(column))
+        return Partition.of(
+            partition_function(column, num_clients, seed=seed), num_clients, len(column)
+        )
 
     wrapper = OmegaConf.create({"_target_": REDUNDANT, "mu": cfg.strategy.mu})
     return partial(instantiate_group("partition", wrapper, _partial_=True), base=base)
 
 
-def _expand_groups_to_examples(groups: Partition, ties: Ties) -> Partition:
+def _expand_groups_to_examples(group_partition: Partition, example_groups: Ties) -> Partition:
     """Convert a partition of group indices, such as patients, to a partition of example indices.
 
-    `ties` gives the group of each example. An index array that several clients share in `groups` is
+    `example_groups` gives the group of each example. An index array that several clients share in `group_partition` is
     also one shared array in the result.
     """
-    chunks = {id(chunk): chunk for client_chunks in groups.chunks for chunk in client_chunks}
-    rows = dict(zip(chunks, ties.examples(*chunks.values()), strict=True))
+    chunks = {
+        id(chunk): chunk for client_chunks in group_partition.chunks for chunk in client_chunks
+    }
+    rows = dict(zip(chunks, example_groups.examples(*chunks.values()), strict=True))
     return Partition.from_chunks(
-        [rows[id(chunk)] for chunk in client_chunks] for client_chunks in groups.chunks
+        [rows[id(chunk)] for chunk in client_chunks] for client_chunks in group_partition.chunks
     )
 
 

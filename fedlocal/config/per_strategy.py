@@ -59,10 +59,10 @@ def parse_strategy_setting(override: str) -> StrategySetting | None:
     )
 
 
-def _split_strategy_and_key(first: str, rest: str) -> tuple[str, str]:
+def _split_strategy_and_key(first_segment: str, remaining_path: str) -> tuple[str, str]:
     """Split the dotted path after `per_strategy.` into (strategy name, config key).
 
-    `first` is the path up to its first dot, and `rest` is the remainder. A user's strategy name,
+    `first_segment` is the path up to its first dot, and `remaining_path` is the remainder. A user's strategy name,
     such as `module.Class`, has dots itself; it ends where a top-level config key begins.
 
     >>> _split_strategy_and_key("mine", "Mine.strategy.mu")
@@ -70,13 +70,15 @@ def _split_strategy_and_key(first: str, rest: str) -> tuple[str, str]:
     >>> _split_strategy_and_key("fedavg", "variable.lr")
     ('fedavg', 'variable.lr')
     """
-    parts = rest.split(".")
+    parts = remaining_path.split(".")
     known = {name for names in read_top_level_names() for name in names}
     start = next((at for at, part in enumerate(parts) if part in known), 0)
-    is_builtin = start and files("fedlocal.conf").joinpath(f"strategy/{first}.yaml").is_file()
+    is_builtin = (
+        start and files("fedlocal.conf").joinpath(f"strategy/{first_segment}.yaml").is_file()
+    )
     if is_builtin and not parts[start - 1][:1].isupper():
-        return first, rest
-    return ".".join([first, *parts[:start]]), ".".join(parts[start:])
+        return first_segment, remaining_path
+    return ".".join([first_segment, *parts[:start]]), ".".join(parts[start:])
 
 
 def select_ordinary_overrides(overrides: Sequence[str]) -> list[str]:
@@ -93,7 +95,7 @@ def has_per_strategy_reference(*texts: object) -> bool:
 
 
 def collect_strategy_settings(
-    overrides: Sequence[str], recipe: Any, strategies: Collection[str]
+    overrides: Sequence[str], per_strategy_block: Any, strategy_names: Collection[str]
 ) -> list[StrategySetting]:
     """Merge the strategy-specific (`per_strategy`) settings of YAML files and the command line.
 
@@ -101,8 +103,8 @@ def collect_strategy_settings(
 
     Args:
         overrides: The command-line overrides of a run.
-        recipe: The block `per_strategy` of the YAML files, as {strategy: {key: value}}.
-        strategies: The valid strategy names.
+        per_strategy_block: The block `per_strategy` of the YAML files, as {strategy: {key: value}}.
+        strategy_names: The valid strategy names.
 
     Raises:
         ValueError: A setting names an unknown strategy, no key, or a key that must be the same in
@@ -113,32 +115,34 @@ def collect_strategy_settings(
     taken = {(one.strategy, one.key) for one in from_command}
     from_files = [
         one
-        for one in _parse_recipe_settings(recipe)
+        for one in _parse_recipe_settings(per_strategy_block)
         if (one.strategy, one.key) not in taken and one.key not in keys
     ]
     for one in (settings := [*from_files, *from_command]):
-        if one.strategy not in strategies and not DOTTED_NAME.fullmatch(one.strategy):
-            near = did_you_mean(one.strategy, strategies)
+        if one.strategy not in strategy_names and not DOTTED_NAME.fullmatch(one.strategy):
+            near = did_you_mean(one.strategy, strategy_names)
             raise ValueError(f"{one.override}: there is no strategy={one.strategy}{near}")
         if _SWEEP_WIDE_KEYS.fullmatch(one.key):
             raise ValueError(f"{one.override}: {one.key} cannot be set for a single strategy")
     return settings
 
 
-def _parse_recipe_settings(recipe: Any) -> list[StrategySetting]:
+def _parse_recipe_settings(per_strategy_block: Any) -> list[StrategySetting]:
     """Flatten an experiment file's block `per_strategy`, {strategy: {key: value}}, into a list.
 
     Raises:
         ValueError: The block does not have this form.
     """
-    if not isinstance(recipe, Mapping) or not all(isinstance(x, Mapping) for x in recipe.values()):
+    if not isinstance(per_strategy_block, Mapping) or not all(
+        isinstance(x, Mapping) for x in per_strategy_block.values()
+    ):
         raise ValueError(
             f"{PER_STRATEGY} needs a strategy and a key, as in +{PER_STRATEGY}.fedprox.lr=0.01;"
-            f" got {format_override_value(recipe)}"
+            f" got {format_override_value(per_strategy_block)}"
         )
     return [
         StrategySetting(*_split_strategy_and_key(strategy, key), format_override_value(value))
-        for strategy, settings in recipe.items()
+        for strategy, settings in per_strategy_block.items()
         for key, value in flatten(settings).items()
     ]
 

@@ -74,27 +74,27 @@ def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
         yield PrivacyCost(description, guarantee.epsilon, remedy, guarantee.delta)
 
 
-def _has_matching_checksum(weights: Path) -> bool:
+def _has_matching_checksum(weights_file: Path) -> bool:
     """Return whether a weights file passes the check against the run's checksums in its folder.
 
     If so, the run described in that folder wrote the weights. Returns False without checksums.
     """
     try:
-        check_unchanged(weights)
+        check_unchanged(weights_file)
     except FileRefused:
         return False
-    return weights.with_name(CHECKSUMS).exists()
+    return weights_file.with_name(CHECKSUMS).exists()
 
 
-def _identify_source(dataset: Mapping[str, Any]) -> dict[str, str]:
+def _identify_source(dataset_config: Mapping[str, Any]) -> dict[str, str]:
     """Return the dataset settings that say where its examples come from, such as loader and path.
 
     Two runs with equal results are taken to have trained on the same data.
     """
-    is_builtin = str(dataset["_target_"]).startswith(BUILTIN_DATASET_PREFIX)
+    is_builtin = str(dataset_config["_target_"]).startswith(BUILTIN_DATASET_PREFIX)
     keys = (
         SOURCE_KEYS
         if is_builtin
-        else sorted({*dataset} - {VALIDATION_FRACTION_KEY, *SHARED_DATASET_KEYS})
+        else sorted({*dataset_config} - {VALIDATION_FRACTION_KEY, *SHARED_DATASET_KEYS})
     )
-    return {key: str(dataset.get(key)) for key in keys}
+    return {key: str(dataset_config.get(key)) for key in keys}

@@ -102,7 +102,7 @@ def record_protocol_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> No
 
 
 def complete_published_record(
-    record: Mapping[str, Any], shape: Sequence[int], num_test_examples: int
+    record: Mapping[str, Any], train_shape: Sequence[int], num_test_examples: int
 ) -> dict[str, Any]:
     """Check the loaded data against the paper that a run reproduces, and return the final record.
 
@@ -111,7 +111,7 @@ def complete_published_record(
     Args:
         record: The paper's results and the run's differences from its setup, as far as the
             configuration shows them.
-        shape: Shape of the run's training inputs, [n, ...].
+        train_shape: Shape of the run's training inputs, [n, ...].
         num_test_examples: Size of the test set; recorded if the images come from an npz file.
     """
     complete = dict(record)
@@ -119,8 +119,8 @@ def complete_published_record(
     is_npz = complete.pop("is_npz", False)
     if expected is None or any(one.startswith("dataset") for one in record["changed"]):
         return complete
-    if [*shape] != expected:
-        other = f"the training examples ({[*shape]} in place of {expected})"
+    if [*train_shape] != expected:
+        other = f"the training examples ({[*train_shape]} in place of {expected})"
         return complete | {"changed": [other, *record["changed"]]}
     return complete | ({"npz_test_examples": num_test_examples} if is_npz else {})
 
@@ -181,32 +181,38 @@ def _has_settings(overrides: Sequence[str], cfg: DictConfig) -> bool:
     )
 
 
-def _list_protocol_changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[str]:
+def _list_protocol_changes(
+    cfg: DictConfig, paper_config: DictConfig, is_npz: bool
+) -> Iterator[str]:
     """Yield "key=value" for each setting in which a run differs from the paper it reproduces.
 
     Args:
         cfg: The configuration of the run.
-        protocol: The configuration with the paper's settings.
+        paper_config: The configuration with the paper's settings.
         is_npz: Whether the run reads the paper's images from an npz file. The different loader then
             does not count as a change.
     """
     ignored = [*_NON_PROTOCOL_KEYS, *find_unread_settings(cfg)]
     if is_npz:
         # A key that only one of the two loaders has counts only if the run sets it.
-        unshared = (f"dataset.{key}" for key in map(str, {*protocol.dataset} ^ {*cfg.dataset}))
+        unshared = (f"dataset.{key}" for key in map(str, {*paper_config.dataset} ^ {*cfg.dataset}))
         ignored += [*_NPZ_KEYS, *(key for key in unshared if not _get_setting(cfg, key))]
-    for group in dict.fromkeys([*cfg.hydra.runtime.choices, *protocol.hydra.runtime.choices]):
+    for group in dict.fromkeys([*cfg.hydra.runtime.choices, *paper_config.hydra.runtime.choices]):
         is_free = "@" in group or group.partition("/")[0] in _NON_PROTOCOL_KEYS
         is_free = is_free or (is_npz and group == "dataset")
-        if not is_free and _get_chosen_option(cfg, group) != _get_chosen_option(protocol, group):
+        if not is_free and _get_chosen_option(cfg, group) != _get_chosen_option(
+            paper_config, group
+        ):
             ignored.append(group)
             yield f"{group}={_get_chosen_option(cfg, group) or 'null'}"
     # As written, so that a changed key is named without the keys that refer to it.
-    run_settings, protocol_settings = (flatten(_read_unresolved(one)) for one in (cfg, protocol))
+    run_settings, protocol_settings = (
+        flatten(_read_unresolved(one)) for one in (cfg, paper_config)
+    )
     for key in dict.fromkeys([*protocol_settings, *run_settings]):
         if _is_within(key, ignored) or run_settings.get(key) == protocol_settings.get(key):
             continue
-        if (value := _get_setting(cfg, key)) != _get_setting(protocol, key):
+        if (value := _get_setting(cfg, key)) != _get_setting(paper_config, key):
             yield f"{key}={format_override_value(value)}"
 
 

@@ -36,25 +36,33 @@ def build_lr_schedule(cfg: DictConfig) -> Any:
     return _add_warmup(rate, steps, warmup.get("warmup_first", 0.0), by_round)
 
 
-def warn_of_long_warmup(cfg: DictConfig, rate: object, steps: int | None) -> None:
+def warn_of_long_warmup(cfg: DictConfig, lr_schedule: object, total_steps: int | None) -> None:
     """Warn if the learning rate warm-up is longer than the run's local steps."""
-    if isinstance(rate, WarmupRate) and steps is not None and steps < rate.steps:
+    if (
+        isinstance(lr_schedule, WarmupRate)
+        and total_steps is not None
+        and total_steps < lr_schedule.steps
+    ):
         key = "rate.warmup_steps" if cfg.rate.get("warmup_steps") else "rate.steps"
         log.warning(
             "the learning rate warm-up of %s=%s is longer than the run, which has %s local steps;"
-            " lower %s", key, rate.steps, steps, key,
+            " lower %s", key, lr_schedule.steps, total_steps, key,
         )  # fmt: skip
 
 
-def _read_warmup(group: Any) -> dict[str, Any]:
-    """Return the `warmup_*` settings of `group`, the config of a learning rate schedule.
+def _read_warmup(schedule_config: Any) -> dict[str, Any]:
+    """Return the `warmup_*` settings of `schedule_config`, the config of a learning rate schedule.
 
     Settings that the schedule's constructor accepts are left out, since it applies them itself.
     """
-    if not isinstance(group, DictConfig) or "_target_" not in group:
+    if not isinstance(schedule_config, DictConfig) or "_target_" not in schedule_config:
         return {}
-    given = [key for key in WARMUP_KEYS if key in group.keys()]
-    return {key: group[key] for key in given if not can_take_parameter("rate", group, key)}
+    given = [key for key in WARMUP_KEYS if key in schedule_config.keys()]
+    return {
+        key: schedule_config[key]
+        for key in given
+        if not can_take_parameter("rate", schedule_config, key)
+    }
 
 
 def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:
@@ -69,24 +77,26 @@ def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:
     return copy
 
 
-def _add_warmup(rate: Rate | float, steps: int, start_factor: float, by_round: bool) -> WarmupRate:
+def _add_warmup(
+    rate: Rate | float, warmup_steps: int, start_factor: float, by_round: bool
+) -> WarmupRate:
     """Wrap a learning rate or schedule in a warm-up; a cosine or linear decay starts after it.
 
     Args:
         rate: The learning rate or its schedule.
-        steps: Length of the warm-up in local steps.
+        warmup_steps: Length of the warm-up in local steps.
         start_factor: Value from which the learning rate factor grows to 1, in [0, 1].
         by_round: Whether the factor changes only between rounds.
     """
-    check_integer("rate.warmup_steps", steps, 0)
+    check_integer("rate.warmup_steps", warmup_steps, 0)
     if not 0 <= start_factor <= 1:
         raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {start_factor}")
     if isinstance(rate, WarmupRate):
         raise ValueError(
-            f"rate.warmup_steps={steps} would add a second warm-up to this schedule; leave it out,"
+            f"rate.warmup_steps={warmup_steps} would add a second warm-up to this schedule; leave it out,"
             " or use rate=constant or rate=cosine"
         )
     if type(rate) is CosineRate or type(rate) is LinearRate:
-        rate = replace(rate, after=max(rate.after, steps))
+        rate = replace(rate, after=max(rate.after, warmup_steps))
     schedule = rate if isinstance(rate, Rate) else ConstantRate(rate)
-    return WarmupRate(schedule, steps, start_factor, by_round)
+    return WarmupRate(schedule, warmup_steps, start_factor, by_round)

@@ -178,7 +178,7 @@ def can_have_replaced_options(cfg: DictConfig, overrides: Sequence[str]) -> bool
 
 
 def _list_added_keys_to_drop(
-    cfg: DictConfig, file: ConfigFile, setters: Mapping[str, ConfigFile]
+    cfg: DictConfig, file: ConfigFile, file_by_key: Mapping[str, ConfigFile]
 ) -> Iterator[str]:
     """Yield a built-in option's newer keys that must not be passed to a user's custom `_target_`.
 
@@ -188,13 +188,13 @@ def _list_added_keys_to_drop(
     Args:
         cfg: The configuration of a run.
         file: The YAML file of the option, such as "model/mlp".
-        setters: For each dotted key, the last file that sets it.
+        file_by_key: For each dotted key, the last file that sets it.
     """
     for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED):
         is_passed = is_accepted_by_target if table is PASSED_IF_ACCEPTED else _is_required_by_target
         for key in list_added_keys(file.path, table):
             # The keys of a nested mapping are set one by one.
-            inside = [one for name, one in setters.items() if f"{name}.".startswith(f"{key}.")]
+            inside = [one for name, one in file_by_key.items() if f"{name}.".startswith(f"{key}.")]
             is_default = {one.path for one in inside} == {file.path} and has_key(cfg, key)
             if is_default and has_other_target(cfg, key.rpartition(".")[0], file):
                 if not is_passed(cfg, key):
@@ -202,7 +202,7 @@ def _list_added_keys_to_drop(
 
 
 def _find_changed_settings(
-    cfg: DictConfig, files: Sequence[ConfigFile], setters: Mapping[str, ConfigFile]
+    cfg: DictConfig, files: Sequence[ConfigFile], file_by_key: Mapping[str, ConfigFile]
 ) -> Iterator[tuple[str, Any]]:
     """Yield (key, old value) for defaults that changed in 0.6 and reach a user's `_target_`.
 
@@ -211,7 +211,7 @@ def _find_changed_settings(
     Args:
         cfg: The configuration of a run.
         files: The YAML files from which it was composed.
-        setters: For each dotted key, the last file that sets it.
+        file_by_key: For each dotted key, the last file that sets it.
     """
     for target, (key, legacy_value, current_value) in CHANGED_SETTINGS.items():
         group = key.partition(".")[0]
@@ -220,11 +220,13 @@ def _find_changed_settings(
         ][:1]
         if (
             not option_files
-            or key not in setters
+            or key not in file_by_key
             or is_set_by_override(key, get_task_overrides(cfg))
         ):
             continue
-        is_default = has_key(cfg, key) and (setters[key] in option_files or setters[key].is_recipe)
+        is_default = has_key(cfg, key) and (
+            file_by_key[key] in option_files or file_by_key[key].is_recipe
+        )
         if is_default and has_other_target(cfg, group, *option_files):
             if OmegaConf.select(cfg, key) == current_value:
                 yield key, legacy_value
@@ -322,15 +324,15 @@ def _find_parameter(cfg: DictConfig, key: str) -> Parameter | None:
         return None
 
 
-def _warn_of_target_default(cfg: DictConfig, key: str, value: Any) -> None:
+def _warn_of_target_default(cfg: DictConfig, key: str, yaml_default: Any) -> None:
     """Warn if dropping the dotted `key` makes a user's `_target_` run with a different value.
 
-    `value` is the built-in YAML default, which the default in the user's signature then replaces.
+    `yaml_default` is the built-in YAML default, which the default in the user's signature then replaces.
     """
-    if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != value:
+    if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != yaml_default:
         target = OmegaConf.select(cfg, f"{key.rpartition('.')[0]}.{_TARGET}")
         log_once(
             log,
             f"in a new run, {target} keeps its own default {parameter.name}={parameter.default!r};"
-            f" for the default of the option, give {key}={format_override_value(value)}",
+            f" for the default of the option, give {key}={format_override_value(yaml_default)}",
         )

@@ -41,14 +41,14 @@ PERSONALIZATION_NOTE = (
 _TABLE_WARNINGS = ("float32 cannot tell", "inputs without a repeated value")
 
 
-def print_run_banner(job: Job, description: Mapping[str, Any]) -> None:
+def print_run_banner(job: Job, run_metadata: Mapping[str, Any]) -> None:
     """Print the start-up summary of a run: its data, model, strategy, device and related notes.
 
-    `description` is the run's metadata, with its `config` and the `choices` of its config groups.
+    `run_metadata` is the run's metadata, with its `config` and the `choices` of its config groups.
     Warnings about the preprocessing of tabular data are also added to the run's warning log.
     """
-    choices = description["choices"] | {
-        "model": _describe_model(description["choices"], description["config"]["model"])
+    choices = run_metadata["choices"] | {
+        "model": _describe_model(run_metadata["choices"], run_metadata["config"]["model"])
     }
     notes = (
         *_advise_on_split(job),
@@ -94,15 +94,15 @@ def _advise_on_split(job: Job) -> list[str]:
     return [job.split_advice] if job.split_advice else []
 
 
-def _describe_model(choices: Mapping[str, str], model: Mapping[str, Any]) -> str:
+def _describe_model(choices: Mapping[str, str], model_config: Mapping[str, Any]) -> str:
     """Return the model's display name, such as "cnn" or "pretrained torchvision resnet18".
 
-    `choices` has the chosen option of each config group, and `model` has the model's settings.
+    `choices` has the chosen option of each config group, and `model_config` has the model's settings.
     """
     name = choices["model"]
     if name in ("timm", "torchvision"):
-        name = f"{name} {model.get('name')}"
-    return f"pretrained {name}" if model.get("pretrained") is True else name
+        name = f"{name} {model_config.get('name')}"
+    return f"pretrained {name}" if model_config.get("pretrained") is True else name
 
 
 def _describe_table(job: Job, is_single_run: bool = True) -> tuple[str, ...]:

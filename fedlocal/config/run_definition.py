@@ -118,10 +118,10 @@ def fill_evaluation_defaults(
         cfg.goal.metric = algorithm.choose_goal_column(cfg.evaluate.clients)
 
 
-def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> Environment:
+def build_environment(cfg: DictConfig, runtime: Runtime, has_external_engine: bool) -> Environment:
     """Build the `Environment` of a run: its device, and its simulated clock, faults and attacks.
 
-    `runtime` executes the clients' local steps. `has_engine` says whether an external framework,
+    `runtime` executes the clients' local steps. `has_external_engine` says whether an external framework,
     such as Flower, runs the job.
     """
     return Environment(
@@ -131,7 +131,7 @@ def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> En
         clock=instantiate_clock(cfg),
         faults=instantiate_group("faults", cfg.faults),
         deadline=instantiate_group("deadline", cfg.deadline),
-        spill=_validate_spill_folder(cfg.spill, has_engine),
+        spill=_validate_spill_folder(cfg.spill, has_external_engine),
         guard=instantiate_group("guard", cfg.guard),
         attack=_instantiate_optional_group(cfg, "attack"),
         availability=_instantiate_optional_group(cfg, "availability"),
@@ -165,14 +165,14 @@ def _build_step_options(cfg: DictConfig) -> StepOptions:
     return StepOptions(augment, cfg.precision, cfg.clip_norm, cfg.accumulate)
 
 
-def _validate_spill_folder(folder: str | None, has_engine: bool) -> str | None:
+def _validate_spill_folder(folder: str | None, runs_on_flower: bool) -> str | None:
     """Check and return `folder`, where client states are offloaded to disk; None disables this.
 
     Raises:
-        ValueError: A folder is given although Flower runs the job (`has_engine`). Flower's nodes
+        ValueError: A folder is given although Flower runs the job (`runs_on_flower`). Flower's nodes
             store their states themselves.
     """
-    if folder is not None and has_engine:
+    if folder is not None and runs_on_flower:
         raise ValueError(
             f"spill={folder} offloads client states in this process to disk, but with"
             " runtime=flower the nodes keep the states in their own files; leave spill=null"

@@ -34,11 +34,11 @@ STORED_CONF_PREFIX = "+hydra.stored_conf="
 _PRIMARY = "config.yaml"
 
 
-def save_conf(path: Path, first_version: str) -> None:
+def save_conf(path: Path, sweep_start_version: str) -> None:
     """Save a snapshot of fedlocal's YAML config files (conf/) as one JSON file at `path`.
 
     A sweep composes its jobs from the snapshot, so that upgrading fedlocal does not change them.
-    `first_version` is the release that began the sweep; if it is before 0.6, the experiment files
+    `sweep_start_version` is the release that began the sweep; if it is before 0.6, the experiment files
     are saved with their earlier settings.
     """
     root = Path(str(files("fedlocal.conf")))
@@ -46,9 +46,14 @@ def save_conf(path: Path, first_version: str) -> None:
         file.relative_to(root).as_posix(): read_text(file)
         for file in (root / _PRIMARY, *sorted(root.glob("*/**/[!.]*.yaml")))
     }
-    if parse_release(first_version) < CHANGED_IN:
+    if parse_release(sweep_start_version) < CHANGED_IN:
         texts |= restore_recipes(texts)
-    content = {"format": FORMAT, "fedlocal": __version__, "began": first_version, "files": texts}
+    content = {
+        "format": FORMAT,
+        "fedlocal": __version__,
+        "began": sweep_start_version,
+        "files": texts,
+    }
     write_atomically(path, json.dumps(content, indent=1) + "\n")
 
 
@@ -107,22 +112,22 @@ def _parse_stored_file(name: str, text: str, version: str) -> tuple[bytes, bool]
     return pickle.dumps(result), stored != installed
 
 
-def _upgrade_primary_config(stored: Any, installed: Any) -> Any:
+def _upgrade_primary_config(saved_config: Any, installed_config: Any) -> Any:
     """Merge a sweep's saved config.yaml over the installed one, both given as plain dicts.
 
     The saved values and group choices win. Newer keys and groups, and the whole section `hydra`,
     come from the installed file.
     """
-    chosen = {(*one,): one for one in stored["defaults"] if isinstance(one, dict)}
-    defaults = [chosen.get((*one,), one) for one in installed["defaults"]]
-    merged: Any = OmegaConf.to_container(OmegaConf.merge(installed, stored))
-    return merged | {"defaults": defaults, "hydra": installed["hydra"]}
+    chosen = {(*one,): one for one in saved_config["defaults"] if isinstance(one, dict)}
+    defaults = [chosen.get((*one,), one) for one in installed_config["defaults"]]
+    merged: Any = OmegaConf.to_container(OmegaConf.merge(installed_config, saved_config))
+    return merged | {"defaults": defaults, "hydra": installed_config["hydra"]}
 
 
-def _warn_of_change(name: str, file: Path) -> None:
-    """Warn once that conf/`name` differs from its version in the sweep's copy, `file`."""
+def _warn_of_change(config_name: str, snapshot_file: Path) -> None:
+    """Warn once that conf/`config_name` differs from its version in the sweep's copy, `snapshot_file`."""
     log_once(
         log,
-        f"conf/{name} has changed since the sweep in {file.parent} began; its jobs use the earlier"
+        f"conf/{config_name} has changed since the sweep in {snapshot_file.parent} began; its jobs use the earlier"
         " file. For the present file, run the sweep in a new folder",
     )

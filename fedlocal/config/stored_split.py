@@ -247,14 +247,16 @@ def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Reloa
             yield replay, trial
 
 
-def _list_call_histories(folder: Path, job_settings: dict[str, Any]) -> list[list[dict[str, Any]]]:
+def _list_call_histories(
+    folder: Path, dataset_settings: dict[str, Any]
+) -> list[list[dict[str, Any]]]:
     """List which calls of the user's loader may have preceded a sweep job's call in its process.
 
     Earlier calls can change the random state, and so the job's data split.
 
     Args:
         folder: The job's output folder; its sibling folders hold the other jobs.
-        job_settings: The job's dataset settings.
+        dataset_settings: The job's dataset settings.
 
     Returns:
         The candidate sequences of calls, likeliest first. A call is given by its dataset settings.
@@ -267,10 +269,10 @@ def _list_call_histories(folder: Path, job_settings: dict[str, Any]) -> list[lis
     calls = list[dict[str, Any]]()
     for sibling in siblings:
         # A job may have failed after its call, or have been removed.
-        settings = job_settings
+        settings = dataset_settings
         with suppress(OSError, ValueError, KeyError):
             settings = read_json(sibling / ORIGIN)["config"]["dataset"]
         if has_data_function(settings):
             calls.append(settings)
     # The process may have begun at any job. A job whose data decided K has called twice.
-    return [[], *(calls[start:] for start in range(len(calls))), [*calls, job_settings]]
+    return [[], *(calls[start:] for start in range(len(calls))), [*calls, dataset_settings]]

@@ -121,16 +121,16 @@ def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]
     return hints
 
 
-def has_arrivals_option(runtime: DictConfig) -> bool:
+def has_arrivals_option(runtime_config: DictConfig) -> bool:
     """Return whether fedlocal handles the key `runtime.arrivals` for this runtime's config.
 
     The key chooses simulated or real arrival times of client updates. It is handled for runtimes
     that run a whole job, such as Flower, unless their constructor takes `arrivals` itself.
     """
-    if "_target_" not in runtime:
+    if "_target_" not in runtime_config:
         return False
-    is_engine = hasattr(locate_target("runtime", runtime._target_), "run_job")
-    return is_engine and not can_take_parameter("runtime", runtime, "arrivals")
+    is_engine = hasattr(locate_target("runtime", runtime_config._target_), "run_job")
+    return is_engine and not can_take_parameter("runtime", runtime_config, "arrivals")
 
 
 def list_accepted_keys(group_key: str, group: DictConfig, given_keys: Sequence[str]) -> list[str]:
@@ -269,10 +269,10 @@ def _suggest_list_syntax(key: str, value: Any, hint: Any) -> str:
     return f"; quote numbers: '{key}=[{quoted}]'"
 
 
-def _describe_type(kind: Any) -> str:
+def _describe_type(type_hint: Any) -> str:
     """Return a type in words, such as "a whole number"; "" if there are no words for it."""
-    if not (item := _get_item_type(kind)):
-        return TYPE_DESCRIPTIONS.get(kind, "")
+    if not (item := _get_item_type(type_hint)):
+        return TYPE_DESCRIPTIONS.get(type_hint, "")
     description = _describe_type(item)
     return f"a list in which each item is {description}" if description else "a list"
 
@@ -305,7 +305,7 @@ def _is_mapping_type(kind: Any) -> bool:
     return (get_origin(kind) or kind) in (dict, Mapping)
 
 
-def _get_item_type(kind: Any) -> Any:
+def _get_item_type(type_hint: Any) -> Any:
     """Return the type of the items of a list or tuple, None for other types."""
     sequences = (list, tuple, Sequence)
-    return get_args(kind)[0] if get_origin(kind) in sequences else None
+    return get_args(type_hint)[0] if get_origin(type_hint) in sequences else None

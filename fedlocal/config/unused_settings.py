@@ -106,7 +106,7 @@ def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
     return {key for key, other in replacements.items() if other}
 
 
-def _can_refer_to(name: str, key: str) -> bool:
+def _can_refer_to(interpolation: str, key: str) -> bool:
     """Return whether the interpolation `${name}` may read the dotted `key` or a parent of it.
 
     >>> _can_refer_to("strategy.lr", "strategy.lr")
@@ -116,8 +116,8 @@ def _can_refer_to(name: str, key: str) -> bool:
     >>> _can_refer_to("..lr", "lr")
     True
     """
-    relative = name.startswith(".") and f".{key}".endswith(f".{name.lstrip('.')}")
-    return key == name or key.startswith(f"{name}.") or relative
+    relative = interpolation.startswith(".") and f".{key}".endswith(f".{interpolation.lstrip('.')}")
+    return key == interpolation or key.startswith(f"{interpolation}.") or relative
 
 
 def warn_of_unread_settings(
@@ -200,8 +200,8 @@ def _has_builtin_workers(cfg: DictConfig) -> bool:
     return is_builtin or not can_take_parameter("dataset", cfg.dataset, "workers")
 
 
-def fill_step_counts(effective: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
-    """Return a copy of the settings `effective` with the simulation's actual local step counts.
+def fill_step_counts(effective_settings: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
+    """Return a copy of the settings `effective_settings` with the simulation's actual local step counts.
 
     Only existing entries are replaced: `steps` by the total number of local steps, and `H` by the
     number per round, or by None if that varies.
@@ -211,4 +211,4 @@ def fill_step_counts(effective: Mapping[str, Any], sim: "AnySimulation") -> dict
     steps = steps_in(rounds)
     first = steps_in(1)
     counts = {"steps": steps, "H": first if first and steps == rounds * first else None}
-    return {key: counts.get(key, value) for key, value in effective.items()}
+    return {key: counts.get(key, value) for key, value in effective_settings.items()}

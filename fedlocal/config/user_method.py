@@ -91,7 +91,7 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
 
 
 def _construct_method(
-    group: DictConfig, round_length: dict[str, Any]
+    strategy_config: DictConfig, round_length_kwargs: dict[str, Any]
 ) -> tuple[Method, dict[str, Any]]:
     """Instantiate the user's `Method`, retrying without standard settings that it rejects.
 
@@ -99,26 +99,26 @@ def _construct_method(
     signature does not show which of them a constructor with `**settings` accepts.
 
     Args:
-        group: The node `cfg.strategy`.
-        round_length: The keyword argument for the length of a round, `period` (steps) or
+        strategy_config: The node `cfg.strategy`.
+        round_length_kwargs: The keyword argument for the length of a round, `period` (steps) or
             `epochs`; or {}.
 
     Returns:
         The method, and the rejected settings, such as `momentum`, which the run applies instead.
     """
     # The copy keeps its parent: a setting may refer to the rest of the configuration.
-    group = deepcopy(group)
+    strategy_config = deepcopy(strategy_config)
     rejected = dict[str, Any]()
     while True:
-        create = instantiate_group("strategy", group, _convert_="all", _partial_=True)
+        create = instantiate_group("strategy", strategy_config, _convert_="all", _partial_=True)
         try:
-            return create(**round_length), rejected
+            return create(**round_length_kwargs), rejected
         except TypeError as error:
             match = re.search(r"unexpected keyword argument '(\w+)'", str(error))
-            if match is None or match[1] not in {*group} & {*SHARED_METHOD_KEYS}:
+            if match is None or match[1] not in {*strategy_config} & {*SHARED_METHOD_KEYS}:
                 raise
-            with open_dict(group):
-                rejected[match[1]] = group.pop(match[1])
+            with open_dict(strategy_config):
+                rejected[match[1]] = strategy_config.pop(match[1])
 
 
 def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:

@@ -15,18 +15,18 @@ _import_states = dict[str, dict[str, Any]]()
 
 
 @contextmanager
-def track_imports(path: str, is_import: bool = True) -> Iterator[None]:
+def track_imports(import_path: str, is_import: bool = True) -> Iterator[None]:
     """Record the user's modules that a block imports, so that later jobs can import them anew.
 
     Args:
-        path: Dotted path of the module that the block imports, or of the function that it calls.
-        is_import: True if the block imports `path`. Its changes to the global random generators are
+        import_path: Dotted path of the module that the block imports, or of the function that it calls.
+        is_import: True if the block imports `import_path`. Its changes to the global random generators are
             then recorded too, and an installed package that makes any counts as the user's.
     """
     # Help and completion import this file, and need no torch.
     from fedlocal.vectors.global_rng import get_global_states, select_changed_states
 
-    root_package = get_package(path)
+    root_package = get_package(import_path)
     loaded_before = {*sys.modules}
     rng_states = get_global_states()
     yield
@@ -44,17 +44,17 @@ def track_imports(path: str, is_import: bool = True) -> Iterator[None]:
     for name, file in files.items():
         package = get_package(name)
         if package not in untracked_packages and (
-            is_user_file(file, packages=()) or (package == root_package and changed)
+            is_user_file(file, user_packages=()) or (package == root_package and changed)
         ):
             _tracked.add(name)
 
 
-def get_import_rng_states(path: str) -> dict[str, Any]:
+def get_import_rng_states(import_path: str) -> dict[str, Any]:
     """Return the global random states that importing the package of a dotted path left behind.
 
     The result has an entry, by name, only for the random generators that the import changed.
     """
-    return _import_states.get(get_package(path), {})
+    return _import_states.get(get_package(import_path), {})
 
 
 def list_libraries() -> set[str]:
@@ -122,15 +122,15 @@ def _can_reload(name: str, target: str) -> bool:
     if file.stem != "__init__":
         return True
     member = target.removeprefix(f"{name}.").partition(".")[0]
-    return member in vars(module) and is_user_file(file, packages=())
+    return member in vars(module) and is_user_file(file, user_packages=())
 
 
-def _find_file(name: str) -> Path | None:
+def _find_file(module_name: str) -> Path | None:
     """Return a loaded module's file; None for modules of Python and of fedlocal."""
-    if not _is_external_module(name):
+    if not _is_external_module(module_name):
         return None
-    file = Path(vars(sys.modules[name])["__file__"])
-    return None if is_fedlocal_module(name) else file
+    file = Path(vars(sys.modules[module_name])["__file__"])
+    return None if is_fedlocal_module(module_name) else file
 
 
 def _is_external_module(name: str) -> bool:

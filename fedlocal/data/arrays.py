@@ -21,85 +21,89 @@ _FLOAT_DTYPES = (torch.float32, torch.float64)
 _INTEGER_DTYPES = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 
 
-def as_inputs(values: Any, label: str, allows_nan: bool = False) -> Tensor:
+def as_inputs(values: Any, display_name: str, allows_nan: bool = False) -> Tensor:
     """Validate inputs [n, ...], and convert them to float32, float64 or, for tokens, int64.
 
-    `label` names the values in error messages.
+    `display_name` names the values in error messages.
 
     Raises:
         ValueError: Bytes or bools, whose meaning is not known; NaN or inf, unless `allows_nan`;
             non-numeric values.
     """
-    x = as_tensor(values, label)
+    x = as_tensor(values, display_name)
     if x.dtype == torch.uint8:
         raise ValueError(
-            f"{label} is uint8; for images pass x / 255, or Clients(..., pixels=Pixels(mean,"
+            f"{display_name} is uint8; for images pass x / 255, or Clients(..., pixels=Pixels(mean,"
             " std)), and x.long() for token indices"
         )
     if x.dtype == torch.bool:
         float_advice = "x.float()" if isinstance(values, Tensor) else "x.astype('float32')"
         token_advice = "x.long()" if isinstance(values, Tensor) else "x.astype('int64')"
         raise ValueError(
-            f"{label} is bool; pass {float_advice}, or {token_advice} for token indices"
+            f"{display_name} is bool; pass {float_advice}, or {token_advice} for token indices"
         )
     x = x if x.is_floating_point() else x.long()
     if not allows_nan:
-        check_finite(x, label)
+        check_finite(x, display_name)
     return x
 
 
-def as_targets(values: Any, label: str) -> Tensor:
+def as_targets(values: Any, display_name: str) -> Tensor:
     """Validate targets [n, ...], and convert them to float32, float64 or int64 (also for bools).
 
-    `label` names the values in error messages.
+    `display_name` names the values in error messages.
 
     Raises:
         ValueError: NaN or inf; non-numeric values.
     """
-    y = as_tensor(values, label)
-    check_finite(y, label)
+    y = as_tensor(values, display_name)
+    check_finite(y, display_name)
     return y if y.is_floating_point() else y.long()
 
 
-def as_tensor(values: Any, label: str) -> Tensor:
+def as_tensor(values: Any, display_name: str) -> Tensor:
     """Return values [n, ...] as a tensor of numbers, without loss; float16 becomes float32.
 
-    `label` names the values in error messages.
+    `display_name` names the values in error messages.
 
     Raises:
         ValueError: Not an array of real numbers, or one without a first dimension.
     """
-    tensor = values.detach() if isinstance(values, Tensor) else array_to_tensor(values, label)
+    tensor = (
+        values.detach() if isinstance(values, Tensor) else array_to_tensor(values, display_name)
+    )
     if tensor.layout != torch.strided:
-        raise ValueError(f"{label} is sparse; pass it dense: .to_dense()")
+        raise ValueError(f"{display_name} is sparse; pass it dense: .to_dense()")
     if tensor.dtype not in (*_HALF_DTYPES, *_FLOAT_DTYPES, *_INTEGER_DTYPES):
-        raise ValueError(f"{label} is {format_dtype(tensor.dtype)}; real numbers are needed")
+        raise ValueError(f"{display_name} is {format_dtype(tensor.dtype)}; real numbers are needed")
     if tensor.dim() == 0:
-        raise ValueError(f"{label} is a single number; its first dimension must count examples")
+        raise ValueError(
+            f"{display_name} is a single number; its first dimension must count examples"
+        )
     return tensor.float() if tensor.dtype in _HALF_DTYPES else tensor
 
 
-def as_float_tensor(values: NDArray[Any], label: str) -> Tensor:
+def as_float_tensor(values: NDArray[Any], display_name: str) -> Tensor:
     """Convert model inputs that were read from a file to a floating-point tensor.
 
     uint8 values are taken as pixels and divided by 255. Other integers and float16 become float32,
-    and wider floats keep their precision. `label` names the values in messages.
+    and wider floats keep their precision. `display_name` names the values in messages.
 
     Raises:
         ValueError: An integer that float32 cannot represent exactly; non-numeric values.
     """
-    x = as_tensor(values, label)
+    x = as_tensor(values, display_name)
     if x.dtype == torch.uint8:
         if x.dim() < 3:
             log.warning(
                 "%s is uint8, so it is treated as pixels and divided by 255; save other numbers as"
                 " float32",
-                label,
+                display_name,
             )
         return x.float() / 255
     if not x.is_floating_point() and not torch.equal(x.float().double(), x.double()):
         raise ValueError(
-            f"{label} has integers of up to {int(x.abs().max())}, which float32 cannot represent"
+            f"{display_name} has integers of up to {int(x.abs().max())}, which float32 cannot represent"
             " exactly; scale them, or save them as float64"
         )
     return x if x.is_floating_point() else x.float()
@@ -110,27 +114,27 @@ def is_channels_last(shape: tuple[int, ...]) -> bool:
     return len(shape) == 4 and shape[3] in (1, 3, 4) and min(shape[1:3]) > 4
 
 
-def to_channels_first(x: NDArray[Any], label: str) -> NDArray[Any]:
+def to_channels_first(x: NDArray[Any], display_name: str) -> NDArray[Any]:
     """Convert channels-last images [n, H, W, C] to [n, C, H, W]; return other inputs as is.
 
-    The layout is guessed from the shape, so a conversion logs a warning that names `label`.
+    The layout is guessed from the shape, so a conversion logs a warning that names `display_name`.
     """
     if not is_channels_last(x.shape):
         return x
-    log.warning("%s is %s, so it is treated as channels-last images", label, list(x.shape))
+    log.warning("%s is %s, so it is treated as channels-last images", display_name, list(x.shape))
     return np.ascontiguousarray(x.transpose(0, 3, 1, 2))
 
 
-def check_unmasked(values: Any, label: str) -> None:
-    """Raise ValueError, naming `label`, if `values` is a NumPy masked array or a list with one."""
+def check_unmasked(values: Any, display_name: str) -> None:
+    """Raise ValueError, naming `display_name`, if `values` is a NumPy masked array or a list with one."""
     rows = values if isinstance(values, list | tuple) else (values,)
     if any(isinstance(each, np.ma.MaskedArray) for each in rows):
         raise ValueError(
-            f"{label} {_MASKED_MESSAGE}; pass .filled(value), or leave the masked examples out"
+            f"{display_name} {_MASKED_MESSAGE}; pass .filled(value), or leave the masked examples out"
         )
 
 
-def check_finite(values: Tensor, label: str) -> None:
+def check_finite(values: Tensor, display_name: str) -> None:
     """Raise ValueError for NaN or inf; the message names the first such row."""
     if isinstance(values, TensorWithoutMemory):
         # Streamed examples are checked whenever they are read.
@@ -141,8 +145,10 @@ def check_finite(values: Tensor, label: str) -> None:
     bad = ~torch.isfinite(values)
     if bad.any():
         row = int(bad.flatten(1).any(1).nonzero()[0]) if bad.dim() > 1 else int(bad.nonzero()[0])
-        message = f"{label} has {int(bad.sum())} {_NOT_FINITE_MESSAGE}, the first in row {row}"
-        if re.search(r"\by(_\w+)?$", label):
+        message = (
+            f"{display_name} has {int(bad.sum())} {_NOT_FINITE_MESSAGE}, the first in row {row}"
+        )
+        if re.search(r"\by(_\w+)?$", display_name):
             message += "; mark a missing target by a number, for the loss and scoring.ignore_index"
         raise ValueError(message)
 
@@ -155,10 +161,10 @@ def is_missing_value_error(error: ValueError, allows_nan: bool = False) -> bool:
     return _MASKED_MESSAGE in str(error) or (_NOT_FINITE_MESSAGE in str(error) and not allows_nan)
 
 
-def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:
+def place_like(values: Tensor, like: Tensor, display_name: str) -> Tensor:
     """Move `values` to the device of `like`, and cast to its dtype if both are floating-point.
 
-    `label` names the values in error messages.
+    `display_name` names the values in error messages.
 
     Raises:
         ValueError: A number that is too large for the dtype.
@@ -169,37 +175,37 @@ def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:
     is_cast = moved.dtype != values.dtype and not isinstance(moved, TensorWithoutMemory)
     if is_cast and not torch.isfinite(moved).all():
         raise ValueError(
-            f"{label} has numbers too large for {format_dtype(like.dtype)}, up to"
+            f"{display_name} has numbers too large for {format_dtype(like.dtype)}, up to"
             f" {float(values.abs().max()):g}; scale them, or run with dtype=float64"
         )
     return moved
 
 
-def array_to_tensor(values: Any, label: str) -> Tensor:
+def array_to_tensor(values: Any, display_name: str) -> Tensor:
     """Convert a number, an array or a nested list to a tensor; float16 stays float16.
 
     Raises:
         ValueError: Python objects, text, complex numbers, masks, lists of different lengths.
     """
-    check_unmasked(values, label)
+    check_unmasked(values, display_name)
     if type(values).__module__.startswith("scipy.sparse"):
-        raise ValueError(f"{label} is sparse; pass it dense: .toarray()")
+        raise ValueError(f"{display_name} is sparse; pass it dense: .toarray()")
     if isinstance(values, Mapping):
         raise ValueError(
-            f"{label} is a dict ({', '.join(map(str, values))}), and must be one tensor; pass one"
+            f"{display_name} is a dict ({', '.join(map(str, values))}), and must be one tensor; pass one"
             " of its entries, or pad and stack them into one tensor that your own loss unpacks"
         )
     try:
         array = np.asarray(values)
     except (RuntimeError, TypeError, ValueError) as error:
-        raise ValueError(f"{label} is not an array of one shape ({error})") from error
+        raise ValueError(f"{display_name} is not an array of one shape ({error})") from error
     if isinstance(values, float):
         return torch.tensor(values)
     if array.dtype.kind not in "fiub" or array.dtype.itemsize > 8:
-        raise ValueError(f"{label} is an array of {_explain_non_numeric(array)}")
+        raise ValueError(f"{display_name} is an array of {_explain_non_numeric(array)}")
     if array.dtype.kind == "u" and array.dtype != np.uint8:
         if array.size and array.max() > np.iinfo(np.int64).max:
-            raise ValueError(f"{label} has {array.max()}, which is too large for int64")
+            raise ValueError(f"{display_name} has {array.max()}, which is too large for int64")
         array = array.astype(np.int64)
     array = np.ascontiguousarray(array, dtype=array.dtype.newbyteorder("=")).reshape(array.shape)
     return torch.from_numpy(array if array.flags.writeable else array.copy())

@@ -359,34 +359,36 @@ def get_categories(dataset: Dataset) -> NDArray[np.int64] | None:
     return dataset.categories if isinstance(dataset, CategorizedDataset) else None
 
 
-def dataset_from_fields(loaded: object, source: str) -> Dataset:
+def dataset_from_fields(loader_result: object, loader_name: str) -> Dataset:
     """Validate a loader's result, and convert an object with the same fields to a `Dataset`.
 
     Args:
-        loaded: A `Dataset`, or any object with x_train, y_train, x_test, y_test and num_classes.
-        source: The loader, for messages.
+        loader_result: A `Dataset`, or any object with x_train, y_train, x_test, y_test and num_classes.
+        loader_name: The loader, for messages.
 
     Raises:
         ValueError: A field is missing, or `Dataset` rejects the data.
     """
-    if isinstance(loaded, Dataset):
-        return loaded
-    missing = [field for field in _REQUIRED_FIELDS if not hasattr(loaded, field)]
-    if loaded is None or isinstance(loaded, dict):
+    if isinstance(loader_result, Dataset):
+        return loader_result
+    missing = [field for field in _REQUIRED_FIELDS if not hasattr(loader_result, field)]
+    if loader_result is None or isinstance(loader_result, dict):
         raise ValueError(
-            f"dataset: {source} returned {'nothing' if loaded is None else 'a dict'}; return"
+            f"dataset: {loader_name} returned {'nothing' if loader_result is None else 'a dict'}; return"
             " (x_train, y_train), (x_train, y_train, x_test, y_test) or a fedlocal.data.Dataset"
         )
     if missing:
         raise ValueError(
-            f"dataset: {source} returned a {type(loaded).__name__} without {', '.join(missing)};"
+            f"dataset: {loader_name} returned a {type(loader_result).__name__} without {', '.join(missing)};"
             f" return fedlocal.data.Dataset(name, {', '.join(_REQUIRED_FIELDS)})"
         )
-    needed = {field: getattr(loaded, field) for field in _REQUIRED_FIELDS}
+    needed = {field: getattr(loader_result, field) for field in _REQUIRED_FIELDS}
     optional = {
-        field: getattr(loaded, field) for field in _OPTIONAL_FIELDS if hasattr(loaded, field)
+        field: getattr(loader_result, field)
+        for field in _OPTIONAL_FIELDS
+        if hasattr(loader_result, field)
     }
-    return Dataset(str(getattr(loaded, "name", source)), **needed, **optional)
+    return Dataset(str(getattr(loader_result, "name", loader_name)), **needed, **optional)
 
 
 def list_client_ids(client_ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:
@@ -396,12 +398,12 @@ def list_client_ids(client_ids: NDArray[np.int64], rows: NDArray[np.int64]) -> N
 
 
 def _convert_client_ids(
-    name: str, field: str, ids: NDArray[np.int64] | Tensor
+    dataset_name: str, field_name: str, ids: NDArray[np.int64] | Tensor
 ) -> NDArray[np.int64]:
-    """Validate the client ids in a `field` of the dataset `name`, and return them as int64 [n]."""
+    """Validate the client ids in a `field_name` of the dataset `dataset_name`, and return them as int64 [n]."""
     array = ids.cpu().numpy() if isinstance(ids, Tensor) else np.asarray(ids)
     if array.ndim != 1 or array.dtype.kind not in "iu":
         raise ValueError(
-            f"dataset {name}: {field} must be integers [n], got {array.dtype} {list(array.shape)}"
+            f"dataset {dataset_name}: {field_name} must be integers [n], got {array.dtype} {list(array.shape)}"
         )
     return array.astype(np.int64, copy=False)

@@ -41,7 +41,7 @@ class UnequalShapes(ValueError):
 
 
 def convert_examples(
-    examples: Any, name: str, pixels: Pixels | None = None
+    examples: Any, display_name: str, pixels: Pixels | None = None
 ) -> tuple[Tensor, Tensor]:
     """Convert one set of examples to tensors and check them.
 
@@ -52,7 +52,7 @@ def convert_examples(
         examples: A pair (x [n, ...], y [n, ...]) of tensors or numpy arrays, a TensorDataset of two
             tensors, any map-style Dataset of items (x, y), a list of such items, or a `Dataset` of
             Hugging Face, see `fedlocal.data.hf_columns`.
-        name: The client or set that holds the examples, for messages: "client 3".
+        display_name: The client or set that holds the examples, for messages: "client 3".
         pixels: Normalization of uint8 images; None for other inputs.
 
     Returns:
@@ -68,50 +68,52 @@ def convert_examples(
     >>> x.shape, x.dtype, y.tolist()
     (torch.Size([2, 3]), torch.float64, [1, 0])
     """
-    x, y = extract_inputs_and_targets(examples, name)
+    x, y = extract_inputs_and_targets(examples, display_name)
     if pixels is None:
-        inputs = as_inputs(x, f"{name}: x")
+        inputs = as_inputs(x, f"{display_name}: x")
     else:
-        inputs = as_tensor(x, f"{name}: x")
+        inputs = as_tensor(x, f"{display_name}: x")
         pixels.check(inputs)
-    targets = as_targets(y, f"{name}: y")
+    targets = as_targets(y, f"{display_name}: y")
     if len(inputs) != len(targets) or len(inputs) == 0:
         raise ValueError(
-            f"{name} has {len(inputs)} inputs and {len(targets)} targets; both must be equal and"
+            f"{display_name} has {len(inputs)} inputs and {len(targets)} targets; both must be equal and"
             " at least 1"
         )
     return inputs, targets
 
 
-def list_client_datasets(clients: Any) -> list[Any]:
+def list_client_datasets(client_datasets: Any) -> list[Any]:
     """Validate the per-client training data that a user has passed, and return them as a list.
 
     A warning is logged if the clients' datasets give the same class index to different classes.
 
     Raises:
-        ValueError: `clients` is empty, or is a dict, a single (x, y) pair or a single dataset.
+        ValueError: `client_datasets` is empty, or is a dict, a single (x, y) pair or a single dataset.
     """
-    if _is_dataset_dict(clients):
+    if _is_dataset_dict(client_datasets):
         raise ValueError(
-            f"clients is a DatasetDict of {', '.join(clients)}; pass a list of partitions, for"
+            f"clients is a DatasetDict of {', '.join(client_datasets)}; pass a list of partitions, for"
             ' example [clients["train"].shard(8, k) for k in range(8)]'
         )
-    if isinstance(clients, Mapping):
+    if isinstance(client_datasets, Mapping):
         raise ValueError(
-            f"clients is a {_get_type_name(clients)}; pass a list: list(clients.values())"
+            f"clients is a {_get_type_name(client_datasets)}; pass a list: list(clients.values())"
         )
-    if isinstance(clients, DataLoader):
+    if isinstance(client_datasets, DataLoader):
         raise ValueError(
             "clients is a DataLoader, and each of its batches would be a client; pass a list, for"
             f" each client {_ACCEPTED_FORMS}"
         )
-    single = isinstance(clients, Dataset | Tensor | np.ndarray) or is_hugging_face(clients)
-    if single or not isinstance(clients, Iterable):
+    single = isinstance(client_datasets, Dataset | Tensor | np.ndarray) or is_hugging_face(
+        client_datasets
+    )
+    if single or not isinstance(client_datasets, Iterable):
         raise ValueError(
-            f"clients is a {_get_type_name(clients)}; pass a list, for each client"
+            f"clients is a {_get_type_name(client_datasets)}; pass a list, for each client"
             f" {_ACCEPTED_FORMS}"
         )
-    listed = list(clients)
+    listed = list(client_datasets)
     if any(isinstance(each, Tensor | np.ndarray) for each in listed):
         raise ValueError(
             "clients is a list of arrays, perhaps one pair (x, y); pass one pair per client,"
@@ -125,11 +127,11 @@ def list_client_datasets(clients: Any) -> list[Any]:
     return listed
 
 
-def log_column_choice(dataset: Any, name: str) -> None:
+def log_column_choice(dataset: Any, display_name: str) -> None:
     """Log the input and target columns of a Hugging Face `Dataset`; ignore other datasets."""
     if not is_hugging_face(dataset):
         return
-    columns = infer_column_selection(dataset, name)
+    columns = infer_column_selection(dataset, display_name)
     log.warning("columns of the clients: %s", columns)
     if "attention_mask" in columns.others:
         log.warning(
@@ -138,20 +140,22 @@ def log_column_choice(dataset: Any, name: str) -> None:
         )
 
 
-def check_compatible_examples(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) -> None:
+def check_compatible_examples(
+    tensor_pairs: Sequence[tuple[Tensor, Tensor]], dataset_names: Sequence[str]
+) -> None:
     """Raise ValueError unless all datasets agree in per-example shape, dtype and device.
 
     Args:
-        pairs: The (inputs, targets) tensors of each dataset.
-        names: The name of each dataset, for the error message.
+        tensor_pairs: The (inputs, targets) tensors of each dataset.
+        dataset_names: The name of each dataset, for the error message.
     """
-    for part, tensors in zip("xy", zip(*pairs, strict=True), strict=True):
+    for part, tensors in zip("xy", zip(*tensor_pairs, strict=True), strict=True):
         first = _describe_tensor(tensors[0])
-        for name, tensor in zip(names, tensors, strict=True):
+        for name, tensor in zip(dataset_names, tensors, strict=True):
             if _describe_tensor(tensor) != first:
                 raise ValueError(
                     f"{name} has {part} of {_describe_tensor(tensor)},"
-                    f" and {names[0]} of {first}; all must"
+                    f" and {dataset_names[0]} of {first}; all must"
                     " have examples of one shape and dtype, on one device"
                 )
 
@@ -182,27 +186,31 @@ def convert_like_training_data(
     return inputs, targets
 
 
-def check_single_test_set(test: Any, inputs: Tensor, name: str = "test") -> None:
+def check_single_test_set(test_data: Any, train_inputs: Tensor, split_name: str = "test") -> None:
     """Raise ValueError if the user has passed a list of test sets where one is expected.
 
     Each (x, y) in a list would be misread as a single example. The mistake is recognized by a first
     x that has the shape of a whole batch of training inputs.
 
     Args:
-        test: The test or validation data as the user has passed them.
-        inputs: Inputs of the clients, [n, ...].
-        name: Name of the set in messages.
+        test_data: The test or validation data as the user has passed them.
+        train_inputs: Inputs of the clients, [n, ...].
+        split_name: Name of the set in messages.
     """
-    first = test[0] if isinstance(test, list) and test else None
+    first = test_data[0] if isinstance(test_data, list) and test_data else None
     shape = getattr(first[0], "shape", None) if isinstance(first, tuple) and first else None
-    if shape is not None and len(shape) == inputs.dim() and shape[1:] == inputs.shape[1:]:
+    if (
+        shape is not None
+        and len(shape) == train_inputs.dim()
+        and shape[1:] == train_inputs.shape[1:]
+    ):
         raise ValueError(
-            f"{name} is a list whose first pair has inputs {list(shape)}, but each pair in a list"
-            f" is read as one example; pass all examples as one pair: {name}=(x, y)"
+            f"{split_name} is a list whose first pair has inputs {list(shape)}, but each pair in a list"
+            f" is read as one example; pass all examples as one pair: {split_name}=(x, y)"
         )
 
 
-def extract_inputs_and_targets(dataset: Any, name: str) -> tuple[Any, Any]:
+def extract_inputs_and_targets(dataset: Any, display_name: str) -> tuple[Any, Any]:
     """Extract the inputs and targets of a dataset, without validating their values.
 
     Raises:
@@ -211,7 +219,9 @@ def extract_inputs_and_targets(dataset: Any, name: str) -> tuple[Any, Any]:
     if isinstance(dataset, TensorDataset):
         dataset = dataset.tensors
         if len(dataset) != 2:
-            raise ValueError(f"{name} is a TensorDataset of {len(dataset)} tensors; x and y needed")
+            raise ValueError(
+                f"{display_name} is a TensorDataset of {len(dataset)} tensors; x and y needed"
+            )
     if isinstance(dataset, tuple) and len(dataset) == 2:
         return dataset
     if (
@@ -222,23 +232,27 @@ def extract_inputs_and_targets(dataset: Any, name: str) -> tuple[Any, Any]:
         return dataset[0], dataset[1]
     if isinstance(dataset, DataLoader):
         raise ValueError(
-            f"{name} is a DataLoader, whose sampler and collate_fn are not used here; pass the"
+            f"{display_name} is a DataLoader, whose sampler and collate_fn are not used here; pass the"
             " loaders to simulate itself"
         )
     if is_hugging_face(dataset):
-        columns = infer_column_selection(dataset, name)
-        items = read_transformed_items(dataset, columns, name)
+        columns = infer_column_selection(dataset, display_name)
+        items = read_transformed_items(dataset, columns, display_name)
         return (
-            read_columns(dataset, columns, name) if items is None else _stack_dataset(items, name)
+            read_columns(dataset, columns, display_name)
+            if items is None
+            else _stack_dataset(items, display_name)
         )
     if _is_dataset_dict(dataset):
         raise ValueError(
-            f"{name} is a DatasetDict of {', '.join(dataset)}; pass one of them, as given[NAME]"
+            f"{display_name} is a DatasetDict of {', '.join(dataset)}; pass one of them, as given[NAME]"
         )
     if isinstance(dataset, list | Dataset) and not isinstance(dataset, IterableDataset):
-        return _stack_dataset(dataset, name)
+        return _stack_dataset(dataset, display_name)
     cause = ", whose examples cannot be read by index" * isinstance(dataset, IterableDataset)
-    raise ValueError(f"{name} is a {_get_type_name(dataset)}{cause}; pass {_ACCEPTED_FORMS}")
+    raise ValueError(
+        f"{display_name} is a {_get_type_name(dataset)}{cause}; pass {_ACCEPTED_FORMS}"
+    )
 
 
 def _is_dataset_dict(value: Any) -> bool:
@@ -246,34 +260,38 @@ def _is_dataset_dict(value: Any) -> bool:
     return isinstance(value, Mapping) and any(map(is_hugging_face, value.values()))
 
 
-def _stack_dataset(dataset: Any, name: str) -> tuple[Tensor, Tensor]:
+def _stack_dataset(dataset: Any, display_name: str) -> tuple[Tensor, Tensor]:
     """Read all items of a map-style dataset, and stack them into inputs and targets."""
     if not hasattr(dataset, "__len__") or len(dataset) == 0:
-        raise ValueError(f"{name} has no examples, or has no length; at least 1 is needed")
-    first = item_to_tensor_pair(dataset[0], name, 0)
+        raise ValueError(f"{display_name} has no examples, or has no length; at least 1 is needed")
+    first = item_to_tensor_pair(dataset[0], display_name, 0)
     if not isinstance(dataset, list):
         # The examples and their stack exist at the same time.
-        check_data_fit(name, len(dataset), 2 * sum(part.nbytes for part in first))
-    others = (item_to_tensor_pair(dataset[row], name, row) for row in range(1, len(dataset)))
+        check_data_fit(display_name, len(dataset), 2 * sum(part.nbytes for part in first))
+    others = (
+        item_to_tensor_pair(dataset[row], display_name, row) for row in range(1, len(dataset))
+    )
     inputs, targets = map(list, zip(first, *others, strict=True))
-    return _stack_tensors(inputs, f"{name}: x"), _stack_tensors(targets, f"{name}: y")
+    return _stack_tensors(inputs, f"{display_name}: x"), _stack_tensors(
+        targets, f"{display_name}: y"
+    )
 
 
-def item_to_tensor_pair(item: Any, name: str, row: int) -> tuple[Tensor, Tensor]:
+def item_to_tensor_pair(item: Any, dataset_name: str, row: int) -> tuple[Tensor, Tensor]:
     """Convert one (x, y) item of a user's dataset to an input tensor and a target tensor.
 
-    The dataset's `name` and the item's index `row` are used only in error messages.
+    The dataset's `dataset_name` and the item's index `row` are used only in error messages.
 
     Raises:
         ValueError: The item is not a pair of numeric values.
     """
     if not isinstance(item, tuple | list) or len(item) != 2:
         raise ValueError(
-            f"{name}: example {row} is a {_get_type_name(item)}; it must be a pair (x, y)"
+            f"{dataset_name}: example {row} is a {_get_type_name(item)}; it must be a pair (x, y)"
         )
     x, y = item
-    return _value_to_tensor(x, f"{name}: x of example {row}"), _value_to_tensor(
-        y, f"{name}: y of example {row}"
+    return _value_to_tensor(x, f"{dataset_name}: x of example {row}"), _value_to_tensor(
+        y, f"{dataset_name}: y of example {row}"
     )
 
 

@@ -36,20 +36,20 @@ class HeldOut(NamedTuple):
         np.savez_compressed(path, client=clients, example=np.concatenate(self.rows))
 
 
-def list_tested_clients(client_test: Sequence[Any], num_clients: int) -> list[int]:
+def list_tested_clients(client_test_sets: Sequence[Any], num_clients: int) -> list[int]:
     """Return the indices of the clients that have a local test set.
 
-    `client_test` has one entry per client: the client's test set, or None.
+    `client_test_sets` has one entry per client: the client's test set, or None.
 
     Raises:
         ValueError: There are not `num_clients` entries, or all entries are None.
     """
-    if len(client_test) != num_clients:
+    if len(client_test_sets) != num_clients:
         raise ValueError(
-            f"client_test has {len(client_test)} entries for {num_clients} clients; give one per"
+            f"client_test has {len(client_test_sets)} entries for {num_clients} clients; give one per"
             " client, None for a client without test examples"
         )
-    tested_clients = [k for k, one in enumerate(client_test) if one is not None]
+    tested_clients = [k for k, one in enumerate(client_test_sets) if one is not None]
     if not tested_clients:
         raise ValueError("client_test has no examples of any client; leave it out")
     return tested_clients
@@ -131,11 +131,11 @@ def _draw_held_out_mask(
 
 
 def _drop_held_out(
-    chunks: tuple[IntArray, ...], is_held_out: NDArray[np.bool_]
+    index_arrays: tuple[IntArray, ...], is_held_out: NDArray[np.bool_]
 ) -> tuple[IntArray, ...]:
-    """Remove test examples from a client's arrays of example indices (`chunks`).
+    """Remove test examples from a client's arrays of example indices (`index_arrays`).
 
     `is_held_out` is a mask over all clients' examples. Arrays that become empty are dropped.
     """
-    kept = (chunk[~is_held_out[chunk]] for chunk in chunks)
+    kept = (chunk[~is_held_out[chunk]] for chunk in index_arrays)
     return tuple(chunk for chunk in kept if len(chunk))

@@ -64,10 +64,10 @@ def is_hugging_face(dataset: Any) -> bool:
 
 def infer_column_selection(
     dataset: Any,
-    name: str,
+    display_name: str,
     target: str | None = None,
-    advice: str = PYTHON_COLUMN_ADVICE,
-    ids: Collection[str] | None = None,
+    error_advice: str = PYTHON_COLUMN_ADVICE,
+    id_columns: Collection[str] | None = None,
 ) -> ColumnSelection:
     """Choose the target column and the input columns of a Hugging Face `Dataset`.
 
@@ -77,10 +77,10 @@ def infer_column_selection(
 
     Args:
         dataset: The dataset.
-        name: The client or set that holds it, for messages.
+        display_name: The client or set that holds it, for messages.
         target: Name of the target, where it is known.
-        advice: Remedy that the error message gives if the columns are ambiguous.
-        ids: The identifier columns; None recognizes them by their names alone.
+        error_advice: Remedy that the error message gives if the columns are ambiguous.
+        id_columns: The identifier columns; None recognizes them by their names alone.
 
     Raises:
         ValueError: The target or the inputs are ambiguous.
@@ -89,13 +89,15 @@ def infer_column_selection(
     listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())
     target = target or _infer_target_column(kinds)
     if target is None or target not in kinds:
-        raise ValueError(f"{name}: which column is the target? There are {listed}; {advice}")
+        raise ValueError(
+            f"{display_name}: which column is the target? There are {listed}; {error_advice}"
+        )
     others = {key: kind for key, kind in kinds.items() if key != target}
-    inputs = _choose_input_columns(others, ids)
+    inputs = _choose_input_columns(others, id_columns)
     if not inputs:
         raise ValueError(
-            f"{name}: which columns are the input for the target {target}? There are {listed};"
-            f" {advice}"
+            f"{display_name}: which columns are the input for the target {target}? There are {listed};"
+            f" {error_advice}"
         )
     unused = tuple(key for key in others if key not in inputs)
     return ColumnSelection(target, inputs, others[inputs[0]], unused)
@@ -171,20 +173,20 @@ def _choose_input_columns(
     return tuple(others) if are_scalars or is_single_column else ()
 
 
-def _classify_feature(feature: Any) -> str:
+def _classify_feature(hf_feature_type: Any) -> str:
     """Classify a column by its feature type, such as "number", "text", "class" or "image"."""
-    kind = type(feature).__name__
+    kind = type(hf_feature_type).__name__
     if kind in _LIST_FEATURE_TYPES:
         return "numbers"
     if kind == "Value":
-        return "text" if "string" in feature.dtype else "number"
+        return "text" if "string" in hf_feature_type.dtype else "number"
     return {"ClassLabel": "class", "Image": "image"}.get(kind, kind)
 
 
-def read_columns(dataset: Any, columns: ColumnSelection, name: str) -> tuple[Any, Any]:
+def read_columns(dataset: Any, columns: ColumnSelection, dataset_name: str) -> tuple[Any, Any]:
     """Read a Hugging Face dataset as an input tensor [n, ...] and a target array [n, ...].
 
-    `columns` says which columns are inputs and target, and `name` names the dataset in errors.
+    `columns` says which columns are inputs and target, and `dataset_name` names the dataset in errors.
 
     Raises:
         ValueError: The input or target is text, which cannot be encoded without the examples of all
@@ -192,21 +194,21 @@ def read_columns(dataset: Any, columns: ColumnSelection, name: str) -> tuple[Any
     """
     if _classify_feature(dataset.features[columns.target]) == "text":
         raise ValueError(
-            f"{name}: the target {columns.target} is text; before the examples are split among"
+            f"{dataset_name}: the target {columns.target} is text; before the examples are split among"
             f' clients, encode its classes as integers: .class_encode_column("{columns.target}")'
         )
     if columns.kind == "text":
         raise ValueError(
-            f"{name}: the input {columns.inputs[0]} is text; add its tokens as a column input_ids,"
+            f"{dataset_name}: the input {columns.inputs[0]} is text; add its tokens as a column input_ids,"
             " lists of one length, or save the dataset for dataset=huggingface"
         )
-    return read_input_columns(dataset, columns, name), read_column_array(
-        dataset, columns.target, name
+    return read_input_columns(dataset, columns, dataset_name), read_column_array(
+        dataset, columns.target, dataset_name
     )
 
 
 def read_input_columns(
-    dataset: Any, columns: ColumnSelection, name: str, size: int | None = None
+    dataset: Any, columns: ColumnSelection, display_name: str, image_size: int | None = None
 ) -> Tensor:
     """Read the image, token or numeric input columns of a Hugging Face dataset as one tensor.
 
@@ -216,8 +218,8 @@ def read_input_columns(
     Args:
         dataset: The dataset.
         columns: The names and the kind of its input columns, which must not be raw text.
-        name: The client or set that holds it, for messages.
-        size: Height and width that images are stretched to; None keeps their size.
+        display_name: The client or set that holds it, for messages.
+        image_size: Height and width that images are stretched to; None keeps their size.
 
     Raises:
         ValueError: Missing values, images or lists of several sizes, transparent pixels, or
@@ -225,27 +227,29 @@ def read_input_columns(
     """
     first = columns.inputs[0]
     if columns.kind == "image":
-        return read_image_column(dataset, first, f"{name}: {first}", size)
-    arrays = [read_column_array(dataset, column, name) for column in columns.inputs]
+        return read_image_column(dataset, first, f"{display_name}: {first}", image_size)
+    arrays = [read_column_array(dataset, column, display_name) for column in columns.inputs]
     if first in _TOKEN_COLUMN_NAMES and arrays[0].dtype.kind in "iu":
         return torch.from_numpy(arrays[0].astype(np.int64))
     if columns.kind == "numbers":
-        return as_float_tensor(arrays[0], f"{name}: {first}")
+        return as_float_tensor(arrays[0], f"{display_name}: {first}")
     # Widen to int64, since uint8 would be treated as pixels.
     wide = (each if each.dtype.kind == "f" else each.astype(np.int64) for each in arrays)
     parts = zip(columns.inputs, wide, strict=True)
-    return torch.cat([as_float_tensor(each[:, None], f"{name}: {key}") for key, each in parts], 1)
+    return torch.cat(
+        [as_float_tensor(each[:, None], f"{display_name}: {key}") for key, each in parts], 1
+    )
 
 
-def read_column_array(dataset: Any, column: str, name: str) -> NDArray[Any]:
+def read_column_array(dataset: Any, column: str, dataset_name: str) -> NDArray[Any]:
     """Read one column of a Hugging Face dataset as a NumPy array, [n, ...].
 
-    Numbers keep their stored dtype, and text becomes strings. `name` names the dataset in errors.
+    Numbers keep their stored dtype, and text becomes strings. `dataset_name` names the dataset in errors.
 
     Raises:
         ValueError: Missing values, or lists of several lengths.
     """
-    label = f"{name}: {column}"
+    label = f"{dataset_name}: {column}"
     # Other formats of `datasets` round to float32.
     values = dataset.select_columns([column]).with_format("arrow")[:][column].combine_chunks()
     if values.null_count:
@@ -270,11 +274,11 @@ def read_column_array(dataset: Any, column: str, name: str) -> NDArray[Any]:
 
 
 def read_transformed_items(
-    dataset: Any, columns: ColumnSelection, name: str
+    dataset: Any, columns: ColumnSelection, dataset_name: str
 ) -> list[tuple[Any, Any]] | None:
     """Apply a Hugging Face dataset's `set_transform` function, and return all (x, y) examples.
 
-    The result is None if the dataset has no such transform. `name` names the dataset in errors.
+    The result is None if the dataset has no such transform. `dataset_name` names the dataset in errors.
 
     Raises:
         ValueError: The transform leaves out the input or the target.
@@ -287,7 +291,7 @@ def read_transformed_items(
     missing = [key for key in (*inputs, columns.target) if key not in batch]
     if missing:
         raise ValueError(
-            f"{name}: the transform returns {', '.join(batch)} without {', '.join(missing)}; let it"
+            f"{dataset_name}: the transform returns {', '.join(batch)} without {', '.join(missing)}; let it"
             " keep the names of the columns"
         )
     parts = [batch[key] for key in inputs]

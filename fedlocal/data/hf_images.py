@@ -25,7 +25,9 @@ _HIGH_BIT_DEPTH_NOTICE = (
 )
 
 
-def read_image_column(dataset: Any, column: str, display_name: str, size: int | None) -> Tensor:
+def read_image_column(
+    dataset: Any, column: str, display_name: str, image_size: int | None
+) -> Tensor:
     """Decode a Hugging Face image column to float32 [n, C, H, W] with values from 0 to 1.
 
     A warning is logged for CMYK and 16-bit color images, which lose information.
@@ -34,7 +36,7 @@ def read_image_column(dataset: Any, column: str, display_name: str, size: int | 
         dataset: The Hugging Face dataset.
         column: The name of the image column.
         display_name: The column's name in messages.
-        size: Height and width that images are stretched to; None keeps their size.
+        image_size: Height and width that images are stretched to; None keeps their size.
     """
     rows = dataset.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
@@ -43,7 +45,7 @@ def read_image_column(dataset: Any, column: str, display_name: str, size: int | 
         _describe_lossy_conversion(file, f"{display_name} in row {row}")
         for row, file in enumerate(files)
     ]
-    x = _stack_images((row[column] for row in rows), display_name, size)
+    x = _stack_images((row[column] for row in rows), display_name, image_size)
     for loss in (_CMYK_NOTICE, _HIGH_BIT_DEPTH_NOTICE):
         if count := losses.count(loss):
             first = losses.index(loss)
@@ -68,10 +70,10 @@ def order_channels(x: Tensor, channels_last: bool | None, display_name: str) -> 
     return x.permute(0, 3, 1, 2).contiguous() if channels_last else x
 
 
-def _describe_lossy_conversion(file: dict[str, Any] | None, image_name: str) -> str | None:
+def _describe_lossy_conversion(encoded_image: dict[str, Any] | None, image_name: str) -> str | None:
     """Describe what an image loses when converted to 8-bit RGB (CMYK, 16 bits); None if nothing.
 
-    `file` is an undecoded cell of a Hugging Face image column, with the keys "bytes" and "path". A
+    `encoded_image` is an undecoded cell of a Hugging Face image column, with the keys "bytes" and "path". A
     missing image also gives None.
 
     Raises:
@@ -79,9 +81,13 @@ def _describe_lossy_conversion(file: dict[str, Any] | None, image_name: str) -> 
     """
     from PIL import Image
 
-    if file is None or not (file["bytes"] or Path(file["path"]).is_file()):
+    if encoded_image is None or not (
+        encoded_image["bytes"] or Path(encoded_image["path"]).is_file()
+    ):
         return None
-    with Image.open(BytesIO(file["bytes"]) if file["bytes"] else file["path"]) as image:
+    with Image.open(
+        BytesIO(encoded_image["bytes"]) if encoded_image["bytes"] else encoded_image["path"]
+    ) as image:
         if image.mode[0] in "IF" and np.asarray(image).max() > 255:
             raise ValueError(_explain_bad_image(image_name, f"of mode {image.mode}"))
         if image.mode == "CMYK":
@@ -102,15 +108,17 @@ def _explain_bad_image(image_name: str, problem: str) -> str:
     )
 
 
-def _stack_images(decoded: Iterable[Any], display_name: str, size: int | None) -> Tensor:
-    """Stack PIL images as float32 [n, C, H, W] in 0..1, resized to a square of `size` if given."""
+def _stack_images(pil_images: Iterable[Any], display_name: str, image_size: int | None) -> Tensor:
+    """Stack PIL images as float32 [n, C, H, W] in 0..1, resized to a square of `image_size` if given."""
     images = []
-    for row, image in enumerate(decoded):
+    for row, image in enumerate(pil_images):
         if image is None or image.mode not in _SUPPORTED_MODES or _is_transparent(image):
             found = "missing" if image is None else f"of mode {image.mode}"
             raise ValueError(_explain_bad_image(f"{display_name} in row {row}", found))
         plain = image.convert("L" if image.mode in _GRAYSCALE_MODES else "RGB")
-        images.append(np.atleast_3d(np.asarray(plain if size is None else stretch(plain, size))))
+        images.append(
+            np.atleast_3d(np.asarray(plain if image_size is None else stretch(plain, image_size)))
+        )
     sizes = sorted({image.shape[1::-1] for image in images})
     if len(sizes) > 1:
         raise ValueError(

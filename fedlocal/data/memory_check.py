@@ -14,17 +14,17 @@ class DataTooLarge(ValueError):
     """The examples of a run do not fit into memory."""
 
 
-def check_data_fit(name: str, count: int, bytes_each: int) -> None:
-    """Raise DataTooLarge unless `count` examples of `bytes_each` bytes fit into free memory.
+def check_data_fit(dataset_name: str, num_examples: int, bytes_per_example: int) -> None:
+    """Raise DataTooLarge unless `num_examples` examples of `bytes_per_example` bytes fit into free memory.
 
-    Swap counts as free memory, and sizes up to 64 MiB are not checked. `name` is the dataset's
+    Swap counts as free memory, and sizes up to 64 MiB are not checked. `dataset_name` is the dataset's
     name, for error messages.
     """
-    if (needed := count * bytes_each) <= _MIN_CHECKED_BYTES:
+    if (needed := num_examples * bytes_per_example) <= _MIN_CHECKED_BYTES:
         return
     if needed > (available := read_available_memory_with_swap()):
         raise DataTooLarge(
-            f"{name}: loading {count:,} examples takes {needed / 1e9:.3g} GB of memory, and"
+            f"{dataset_name}: loading {num_examples:,} examples takes {needed / 1e9:.3g} GB of memory, and"
             f" {available / 1e9:.3g} GB are available; {_REMEDY}"
         )
 

@@ -107,7 +107,7 @@ def split_within_clients(
     return np.flatnonzero(~is_test), np.flatnonzero(is_test)
 
 
-def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) -> Dataset:
+def split_validation(dataset: Dataset, fraction: float, ignores_labels: bool = False) -> Dataset:
     """Return the dataset with some of its training examples moved to a new validation set.
 
     The split does not depend on the run's seed. Examples of one group, such as a patient's visits,
@@ -116,7 +116,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
     Args:
         dataset: A dataset without a validation set.
         fraction: Fraction of the training examples, or of their groups, to hold out.
-        by_place: True splits each client's examples at random without using labels, as differential
+        ignores_labels: True splits each client's examples at random without using labels, as differential
             privacy requires. False stratifies by class.
 
     Raises:
@@ -147,7 +147,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         late = ties.begins() >= ties.cut(fraction)
         train = np.flatnonzero(~late)
         validation = np.flatnonzero(late)
-    elif by_place:
+    elif ignores_labels:
         train, validation = split_within_clients(owners, len(owners), fraction, seed=0)
     else:
         is_validation = _draw_test_mask(labels, fraction, seed=0)
@@ -196,7 +196,7 @@ def check_test_fraction(test_fraction: float) -> None:
 def subsample_dataset(
     dataset: Dataset,
     limit: int,
-    by_place: bool = False,
+    ignores_labels: bool = False,
     train_only: bool = False,
     by_client: bool = True,
 ) -> Dataset:
@@ -210,7 +210,7 @@ def subsample_dataset(
     Args:
         dataset: The full dataset.
         limit: Examples of all sets together.
-        by_place: Whether to ignore classes, so that no label affects which other examples are kept.
+        ignores_labels: Whether to ignore classes, so that no label affects which other examples are kept.
         train_only: Whether the limit applies to the train set only; the other sets and all clients
             are then kept.
         by_client: Whether to use the examples' client ids; False ignores them.
@@ -249,7 +249,7 @@ def subsample_dataset(
             else find_true_indices(np.isin(ids, kept_clients))
         )
         classes = np.zeros(len(y), np.int8)
-        if dataset.has_labels and not by_place:
+        if dataset.has_labels and not ignores_labels:
             classes = y.numpy(force=True)
         groups = classes if ids is None else ids
         rows = _sample_stratified(rows, groups, max(1, round(limit * len(y) / total)), rng)
@@ -293,26 +293,26 @@ def _sample_stratified(
 
 
 def _mark_first_in_groups(
-    sizes: IntArray, count: int, rng: np.random.Generator
+    group_sizes: IntArray, num_selected: int, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
-    """Select `count` examples by taking about the same leading fraction of every group.
+    """Select `num_selected` examples by taking about the same leading fraction of every group.
 
-    The examples are sorted by group, and `sizes` gives each group's size. Those with the smallest
+    The examples are sorted by group, and `group_sizes` gives each group's size. Those with the smallest
     relative position in their group are selected, with ties broken at random.
 
     Returns:
         A Boolean mask over all examples, which is True for the selected ones.
     """
-    ends = np.cumsum(sizes)
+    ends = np.cumsum(group_sizes)
     # Place of each example among those of its group, from 0 to 1.
     places = np.empty(ends[-1])
     for part in iterate_row_slices(len(places)):
         positions = np.arange(part.start, part.stop)
         group = ends.searchsorted(positions, "right")
-        places[part] = (positions - ends[group] + sizes[group]) / sizes[group]
-    last = np.partition(places, count - 1)[count - 1]
+        places[part] = (positions - ends[group] + group_sizes[group]) / group_sizes[group]
+    last = np.partition(places, num_selected - 1)[num_selected - 1]
     chosen = places < last
     tied = np.flatnonzero(places == last)
     order = np.argsort(rng.random(out=places)[tied], kind="stable")
-    chosen[tied[order[: count - np.count_nonzero(chosen)]]] = True
+    chosen[tied[order[: num_selected - np.count_nonzero(chosen)]]] = True
     return chosen

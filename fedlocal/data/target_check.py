@@ -16,12 +16,12 @@ log = get_logger(__name__)
 _TARGETS_PER_BLOCK = 1 << 18
 
 
-def count_classes(labels: ArrayLike, where: str) -> int:
+def count_classes(labels: ArrayLike, source_name: str) -> int:
     """Count classes as the largest label plus one, and warn about classes without examples.
 
     Args:
         labels: Integer labels of all examples, [n].
-        where: The file, for messages.
+        source_name: The file, for messages.
 
     Raises:
         ValueError: A label far beyond the number of examples, which is a mistake or an id.
@@ -37,12 +37,12 @@ def count_classes(labels: ArrayLike, where: str) -> int:
     count = np.size(labels)
     if high >= max(1000, count):
         raise ValueError(
-            f"{where}: labels run up to {high} in {count} examples; number the classes from 0"
+            f"{source_name}: labels run up to {high} in {count} examples; number the classes from 0"
         )
     if low >= 0 and len(unique_labels) <= high:
         log.warning(
             "%s: labels run from %d to %d and %d of the classes 0 to %d have no examples",
-            where,
+            source_name,
             low,
             high,
             1 + high - len(unique_labels),
@@ -123,7 +123,7 @@ def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y")
 
 
 def check_torch_class_targets(
-    output_shape: Sequence[int], targets: Tensor, ignored: int = -100, name: str = "y"
+    output_shape: Sequence[int], targets: Tensor, ignore_index: int = -100, name: str = "y"
 ) -> None:
     """Raise ValueError if the targets do not suit a torch loss such as `nn.CrossEntropyLoss`.
 
@@ -132,7 +132,7 @@ def check_torch_class_targets(
     Args:
         output_shape: Shape of the model's output for a batch, (batch, C, ...).
         targets: All targets, [n, ...]: class indices, or probabilities of the output's shape.
-        ignored: Index that the loss leaves out.
+        ignore_index: Index that the loss leaves out.
         name: Name of the targets in messages.
 
     Raises:
@@ -166,14 +166,14 @@ def check_torch_class_targets(
         )
     if are_valid_class_indices(targets, outputs[0]):
         return
-    counted = targets[targets != ignored]
+    counted = targets[targets != ignore_index]
     if len(counted):
         _check_label_range(counted, outputs[0], outputs[0], name, "give the loss ignore_index={}")
 
 
-def are_valid_class_indices(targets: Tensor, classes: int) -> bool:
+def are_valid_class_indices(targets: Tensor, num_classes: int) -> bool:
     """Return whether all targets are in 0..classes-1, without a copy of them."""
-    return targets.numel() == 0 or 0 <= int(targets.amin()) <= int(targets.amax()) < classes
+    return targets.numel() == 0 or 0 <= int(targets.amin()) <= int(targets.amax()) < num_classes
 
 
 def has_target_value(targets: Tensor, value: int) -> bool:
@@ -190,24 +190,24 @@ def iterate_target_blocks(targets: Tensor) -> Iterator[Tensor]:
 
 
 def _check_label_range(
-    targets: Tensor, outputs: int, classes: int, name: str, ignore_advice: str
+    targets: Tensor, num_outputs: int, num_classes: int, name: str, ignore_advice: str
 ) -> None:
     """Raise ValueError, with a likely fix, if a label is outside 0..classes-1.
 
     Args:
         targets: The integer labels.
-        outputs: Number of the model's outputs, for the message.
-        classes: Number of classes; 2 for a model with a single binary logit.
+        num_outputs: Number of the model's outputs, for the message.
+        num_classes: Number of classes; 2 for a model with a single binary logit.
         name: Name of the targets in the message.
         ignore_advice: How to make the loss ignore a negative label, with `{}` for that label.
     """
     low = int(targets.amin())
     high = int(targets.amax())
-    if 0 <= low and high < classes:
+    if 0 <= low and high < num_classes:
         return
-    prefix = f"labels run from {low} to {high} and the model has {outputs} output"
-    prefix += f"{'' if outputs == 1 else 's'}, classes are 0 to {classes - 1}: "
-    if low == 1 and high == classes:
+    prefix = f"labels run from {low} to {high} and the model has {num_outputs} output"
+    prefix += f"{'' if num_outputs == 1 else 's'}, classes are 0 to {num_classes - 1}: "
+    if low == 1 and high == num_classes:
         raise ValueError(f"{prefix}subtract 1")
     if low == -1 and set(targets.unique().tolist()) == {-1, 1}:
         raise ValueError(f"{prefix}pass ({name} + 1) // 2")
@@ -220,11 +220,11 @@ def _check_label_range(
     raise ValueError(f"{prefix}make the model with {high + 1} outputs, or renumber the labels")
 
 
-def _is_one_hot(targets: Tensor, classes: int) -> bool:
-    """Return whether the last dimension holds one-hot vectors of length `classes` (at least 2)."""
+def _is_one_hot(targets: Tensor, num_classes: int) -> bool:
+    """Return whether the last dimension holds one-hot vectors of length `num_classes` (at least 2)."""
     ones = targets == 1
     has_single_one = bool(((targets == 0) | ones).all()) and bool((ones.sum(-1) == 1).all())
-    return targets.shape[-1] > 1 and targets.shape[-1] == classes and has_single_one
+    return targets.shape[-1] > 1 and targets.shape[-1] == num_classes and has_single_one
 
 
 def _format_target_shape(targets: Tensor, shape: Sequence[int] | None = None) -> str:

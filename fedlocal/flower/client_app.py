@@ -62,7 +62,7 @@ def _handle_message(kind: str, message: Message, context: Context) -> Message:
     if collected.messages and (outbox := find_warnings_folder(context)):
         from fedlocal.utils.warnings_file import append_warnings
 
-        append_warnings(outbox, collected.messages, is_private=True)
+        append_warnings(outbox, collected.messages, owner_only=True)
     context.state = RecordDict(dict(stored_records))
     if is_inline:
         inline_payloads(content)

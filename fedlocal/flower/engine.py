@@ -111,13 +111,13 @@ def count_actors(engine: Engine) -> int:
     return max(1, min(engine.supernodes, _count_usable_cores() // int(engine.cpus)))
 
 
-def _format_federation_config(engine: Engine, actors: int) -> str:
+def _format_federation_config(engine: Engine, num_actors: int) -> str:
     """Return the `flwr run --federation-config` value for these nodes and this many Ray actors."""
     # Ray fills all cores with actors, so it is given only those that the actors need.
     cpus = int(engine.cpus)
     return (
         f"num-supernodes={engine.supernodes} client-resources-num-cpus={cpus}"
-        f" client-resources-num-gpus={float(engine.gpus or 0)} init-args-num-cpus={actors * cpus}"
+        f" client-resources-num-gpus={float(engine.gpus or 0)} init-args-num-cpus={num_actors * cpus}"
     )
 
 
@@ -217,16 +217,16 @@ def _count_usable_cores() -> int:
     return len(usable(0)) if usable else os.cpu_count() or 1
 
 
-def _await_superlink(link: Popen[str], port: int, log: Path) -> None:
-    """Wait until the SuperLink process `link` listens on the port.
+def _await_superlink(superlink_process: Popen[str], port: int, log: Path) -> None:
+    """Wait until the SuperLink process `superlink_process` listens on the port.
 
     Raises:
         _PortTaken: Another program has taken the port.
         EngineError: The process exited or timed out; the message quotes the end of the `log` file.
     """
     deadline = time.monotonic() + START_TIMEOUT_SECONDS
-    while not _is_listening(link, port):
-        if link.poll() is not None or time.monotonic() > deadline:
+    while not _is_listening(superlink_process, port):
+        if superlink_process.poll() is not None or time.monotonic() > deadline:
             text = log.read_text(encoding="utf-8", errors="replace")
             kind = _PortTaken if PORT_TAKEN_TEXT in text else EngineError
             raise kind(

@@ -99,79 +99,90 @@ def assign_gpus(
     return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, num_gpus, environment)
 
 
-def _count_fitting_actors(gpu_bytes: int, needs: GpuMemoryEstimate) -> int:
+def _count_fitting_actors(gpu_bytes: int, memory_estimate: GpuMemoryEstimate) -> int:
     """Return how many Ray actors fit next to the server on a GPU of this size; at least 1."""
-    return max(1, (gpu_bytes - needs.non_worker_bytes) // needs.worker_bytes)
+    return max(1, (gpu_bytes - memory_estimate.non_worker_bytes) // memory_estimate.worker_bytes)
 
 
-def _limit_actors_by_memory(wanted: int, gpu_bytes: int, needs: GpuMemoryEstimate | None) -> int:
-    """Return the `wanted` number of Ray actors per GPU, reduced with a warning if fewer fit.
+def _limit_actors_by_memory(
+    requested_actors: int, gpu_bytes: int, memory_estimate: GpuMemoryEstimate | None
+) -> int:
+    """Return the `requested_actors` number of Ray actors per GPU, reduced with a warning if fewer fit.
 
     `gpu_bytes` is the GPU's memory in bytes. Without a memory estimate, there is no limit.
     """
-    if needs is None or wanted <= (max_actors := _count_fitting_actors(gpu_bytes, needs)):
-        return wanted
+    if memory_estimate is None or requested_actors <= (
+        max_actors := _count_fitting_actors(gpu_bytes, memory_estimate)
+    ):
+        return requested_actors
     log.warning(
         "Flower's engine starts %s on each GPU instead of %d: a worker needs about %.1f GB of"
         " the %.1f GB; runtime.gpus sets another share",
         format_count(max_actors, "worker"),
-        wanted,
-        needs.worker_bytes / 1e9,
+        requested_actors,
+        memory_estimate.worker_bytes / 1e9,
         gpu_bytes / 1e9,
     )
     return max_actors
 
 
-def _compute_memory_share(actors: int, gpu_bytes: int, needs: GpuMemoryEstimate) -> float:
+def _compute_memory_share(
+    num_actors: int, gpu_bytes: int, memory_estimate: GpuMemoryEstimate
+) -> float:
     """Return the fraction of a GPU's memory that each Ray actor gets as its budget.
 
     An actor derives from this budget how many clients to train at once with vmap. The fraction
     divides the memory that remains after the basic needs of the server and all actors.
 
     Args:
-        actors: Number of actors that share the GPU.
+        num_actors: Number of actors that share the GPU.
         gpu_bytes: The GPU's memory in bytes.
-        needs: Estimated memory of the server, and of an actor that trains one client at a time.
+        memory_estimate: Estimated memory of the server, and of an actor that trains one client at a time.
     """
-    spare = max((gpu_bytes - needs.non_worker_bytes) / actors - needs.worker_bytes, 0)
+    spare = max(
+        (gpu_bytes - memory_estimate.non_worker_bytes) / num_actors - memory_estimate.worker_bytes,
+        0,
+    )
     # A batch of clients takes `GPU_SHARE` of the share, and its CUDA graph as much again.
     return spare / (2 * GPU_SHARE * gpu_bytes)
 
 
-def _compute_gpu_share(actors: int) -> float:
+def _compute_gpu_share(num_actors: int) -> float:
     """Return the GPU fraction to reserve per Ray actor, so that this many actors fit on one GPU.
 
-    The result is just below 1 / `actors`, because Flower sends it in float32, where five times 0.2
+    The result is just below 1 / `num_actors`, because Flower sends it in float32, where five times 0.2
     exceeds 1. Powers of two are exact and need no such margin.
 
     >>> _compute_gpu_share(1), _compute_gpu_share(2), _compute_gpu_share(3), _compute_gpu_share(5)
     (1.0, 0.5, 0.3333, 0.1999)
     """
     return (
-        1 / actors
-        if actors.bit_count() == 1
-        else (RAY_UNITS_PER_GPU - 1) // actors / RAY_UNITS_PER_GPU
+        1 / num_actors
+        if num_actors.bit_count() == 1
+        else (RAY_UNITS_PER_GPU - 1) // num_actors / RAY_UNITS_PER_GPU
     )
 
 
-def _check_no_gpu_settings(gpus: float | None, device_setting: str, device: torch.device) -> None:
+def _check_no_gpu_settings(
+    gpus_per_actor: float | None, device_setting: str, device: torch.device
+) -> None:
     """Report conflicting GPU settings in a run whose simulated nodes get no GPU.
 
     Warn if GPUs are requested but the device has none, or if `runtime.gpus=0` makes the nodes of a
     `device=auto` run fall back to the CPU.
 
     Args:
-        gpus: The setting `runtime.gpus`, the GPUs per Ray actor.
+        gpus_per_actor: The setting `runtime.gpus`, the GPUs per Ray actor.
         device_setting: The `device` setting as the user wrote it.
         device: The device to which that setting resolves.
 
     Raises:
         ConfigError: `device` explicitly asks for a GPU, which `runtime.gpus=0` hides.
     """
-    if gpus:
+    if gpus_per_actor:
         log.warning(
             "runtime.gpus=%s has no effect: with device=%s the nodes train on %s",
-            gpus,
+            gpus_per_actor,
             device_setting,
             device.type,
         )
@@ -187,24 +198,28 @@ def _check_no_gpu_settings(gpus: float | None, device_setting: str, device: torc
         )
 
 
-def _check_gpu_share(gpus: float, num_gpus: int) -> None:
-    """Raise ConfigError unless Ray can reserve `gpus` GPUs per actor on this machine.
+def _check_gpu_share(gpus_per_actor: float, num_gpus: int) -> None:
+    """Raise ConfigError unless Ray can reserve `gpus_per_actor` GPUs per actor on this machine.
 
     Valid values are a fraction of one GPU above 0.0001, or a whole number up to `num_gpus`.
     """
-    if not 1 / RAY_UNITS_PER_GPU < gpus <= num_gpus or (gpus > 1 and gpus != int(gpus)):
+    if not 1 / RAY_UNITS_PER_GPU < gpus_per_actor <= num_gpus or (
+        gpus_per_actor > 1 and gpus_per_actor != int(gpus_per_actor)
+    ):
         raise ConfigError(
             f"runtime.gpus must be a fraction of one GPU above {1 / RAY_UNITS_PER_GPU}, or a"
-            f" whole number up to this machine's {num_gpus}, got {gpus}; runtime.gpus=null gives"
+            f" whole number up to this machine's {num_gpus}, got {gpus_per_actor}; runtime.gpus=null gives"
             " each node a share"
         )
 
 
-def _limit_to_one_gpu(gpus: float, device_name: str) -> float:
+def _limit_to_one_gpu(gpus_per_actor: float, device_name: str) -> float:
     """Return the GPUs per Ray actor capped at 1, for a run that is confined to one device.
 
     A larger request causes a warning that names the device.
     """
-    if gpus > 1:
-        log.warning("runtime.gpus=%s counts as 1: all nodes use device=%s", gpus, device_name)
-    return min(gpus, 1.0)
+    if gpus_per_actor > 1:
+        log.warning(
+            "runtime.gpus=%s counts as 1: all nodes use device=%s", gpus_per_actor, device_name
+        )
+    return min(gpus_per_actor, 1.0)

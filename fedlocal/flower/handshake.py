@@ -64,12 +64,12 @@ class HandshakeFailure(NamedTuple):
     version: str = ""
 
 
-def encode_handshake(run_spec: RunSpec, run: str) -> RecordDict:
+def encode_handshake(run_spec: RunSpec, run_token: str) -> RecordDict:
     """Encode the server's first message to a node: the run's settings and the server's version.
 
-    `run` is the run's unique id.
+    `run_token` is the run's unique id.
     """
-    spec = ConfigRecord({**encode_run_spec(run_spec), "run": run})
+    spec = ConfigRecord({**encode_run_spec(run_spec), "run": run_token})
     software = ConfigRecord({"version": __version__, "code": digest_code()})
     return RecordDict({"pact": spec, _SOFTWARE: software})
 

@@ -35,8 +35,8 @@ def start_garbage_collector_thread(reuse: bool = False) -> None:
     Thread(target=_collect_garbage, args=(_REUSE_SECONDS * reuse,), daemon=True).start()
 
 
-def _collect_garbage(reuse_seconds: float) -> None:
-    """Collect garbage forever; return memory to the system at most once per `reuse_seconds`."""
+def _collect_garbage(release_interval: float) -> None:
+    """Collect garbage forever; return memory to the system at most once per `release_interval`."""
     process = psutil.Process()
     lowest_rss = 0
     due_cpu_time = 0.0
@@ -49,7 +49,7 @@ def _collect_garbage(reuse_seconds: float) -> None:
             began = thread_time()
             gc.collect()
             pause = (thread_time() - began) / TIME_SHARE
-            if monotonic() - released_at >= reuse_seconds:
+            if monotonic() - released_at >= release_interval:
                 release_freed_memory()
                 released_at = monotonic()
             lowest_rss = process.memory_info().rss

@@ -86,7 +86,7 @@ def encode_update(update: Update, round_number: int) -> bytes:
 
 
 def decode_update(
-    data: bytes, client: int, round_number: int, constants: Mapping[str, Tensor]
+    data: bytes, client: int, round_number: int, frozen_tensors: Mapping[str, Tensor]
 ) -> Update:
     """Deserialize and validate a client's training result on the server.
 
@@ -94,7 +94,7 @@ def decode_update(
         data: The bytes that the node has sent.
         client: The id of the client whose result is expected.
         round_number: The round whose result is expected.
-        constants: Frozen model tensors that both sides have, and that are sent by name only.
+        frozen_tensors: Frozen model tensors that both sides have, and that are sent by name only.
 
     Returns:
         The update. Its field `stored` is only a flag for whether the node keeps a client state.
@@ -108,7 +108,7 @@ def decode_update(
             raise ValueError("the reply belongs to another client or round")
         if not (isinstance(steps := metadata["steps"], int) and 0 <= steps <= _MAX_STEPS):
             raise ValueError("the reply has an invalid number of steps")
-        unpack_view(reply, constants)
+        unpack_view(reply, frozen_tensors)
         logs = {
             to_column_name(k): convert_metric_to_float(k, v) for k, v in metadata["logs"].items()
         }
@@ -156,20 +156,20 @@ def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
     return tensors[str(position)] if pairs is None else torch.view_as_complex(pairs)
 
 
-def _parse_client_score(values: Any, states: Any) -> ClientScore:
+def _parse_client_score(metric_values: Any, metric_states: Any) -> ClientScore:
     """Validate a client's evaluation result from parsed JSON, and return it as a ClientScore.
 
     Args:
-        values: The value of each metric, by name.
-        states: Each metric's accumulators, such as counts, which the server sums over clients.
+        metric_values: The value of each metric, by name.
+        metric_states: Each metric's accumulators, such as counts, which the server sums over clients.
     """
-    for name, state in states.items():
+    for name, state in metric_states.items():
         if name == "accuracy":
-            states[name] = {
+            metric_states[name] = {
                 key: convert_metric_to_float(key, state[key]) for key in ("right", "counted")
             }
         else:
             for value in state.values():
                 # This raises an error unless the value is an array of numbers.
                 torch.tensor(value)
-    return ClientScore(convert_scores_to_floats(values), states)
+    return ClientScore(convert_scores_to_floats(metric_values), metric_states)

@@ -21,23 +21,23 @@ DATA = "data"
 _STAMPS = "file stamps"
 
 
-def encode_expected_data(examples: int, version: int) -> ConfigRecord:
+def encode_expected_data(num_examples: int, version: int) -> ConfigRecord:
     """Encode the example count and the data version that the server expects of a site.
 
     The site refuses a request if its local data no longer match. `version` is 0 for the data with
     which the site began the run, and higher for each different dataset since.
     """
-    return ConfigRecord({"examples": examples, "version": version})
+    return ConfigRecord({"examples": num_examples, "version": version})
 
 
-def describe_data_change(rows_before: int, rows: int) -> str:
+def describe_data_change(rows_before: int, rows_after: int) -> str:
     """Return a phrase that tells how a site's data changed, from the old and new row counts.
 
     Both counts include the site's test set. Equal counts mean that the content or order changed.
     """
-    if rows == rows_before:
-        return f"it still has {rows} rows, but their content or order differs"
-    return f"it had {rows_before} rows, and now has {rows}"
+    if rows_after == rows_before:
+        return f"it still has {rows_after} rows, but their content or order differs"
+    return f"it had {rows_before} rows, and now has {rows_after}"
 
 
 class DataHistory:

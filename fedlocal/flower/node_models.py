@@ -41,17 +41,19 @@ MAX_NAME_LENGTH = 60
 
 
 def encode_closing_records(
-    name: str, is_finished: bool, guarantee: Guarantee | None = None
+    run_name: str, is_finished: bool, guarantee: Guarantee | None = None
 ) -> RecordDict:
     """Encode the records that tell a site that the run has ended, so that it saves the model.
 
     Args:
-        name: Name of the run, for the folder at the sites.
+        run_name: Name of the run, for the folder at the sites.
         is_finished: False if the run was stopped.
         guarantee: Epsilon and delta of a private run.
     """
     privacy = {} if guarantee is None else guarantee._asdict()
-    return RecordDict({CLOSING: ConfigRecord({"name": name, "finished": is_finished, **privacy})})
+    return RecordDict(
+        {CLOSING: ConfigRecord({"name": run_name, "finished": is_finished, **privacy})}
+    )
 
 
 def encode_global_model(
@@ -220,13 +222,15 @@ def _compute_personal_models(
     return [(row, take(parts, index)) for index, row in enumerate(rows)]
 
 
-def _choose_model_folder(models_folder: Path, name: str, run: str) -> Path:
+def _choose_model_folder(models_folder: Path, run_name: str, run_token: str) -> Path:
     """Return the subfolder of `models_folder` in which to save a run's model.
 
-    The subfolder has the run's sanitized `name`. If it already holds another run's model, the first
-    characters of the unique id `run` are appended.
+    The subfolder has the run's sanitized `run_name`. If it already holds another run's model, the first
+    characters of the unique id `run_token` are appended.
     """
-    folder = models_folder / (re.sub(r"[^\w.-]", "_", name).lstrip(".-")[:MAX_NAME_LENGTH] or run)
+    folder = models_folder / (
+        re.sub(r"[^\w.-]", "_", run_name).lstrip(".-")[:MAX_NAME_LENGTH] or run_token
+    )
     stored = (read_site_model_info(candidate) for candidate in (folder, *folder.glob("*/")))
-    is_available = next((one.run == run for one in stored if one is not None), True)
-    return folder if is_available else folder.with_name(f"{folder.name}-{run[:8]}")
+    is_available = next((one.run == run_token for one in stored if one is not None), True)
+    return folder if is_available else folder.with_name(f"{folder.name}-{run_token[:8]}")

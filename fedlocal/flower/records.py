@@ -78,14 +78,16 @@ def decode_run_spec(content: RecordDict) -> RunSpec:
 
 
 def encode_train_request(
-    train_request: TrainRequest, restart_seed: int | None = None, positions: IntArray | None = None
+    train_request: TrainRequest,
+    restart_seed: int | None = None,
+    batch_positions: IntArray | None = None,
 ) -> RecordDict:
     """Encode a request as the content of a message to a node.
 
     Args:
         train_request: The request.
         restart_seed: New seed for the batches and the noise of a restarted private run.
-        positions: Each client's position in its batch sequence; None with `batch_order=round`.
+        batch_positions: Each client's position in its batch sequence; None with `batch_order=round`.
     """
     plan = train_request.delivery.plan
     delivery = train_request.delivery
@@ -108,8 +110,8 @@ def encode_train_request(
     )
     if restart_seed is not None:
         head[RESTART_SEED] = restart_seed
-    if positions is not None:
-        head[POSITIONS] = positions.tolist()
+    if batch_positions is not None:
+        head[POSITIONS] = batch_positions.tolist()
     head[CHECKSUM] = compute_checksum(head)
     return RecordDict({"pact": head, BROADCAST: _join_payloads(delivery.payloads)})
 
@@ -206,13 +208,13 @@ def encode_score(score: ClientScore) -> bytes:
 
 
 def decode_score(
-    data: bytes, names: Iterable[str], is_optional: Callable[[str], bool]
+    data: bytes, metric_names: Iterable[str], is_optional: Callable[[str], bool]
 ) -> ClientScore:
     """Parse and validate a client's evaluation result from JSON bytes.
 
     Args:
         data: The bytes that the node has sent.
-        names: The names of the expected metrics.
+        metric_names: The names of the expected metrics.
         is_optional: Tells by name whether a metric may be missing, or present without being
             expected.
 
@@ -232,14 +234,16 @@ def decode_score(
     has_numbers = isinstance(values, dict) and all(
         value is None or isinstance(value, int | float) for value in values.values()
     )
-    has_names = has_numbers and all(map(is_optional, {*values} ^ {*names}))
+    has_names = has_numbers and all(map(is_optional, {*values} ^ {*metric_names}))
     if not has_names or not isinstance(states, dict):
-        raise ValueError(f"scores of {', '.join(names)} were expected, got {str(parsed)[:200]}")
+        raise ValueError(
+            f"scores of {', '.join(metric_names)} were expected, got {str(parsed)[:200]}"
+        )
     return ClientScore(values, states)
 
 
-def decode_reply(content: RecordDict, count: int) -> Iterator[bytes]:
-    """Split a node's reply into one serialized result for each of its `count` requested clients.
+def decode_reply(content: RecordDict, num_clients: int) -> Iterator[bytes]:
+    """Split a node's reply into one serialized result for each of its `num_clients` requested clients.
 
     Raises:
         ValueError: The reply's format version, number of results or total length is wrong.
@@ -250,8 +254,8 @@ def decode_reply(content: RecordDict, count: int) -> Iterator[bytes]:
             f"a reply of version {VERSION} was expected, got {metadata.get('version')}"
         )
     sizes = metadata.get("sizes")
-    if not isinstance(sizes, list) or len(sizes) != count:
-        raise ValueError(f"{count} payloads were expected, got the lengths {str(sizes)[:80]}")
+    if not isinstance(sizes, list) or len(sizes) != num_clients:
+        raise ValueError(f"{num_clients} payloads were expected, got the lengths {str(sizes)[:80]}")
     return _split_payloads(content.array_records.get("uploads", {}), sizes)
 
 
@@ -297,17 +301,17 @@ def read_array_bytes(array: Array, size: int, min_size: int | None = None) -> by
     return array.data
 
 
-def encode_node_state(run: str, state: NodeState) -> RecordDict:
+def encode_node_state(run_token: str, state: NodeState) -> RecordDict:
     """Convert a node's state to Flower records, to keep in its Context or a file between rounds.
 
-    The records are tagged with the unique id `run`, so that no other run uses them.
+    The records are tagged with the unique id `run_token`, so that no other run uses them.
     """
     arrays = {
         f"{i:03}": _to_flower_array(leaf)
         for i, leaf in enumerate(leaves((state.states, state.anchor)))
     }
     rounds = {
-        "run": run,
+        "run": run_token,
         "older": state.rounds[0].tolist(),
         "newer": state.rounds[1].tolist(),
         "anchor": state.anchor_rounds.tolist(),
@@ -315,14 +319,14 @@ def encode_node_state(run: str, state: NodeState) -> RecordDict:
     return RecordDict({"kept": ArrayRecord(arrays), "rounds": ConfigRecord(rounds)})
 
 
-def decode_node_state(records: RecordDict, run: str, initial_state: NodeState) -> NodeState:
-    """Rebuild a node's state from its stored Flower records, for the run with the id `run`.
+def decode_node_state(records: RecordDict, run_token: str, initial_state: NodeState) -> NodeState:
+    """Rebuild a node's state from its stored Flower records, for the run with the id `run_token`.
 
     `initial_state` is the state before the first round. It gives the nesting of the tensors, and is
     returned itself if the records hold no state of this run.
     """
     rounds = records.config_records.get("rounds")
-    if rounds is None or rounds["run"] != run:
+    if rounds is None or rounds["run"] != run_token:
         return initial_state
     arrays = records.array_records["kept"]
     tensors = (torch.from_numpy(arrays[key].numpy()) for key in sorted(arrays, key=int))

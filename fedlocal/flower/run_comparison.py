@@ -41,7 +41,7 @@ def digest_shared_run(sim: AnySimulation) -> str:
     """Hash the settings, initial model, data and version that the server and nodes must share."""
     parts = list_client_settings(sim) | list_model_state(sim) | {"the version": __version__}
     if examples := [*_get_training_tensors(sim).values()]:
-        parts["the data"] = digest_with_partition(examples, sim.clients, by_scans=True)
+        parts["the data"] = digest_with_partition(examples, sim.clients, use_file_fingerprints=True)
     return digest_values(parts)
 
 
@@ -120,7 +120,7 @@ def _collect_run_parts(sim: AnySimulation) -> dict[str, Any]:
         # The node's objective has the noise that it has calibrated for itself.
         parts["privacy"] = account.facts["clip"], account.noise, account.calibration
     if sim.clients.here is None:
-        parts["the partition"] = digest_with_partition([], sim.clients, by_scans=False)
+        parts["the partition"] = digest_with_partition([], sim.clients, use_file_fingerprints=False)
     return parts | {"the version": __version__}
 
 

@@ -30,15 +30,15 @@ def encode_inferred_scoring(sim: AnySimulation) -> dict[str, Any]:
     return {"settings": asdict(decision.scoring), "corrects_0_7": decision.corrects_0_7}
 
 
-def decode_inferred_scoring(outline: str) -> Decision | None:
+def decode_inferred_scoring(data_summary_json: str) -> Decision | None:
     """Read the scoring settings, such as the task, that a site has inferred from its data.
 
-    `outline` is the JSON data summary in the site's handshake. Return None if it has no settings.
+    `data_summary_json` is the JSON data summary in the site's handshake. Return None if it has no settings.
 
     Raises:
         ValueError: The entry is invalid.
     """
-    if not (entry := read_outline(outline).get("scoring")):
+    if not (entry := read_outline(data_summary_json).get("scoring")):
         return None
     try:
         return Decision(Scoring(**entry["settings"]), corrects_0_7=bool(entry["corrects_0_7"]))
@@ -47,7 +47,7 @@ def decode_inferred_scoring(outline: str) -> Decision | None:
 
 
 def check_site_scoring(
-    sim: AnySimulation, configured: Scoring, outlines: Mapping[str, str]
+    sim: AnySimulation, configured: Scoring, data_summaries: Mapping[str, str]
 ) -> None:
     """Warn if the sites or the server infer different values for an unset scoring setting.
 
@@ -56,12 +56,12 @@ def check_site_scoring(
     Args:
         sim: The server's run.
         configured: The scoring settings in the configuration.
-        outlines: The JSON data summary from each site's handshake, by site name.
+        data_summaries: The JSON data summary from each site's handshake, by site name.
 
     Raises:
         ConfigError: The values differ, and the run would average the sites' scores.
     """
-    decisions = _collect_inferred_scoring(sim, outlines)
+    decisions = _collect_inferred_scoring(sim, data_summaries)
     for key in (key for key, value in asdict(configured).items() if value is None):
         machines = {getattr(one.scoring, key): name for name, one in reversed(decisions.items())}
         if key != "task":
@@ -80,7 +80,7 @@ def check_site_scoring(
 
 
 def adopt_site_scoring(
-    sim: AnySimulation, configured: Scoring, outlines: Mapping[str, str]
+    sim: AnySimulation, configured: Scoring, data_summaries: Mapping[str, str]
 ) -> AnySimulation:
     """Return the simulation with the scoring settings, such as the task, that its sites inferred.
 
@@ -89,9 +89,9 @@ def adopt_site_scoring(
     Args:
         sim: The server's run.
         configured: The user's scoring settings; sites that contradict them are ignored.
-        outlines: The JSON data summary from each site's handshake, by site name.
+        data_summaries: The JSON data summary from each site's handshake, by site name.
     """
-    decisions = _collect_inferred_scoring(sim, outlines).values()
+    decisions = _collect_inferred_scoring(sim, data_summaries).values()
     agreeing = [one for one in decisions if _has_configured_values(one.scoring, configured)]
     if _has_evaluation_set(sim) or not agreeing:
         return sim
@@ -113,15 +113,15 @@ def _has_evaluation_set(sim: AnySimulation) -> bool:
 
 
 def _collect_inferred_scoring(
-    sim: AnySimulation, outlines: Mapping[str, str]
+    sim: AnySimulation, data_summaries: Mapping[str, str]
 ) -> dict[str, Decision]:
     """Return the scoring settings, such as the task, that each machine inferred from its data.
 
-    `outlines` holds each site's JSON data summary by name. The result's keys are "site <name>" and
+    `data_summaries` holds each site's JSON data summary by name. The result's keys are "site <name>" and
     "the server"; machines that inferred nothing are omitted.
     """
     decisions = {
-        f"site {name}": decode_inferred_scoring(outline) for name, outline in outlines.items()
+        f"site {name}": decode_inferred_scoring(outline) for name, outline in data_summaries.items()
     }
     if _has_evaluation_set(sim) and not get_scoring_decision(sim).is_open:
         decisions["the server"] = get_scoring_decision(sim)

@@ -100,11 +100,11 @@ def has_default_names(sites: Sequence[Site]) -> bool:
     return all(site.name == str(partition) for partition, site in enumerate(sites))
 
 
-def save_sites(folder: Path, sites: Sequence[Site], exchanged: PayloadCount | None = None) -> None:
+def save_sites(folder: Path, sites: Sequence[Site], traffic: PayloadCount | None = None) -> None:
     """Write the sites, and the bytes exchanged with them, into a run's folder."""
     content = {"format": FORMAT, "sites": [*map(asdict, sites)]}
-    if exchanged is not None:
-        content["exchanged"] = asdict(exchanged)
+    if traffic is not None:
+        content["exchanged"] = asdict(traffic)
         del content["exchanged"]["is_reported"]
     write_atomically(folder / SITES, json.dumps(content, indent=1) + "\n")
 

@@ -16,18 +16,18 @@ UNPROVEN = "unproven"
 TOO_FEW = "too few rows"
 
 
-def add_split_status(outline: str, status: str) -> str:
-    """Return a site's JSON data summary `outline` with the status of its train/test split added.
+def add_split_status(data_summary_json: str, status: str) -> str:
+    """Return a site's JSON data summary `data_summary_json` with the status of its train/test split added.
 
     The status, such as `RECORDED`, tells the server whether the site still holds out the same rows.
     """
-    return json.dumps(json.loads(outline or "{}") | {SPLIT: status})
+    return json.dumps(json.loads(data_summary_json or "{}") | {SPLIT: status})
 
 
-def read_split_status(outline: str) -> str:
-    """Return the status of a site's train/test split from its JSON data summary `outline`.
+def read_split_status(data_summary_json: str) -> str:
+    """Return the status of a site's train/test split from its JSON data summary `data_summary_json`.
 
     The status, such as `RECORDED`, says whether the site still holds out the same rows. It is "" if
     the run does not evaluate on the clients, or if the summary is from before version 0.8.
     """
-    return str(json.loads(outline or "{}").get(SPLIT, ""))
+    return str(json.loads(data_summary_json or "{}").get(SPLIT, ""))

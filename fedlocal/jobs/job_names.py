@@ -15,7 +15,7 @@ from fedlocal.utils.spelling import to_stored_spelling
 from fedlocal.utils.used_settings import apply_used_settings
 
 
-def format_log_name(folder: Path, metadata: dict[str, Any], sweep: str | None) -> str:
+def format_log_name(folder: Path, metadata: dict[str, Any], sweep_name: str | None) -> str:
     """Return the label of a run in log lines.
 
     A single run is labeled by its name, and a job of a sweep by the overrides that vary across it.
@@ -23,9 +23,9 @@ def format_log_name(folder: Path, metadata: dict[str, Any], sweep: str | None) -
     Args:
         folder: The run's output folder, whose parent is the sweep's folder.
         metadata: The run's name, overrides, effective settings and configuration.
-        sweep: The sweep's name; None for a single run.
+        sweep_name: The sweep's name; None for a single run.
     """
-    if sweep is None:
+    if sweep_name is None:
         return metadata["name"]
     used = {key: value if key == "lr" else None for key, value in metadata["used"].items()}
     # A job on Flower also has the overrides that locate its configuration files.
@@ -54,13 +54,13 @@ def format_varying_settings(sweep_folder: str, overrides: Sequence[str]) -> str:
 
 
 @lru_cache(1)
-def _read_shared_keys(file: Path, mtime_ns: int) -> set[str]:
+def _read_shared_keys(sweep_file: Path, mtime_ns: int) -> set[str]:
     """Return the override keys that have the same value in all jobs of a sweep.
 
-    `file` is Hydra's record of the sweep. Its modification time `mtime_ns` is only part of the
+    `sweep_file` is Hydra's record of the sweep. Its modification time `mtime_ns` is only part of the
     cache key, so that a changed file is read again.
     """
-    record: Any = OmegaConf.to_container(OmegaConf.load(file))
+    record: Any = OmegaConf.to_container(OmegaConf.load(sweep_file))
     parsed = OverridesParser.create().parse_overrides(record["hydra"]["overrides"]["task"])
     swept = {one.get_key_element() for one in parsed if not _has_one_value(one)}
     swept |= {*(record["hydra"]["sweeper"].get("params") or ())}

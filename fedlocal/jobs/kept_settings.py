@@ -133,24 +133,26 @@ def find_stored_preprocessing(
         raise ConfigError(str(error)) from error
 
 
-def _find_absent_groups(stored: Origin, cfg: DictConfig) -> dict[str, str]:
+def _find_absent_groups(stored_origin: Origin, cfg: DictConfig) -> dict[str, str]:
     """Return {"<group>._target_": "none"} for each config group that the stored run left unset."""
     # Before 0.5, fedlocal still gained groups with a default option.
-    groups = () if _is_legacy_version(stored.versions["fedlocal"]) else map(str, cfg)
+    groups = () if _is_legacy_version(stored_origin.versions["fedlocal"]) else map(str, cfg)
     return {
         f"{group}.{TARGET}": "none"
         for group in groups
-        if is_fixed_on_resume(group) and not stored.config.get(group)
+        if is_fixed_on_resume(group) and not stored_origin.config.get(group)
     }
 
 
-def _warn_of_mixed_jobs(cfg: DictConfig, stored_settings: Mapping[str, Any], sweep: Path) -> None:
+def _warn_of_mixed_jobs(
+    cfg: DictConfig, stored_settings: Mapping[str, Any], sweep_folder: Path
+) -> None:
     """Warn that a sweep mixes settings, because the config files changed after its first jobs.
 
     Args:
         cfg: The current configuration, which new jobs get.
         stored_settings: The differing values that a resumed job began with, by dotted key.
-        sweep: The sweep's folder.
+        sweep_folder: The sweep's folder.
     """
     present = _flatten_unresolved(cfg)
     changes = [
@@ -163,7 +165,7 @@ def _warn_of_mixed_jobs(cfg: DictConfig, stored_settings: Mapping[str, Any], swe
             "the configuration has changed since jobs in %s began (%s). Jobs that start now get"
             " the new values; for equal settings, restore the configuration files or run the sweep"
             " in a new folder",
-            sweep,
+            sweep_folder,
             "; ".join(changes),
         )
 
@@ -172,7 +174,7 @@ def _restore_data_settings(
     cfg: DictConfig,
     overrides: Sequence[str],
     folder: Path,
-    first: Origin,
+    first_job_origin: Origin,
     first_version: str | None,
 ) -> list[str]:
     """Restore the data-related defaults that a run or sweep began with; return them as overrides.
@@ -184,16 +186,18 @@ def _restore_data_settings(
         cfg: Configuration of the run; changed in place.
         overrides: The run's overrides, which take precedence.
         folder: Folder of the run.
-        first: The stored settings and versions of the run in the folder, or else of the first job
+        first_job_origin: The stored settings and versions of the run in the folder, or else of the first job
             of its sweep.
         first_version: Version that began the sweep; None unless fedlocal's code has changed.
     """
-    if first_version is None and not _has_code_changed(first):
+    if first_version is None and not _has_code_changed(first_job_origin):
         return []
-    version = first_version or first.versions["fedlocal"]
-    is_legacy = _is_legacy_version(version) or _is_legacy_version(first.versions["fedlocal"])
+    version = first_version or first_job_origin.versions["fedlocal"]
+    is_legacy = _is_legacy_version(version) or _is_legacy_version(
+        first_job_origin.versions["fedlocal"]
+    )
     restored = _pin_partition(cfg, {}) if is_legacy else []
-    restored += _restore_added_keys(cfg, first)
+    restored += _restore_added_keys(cfg, first_job_origin)
     if parse_release(version) < CHANGED_IN:
         for key, value in _find_legacy_values(cfg, overrides).items():
             OmegaConf.update(cfg, key, value)
@@ -206,7 +210,7 @@ def _restore_data_settings(
         restored.append(f"partition.{LEGACY_CLIENT_TESTS_KEY}=true")
     reading = None
     if LOADER_VERSION_KEY not in map(override_key, overrides):
-        reading = _find_loader_revision(cfg, first, version)
+        reading = _find_loader_revision(cfg, first_job_origin, version)
     if reading in (None, OmegaConf.select(cfg, LOADER_VERSION_KEY)):
         return restored
     OmegaConf.update(cfg, LOADER_VERSION_KEY, reading)
@@ -237,18 +241,18 @@ def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, 
     }
 
 
-def _restore_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
+def _restore_added_keys(cfg: DictConfig, first_job_origin: Origin) -> list[str]:
     """Copy into `cfg` the settings that an earlier job passed to the same user-defined component.
 
     This covers only keys that a release added to a built-in config option, such as `model.padding`,
-    and that `cfg` lacks. `first` is the earlier job's stored provenance; its overrides are skipped.
+    and that `cfg` lacks. `first_job_origin` is the earlier job's stored provenance; its overrides are skipped.
 
     Returns:
         The copied settings as "key=value" overrides.
     """
-    stored = flatten(first.config)
+    stored = flatten(first_job_origin.config)
     present = _flatten_unresolved(cfg)
-    overridden = set(map(override_key, first.overrides))
+    overridden = set(map(override_key, first_job_origin.overrides))
     lines = list[str]()
     for key in (key for key in stored if is_added_key(key) and key not in {*present, *overridden}):
         target = f"{key.rpartition('.')[0]}.{TARGET}"
@@ -261,14 +265,14 @@ def _restore_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
     return lines
 
 
-def _pin_partition(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
+def _pin_partition(cfg: DictConfig, stored_settings: Mapping[str, Any]) -> list[str]:
     """Pin the data partition and the number of clients, `K`, to those that a run began with.
 
     Otherwise both could be inferred from the data again, with another result.
 
     Args:
         cfg: Configuration of the run; changed in place.
-        stored: The run's stored settings by dotted key. If empty, the configured defaults are
+        stored_settings: The run's stored settings by dotted key. If empty, the configured defaults are
             pinned, as versions up to 0.4 used them.
 
     Returns:
@@ -277,38 +281,40 @@ def _pin_partition(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
     open_keys = pop_data_derived_settings(cfg)
     scheme = f"partition.{TARGET}"
     lines = list[str]()
-    if "K" in (stored if cfg.K is None else open_keys):
-        cfg.K = stored.get("K", cfg.K)
+    if "K" in (stored_settings if cfg.K is None else open_keys):
+        cfg.K = stored_settings.get("K", cfg.K)
         lines.append(f"K={cfg.K}")
-    if "partition" in open_keys and stored.get(scheme) == NATURAL_TARGET:
+    if "partition" in open_keys and stored_settings.get(scheme) == NATURAL_TARGET:
         use_natural_partition(cfg)
     elif "partition" in open_keys:
         lines.append(f"{scheme}={OmegaConf.select(cfg, scheme)}")
     return lines
 
 
-def find_legacy_version(sweep: Path) -> str | None:
+def find_legacy_version(sweep_folder: Path) -> str | None:
     """Return the fedlocal version that began a sweep if it is older than 0.5; otherwise None.
 
     If fedlocal has changed since the sweep began, that version is also saved in the sweep's folder.
     """
-    version = record_first_version(sweep)
+    version = record_first_version(sweep_folder)
     return version if version is not None and _is_legacy_version(version) else None
 
 
-def record_first_version(sweep: Path) -> str | None:
+def record_first_version(sweep_folder: Path) -> str | None:
     """Return the fedlocal version that began a sweep before an upgrade, and save it in a file.
 
     The file in the sweep's folder is needed because a resumed job overwrites its own stored
     version. Return None and save nothing if the sweep has no jobs, or began with the current code.
     """
-    if (sweep / BEGAN).is_file():
-        with explain_parse_errors(sweep / BEGAN, "the version that began a sweep"):
-            return str(read_json(sweep / BEGAN)["fedlocal"])
-    if (first := _load_first_origin(sweep)) is None or not _has_code_changed(first):
+    if (sweep_folder / BEGAN).is_file():
+        with explain_parse_errors(sweep_folder / BEGAN, "the version that began a sweep"):
+            return str(read_json(sweep_folder / BEGAN)["fedlocal"])
+    if (first := _load_first_origin(sweep_folder)) is None or not _has_code_changed(first):
         return None
     version = first.versions["fedlocal"]
-    write_atomically(sweep / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n")
+    write_atomically(
+        sweep_folder / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n"
+    )
     return version
 
 
@@ -328,28 +334,30 @@ def _has_code_changed(origin: Origin) -> bool:
     )
 
 
-def _load_first_origin(sweep: Path) -> Origin | None:
+def _load_first_origin(sweep_folder: Path) -> Origin | None:
     """Load the stored settings and versions (origin.json) of the first job in a sweep's folder.
 
     This is job 0 if it has that file, and otherwise the first job with a readable one. Return None
     if that fails; damaged files raise no error here.
     """
-    first_job = [sweep / "0"] if (sweep / "0" / ORIGIN).is_file() else []
-    for folder in first_job or sorted(path.parent for path in sweep.glob(f"*/{ORIGIN}")):
+    first_job = [sweep_folder / "0"] if (sweep_folder / "0" / ORIGIN).is_file() else []
+    for folder in first_job or sorted(path.parent for path in sweep_folder.glob(f"*/{ORIGIN}")):
         # A job reports its own damaged file.
         with suppress(ValueError):
             return load_origin(folder)
     return None
 
 
-def _find_loader_revision(cfg: DictConfig, first: Origin, version: str) -> int | None:
+def _find_loader_revision(
+    cfg: DictConfig, first_job_origin: Origin, fallback_version: str
+) -> int | None:
     """Return the revision of the data loader, `dataset.reading`, that a new job should inherit.
 
     Args:
         cfg: The new job's configuration.
-        first: The stored provenance of the earlier job. Its revision is used if it has the same
+        first_job_origin: The stored provenance of the earlier job. Its revision is used if it has the same
             dataset and did not override the setting.
-        version: The fedlocal version whose default revision is used otherwise.
+        fallback_version: The fedlocal version whose default revision is used otherwise.
 
     Returns:
         The revision; None if the dataset has no such setting.
@@ -358,11 +366,11 @@ def _find_loader_revision(cfg: DictConfig, first: Origin, version: str) -> int |
     target = OmegaConf.select(cfg, f"dataset.{TARGET}")
     if current is None:
         return None
-    dataset = first.config.get("dataset", {})
-    is_given = LOADER_VERSION_KEY in map(override_key, first.overrides)
+    dataset = first_job_origin.config.get("dataset", {})
+    is_given = LOADER_VERSION_KEY in map(override_key, first_job_origin.overrides)
     # Each dataset numbers the versions of its `reading` separately.
     if is_given or not is_same_target("dataset", dataset.get(TARGET, ""), target):
-        dataset = apply_legacy_settings({TARGET: target, "reading": current}, version)
+        dataset = apply_legacy_settings({TARGET: target, "reading": current}, fallback_version)
     return dataset.get("reading", current)
 
 
@@ -374,19 +382,25 @@ def _read_origin(folder: Path) -> Origin:
         raise ConfigError(str(error)) from error
 
 
-def _select_stored_defaults(stored: Origin, overrides: Sequence[str]) -> dict[str, Any]:
+def _select_stored_defaults(stored_origin: Origin, overrides: Sequence[str]) -> dict[str, Any]:
     """Return the default values that a stored run used and should keep on resume, by dotted key.
 
     These are its settings that neither its own command nor the current `overrides` set. Settings
     that may change on resume are included only if the requested run length is the same.
     """
-    excluded = {*map(override_key, [*stored.overrides, *overrides]), "checkpoint.keep", "baselines"}
-    if stored.config.get("dataset", {}).get(TARGET) == ON_NODES:
+    excluded = {
+        *map(override_key, [*stored_origin.overrides, *overrides]),
+        "checkpoint.keep",
+        "baselines",
+    }
+    if stored_origin.config.get("dataset", {}).get(TARGET) == ON_NODES:
         excluded |= {*SITE_REPORTED_KEYS}
-    same_length = _select_length_overrides(stored.overrides) == _select_length_overrides(overrides)
+    same_length = _select_length_overrides(stored_origin.overrides) == _select_length_overrides(
+        overrides
+    )
     return {
         key: value
-        for key, value in flatten(stored.config).items()
+        for key, value in flatten(stored_origin.config).items()
         # A group that may change, such as tracking, may have another option now.
         if key not in excluded
         and (is_fixed_on_resume(key) or (same_length and key.split(".")[0] not in excluded))
@@ -394,18 +408,20 @@ def _select_stored_defaults(stored: Origin, overrides: Sequence[str]) -> dict[st
 
 
 def _backfill_added_settings(
-    stored: Origin, cfg: DictConfig, overrides: Sequence[str]
+    stored_origin: Origin, cfg: DictConfig, overrides: Sequence[str]
 ) -> dict[str, Any]:
     """Return values that keep a stored run's behavior for settings that fedlocal added later.
 
     The result covers keys that `cfg` has, the stored run lacks, and `overrides` do not set. Keys
     are compared instead of versions, since a later commit of one version may add a setting.
     """
-    if not _has_code_changed(stored):
+    if not _has_code_changed(stored_origin):
         return {}
     present = _flatten_unresolved(cfg).keys() - set(map(override_key, overrides))
-    legacy = _find_legacy_values(cfg, overrides) | find_missing_legacy_settings(stored.config)
-    lacking = present - flatten(stored.config).keys()
+    legacy = _find_legacy_values(cfg, overrides) | find_missing_legacy_settings(
+        stored_origin.config
+    )
+    lacking = present - flatten(stored_origin.config).keys()
     return {key: value for key, value in legacy.items() if key in lacking}
 
 

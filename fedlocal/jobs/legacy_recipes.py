@@ -33,7 +33,7 @@ _OUTPUT_DIR_PREFIXES = ("hydra.run.dir=", "hydra.sweep.dir=")
 _REPAIRED_IN = (0, 5)
 
 
-def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]:
+def select_legacy_recipes(arguments: Sequence[str], *output_folders: Path) -> list[str]:
     """Rewrite command-line arguments so that an old run resumes with its original recipe.
 
     A recipe is a built-in experiment config. Version 0.5 corrected some recipes and kept their
@@ -42,13 +42,13 @@ def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]
 
     Args:
         arguments: The arguments of a command.
-        folders: Output folders in addition to those that the arguments name.
+        output_folders: Output folders in addition to those that the arguments name.
     """
     updated = [*arguments]
     folder_overrides = OverridesParser.create().parse_overrides(
         [x for x in updated if x.startswith(_OUTPUT_DIR_PREFIXES)]
     )
-    for folder in (*folders, *(Path(str(one.value())) for one in folder_overrides)):
+    for folder in (*output_folders, *(Path(str(one.value())) for one in folder_overrides)):
         if (origin := next(_read_origins(folder), None)) is None:
             continue
         legacy = [*map(to_legacy_override, updated)]
@@ -119,13 +119,13 @@ def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
                     yield legacy.removeprefix("experiment/")
 
 
-def _expand_group_sweeps(overrides: list[str], loader: Any) -> Iterator[list[str]]:
+def _expand_group_sweeps(overrides: list[str], config_loader: Any) -> Iterator[list[str]]:
     """Yield lists of overrides that together select every config group option of a sweep.
 
     The first list has only the overrides that are not swept. Each further list adds one swept
-    option, such as `model=a` of `model=a,b`. `loader` is Hydra's config loader.
+    option, such as `model=a` of `model=a,b`. `config_loader` is Hydra's config loader.
     """
-    parsed = OverridesParser.create(loader).parse_overrides(overrides)
+    parsed = OverridesParser.create(config_loader).parse_overrides(overrides)
     fixed = [
         text for text, one in zip(overrides, parsed, strict=True) if not one.is_sweep_override()
     ]

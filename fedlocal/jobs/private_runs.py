@@ -43,7 +43,7 @@ NO_PRIVACY_TARGET = "fedlocal.config.components.nothing"
 
 
 def find_lost_attempt(
-    folder: Path, job: Job, origin: Origin, record: RunRecord, unread: Collection[str]
+    folder: Path, job: Job, origin: Origin, record: RunRecord, unused_keys: Collection[str]
 ) -> str | None:
     """Detect an earlier attempt at a DP run that was interrupted before its first checkpoint.
 
@@ -55,7 +55,7 @@ def find_lost_attempt(
         job: The job that is about to start.
         origin: Its settings, code hashes and versions.
         record: The description of its data, model layers and user code.
-        unread: Settings that the run does not use, which may differ.
+        unused_keys: Settings that the run does not use, which may differ.
 
     Returns:
         The fedlocal version of the attempt; None if the folder held no DP run with these settings.
@@ -67,8 +67,8 @@ def find_lost_attempt(
         return None
     previous, current = load_origins(folder, origin)
     if is_upgrade(previous, current) and previous.config["seed"] == origin.config["seed"]:
-        check_command(folder, origin, record, strict=job.checkpoint.strict, unread=unread)
-    elif list_setting_changes(previous, origin, unread):
+        check_command(folder, origin, record, strict=job.checkpoint.strict, unused_keys=unused_keys)
+    elif list_setting_changes(previous, origin, unused_keys):
         log.warning(
             "%s held a private run with other settings; epsilon assumes that no result of that run"
             " is published, and does not include its rounds",
@@ -89,7 +89,11 @@ def _is_private(origin: Origin) -> bool:
 
 
 def estimate_last_rounds(
-    folder: Path, sim: Simulation, previous: Origin, current: Origin, progress: Progress
+    folder: Path,
+    sim: Simulation,
+    previous_origin: Origin,
+    current_origin: Origin,
+    progress: Progress,
 ) -> Iterator[int]:
     """Yield estimates of the last round that an interrupted DP run may have computed.
 
@@ -99,16 +103,16 @@ def estimate_last_rounds(
     Args:
         folder: The run's folder.
         sim: The run.
-        previous: The stored settings of the interrupted command.
-        current: The settings of the command that resumes it.
+        previous_origin: The stored settings of the interrupted command.
+        current_origin: The settings of the command that resumes it.
         progress: The progress in the latest checkpoint.
     """
     saved_rounds = len(progress.history)
     metric_rounds = count_rounds_in_metrics(folder)
     restarts = list_restarts(progress)
-    configured_rounds = previous.config["rounds"]
+    configured_rounds = previous_origin.config["rounds"]
     last_round = configured_rounds
-    if all(previous.config[key] == current.config[key] for key in ("rounds", "goal")):
+    if all(previous_origin.config[key] == current_origin.config[key] for key in ("rounds", "goal")):
         # The privacy budget may have ended the run earlier.
         last_round = apply_restarts(sim, restarts).rounds
     yield count_rounds_in_files(folder)
@@ -116,11 +120,11 @@ def estimate_last_rounds(
         # The server saves every round, whatever `checkpoint.every` says.
         yield find_next_checkpoint(max(saved_rounds, metric_rounds), 1, last_round)
         return
-    every = previous.config["checkpoint"]["every"]
+    every = previous_origin.config["checkpoint"]["every"]
     yield find_next_checkpoint(saved_rounds, every, last_round)
-    most_requested = max(configured_rounds, _get_original_rounds(previous))
+    most_requested = max(configured_rounds, _get_original_rounds(previous_origin))
     max_rounds = apply_restarts(replace(sim, rounds=most_requested), restarts).rounds
-    for interval in _list_earlier_intervals(previous):
+    for interval in _list_earlier_intervals(previous_origin):
         yield find_next_checkpoint(saved_rounds, interval, max_rounds)
     if metric_rounds > saved_rounds > 0 and (every == 0 or saved_rounds % every):
         # The last command did not save this round, so a command with an unknown schedule did.

@@ -47,7 +47,7 @@ _UNSEEDED_ADVICE = (
 
 
 def start_or_resume_job(
-    folder: Path, job: Job, origin: Origin, unread: Collection[str]
+    folder: Path, job: Job, origin: Origin, unused_keys: Collection[str]
 ) -> tuple[ActiveRun | None, RunRecord]:
     """Prepare a job for training, from the checkpoint in its folder or else from the first round.
 
@@ -55,7 +55,7 @@ def start_or_resume_job(
         folder: Folder of the run.
         job: The job.
         origin: The job's settings, code hashes and versions, which a stored run must match.
-        unread: Top-level settings that the run does not read, which may differ.
+        unused_keys: Top-level settings that the run does not read, which may differ.
 
     Returns:
         The run, ready for its next round, or None if it has already finished; and the description
@@ -70,7 +70,7 @@ def start_or_resume_job(
     stored = None
     if can_resume or is_finished:
         # Checked first: other code may be unable to read the checkpoint.
-        check_command(folder, origin, record, strict=job.checkpoint.strict, unread=unread)
+        check_command(folder, origin, record, strict=job.checkpoint.strict, unused_keys=unused_keys)
         stored = load_record(folder)
     if is_finished:
         # The rows decide, because a kept checkpoint may be older than the last round.
@@ -78,7 +78,7 @@ def start_or_resume_job(
         if read_divergence(folder) or has_reached_end(apply_recorded_restarts(folder, job), rows):
             _check_data_unchanged(folder, job)
             if stored is not None:
-                check_record(folder, stored, record, computes=False)
+                check_record(folder, stored, record, may_train=False)
             _store_reuse_warnings(folder, job, stored, record)
             return None, record
         if not can_resume:
@@ -92,23 +92,23 @@ def start_or_resume_job(
     first_version = (
         record_first_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
     )
-    rules = _JobResumeRules(folder, stored, record, job=job, origin=origin, unread=unread)
+    rules = _JobResumeRules(folder, stored, record, job=job, origin=origin, unread=unused_keys)
     run = resume_run(create_trainer(job.simulation), rules, first_version)
     return run, rules.update_record(len(run.progress.history))
 
 
 def _store_reuse_warnings(
-    folder: Path, job: Job, stored: RunRecord | None, record: RunRecord
+    folder: Path, job: Job, stored_record: RunRecord | None, current_record: RunRecord
 ) -> None:
     """Warn if a finished run is reused despite changed code, model, settings, data or scoring.
 
-    `stored` describes the run as it finished, if known, and `record` the current job. The warnings
+    `stored_record` describes the run as it finished, if known, and `current_record` the current job. The warnings
     are appended to the folder's warnings file, and no other file is changed.
     """
     sim = job.simulation
     with collect_warnings() as collected:
-        if stored is not None:
-            warn_of_reuse(folder, stored, record)
+        if stored_record is not None:
+            warn_of_reuse(folder, stored_record, current_record)
         warn_of_outdated_scoring(folder, get_scoring_decision(sim))
     is_private = isinstance(sim, Simulation) and sim.account is not None
     append_warnings(folder, collected.messages, is_private)

@@ -121,7 +121,7 @@ def _run_locked_job(
     job: Job,
     folder: Path,
     metadata: dict[str, Any],
-    sweep: str | None,
+    sweep_name: str | None,
     pending_signals: Sequence[int],
 ) -> list[Row]:
     """Train a job from its start or its checkpoint, write its results, and return its metric rows.
@@ -130,7 +130,7 @@ def _run_locked_job(
         job: The job. If it has already finished, the stored rows are returned.
         folder: Its output folder, which the caller has locked.
         metadata: Its name, overrides and configuration, for the summary.
-        sweep: The name of its sweep, if any.
+        sweep_name: The name of its sweep, if any.
         pending_signals: OS signals received so far; any of them stops the run after the round.
     """
     origin = create_origin(metadata["overrides"], metadata["config"])
@@ -139,14 +139,14 @@ def _run_locked_job(
     with broadcast_start_error(job.simulation):
         run, record = start_or_resume_job(folder, job, origin, metadata["used"])
     if has_multiple_ranks(job.simulation):
-        broadcast_run_start(run, job.callbacks, returns_results=False)
+        broadcast_run_start(run, job.callbacks, result_on_all_ranks=False)
     if run is None:
         remove_checkpoint(job, folder)
         return read_rows(folder)
     assert isinstance(run.trainer, SlotTrainer | MethodTrainer)
     job = replace(job, simulation=run.trainer.sim)
 
-    is_single_run = sweep is None
+    is_single_run = sweep_name is None
     if is_single_run:
         print_run_banner(job, metadata)
         if run.progress.history:
@@ -157,7 +157,9 @@ def _run_locked_job(
     scoring = record_scoring(
         folder, get_scoring_decision(job.simulation), len(run.progress.history)
     )
-    tracking = Tracking(job.trackers, folder, add_option_names(metadata), metadata["name"], sweep)
+    tracking = Tracking(
+        job.trackers, folder, add_option_names(metadata), metadata["name"], sweep_name
+    )
 
     def save_result(result: Result) -> None:
         attach_scoring(result, scoring)
@@ -170,12 +172,12 @@ def _run_locked_job(
         checkpointing=job.checkpoint,
         recorders=[MetricsFile(folder / METRICS_CSV), tracking],
         save_result=save_result,
-        held=pending_signals,
-        label=format_log_name(folder, metadata, sweep),
+        pending_signals=pending_signals,
+        progress_label=format_log_name(folder, metadata, sweep_name),
         estimates_duration=is_single_run,
     )
     remove_checkpoint(job, folder)
-    if pending_signals and sweep is not None:
+    if pending_signals and sweep_name is not None:
         # The signal arrived after the last round; the sweep must still end.
         raise Interrupted("after its last round", folder, pending_signals[0])
     return run.progress.history
@@ -231,12 +233,12 @@ def run_follower_rank(job: Job) -> None:
         defer_signals() as pending_signals,
     ):
         try:
-            run = receive_run_start(job.strategy_simulation, checks, returns_results=False)
+            run = receive_run_start(job.strategy_simulation, checks, result_on_all_ranks=False)
         except ValueError as error:
             raise ConfigError(str(error)) from error
         try:
             if run is not None:
-                drive_run(run, checks, held=pending_signals, warns=False)
+                drive_run(run, checks, pending_signals=pending_signals, warn_of_problems=False)
         except Interrupted:
             # A launcher may kill rank 0, which still saves and requeues, once another rank exits.
             with suppress(RankError):

@@ -14,25 +14,25 @@ from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 
 
-def is_same_command(origin: Origin, cfg: DictConfig, overrides: Sequence[str]) -> bool:
+def is_same_command(stored_origin: Origin, cfg: DictConfig, overrides: Sequence[str]) -> bool:
     """Return whether the current overrides give the same settings as those of the stored run.
 
     Settings that may change at resume, or that the run does not read, do not count.
 
     Args:
-        origin: The stored run's overrides and configuration.
+        stored_origin: The stored run's overrides and configuration.
         cfg: Configuration of the present command.
         overrides: Its overrides.
     """
-    old = _index_overrides(origin)
-    new = _index_overrides(origin._replace(overrides=[*overrides]))
+    old = _index_overrides(stored_origin)
+    new = _index_overrides(stored_origin._replace(overrides=[*overrides]))
     keys = {key for key in old | new if old.get(key) != new.get(key)}
     if not keys:
         return True
     # The value of an open setting is not known before the data are loaded.
     if any(key.partition(".")[0] in cfg.get(DATA_DERIVED_KEY, ()) for key in keys):
         return False
-    stored = {**LATER_DEFAULTS, **flatten(origin.config)}
+    stored = {**LATER_DEFAULTS, **flatten(stored_origin.config)}
     return all(
         _has_stored_value(cfg, key, stored) for key in keys - find_unread_settings(cfg).keys()
     )
@@ -58,10 +58,10 @@ def _index_overrides(origin: Origin) -> dict[str, str]:
     }
 
 
-def _has_stored_value(cfg: DictConfig, key: str, stored: Mapping[str, Any]) -> bool:
+def _has_stored_value(cfg: DictConfig, key: str, stored_settings: Mapping[str, Any]) -> bool:
     """Return whether `cfg` agrees with a stored run on `key` and on all settings nested under it.
 
-    `stored` holds that run's settings by dotted key. The result is False if it lacks `key`.
+    `stored_settings` holds that run's settings by dotted key. The result is False if it lacks `key`.
     """
-    names = [name for name in stored if f"{name}.".startswith(f"{key}.")]
-    return bool(names) and all(has_value(cfg, name, stored[name]) for name in names)
+    names = [name for name in stored_settings if f"{name}.".startswith(f"{key}.")]
+    return bool(names) and all(has_value(cfg, name, stored_settings[name]) for name in names)

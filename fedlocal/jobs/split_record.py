@@ -22,7 +22,9 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_single_run: bool) -> None:
+def record_split(
+    job: Job, dataset_settings: Mapping[str, Any], folder: Path, is_single_run: bool
+) -> None:
     """Save how a user's data function produced a job's data, and compare the data within a sweep.
 
     A warning is logged if jobs with equal dataset settings got different data, for example from an
@@ -30,13 +32,13 @@ def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_single_r
 
     Args:
         job: The job.
-        dataset: Its resolved dataset settings.
+        dataset_settings: Its resolved dataset settings.
         folder: Its folder.
         is_single_run: Whether it belongs to no sweep.
     """
     if job.data_function is None:
         return
-    settings = _digest_settings(dataset)
+    settings = _digest_settings(dataset_settings)
     digests = {} if is_single_run else _digest_data(job)
     is_private = job.simulation.account is not None
     record = {
@@ -57,13 +59,13 @@ def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_single_r
             " are not comparable. Give a seed to each generator that its file creates, such as"
             " default_rng(0), keep its input files unchanged, and run the sweep in a new folder",
             folder.parent,
-            dataset["_target_"],
+            dataset_settings["_target_"],
         )
 
 
-def _digest_settings(dataset: Mapping[str, Any]) -> str:
+def _digest_settings(dataset_settings: Mapping[str, Any]) -> str:
     """Return the SHA-256 of the dataset settings, ignoring `workers`."""
-    settings = {key: value for key, value in dataset.items() if key != "workers"}
+    settings = {key: value for key, value in dataset_settings.items() if key != "workers"}
     return sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
 
 
@@ -85,33 +87,33 @@ def _digest_data(job: Job) -> dict[str, str]:
     return digests
 
 
-def _has_mismatch_in_command(settings_hash: str, digests: Mapping[str, str]) -> bool:
+def _has_mismatch_in_command(settings_hash: str, data_hashes: Mapping[str, str]) -> bool:
     """Return whether an earlier job of this command had equal dataset settings but different data.
 
-    `settings_hash` identifies the dataset settings, and `digests` are the hashes of the data. Both
+    `settings_hash` identifies the dataset settings, and `data_hashes` are the hashes of the data. Both
     are remembered for later jobs, also in forked processes. This covers DP jobs too, which store no
     hashes in their folders.
     """
     differences = [
         NOTICES.is_new(f"{settings_hash} {key}") != NOTICES.is_new(f"{settings_hash} {key} {value}")
-        for key, value in digests.items()
+        for key, value in data_hashes.items()
     ]
     return any(differences)
 
 
-def _has_stored_mismatch(folder: Path, settings_hash: str, digests: Mapping[str, str]) -> bool:
+def _has_stored_mismatch(folder: Path, settings_hash: str, data_hashes: Mapping[str, str]) -> bool:
     """Return whether another job of the sweep has stored equal dataset settings but other data.
 
     Args:
         folder: This job's folder. Its siblings are searched, and unreadable ones are skipped.
         settings_hash: The hash of this job's dataset settings.
-        digests: The hashes of its data. Each is compared with the first sibling that has its key.
+        data_hashes: The hashes of its data. Each is compared with the first sibling that has its key.
     """
-    unchecked = dict(digests)
+    unchecked = dict(data_hashes)
     for other in sorted(folder.parent.iterdir()):
         # A job reports its own damaged files.
         with suppress(OSError, ValueError), explain_parse_errors(other, "the folder of a job"):
-            stored = {} if other == folder else _read_digests(other, settings_hash, digests)
+            stored = {} if other == folder else _read_digests(other, settings_hash, data_hashes)
             if any(unchecked.pop(key, value) != value for key, value in stored.items()):
                 return True
         if not unchecked:
@@ -119,13 +121,13 @@ def _has_stored_mismatch(folder: Path, settings_hash: str, digests: Mapping[str,
     return False
 
 
-def _read_digests(folder: Path, settings_hash: str, keys: Collection[str]) -> dict[str, str]:
+def _read_digests(folder: Path, settings_hash: str, hash_kinds: Collection[str]) -> dict[str, str]:
     """Read the hashes of the data that another job of the sweep used; {} if not comparable.
 
     Args:
         folder: That job's folder.
         settings_hash: The hash that its dataset settings must have.
-        keys: The kinds of hashes to compare. A warning is logged for a job that finished before
+        hash_kinds: The kinds of hashes to compare. A warning is logged for a job that finished before
             version 0.8 and has none of them.
     """
     if (folder / SPLIT).is_file():
@@ -137,7 +139,7 @@ def _read_digests(folder: Path, settings_hash: str, keys: Collection[str]) -> di
     if _digest_settings(dataset) != settings_hash:
         return {}
     form = "StreamedInputs" if dataset.get("stream") else "Tensor"
-    if (digest := read_json(folder / SUMMARY).get(DATA_DIGEST_KEY)) and form in keys:
+    if (digest := read_json(folder / SUMMARY).get(DATA_DIGEST_KEY)) and form in hash_kinds:
         return {form: digest}
     log.warning(
         "the data of jobs that an earlier release has finished in %s cannot be compared; if %s"

@@ -21,7 +21,7 @@ from fedlocal.utils.run_layout import RECORD
 from fedlocal.utils.user_code import get_package
 
 
-def create_job_record(job: Job, origin: Origin, reads_all: bool = True) -> RunRecord:
+def create_job_record(job: Job, origin: Origin, scans_weights_and_data: bool = True) -> RunRecord:
     """Describe a job's settings, data, model layers and user code, for comparison on resume.
 
     `origin` supplies the job's configuration. With `reads_all=False`, the slow passes over all
@@ -29,7 +29,7 @@ def create_job_record(job: Job, origin: Origin, reads_all: bool = True) -> RunRe
     """
     strategy = origin.config.get("strategy", {}).get(TARGET, "")
     targets = list_targets(origin.config)
-    return create_record(job.simulation, job.network, targets, strategy, reads_all)
+    return create_record(job.simulation, job.network, targets, strategy, scans_weights_and_data)
 
 
 def load_origins(folder: Path, current: Origin) -> tuple[Origin, Origin]:
@@ -43,7 +43,7 @@ def load_origins(folder: Path, current: Origin) -> tuple[Origin, Origin]:
 
 
 def check_command(
-    folder: Path, origin: Origin, record: RunRecord, strict: bool, unread: Collection[str]
+    folder: Path, origin: Origin, record: RunRecord, strict: bool, unused_keys: Collection[str]
 ) -> None:
     """Check that the current command has the settings and code of the run that it would resume.
 
@@ -53,13 +53,13 @@ def check_command(
         record: The current job's description, with the hashes of the user's files.
         strict: Whether changed code is an error. Of the user's code, only the packages that the
             configuration names are checked.
-        unread: Top-level settings that the run does not use, which may differ.
+        unused_keys: Top-level settings that the run does not use, which may differ.
 
     Raises:
         ConfigError: The folder holds another run.
     """
     stored, present = load_origins(folder, origin)
-    check_same_run(folder, before=stored, now=present, strict=strict, unread=unread)
+    check_same_run(folder, before=stored, now=present, strict=strict, unread=unused_keys)
     if strict and (stored_record := load_record(folder)) is not None:
         packages = {*map(get_package, list_targets(stored.config) + list_targets(origin.config))}
         files = [name for name in compare_code(stored_record, record) if name.endswith(".py")]
@@ -67,14 +67,16 @@ def check_command(
             refuse_changed_code(folder, [f"code of {name}" for name in edited])
 
 
-def check_record(folder: Path, stored: RunRecord, record: RunRecord, computes: bool = True) -> None:
+def check_record(
+    folder: Path, stored_record: RunRecord, current_record: RunRecord, may_train: bool = True
+) -> None:
     """Raise ConfigError if changed model layers or code forbid using the stored run.
 
     Args:
         folder: The stored run's folder, for the message.
-        stored: The description of the stored run.
-        record: The description of the current job.
-        computes: True if further rounds may be trained; False if finished results are only reused.
+        stored_record: The description of the stored run.
+        current_record: The description of the current job.
+        may_train: True if further rounds may be trained; False if finished results are only reused.
     """
-    if reason := explain_resume_refusal(stored, record, computes):
+    if reason := explain_resume_refusal(stored_record, current_record, may_train):
         raise ConfigError(f"{folder} {reason}")

@@ -78,30 +78,32 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
 
 
 def _extract_reply_tensors(
-    client: Any, reply: Any, entries: Mapping[str, Any]
+    client_id: Any, reply: Any, global_state_dict: Mapping[str, Any]
 ) -> dict[str, Tensor]:
     """Return a reply's dense tensors by name.
 
     Raises:
-        MethodError: A key or shape does not match `entries`, the global model's `state_dict`.
+        MethodError: A key or shape does not match `global_state_dict`, the global model's `state_dict`.
     """
     if reply is None:
         return {}
     if not isinstance(reply, Mapping):
-        raise _create_reply_error(client, f"is a {type(reply).__name__}")
+        raise _create_reply_error(client_id, f"is a {type(reply).__name__}")
     for name, value in reply.items():
-        if name not in entries:
-            raise _create_reply_error(client, f"has the key {name!r}, which the global model lacks")
-        if getattr(value, "shape", None) != getattr(entries[name], "shape", None):
+        if name not in global_state_dict:
             raise _create_reply_error(
-                client, f"has {name!r} in another shape than the global model"
+                client_id, f"has the key {name!r}, which the global model lacks"
+            )
+        if getattr(value, "shape", None) != getattr(global_state_dict[name], "shape", None):
+            raise _create_reply_error(
+                client_id, f"has {name!r} in another shape than the global model"
             )
     return {name: value for name, value in reply.items() if is_dense(value)}
 
 
-def _create_reply_error(client: Any, problem: str) -> MethodError:
+def _create_reply_error(client_id: Any, problem: str) -> MethodError:
     """Return the error for a reply that the default aggregation cannot average."""
     return MethodError(
-        f"the reply of client {client} {problem}, and the default aggregate averages state_dicts"
+        f"the reply of client {client_id} {problem}, and the default aggregate averages state_dicts"
         " of the global model; define aggregate for other replies"
     )

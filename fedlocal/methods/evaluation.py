@@ -87,14 +87,14 @@ def _is_perplexity_exp_loss(scores: Scores) -> bool:
     return isclose(perplexity, compute_perplexity(loss), rel_tol=1e-5)
 
 
-def find_direction(sim: MethodSimulation, name: str) -> bool | None:
-    """Return True if higher values of the metric `name` are better, and False if lower ones are.
+def find_direction(sim: MethodSimulation, metric_name: str) -> bool | None:
+    """Return True if higher values of the metric `metric_name` are better, and False if lower ones are.
 
-    `name` may also be a column name such as "test_accuracy". Return None if it is unknown.
+    `metric_name` may also be a column name such as "test_accuracy". Return None if it is unknown.
     """
-    if name == ATTACK_SUCCESS and sim.triggered is not None:
+    if metric_name == ATTACK_SUCCESS and sim.triggered is not None:
         return False
-    return sim.metrics.find_direction(name)
+    return sim.metrics.find_direction(metric_name)
 
 
 def _list_shared_sets(sim: MethodSimulation) -> dict[str, ExampleSet | None]:
@@ -110,31 +110,35 @@ def _score_sets(
 ) -> SetScores:
     """Evaluate the model from `load_model` on each set that is not None; return scores by set."""
     return {
-        name: _score_set(sim, call, load_model, name=name, examples=examples)
+        name: _score_set(sim, call, load_model, set_name=name, examples=examples)
         for name, examples in sets.items()
         if examples is not None
     }
 
 
 def _score_set(
-    sim: MethodSimulation, call: HookCall, load_model: LoadModel, name: str, examples: ExampleSet
+    sim: MethodSimulation,
+    call: HookCall,
+    load_model: LoadModel,
+    set_name: str,
+    examples: ExampleSet,
 ) -> ClientScore:
     """Evaluate the model from `load_model` on `examples`, with the method's `evaluate` hook.
 
-    `name` is the kind of set, such as "train" or "test", and `call` gives the round and the client.
+    `set_name` is the kind of set, such as "train" or "test", and `call` gives the round and the client.
     Configured metrics that take the model itself are added to the hook's scores. With coupled
     weight decay, the scores on the training set also include the L2 penalty.
     """
-    metrics = NO_METRICS if name in ("train", "attack") else sim.metrics
+    metrics = NO_METRICS if set_name in ("train", "attack") else sim.metrics
     batches = split_evaluation_batches(sim.data.task, examples, sim.evaluate.batch_size)
-    place = f"round {call.round}, {name} set"
+    place = f"round {call.round}, {set_name} set"
     scorer = BatchScorer(
         task=sim.data.task,
         loss=sim.loss,
         decision=sim.decision,
         metrics=metrics,
         place=place,
-        is_pooled=name == "client",
+        is_pooled=set_name == "client",
     )
     evaluation = EvaluationContext(scorer, batches.sizes)
 
@@ -150,22 +154,26 @@ def _score_set(
     values |= compute_model_metrics(
         metrics, load_for_evaluation, batches, sim.seed, sim.device, place
     )
-    if name == "train" and (decay := sim.protocol.coupled_decay):
+    if set_name == "train" and (decay := sim.protocol.coupled_decay):
         trained = (parameter for parameter in load_model().parameters() if parameter.requires_grad)
         values[_L2_TERM] = decay / 2 * sum_squares(trained)
     default = evaluation.score or ClientScore({}, {})
     return _attach_metric_states(values, default)
 
 
-def _attach_metric_states(values: Scores, default: ClientScore) -> ClientScore:
+def _attach_metric_states(hook_scores: Scores, default_score: ClientScore) -> ClientScore:
     """Return an `evaluate` hook's scores with the statistics that pool each metric across clients.
 
-    These statistics, the metric states, come from `default`, the result of the built-in evaluation.
-    A metric's state is dropped if the hook returned a different value for it in `values`.
+    These statistics, the metric states, come from `default_score`, the result of the built-in evaluation.
+    A metric's state is dropped if the hook returned a different value for it in `hook_scores`.
     """
     # Compare reprs, so that two NaNs are equal.
-    valid = (key for key in default.states if repr(values.get(key)) == repr(default.values[key]))
-    return ClientScore(values, {key: default.states[key] for key in valid})
+    valid = (
+        key
+        for key in default_score.states
+        if repr(hook_scores.get(key)) == repr(default_score.values[key])
+    )
+    return ClientScore(hook_scores, {key: default_score.states[key] for key in valid})
 
 
 def convert_scores_to_floats(result: Any) -> Scores:

@@ -87,12 +87,12 @@ def _is_different(a: Any, b: Any) -> bool:
     return a is not b and not (type(a) is type(b) and type(a) in PRIMITIVE_TYPES and a == b)
 
 
-def is_hook_table(key: str, value: Any) -> bool:
-    """Return whether the attribute `key` is one of torch's hook dicts, such as `_forward_hooks`.
+def is_hook_table(attribute_name: str, value: Any) -> bool:
+    """Return whether the attribute `attribute_name` is one of torch's hook dicts, such as `_forward_hooks`.
 
     The keys of such a dict differ between processes.
     """
-    return isinstance(value, dict) and key.startswith("_") and "_hooks" in key
+    return isinstance(value, dict) and attribute_name.startswith("_") and "_hooks" in attribute_name
 
 
 def list_hooks(owner: Any) -> list[Any]:

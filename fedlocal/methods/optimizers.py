@@ -193,22 +193,24 @@ def densify_gradients(optimizer: torch.optim.Optimizer) -> None:
                     )
 
 
-def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
+def _advance_velocity(param_group: dict[str, Any], has_momentum_state: bool) -> float:
     """Return the next SGD step's effective learning rate, which includes the effect of momentum.
 
     That rate is how far the step would move an imaginary parameter whose gradient is always 1.
 
     Args:
-        group: The optimizer's parameter group. Its entry `unit_velocity`, the momentum buffer
+        param_group: The optimizer's parameter group. Its entry `unit_velocity`, the momentum buffer
             of the imaginary parameter, is advanced by one step.
-        has_state: Whether the optimizer has momentum from an earlier step.
+        has_momentum_state: Whether the optimizer has momentum from an earlier step.
     """
-    momentum = group["momentum"]
+    momentum = param_group["momentum"]
     velocity = 1.0
-    if has_state and momentum:
-        velocity += momentum * group.get("unit_velocity", 0.0) - group["dampening"]
-    group["unit_velocity"] = velocity
-    return float(group["lr"]) * (1 + momentum * velocity if group["nesterov"] else velocity)
+    if has_momentum_state and momentum:
+        velocity += momentum * param_group.get("unit_velocity", 0.0) - param_group["dampening"]
+    param_group["unit_velocity"] = velocity
+    return float(param_group["lr"]) * (
+        1 + momentum * velocity if param_group["nesterov"] else velocity
+    )
 
 
 def _compute_norm(grad: Tensor) -> Tensor:

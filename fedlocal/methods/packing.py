@@ -153,12 +153,12 @@ class Packer:
         return f"of type {type(value).__name__}; {advice}"
 
 
-def pack(value: Any, path: str, constants: Mapping[str, Tensor]) -> Packed:
+def pack(value: Any, error_label: str, constants: Mapping[str, Tensor]) -> Packed:
     """Serialize a nested value to a JSON structure and a flat tuple of its tensors, uncopied.
 
     Args:
         value: Nested dicts, lists and tuples of tensors, numbers, strings and None.
-        path: What to call the value in error messages, such as "the reply".
+        error_label: What to call the value in error messages, such as "the reply".
         constants: Frozen tensors that the receiver already has, by name. A dict entry that equals
             one is stored as a reference.
 
@@ -166,7 +166,7 @@ def pack(value: Any, path: str, constants: Mapping[str, Tensor]) -> Packed:
         MethodError: A part of the value has an unsupported type.
     """
     packer = Packer(constants)
-    return packer.finish(packer.add(value, path))
+    return packer.finish(packer.add(value, error_label))
 
 
 def can_pack(value: Any) -> bool:
@@ -210,12 +210,12 @@ def create_leaf_readers(
     packed: Packed,
     constants: Mapping[str, Tensor],
     device: torch.device,
-    objects: Sequence[Any] = (),
+    setup_objects: Sequence[Any] = (),
 ) -> dict[str, Callable[[Any], Any]]:
     """Return the functions that resolve the [kind, key] references in packed JSON, by kind.
 
     "tensor" and "cpu" copy a tensor of `packed` to `device` or to the CPU. "constant" copies one of
-    the frozen `constants`, or shares it if it is quantized. "object" returns one of `objects`, the
+    the frozen `constants`, or shares it if it is quantized. "object" returns one of `setup_objects`, the
     modules and optimizers from a setup hook, and occurs only in the legacy checkpoint format 5.
     """
     shared = constants.shared if isinstance(constants, Constants) else ()
@@ -227,11 +227,11 @@ def create_leaf_readers(
         "tensor": lambda position: copy_tensor(packed.tensors[position], device),
         "cpu": lambda position: copy_tensor(packed.tensors[position], torch.device("cpu")),
         "constant": read_constant,
-        "object": objects.__getitem__,
+        "object": setup_objects.__getitem__,
     }
 
 
-def rebuild_value(structure: Any, leaves: Mapping[str, Callable[[Any], Any]]) -> Any:
+def rebuild_value(structure: Any, resolvers: Mapping[str, Callable[[Any], Any]]) -> Any:
     """Rebuild nested dicts, lists and tuples from the parsed JSON structure of a packed value.
 
     A reference such as ["tensor", 3] is replaced by `leaves["tensor"](3)`.
@@ -240,11 +240,11 @@ def rebuild_value(structure: Any, leaves: Mapping[str, Callable[[Any], Any]]) ->
         return structure
     kind, content, *details = structure
     if kind == "dict":
-        items = [(key, rebuild_value(part, leaves)) for key, part in content]
+        items = [(key, rebuild_value(part, resolvers)) for key, part in content]
     elif kind in ("list", "tuple"):
-        items = [rebuild_value(part, leaves) for part in content]
+        items = [rebuild_value(part, resolvers) for part in content]
     else:
-        return leaves[kind](content)
+        return resolvers[kind](content)
     container = create_container(details[0] if details else [kind], items)
     for attributes in details[1:]:
         named = json.loads(attributes).items()

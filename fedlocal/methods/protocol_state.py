@@ -30,37 +30,37 @@ class _ArrayPacker(Packer):
 
 
 def add_protocol_state(
-    graph: dict[str, Any], tensors: tuple[Tensor, ...], protocol_state: Any
+    state_graph: dict[str, Any], tensors: tuple[Tensor, ...], internal_state: Any
 ) -> tuple[Tensor, ...]:
     """Append internal state, such as a compressor's residual, to a saved client or server state.
 
     Args:
-        graph: The JSON graph of a client's or the server's state; modified in place.
+        state_graph: The JSON graph of a client's or the server's state; modified in place.
         tensors: The tensors to which the graph refers.
-        protocol_state: The internal state; None and () add nothing.
+        internal_state: The internal state; None and () add nothing.
 
     Returns:
         `tensors`, followed by the tensors of the internal state.
     """
-    if protocol_state is None or (isinstance(protocol_state, tuple) and not protocol_state):
+    if internal_state is None or (isinstance(internal_state, tuple) and not internal_state):
         return tensors
     packer = _ArrayPacker({})
-    graph[_GRAPH_KEY] = len(tensors), packer.add(protocol_state, "the state of a component")
+    state_graph[_GRAPH_KEY] = len(tensors), packer.add(internal_state, "the state of a component")
     return *tensors, *packer.finish(None).tensors
 
 
-def read_protocol_state(stored: Packed | None, device: torch.device) -> Any:
+def read_protocol_state(packed_state: Packed | None, device: torch.device) -> Any:
     """Extract fedlocal's internal state from a client's or the server's serialized state.
 
     The internal state is hidden from the user's hooks; an example is a compressor's error feedback
-    residual. The result is a copy, or None if `stored` is None or has no internal state.
+    residual. The result is a copy, or None if `packed_state` is None or has no internal state.
     """
-    if stored is None:
+    if packed_state is None:
         return None
-    graph = json.loads(stored.structure)
+    graph = json.loads(packed_state.structure)
     if _GRAPH_KEY not in graph:
         return None
     first_tensor, structure = graph[_GRAPH_KEY]
-    protocol_part = stored._replace(tensors=stored.tensors[first_tensor:])
+    protocol_part = packed_state._replace(tensors=packed_state.tensors[first_tensor:])
     readers = create_leaf_readers(protocol_part, {}, device)
     return rebuild_value(structure, readers | {"array": lambda at: readers["cpu"](at).numpy()})

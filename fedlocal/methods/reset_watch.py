@@ -146,23 +146,29 @@ class ResetWatch:
             yield
 
 
-def _is_restarted_state(first_round: list[Any], second_round: list[Any]) -> bool:
+def _is_restarted_state(first_round_values: list[Any], later_round_values: list[Any]) -> bool:
     """Return whether a model attribute changes in training but starts over in the next round.
 
     This heuristic recognizes state, such as a step counter, that is lost when the model is reset.
 
     Args:
-        first_round: The attribute's values in one round: before each of the first two batches, and
+        first_round_values: The attribute's values in one round: before each of the first two batches, and
             after `train`. A tensor is represented by the pair (shape, norm).
-        second_round: The corresponding values in a later round.
+        later_round_values: The corresponding values in a later round.
     """
-    last = second_round[-1]
+    last = later_round_values[-1]
     if isinstance(last, tuple):
         # A cache has the same values whenever it has the same shape.
-        is_restarted = first_round[-1] != last and first_round[0] == second_round[0]
-        return is_restarted and isinstance(first_round[-1], tuple) and first_round[-1][0] == last[0]
-    return first_round[:2] == second_round[:2] and (
-        len({*first_round}) == 3 or first_round == [last - 1, last]
+        is_restarted = (
+            first_round_values[-1] != last and first_round_values[0] == later_round_values[0]
+        )
+        return (
+            is_restarted
+            and isinstance(first_round_values[-1], tuple)
+            and first_round_values[-1][0] == last[0]
+        )
+    return first_round_values[:2] == later_round_values[:2] and (
+        len({*first_round_values}) == 3 or first_round_values == [last - 1, last]
     )
 
 

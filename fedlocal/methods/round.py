@@ -85,7 +85,7 @@ def run_round(
     row = _create_metrics_row(
         sim,
         next_state,
-        period=next_state.steps - state.steps,
+        num_local_steps=next_state.steps - state.steps,
         training_columns=training_columns,
         evaluation_columns=evaluation_columns,
     )
@@ -95,18 +95,18 @@ def run_round(
 def _create_metrics_row(
     sim: MethodSimulation,
     state: MethodState,
-    period: int,
+    num_local_steps: int,
     training_columns: Columns,
     evaluation_columns: Columns,
 ) -> Row:
-    """Return the metrics of the round that led to `state` and took `period` local steps.
+    """Return the metrics of the round that led to `state` and took `num_local_steps` local steps.
 
     The standard columns have a fixed order, and hold None if the round did not measure them.
     """
     return {
         "round": state.round_index,
         "local_steps": state.steps,
-        "period": period,
+        "period": num_local_steps,
         **dict.fromkeys(["lr", "answered", LOCAL_LOSS, "train_loss"]),
         **({TRAIN_OBJECTIVE: None} if sim.protocol.coupled_decay else {}),
         **dict.fromkeys(["test_loss", "test_accuracy"]),
@@ -206,7 +206,7 @@ def _train_round(
     if not len(available):
         wait_seconds = availability.wait(num_clients, state.sim_seconds)
         record = record._replace(duration_bounds=(wait_seconds, inf))
-    columns = _collect_training_columns(sim, server, inbox, is_first=not state.steps)
+    columns = _collect_training_columns(sim, server, inbox, is_first_training_round=not state.steps)
     has_default_availability = availability == Availability()
     if not has_default_availability:
         columns["available"] = len(available)
@@ -344,12 +344,12 @@ def _create_ledger_record(
 
 
 def _collect_training_columns(
-    sim: MethodSimulation, server: ServerRunner, inbox: Inbox, is_first: bool
+    sim: MethodSimulation, server: ServerRunner, inbox: Inbox, is_first_training_round: bool
 ) -> Columns:
     """Return a round's training metrics by column name, and check for ignored run settings.
 
     The metrics include the learning rate, the number of accepted replies in `inbox`, and the values
-    that hooks logged. `is_first` is true if no local step preceded this round.
+    that hooks logged. `is_first_training_round` is true if no local step preceded this round.
 
     Raises:
         MethodError: In the first round that trains, the method ignored a setting of the run.
@@ -361,7 +361,9 @@ def _collect_training_columns(
         diagnostics = {*inbox.diagnostics, *logged} - (
             {CUSTOM_DATA, CUSTOM_LR} - inbox.shared_diagnostics
         )
-        server.protocol_watch.check_round(diagnostics, inbox.round_index + 1, is_first)
+        server.protocol_watch.check_round(
+            diagnostics, inbox.round_index + 1, is_first_training_round
+        )
     logged.pop(AVERAGED_REPLIES, None)
     busiest = max(inbox.mean_lrs, key=inbox.steps.__getitem__, default=-1)
     return {

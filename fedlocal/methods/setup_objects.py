@@ -133,57 +133,64 @@ def read_attributes(value: Any) -> dict[str, Any] | None:
     return attributes if attributes or hasattr(value, "__dict__") else None
 
 
-def list_named_items(container: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield (path, item) for each item of the container at `path`, as in "state['key']"."""
+def list_named_items(container: Any, access_path: str) -> Iterator[tuple[str, Any]]:
+    """Yield (path, item) for each item of the container at `access_path`, as in "state['key']"."""
     keys = container if isinstance(container, dict) else range(len(container))
     values = container.values() if isinstance(container, dict) else container
     for index, (key, value) in enumerate(zip(keys, values, strict=True)):
         label = key if type(key) in PRIMITIVE_TYPES else index
-        yield f"{path}[{label!r}]", value
+        yield f"{access_path}[{label!r}]", value
 
 
-def list_named_hooks(owner: Any, path: str) -> list[tuple[str, Any]]:
+def list_named_hooks(owner: Any, access_path: str) -> list[tuple[str, Any]]:
     """Return (path, hook) for the torch hooks of a module, optimizer or tensor; otherwise [].
 
-    `path` is the expression that leads to `owner`; the hooks get the paths "<path>.hooks[i]".
+    `access_path` is the expression that leads to `owner`; the hooks get the paths "<path>.hooks[i]".
     """
     has_hooks = isinstance(owner, nn.Module | torch.optim.Optimizer | Tensor)
-    return [*list_named_items(list_hooks(owner), f"{path}.hooks")] if has_hooks else []
+    return [*list_named_items(list_hooks(owner), f"{access_path}.hooks")] if has_hooks else []
 
 
-def list_captured_objects(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+def list_captured_objects(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, object) for what a user's closure, a bound method or a partial refers to.
 
-    Each yielded path extends `path`, the expression that leads to `value`, as in "<path>.__self__".
+    Each yielded path extends `access_path`, the expression that leads to `value`, as in "<path>.__self__".
     Nothing is yielded for other kinds of values.
     """
     if isinstance(value, MethodType):
-        yield f"{path}.__self__", value.__self__
-        yield f"{path}.__func__", value.__func__
+        yield f"{access_path}.__self__", value.__self__
+        yield f"{access_path}.__func__", value.__func__
     elif isinstance(value, partial):
-        yield from list_named_items((value.func, *value.args, *value.keywords.values()), path)
+        yield from list_named_items(
+            (value.func, *value.args, *value.keywords.values()), access_path
+        )
     elif isinstance(value, FunctionType) and not _is_library_code(value):
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
-        yield from ((f"{path}.{name}", cell) for name, cell in cells)
-        yield from list_named_items(value.__defaults__ or (), path)
+        yield from ((f"{access_path}.{name}", cell) for name, cell in cells)
+        yield from list_named_items(value.__defaults__ or (), access_path)
 
 
-def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+def _list_children(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, object) for a value's items, attributes, captured variables and hooks.
 
-    Each yielded path extends `path`, the expression that leads to `value`, as in "<path>.name".
+    Each yielded path extends `access_path`, the expression that leads to `value`, as in "<path>.name".
     """
     if isinstance(value, MUTABLE_TYPES | tuple):
-        yield from list_named_items(value, path)
+        yield from list_named_items(value, access_path)
         if isinstance(value, defaultdict):
-            yield f"{path}.default_factory", value.default_factory
+            yield f"{access_path}.default_factory", value.default_factory
     elif isinstance(value, Client | Server):
-        yield f"{path}.state", value.state
+        yield f"{access_path}.state", value.state
     elif isinstance(value, Enum):
-        yield from ((f"{path}.{member.name}", member) for member in type(value))
+        yield from ((f"{access_path}.{member.name}", member) for member in type(value))
     else:
-        yield from ((f"{path}.{key}", one) for key, one in (read_attributes(value) or {}).items())
-        yield from (*list_captured_objects(value, path), *list_named_hooks(value, path))
+        yield from (
+            (f"{access_path}.{key}", one) for key, one in (read_attributes(value) or {}).items()
+        )
+        yield from (
+            *list_captured_objects(value, access_path),
+            *list_named_hooks(value, access_path),
+        )
 
 
 def _read_public_attributes(value: Any) -> dict[str, Any]:

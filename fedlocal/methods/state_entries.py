@@ -43,15 +43,17 @@ def select_stateful_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
     return {path: one for path, one in entries if is_object(one)}
 
 
-def list_nested_values(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
+def list_nested_values(
+    value: Any, access_path: str, seen_ids: set[int]
+) -> Iterator[tuple[str, Any]]:
     """Yield (path, value) for a value and, recursively, for all items of its containers.
 
-    `path` is the expression that leads to `value`, such as "client.state". Objects whose `id()` is
-    in `seen` are skipped, and each yielded object's id is added to `seen`.
+    `access_path` is the expression that leads to `value`, such as "client.state". Objects whose `id()` is
+    in `seen_ids` are skipped, and each yielded object's id is added to `seen_ids`.
     """
-    if id(value) not in seen:
-        seen.add(id(value))
-        yield path, value
+    if id(value) not in seen_ids:
+        seen_ids.add(id(value))
+        yield access_path, value
         if isinstance(value, MUTABLE_TYPES | tuple):
-            for item_path, item in list_named_items(value, path):
-                yield from list_nested_values(item, item_path, seen)
+            for item_path, item in list_named_items(value, access_path):
+                yield from list_nested_values(item, item_path, seen_ids)

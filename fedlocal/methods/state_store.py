@@ -288,7 +288,7 @@ class StateStore:
         sim = self._sim
         objects = [*self._objects.values()]
         return partial(
-            rebuild_value, leaves=create_leaf_readers(stored, sim.constants, sim.device, objects)
+            rebuild_value, resolvers=create_leaf_readers(stored, sim.constants, sim.device, objects)
         )
 
     def _index_setup_objects(self, roots: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:
@@ -318,26 +318,26 @@ class StateStore:
         return SetupObjects([*parts, *roots, *added], fixed | shared), roots
 
 
-def check_state_complete(stored: Packed) -> None:
+def check_state_complete(packed_state: Packed) -> None:
     """Raise MethodError if a saved state omits unserializable objects that resuming needs."""
-    graph = json.loads(stored.structure) if '"lost"' in stored.structure else {}
+    graph = json.loads(packed_state.structure) if '"lost"' in packed_state.structure else {}
     if "lost" in graph:
         raise MethodError(_describe_lost_objects(graph["lost"]))
 
 
-def _describe_lost_objects(paths: list[str]) -> str:
+def _describe_lost_objects(access_paths: list[str]) -> str:
     """Return the message that the objects at these paths cannot be stored and prevent resuming."""
     return (
-        f"{', '.join(paths[:3])} cannot be stored, so the run cannot resume or move to another"
+        f"{', '.join(access_paths[:3])} cannot be stored, so the run cannot resume or move to another"
         " process; create it in the setup hook, or rebuild it in its owner's load_state_dict"
     )
 
 
-def _read_gradients(module: nn.Module, path: str) -> dict[str, Any]:
+def _read_gradients(module: nn.Module, access_path: str) -> dict[str, Any]:
     """Return the dense `.grad` tensors of a module by parameter name, for saving between rounds.
 
-    `path` names the module. For "client.model" the result is empty, because saving its gradients
+    `access_path` names the module. For "client.model" the result is empty, because saving its gradients
     would double the storage of each client's model.
     """
-    named = () if path == "client.model" else module.named_parameters()
+    named = () if access_path == "client.model" else module.named_parameters()
     return {name: one.grad for name, one in named if is_dense(one.grad)}

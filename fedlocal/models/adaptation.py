@@ -44,7 +44,7 @@ class Adaptation:
 
     def __post_init__(self) -> None:
         """Raise ValueError for invalid settings, before anything is downloaded."""
-        channels, _, _ = parse_image_shape(self.input_shape, self.name, at_least=1)
+        channels, _, _ = parse_image_shape(self.input_shape, self.name, min_side=1)
         if channels not in (1, 3):
             raise ValueError(
                 f"model {self.name} needs grayscale or RGB images [C, H, W], but an example has"
@@ -126,14 +126,16 @@ def _is_valid_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> 
 
 
 def make_unknown_name_error(
-    library: str, name: str, names: Sequence[str], listing: str
+    library: str, name: str, known_names: Sequence[str], list_models_call: str
 ) -> ValueError:
     """Return the error for a model name that a library lacks, with the nearest known names.
 
-    `listing` is the Python call that lists all names, which the message recommends.
+    `list_models_call` is the Python call that lists all names, which the message recommends.
     """
-    near = format_suggestions(get_close_matches(name.lower(), names, n=3))
-    return ValueError(f"{library} has no model.name={name}{near}; {listing} lists the names")
+    near = format_suggestions(get_close_matches(name.lower(), known_names, n=3))
+    return ValueError(
+        f"{library} has no model.name={name}{near}; {list_models_call} lists the names"
+    )
 
 
 def warn_of_unloaded_weights(name: str, architecture: str) -> None:
@@ -151,8 +153,8 @@ def warn_of_unloaded_weights(name: str, architecture: str) -> None:
 
 
 @contextmanager
-def explain_load_errors(name: str, advice: str) -> Iterator[None]:
-    """Turn an error in loading the model `name` into a one-line ValueError that ends in `advice`.
+def explain_load_errors(model_name: str, advice: str) -> Iterator[None]:
+    """Turn an error in loading the model `model_name` into a one-line ValueError that ends in `advice`.
 
     Typical causes are a failed download or a damaged weights file. Out-of-memory errors propagate.
     """
@@ -161,9 +163,9 @@ def explain_load_errors(name: str, advice: str) -> Iterator[None]:
     except Exception as error:
         if is_out_of_memory(error):
             raise
-        advice = explain_lfs_pointer(Path(name.removeprefix("local-dir:"))) or advice
+        advice = explain_lfs_pointer(Path(model_name.removeprefix("local-dir:"))) or advice
         raise ValueError(
-            f"cannot load model {name} ({_summarize_error(error)}); {advice}"
+            f"cannot load model {model_name} ({_summarize_error(error)}); {advice}"
         ) from error
 
 

@@ -171,48 +171,50 @@ def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
     return model
 
 
-def _check_sizes(name: str, model: Any, length: int, num_tokens: int) -> None:
+def _check_sizes(model_name: str, model: Any, sequence_length: int, vocabulary_size: int) -> None:
     """Raise ValueError if the data exceed the model's context length or vocabulary.
 
     A much smaller vocabulary in the data suggests another tokenizer, and gives a warning.
 
     Args:
-        name: The model's name, for messages.
+        model_name: The model's name, for messages.
         model: The Transformers model.
-        length: The number of tokens in one example.
-        num_tokens: The size of the data's vocabulary.
+        sequence_length: The number of tokens in one example.
+        vocabulary_size: The size of the data's vocabulary.
     """
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
-    if positions is not None and 0 < positions < length:
+    if positions is not None and 0 < positions < sequence_length:
         raise ValueError(
-            f"model.name={name} reads {positions} tokens at most, and examples have {length}; give"
+            f"model.name={model_name} reads {positions} tokens at most, and examples have {sequence_length}; give"
             f" dataset.context={positions} or less"
         )
-    if num_tokens > (vocab_size := model.get_input_embeddings().num_embeddings):
+    if vocabulary_size > (vocab_size := model.get_input_embeddings().num_embeddings):
         raise ValueError(
-            f"model.name={name} has a vocabulary of {vocab_size} tokens, and the data have up to"
-            f" token {num_tokens - 1}; tokenize the data with the model's tokenizer:"
-            f" dataset.tokenizer={name}"
+            f"model.name={model_name} has a vocabulary of {vocab_size} tokens, and the data have up to"
+            f" token {vocabulary_size - 1}; tokenize the data with the model's tokenizer:"
+            f" dataset.tokenizer={model_name}"
         )
-    if num_tokens < vocab_size / 10:
+    if vocabulary_size < vocab_size / 10:
         log.warning(
             "model.name=%s has a vocabulary of %d tokens, and the data have %d: if the data's"
             " tokens are characters, or come from another tokenizer, give dataset.tokenizer=%s",
-            name,
+            model_name,
             vocab_size,
-            num_tokens,
-            name,
+            vocabulary_size,
+            model_name,
         )
 
 
 @torch.no_grad()
-def _check_causal(name: str, model: Any) -> None:
+def _check_causal(model_name: str, model: Any) -> None:
     """Raise ValueError if a language model's logits at one position depend on the next token."""
     tokens = torch.tensor([[1, 1], [1, model.get_input_embeddings().num_embeddings // 2 + 1]])
     one, other = (CausalLM(model.eval())(row[None])[0, 0] for row in tokens)
     if (one - other).abs().max() > 1e-5 * one.abs().max():
         raise ValueError(
-            _describe_non_causal(name, "it attends to the later tokens that it should predict")
+            _describe_non_causal(
+                model_name, "it attends to the later tokens that it should predict"
+            )
         )
 
 

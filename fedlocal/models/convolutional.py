@@ -43,7 +43,7 @@ def lenet5(
     Raises:
         ValueError: Another input shape or activation, or a projection below 1.
     """
-    channels, height, width = parse_image_shape(input_shape, "lenet5", at_least=28)
+    channels, height, width = parse_image_shape(input_shape, "lenet5", min_side=28)
     if (height, width) not in ((28, 28), (32, 32)):
         raise ValueError(
             f"model lenet5 needs 28x28 or 32x32 images, got {height}x{width}; use model=cnn"
@@ -130,7 +130,7 @@ def dropout_cnn(
     Raises:
         ValueError: Not an image, too small an image, or another variant.
     """
-    channels, height, width = parse_image_shape(input_shape, "dropout_cnn", at_least=6)
+    channels, height, width = parse_image_shape(input_shape, "dropout_cnn", min_side=6)
     check_choice("dropout_cnn", "variant", variant, ("bucketing", "pfl", "reddi"))
     is_bucketing = variant == "bucketing"
     model = nn.Sequential(
@@ -169,7 +169,7 @@ def vgg11_cifar(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
     Raises:
         ValueError: Not an image, or too small an image.
     """
-    channels, height, width = parse_image_shape(input_shape, "vgg11_cifar", at_least=32)
+    channels, height, width = parse_image_shape(input_shape, "vgg11_cifar", min_side=32)
     layers = build_channel_layers(input_shape)
     for stage in _VGG11_STAGES:
         for out_channels in stage:

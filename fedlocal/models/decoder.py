@@ -77,12 +77,12 @@ def gpt(
     return GPT(num_tokens, context, width, blocks, None if tied else num_outputs)
 
 
-def _check_length(length: int, context: int) -> None:
+def _check_length(sequence_length: int, context_length: int) -> None:
     """Raise ValueError if a sequence is longer than the model's context."""
-    if length > context:
+    if sequence_length > context_length:
         raise ValueError(
-            f"model gpt: windows of {length} tokens are longer than model.context={context}; give"
-            f" model.context={length} or dataset.context={context}"
+            f"model gpt: windows of {sequence_length} tokens are longer than model.context={context_length}; give"
+            f" model.context={sequence_length} or dataset.context={context_length}"
         )
 
 

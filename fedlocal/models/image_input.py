@@ -45,20 +45,25 @@ class ImageInput:
         return F.interpolate(x, self.size, mode="bilinear", antialias=shrinks)
 
 
-def _rescale_pixels(x: Tensor, given: Pixels, expected: Pixels) -> Tensor:
-    """Convert RGB images from the `given` mean/std normalization to the `expected` one.
+def _rescale_pixels(x: Tensor, source_stats: Pixels, target_stats: Pixels) -> Tensor:
+    """Convert RGB images from the `source_stats` mean/std normalization to the `target_stats` one.
 
     The statistics stay Python floats, which work with every device and dtype.
     """
     channels = [
         (channel * old_std + (old_mean - mean)) / std
         for channel, (old_mean, old_std), (mean, std) in zip(
-            x.unbind(1), _list_rgb_statistics(given), _list_rgb_statistics(expected), strict=True
+            x.unbind(1),
+            _list_rgb_statistics(source_stats),
+            _list_rgb_statistics(target_stats),
+            strict=True,
         )
     ]
     return torch.stack(channels, dim=1)
 
 
-def _list_rgb_statistics(pixels: Pixels) -> list[tuple[float, float]]:
+def _list_rgb_statistics(normalization: Pixels) -> list[tuple[float, float]]:
     """Return the normalization's (mean, std) for R, G and B; a grayscale pair is repeated."""
-    return [*zip(pixels.mean, pixels.std, strict=True)] * (3 // len(pixels.mean))
+    return [*zip(normalization.mean, normalization.std, strict=True)] * (
+        3 // len(normalization.mean)
+    )

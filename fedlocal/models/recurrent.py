@@ -77,17 +77,17 @@ def _build_stacked_rnn(
     layer_class: Callable[[int, int], nn.Module],
     num_outputs: int,
     num_tokens: int,
-    embedding: int,
-    hidden: int,
-    layers: int,
+    embedding_dim: int,
+    hidden_size: int,
+    num_layers: int,
 ) -> nn.Module:
     """Build an embedding, stacked recurrent layers and a linear head on the last state."""
-    widths = [embedding] + [hidden] * (layers - 1)
+    widths = [embedding_dim] + [hidden_size] * (num_layers - 1)
     return nn.Sequential(
-        nn.Embedding(num_tokens, embedding),
-        *(layer_class(width, hidden) for width in widths),
+        nn.Embedding(num_tokens, embedding_dim),
+        *(layer_class(width, hidden_size) for width in widths),
         Last(),
-        nn.Linear(hidden, num_outputs),
+        nn.Linear(hidden_size, num_outputs),
     )
 
 

@@ -111,14 +111,14 @@ def _build_resnet(
     num_outputs: int,
     groups: int,
     widths: Sequence[int],
-    blocks_per_width: int,
-    project: bool,
+    blocks_per_stage: int,
+    projection_shortcuts: bool,
 ) -> nn.Module:
     """Build a GroupNorm ResNet with one stage per width; `name` is for error messages.
 
-    `project` selects 1x1 convolutions instead of zero padding for the downsampling shortcuts.
+    `projection_shortcuts` selects 1x1 convolutions instead of zero padding for the downsampling shortcuts.
     """
-    channels, _, _ = parse_image_shape(input_shape, name, at_least=8)
+    channels, _, _ = parse_image_shape(input_shape, name, min_side=8)
     if groups < 1:
         raise ValueError(f"model {name}: groups must be at least 1, got {groups}")
     layers = [
@@ -129,9 +129,9 @@ def _build_resnet(
     ]
     in_channels = widths[0]
     for width in widths:
-        for index in range(blocks_per_width):
+        for index in range(blocks_per_stage):
             stride = 2 if index == 0 and width != widths[0] else 1
-            layers.append(Block(in_channels, width, stride, groups, project))
+            layers.append(Block(in_channels, width, stride, groups, projection_shortcuts))
             in_channels = width
     return nn.Sequential(
         *layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, num_outputs)

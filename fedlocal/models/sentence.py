@@ -45,7 +45,7 @@ def text_cnn(
     if not widths:
         raise ValueError("model text_cnn: widths must name at least one filter width, got []")
     check_sizes("text_cnn", {"widths": min(widths), "embedding": embedding, "filters": filters})
-    parse_sequence_length(input_shape, "text_cnn", at_least=max(widths))
+    parse_sequence_length(input_shape, "text_cnn", min_length=max(widths))
     model = TextCNN(num_outputs, num_tokens, embedding, filters, widths)
     if word_vectors is not None:
         _load_word_vectors(word_vectors, model.words)

@@ -6,30 +6,30 @@ from torch import nn
 
 
 def parse_image_shape(
-    input_shape: Sequence[int], model: str, at_least: int, alternative: str = "model=cnn"
+    input_shape: Sequence[int], model_name: str, min_side: int, suggested_setting: str = "model=cnn"
 ) -> tuple[int, int, int]:
     """Validate and return (channels, height, width); an example [H, W] is a grayscale image.
 
     Args:
         input_shape: Shape of one example.
-        model: The model's name, for the message.
-        at_least: Smallest height and width of the model's input, in pixels.
-        alternative: The setting that the message suggests for smaller images.
+        model_name: The model's name, for the message.
+        min_side: Smallest height and width of the model's input, in pixels.
+        suggested_setting: The setting that the message suggests for smaller images.
 
     Raises:
         ValueError: Not an image, or too small an image.
     """
     if len(input_shape) not in (2, 3):
         raise ValueError(
-            f"model {model} needs images [C, H, W] but an example has shape {list(input_shape)}; "
+            f"model {model_name} needs images [C, H, W] but an example has shape {list(input_shape)}; "
             "use model=mlp or model=logistic for flat data (digits is flat: dataset.flat=false "
             "gives images)"
         )
     channels, height, width = (1, *input_shape)[-3:]
-    if min(height, width) < at_least:
+    if min(height, width) < min_side:
         raise ValueError(
-            f"model {model} needs images of at least {at_least}x{at_least} pixels, got "
-            f"{height}x{width}; use {alternative} or model=mlp"
+            f"model {model_name} needs images of at least {min_side}x{min_side} pixels, got "
+            f"{height}x{width}; use {suggested_setting} or model=mlp"
         )
     return channels, height, width
 
@@ -43,25 +43,25 @@ def build_channel_layers(input_shape: Sequence[int]) -> list[nn.Module]:
     return [nn.Unflatten(1, (1, input_shape[0]))] if len(input_shape) == 2 else []
 
 
-def parse_sequence_length(input_shape: Sequence[int], model: str, at_least: int = 1) -> int:
+def parse_sequence_length(input_shape: Sequence[int], model_name: str, min_length: int = 1) -> int:
     """Validate the input shape, and return the number of tokens in one example.
 
     Args:
         input_shape: Shape of one example.
-        model: The model's name, for the message.
-        at_least: Smallest number of tokens of the model's input.
+        model_name: The model's name, for the message.
+        min_length: Smallest number of tokens of the model's input.
 
     Raises:
         ValueError: Not a sequence of tokens, or too short a sequence.
     """
     if len(input_shape) != 1:
         raise ValueError(
-            f"model {model} needs sequences of token indices [length] but an example has shape "
+            f"model {model_name} needs sequences of token indices [length] but an example has shape "
             f"{list(input_shape)}; dataset=text and dataset=text_csv have them"
         )
-    if input_shape[0] < at_least:
+    if input_shape[0] < min_length:
         raise ValueError(
-            f"model {model} needs at least {at_least} tokens per example, got {input_shape[0]}"
+            f"model {model_name} needs at least {min_length} tokens per example, got {input_shape[0]}"
         )
     return input_shape[0]
 

@@ -234,21 +234,25 @@ def _choose_fill(crop: CropFlip) -> Fill:
     )
 
 
-def _apply_crop_flip(crop: CropFlip, x: Tensor, draws: Tensor, fill: Fill) -> Tensor:
+def _apply_crop_flip(crop: CropFlip, x: Tensor, random_parameters: Tensor, fill: Fill) -> Tensor:
     """Rotate, crop and mirror a batch of images, with random parameters sampled in advance.
 
     Args:
         crop: The settings of the augmentation.
         x: Images, [B, C, H, W].
-        draws: For each image, the crop's top and left offsets, whether to mirror, and two numbers
+        random_parameters: For each image, the crop's top and left offsets, whether to mirror, and two numbers
             that encode the rotation if it is enabled, [B, 3 or 5].
         fill: The value of padded pixels; None pads by reflection.
     """
-    top, left, mirrored = draws[:, :3].unbind(-1)
+    top, left, mirrored = random_parameters[:, :3].unbind(-1)
     height, width = x.shape[-2:]
     rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
     columns = left.unsqueeze(1) + _order_columns(width, mirrored)
-    turned = rotate_images(x, draws[:, 3:], fill) if _LATER_FIELDS.read(crop, "rotation") else x
+    turned = (
+        rotate_images(x, random_parameters[:, 3:], fill)
+        if _LATER_FIELDS.read(crop, "rotation")
+        else x
+    )
     return crop_images(turned, rows, columns, crop.padding, fill)
 
 

@@ -125,16 +125,16 @@ LAYER_KEYWORDS: dict[str, Callable[[nn.Module], list[str]]] = {
 
 
 def _group_names_by_module(
-    model: nn.Module, kind: type | tuple[type, ...] = nn.Module
+    model: nn.Module, module_type: type | tuple[type, ...] = nn.Module
 ) -> list[list[str]]:
-    """Return a list of full parameter names for each module of type `kind`, in the model's order.
+    """Return a list of full parameter names for each module of type `module_type`, in the model's order.
 
     A list omits the parameters of submodules, and modules without parameters get no list.
     """
     found = [
         [f"{place}.{name}".removeprefix(".") for name, _ in module.named_parameters(recurse=False)]
         for place, module in model.named_modules()
-        if isinstance(module, kind)
+        if isinstance(module, module_type)
     ]
     return [names for names in found if names]
 
@@ -145,14 +145,14 @@ def match_pattern(pattern: str, names: Iterable[str]) -> set[str]:
 
 
 def match_names(
-    key: str, patterns: Sequence[str], names: Iterable[str], model: nn.Module | None = None
+    setting_name: str, patterns: Sequence[str], names: Iterable[str], model: nn.Module | None = None
 ) -> list[str]:
     """Return the parameter names that match a glob pattern, or lie in a module that matches one.
 
     The result keeps the order of `names`.
 
     Args:
-        key: The name of the setting that holds the patterns, such as "frozen", for error messages.
+        setting_name: The name of the setting that holds the patterns, such as "frozen", for error messages.
         patterns: The glob patterns.
         names: The parameter names to select from.
         model: If given, a pattern may also be "last_layer", "first_layers" or "norm_layers".
@@ -171,19 +171,19 @@ def match_names(
     if not isinstance(patterns, Sequence) or not all(isinstance(each, str) for each in patterns):
         examples = patterns if isinstance(patterns, Iterable) else ["head"]
         raise ValueError(
-            f"{key} must be a list of patterns, each a string, got {patterns!r}; for example"
-            f" {key}={[str(each) for each in examples]}"
+            f"{setting_name} must be a list of patterns, each a string, got {patterns!r}; for example"
+            f" {setting_name}={[str(each) for each in examples]}"
         )
     for pattern in patterns:
         matches = match_pattern(pattern, names)
         if not matches and model is not None and pattern in LAYER_KEYWORDS:
             matches = {*LAYER_KEYWORDS[pattern](model)}
         if not matches and pattern in LAYER_KEYWORDS and model is not None:
-            raise ValueError(f"{key}={pattern}: the model has no such layer")
+            raise ValueError(f"{setting_name}={pattern}: the model has no such layer")
         if not matches:
             suggestions = get_close_matches(pattern, names, n=3, cutoff=0.3) or names[:3]
             raise ValueError(
-                f"{key}: no parameter matches {pattern!r}; there are {', '.join(suggestions)}, ..."
+                f"{setting_name}: no parameter matches {pattern!r}; there are {', '.join(suggestions)}, ..."
             )
         matched |= matches
     return [name for name in names if name in matched]

@@ -315,11 +315,11 @@ def _compute_errors(evaluated: Evaluated) -> Tensor:
     return errors[counted.to(errors.device)]
 
 
-def check_top_k(k: int, classes: int) -> None:
+def check_top_k(k: int, num_classes: int) -> None:
     """Raise ValueError unless k is smaller than the number of classes."""
-    if classes <= k:
+    if num_classes <= k:
         raise ValueError(
-            f"k={k} of {classes} classes is always 1, since the top k include every class; use a"
+            f"k={k} of {num_classes} classes is always 1, since the top k include every class; use a"
             " smaller k"
         )
 
@@ -332,14 +332,20 @@ def is_in_top_k(scores: Tensor, labels: Tensor, k: int) -> Tensor:
     return (scores.topk(k, dim=1).indices == labels.unsqueeze(1)).any(1)
 
 
-def _compute_f1(true: np.ndarray, predicted: np.ndarray) -> float:
+def _compute_f1(true_mask: np.ndarray, predicted_mask: np.ndarray) -> float:
     """Compute one class's F1 score from boolean masks of its true and its predicted examples.
 
     At least one entry of either mask must be true.
     """
-    return 2 * int((true & predicted).sum()) / (int(true.sum()) + int(predicted.sum()))
+    return (
+        2
+        * int((true_mask & predicted_mask).sum())
+        / (int(true_mask.sum()) + int(predicted_mask.sum()))
+    )
 
 
-def _compute_balanced_accuracy(true: np.ndarray, predicted: np.ndarray) -> float:
-    """Compute the mean recall over the classes that occur in the labels `true`."""
-    return float(np.mean([np.mean(predicted[true == c] == c) for c in np.unique(true)]))
+def _compute_balanced_accuracy(true_labels: np.ndarray, predicted_labels: np.ndarray) -> float:
+    """Compute the mean recall over the classes that occur in the labels `true_labels`."""
+    return float(
+        np.mean([np.mean(predicted_labels[true_labels == c] == c) for c in np.unique(true_labels)])
+    )

@@ -99,8 +99,8 @@ def _use_fp32_precision(value: str, *backends: Any) -> Iterator[None]:
 
 
 @contextmanager
-def _use_matmul_precision(name: str) -> Iterator[None]:
-    """Set torch's float32 matmul precision to `name`, such as "high", inside the context.
+def _use_matmul_precision(precision: str) -> Iterator[None]:
+    """Set torch's float32 matmul precision to `precision`, such as "high", inside the context.
 
     Torch keeps this setting both in a legacy flag and in each backend's `fp32_precision`. Both are
     restored on exit, even if they contradicted each other, in which case torch refuses to read the
@@ -113,5 +113,5 @@ def _use_matmul_precision(name: str) -> Iterator[None]:
                 # This contradicts no value of the legacy flag.
                 owner.fp32_precision = "ieee"
         undo.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
-        torch.set_float32_matmul_precision(name)
+        torch.set_float32_matmul_precision(precision)
         yield

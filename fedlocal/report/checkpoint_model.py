@@ -55,15 +55,17 @@ _LOCAL_SETTINGS = {"device": "cpu", **UNRECORDED}
 
 @keep_modules()
 @seed_globals(0)
-def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str, Any]:
+def export_checkpoint(
+    folder: Path, output_folder: Path, include_best: bool = False
+) -> dict[str, Any]:
     """Write an unfinished run's models and preprocessing in the file layout of a finished run.
 
     `fedlocal.predict` uses this to read the last checkpoint as if the run had ended there.
 
     Args:
         folder: The run folder.
-        into: The folder that receives the files.
-        best: Whether to write the models of the best round so far, too.
+        output_folder: The folder that receives the files.
+        include_best: Whether to write the models of the best round so far, too.
 
     Returns:
         The entries of summary.json that prediction needs: `config` and, where they apply,
@@ -97,13 +99,13 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
             " after `fedlocal-deploy stop`, predict with models/ at a site"
         )
     best_so_far = checkpoint.progress.best
-    progress = checkpoint.progress if best else checkpoint.progress._replace(best=None)
+    progress = checkpoint.progress if include_best else checkpoint.progress._replace(best=None)
     result = create_trainer(sim).build_result(expand_shared_rows(progress))
-    result.save_files(into)
+    result.save_files(output_folder)
     if job.preparation is not None:
-        (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
+        (output_folder / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
     if (folder / IMAGE_FORMAT).exists():
-        (into / IMAGE_FORMAT).write_bytes((folder / IMAGE_FORMAT).read_bytes())
+        (output_folder / IMAGE_FORMAT).write_bytes((folder / IMAGE_FORMAT).read_bytes())
     rounds = len((result.best or result).history)
     description = "model" if result.best is None else "best model so far,"
     log.warning("%s is unfinished: this is its %s after round %d", folder, description, rounds)

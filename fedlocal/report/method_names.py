@@ -44,7 +44,7 @@ class CustomStrategies(NamedTuple):
 
 
 def find_custom_strategies(
-    runs: Sequence[FinishedRun], spellings: Mapping[str, str]
+    runs: Sequence[FinishedRun], builtin_display_names: Mapping[str, str]
 ) -> CustomStrategies:
     """Find the user-written strategies among the runs, and choose a display name for each.
 
@@ -54,7 +54,7 @@ def find_custom_strategies(
 
     Args:
         runs: The runs of a report.
-        spellings: Display names of the built-in strategies, by config option.
+        builtin_display_names: Display names of the built-in strategies, by config option.
     """
     targets: dict[str, set[str]] = {}
     run_names: dict[str, set[str]] = {}
@@ -68,7 +68,7 @@ def find_custom_strategies(
     name_counts = Counter(
         name
         for path, last in short.items()
-        for name in {last.lower(), spellings.get(path, last).lower()}
+        for name in {last.lower(), builtin_display_names.get(path, last).lower()}
     )
     names = {
         path: _find_unique_run_name(path, run_names)
@@ -85,12 +85,14 @@ def _shorten_path(path: str) -> str:
     return parts[-1] if all(map(str.isidentifier, parts)) else path
 
 
-def _find_unique_run_name(path: str, run_names: Mapping[str, set[str]]) -> str:
-    """Return the run name that identifies the strategy at `path`, or "".
+def _find_unique_run_name(strategy_path: str, run_names: Mapping[str, set[str]]) -> str:
+    """Return the run name that identifies the strategy at `strategy_path`, or "".
 
     All runs of the strategy and no other runs must have that name, and some other run must be
     unnamed. `run_names` maps the path of each strategy to the names of its runs.
     """
-    others = {name for other, names in run_names.items() if other != path for name in names}
-    is_unique = len(run_names[path]) == 1 and not run_names[path] & others
-    return min(run_names[path]) if is_unique and "" in others else ""
+    others = {
+        name for other, names in run_names.items() if other != strategy_path for name in names
+    }
+    is_unique = len(run_names[strategy_path]) == 1 and not run_names[strategy_path] & others
+    return min(run_names[strategy_path]) if is_unique and "" in others else ""

@@ -79,17 +79,17 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
 
 
 def read_inputs(
-    source: Any, preprocessing: Preparation | ImageReading, dataset: DictConfig
+    source: Any, preprocessing: Preparation | ImageReading, dataset_config: DictConfig
 ) -> PredictionInputs:
     """Read the rows or images passed to `predict`, and preprocess them as in training.
 
     Args:
         source: A table file, a DataFrame or dicts of rows; or paths of images or their folders.
         preprocessing: The run's stored table or image preprocessing.
-        dataset: The run's `dataset` config, with the options for reading a table file.
+        dataset_config: The run's `dataset_config` config, with the options for reading a table file.
     """
     if isinstance(preprocessing, Preparation):
-        return _read_rows(source, preprocessing, dataset)
+        return _read_rows(source, preprocessing, dataset_config)
     files = _list_images(source)
     blocks = (
         files[first : first + _IMAGES_PER_BATCH]
@@ -154,14 +154,16 @@ def _read_image(file: Path, preprocessing: ImageReading) -> Tensor:
     ).view(preprocessing.shape)
 
 
-def _read_rows(rows: Any, preprocessing: Preparation, dataset: DictConfig) -> PredictionInputs:
+def _read_rows(
+    rows: Any, preprocessing: Preparation, dataset_config: DictConfig
+) -> PredictionInputs:
     """Read new table rows, and encode them into model inputs with the training preprocessing.
 
     `rows` is a file path, a DataFrame, a dict or a list of dicts. A file is read with the `header`,
-    `encoding` and `decimal` options of the run's `dataset` config.
+    `encoding` and `decimal` options of the run's `dataset_config` config.
     """
     if isinstance(rows, str | Path):
-        read_options = {key: dataset.get(key) for key in ("header", "encoding", "decimal")}
+        read_options = {key: dataset_config.get(key) for key in ("header", "encoding", "decimal")}
         sheet = read_sheet(
             Path(rows).expanduser(), **read_options, texts=preprocessing.text_columns
         )

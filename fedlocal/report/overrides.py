@@ -272,9 +272,11 @@ def _collect_distinct_values(rows: list[dict[str, str]], key: str) -> set[str]:
     return {row.get(key, "") for row in rows}
 
 
-def is_determined_by_key(rows: list[dict[str, str]], key: str, by: str) -> bool:
-    """Return whether rows with the same value of `by` always have the same value of `key`."""
-    return len({(row[by], row[key]) for row in rows}) == len(_collect_distinct_values(rows, by))
+def is_determined_by_key(rows: list[dict[str, str]], key: str, determining_key: str) -> bool:
+    """Return whether rows with the same value of `determining_key` always have the same value of `key`."""
+    return len({(row[determining_key], row[key]) for row in rows}) == len(
+        _collect_distinct_values(rows, determining_key)
+    )
 
 
 def _is_implied_by_option(rows: list[dict[str, str]], key: str) -> bool:

@@ -246,14 +246,18 @@ def _relabel_heat_map_groups(
     return merged
 
 
-def _build_display_names(arguments: Sequence[str], groups: list[Group]) -> DisplayNames:
+def _build_display_names(label_arguments: Sequence[str], groups: list[Group]) -> DisplayNames:
     """Build the display names from the `--label` arguments and the runs' custom strategies."""
     runs = [run for group in groups for run in group.runs]
     custom = find_custom_strategies(runs, read_strategy_spellings())
     allowed = (
-        {*_list_labelable_names(groups), *custom.names, *custom.names.values()} if arguments else ()
+        {*_list_labelable_names(groups), *custom.names, *custom.names.values()}
+        if label_arguments
+        else ()
     )
-    return replace(DisplayNames.from_label_arguments(arguments, allowed), custom_strategies=custom)
+    return replace(
+        DisplayNames.from_label_arguments(label_arguments, allowed), custom_strategies=custom
+    )
 
 
 def _list_labelable_names(groups: list[Group]) -> set[str]:
@@ -310,15 +314,15 @@ def _has_duplicated_examples(run: FinishedRun) -> bool:
 
 
 def _apply_clock_changes(
-    runs: list[FinishedRun], clock: dict[str, Any] | None
+    runs: list[FinishedRun], clock_overrides: dict[str, Any] | None
 ) -> tuple[list[FinishedRun], list[str]]:
     """Recompute the runs' simulated times with other clock settings, such as latency or bandwidth.
 
     Returns:
-        The updated runs, and notes for the user on the recomputation. If `clock` is empty or None,
+        The updated runs, and notes for the user on the recomputation. If `clock_overrides` is empty or None,
         the runs are unchanged and there are no notes.
     """
-    if not clock:
+    if not clock_overrides:
         return runs, []
     # A clock imports torch.
     from fedlocal.report.analysis.retimed import (
@@ -327,8 +331,10 @@ def _apply_clock_changes(
         retime_runs,
     )
 
-    runs, left_out = retime_runs(runs, clock)
-    settings = ", ".join(f"{key}={value}" for key, value in flatten_to_text(clock).items())
+    runs, left_out = retime_runs(runs, clock_overrides)
+    settings = ", ".join(
+        f"{key}={value}" for key, value in flatten_to_text(clock_overrides).items()
+    )
     notes = [
         f"simulated seconds are recomputed for a clock with {settings}, instead of the runs' own"
         " clock"

@@ -117,9 +117,9 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
     return [*map(read_run, run_folders, build_run_labels(run_folders))]
 
 
-def find_folders(folders: list[Path], *names: str) -> list[Path]:
-    """Search `folders` recursively; return the sorted folders with a file named one of `names`."""
-    files = (path for folder in folders for name in names for path in folder.rglob(name))
+def find_folders(folders: list[Path], *file_names: str) -> list[Path]:
+    """Search `folders` recursively; return the sorted folders with a file named one of `file_names`."""
+    files = (path for folder in folders for name in file_names for path in folder.rglob(name))
     return sorted({path.parent.resolve() for path in files}, key=_build_natural_sort_key)
 
 

@@ -189,9 +189,9 @@ def format_time_spent(summary: dict[str, Any]) -> str:
 
 
 def print_rows(
-    rows: list[dict[str, Any]], settings: list[str], names: DisplayNames = DEFAULT_NAMES
+    rows: list[dict[str, Any]], setting_keys: list[str], names: DisplayNames = DEFAULT_NAMES
 ) -> None:
-    """Print a table of runs or rounds: the columns in `settings`, then all defined metrics."""
+    """Print a table of runs or rounds: the columns in `setting_keys`, then all defined metrics."""
     shown = [key for key in _list_metrics(rows) if any(row.get(key) is not None for row in rows)]
     shown = [key for key in shown if FALLBACK_COLUMNS.get(key) not in shown]
     metrics = {
@@ -202,14 +202,14 @@ def print_rows(
     }
     # The setting privacy.epsilon is no metric.
     headings = {
-        key: key if name in metrics else name for key, name in shorten_keys(settings).items()
+        key: key if name in metrics else name for key, name in shorten_keys(setting_keys).items()
     }
     texts = {
         name: [escape_controls(str(row[key])) for row in rows] for key, name in headings.items()
     }
     min_width = sum(min(MAX_UNWRAPPED_CHARS, _measure_width(cells)) + 2 for cells in texts.values())
     min_width += sum(_measure_width([name, *cells]) + 2 for name, cells in metrics.items())
-    others = _drop_run_columns([{key: str(row[key]) for key in settings} for row in rows])
+    others = _drop_run_columns([{key: str(row[key]) for key in setting_keys} for row in rows])
     if "run" in texts and (min_width > _create_console().width or describe_majority_values(others)):
         texts = {"run": texts["run"], "settings": build_labels(others)}
     _print_columns(texts, metrics)
@@ -240,12 +240,12 @@ def _create_console() -> Console:
 
 
 def _print_columns(
-    settings: dict[str, list[str]], metrics: dict[str, list[str]], repeated: int = 1
+    settings: dict[str, list[str]], metrics: dict[str, list[str]], repeated_column_count: int = 1
 ) -> None:
     """Print columns of settings and of metrics, each {heading: cells}, in tables that fit.
 
     Metrics that exceed the terminal's width continue in further tables, which repeat the first
-    `repeated` columns of settings.
+    `repeated_column_count` columns of settings.
     """
     console = _create_console()
     while metrics:
@@ -266,7 +266,7 @@ def _print_columns(
             table.add_row(*map(escape_rich, cells))
         console.print(table)
         metrics = {name: cells for name, cells in metrics.items() if name not in part}
-        settings = dict([*settings.items()][:repeated])
+        settings = dict([*settings.items()][:repeated_column_count])
 
 
 def _drop_run_columns(rows: list[dict[str, str]]) -> list[dict[str, str]]:

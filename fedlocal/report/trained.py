@@ -192,28 +192,28 @@ def _build_missing_client_error(folder: Path, client_count: int) -> ValueError:
     )
 
 
-def _choose_model_suffix(folder: Path, best_round: int | None, best: bool | None) -> str:
-    """Return the suffix of the model files to load: ".best" if `best` is set, else "".
+def _choose_model_suffix(folder: Path, best_round: int | None, use_best_round: bool | None) -> str:
+    """Return the suffix of the model files to load: ".best" if `use_best_round` is set, else "".
 
     `best_round` is the round whose model the run kept as its best, if any. If there is one and
-    `best` is None, a warning says that the last round's model is used.
+    `use_best_round` is None, a warning says that the last round's model is used.
 
     Raises:
         ValueError: The best round is asked for, and the run kept none.
     """
-    if best and best_round is None:
+    if use_best_round and best_round is None:
         raise ValueError(
             f"{folder} has no best model; leave out best=True, or run with"
             " checkpoint.best=validation_loss to keep one"
         )
-    if best is None and best_round is not None:
+    if use_best_round is None and best_round is not None:
         log.warning(
             "%s: the model of the last round predicts; best=True uses the best model, of round %d,"
             " and best=False silences this warning",
             folder,
             best_round,
         )
-    return ".best" if best else ""
+    return ".best" if use_best_round else ""
 
 
 def _load_model(path: Path, cfg: DictConfig, inputs: PredictionInputs, client: int) -> nn.Module:

@@ -35,12 +35,12 @@ def parse_bandwidth(text: str) -> Numbers:
     (12500000.0, 12500000.0)
     """
     return _parse_quantities(
-        text, BYTES_PER_UNIT, "a bandwidth", "100Mbit or 12.5MB", after="(?:/s)?"
+        text, BYTES_PER_UNIT, "a bandwidth", "100Mbit or 12.5MB", suffix_pattern="(?:/s)?"
     )
 
 
 def _parse_quantities(
-    text: str, units: dict[str, float], kind: str, example: str, after: str = ""
+    text: str, units: dict[str, float], kind: str, example: str, suffix_pattern: str = ""
 ) -> Numbers:
     """Parse comma-separated numbers with units into the base unit; a single one gives a float.
 
@@ -49,10 +49,11 @@ def _parse_quantities(
         units: Size of each accepted unit in the base unit.
         kind: Name of the quantity for the error message, such as "a time".
         example: A valid text for the error message.
-        after: Regular expression for the text after the unit, such as an optional "/s".
+        suffix_pattern: Regular expression for the text after the unit, such as an optional "/s".
     """
     numbers = [
-        _parse_quantity(part.strip(), units, kind, example, after) for part in text.split(",")
+        _parse_quantity(part.strip(), units, kind, example, suffix_pattern)
+        for part in text.split(",")
     ]
     return numbers[0] if len(numbers) == 1 else numbers
 

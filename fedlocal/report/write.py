@@ -44,21 +44,23 @@ OPTIONAL_FILES = {
 FILES = TABLE_FILES | OPTIONAL_FILES | {CURVES, "report.html"}
 
 
-def restrict_report_permissions(report: Report, into: Path) -> AbstractContextManager[None]:
+def restrict_report_permissions(
+    report: Report, output_folder: Path
+) -> AbstractContextManager[None]:
     """Return a context in which new files are owner-only if a run uses differential privacy.
 
     A report's files may show the seeds of such runs. Existing report files are restricted at once.
     """
     if not any(map(is_private_run, report.runs)):
         return nullcontext()
-    into.mkdir(parents=True, exist_ok=True)
+    output_folder.mkdir(parents=True, exist_ok=True)
     # Files that are written again keep their modes.
-    protect_seed_files(into, FILES | {f"comparison.{kind}" for kind in TABLE_FORMATS})
+    protect_seed_files(output_folder, FILES | {f"comparison.{kind}" for kind in TABLE_FORMATS})
     return use_owner_only_umask()
 
 
-def write_report(report: Report, into: Path, html: bool = False) -> None:
-    """Write a report's tables (each as .csv, .md and .tex) and figures into the folder `into`.
+def write_report(report: Report, output_folder: Path, html: bool = False) -> None:
+    """Write a report's tables (each as .csv, .md and .tex) and figures into the folder `output_folder`.
 
     Every report has the tables `summary` (a row per run) and `groups` (means over seeds), and
     curves.png. Where the runs have the data, it also has the tables `target` (cost of reaching the
@@ -66,63 +68,66 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     and warnings.md. Stored predictions add the table `by_client`, roc.png and calibration.png.
     Optional files of an earlier report are deleted first. With `html`, report.html is written too.
     """
-    into.mkdir(parents=True, exist_ok=True)
+    output_folder.mkdir(parents=True, exist_ok=True)
     for name in OPTIONAL_FILES:
         # Remove the optional files of an earlier report in this folder.
-        (into / name).unlink(missing_ok=True)
+        (output_folder / name).unlink(missing_ok=True)
     names = report.figure_options.names
     runs = apply_display_names(report.run_table, names).map(format_cell)
     write_table(
         report.run_table,
         mark_percent_headings(runs, names),
-        into / "summary",
+        output_folder / "summary",
         report.run_table_notes,
     )
     for stem, means in (("groups", report.group_table), ("target", report.target_table)):
         if means is not None:
             texts = format_table(apply_display_names(means, names))
             write_table(
-                means, mark_percent_headings(texts, names), into / stem, report.comparability_notes
+                means,
+                mark_percent_headings(texts, names),
+                output_folder / stem,
+                report.comparability_notes,
             )
     if report.warnings:
         items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)
-        (into / WARNING_LIST).write_text(items, encoding="utf-8")
+        (output_folder / WARNING_LIST).write_text(items, encoding="utf-8")
     if report.published_comparisons:
-        write_published(report.published_comparisons, names, into)
-    draw_training_curves(report.displayed_groups, into / CURVES, report.figure_options)
+        write_published(report.published_comparisons, names, output_folder)
+    draw_training_curves(report.displayed_groups, output_folder / CURVES, report.figure_options)
     if has_client_scores(report.groups):
-        draw_client_distribution(report.groups, into / "clients.png", names)
+        draw_client_distribution(report.groups, output_folder / "clients.png", names)
     if parts := split_by_client(report.displayed_groups):
-        write_client_table(parts, names, into, report.comparability_notes)
+        write_client_table(parts, names, output_folder, report.comparability_notes)
     if "auc" in list_prediction_metrics(report.groups):
         for kind in CLASSIFIER_CURVES:
             plot = build_classifier_plot(report.displayed_groups, kind)
             figure_options = add_client_panels(plot, report.figure_options)
-            save_png(render_figure(plot, figure_options), into / f"{kind}.png")
+            save_png(render_figure(plot, figure_options), output_folder / f"{kind}.png")
     if report.heat_map_keys is not None:
         maps = build_heat_maps(report.heat_groups, report.heat_map_keys, report.metric, names)
         sign = get_metric_direction(report.metric, report.groups)
         is_time = report.metric.startswith("sim_seconds")
         name = names.format_metric(report.metric) if is_time else report.metric.replace("_", " ")
         label = names.add_unit(report.metric, name)
-        draw_heat_maps(maps, label, into / "heat.png", sign)
+        draw_heat_maps(maps, label, output_folder / "heat.png", sign)
     if html:
         # Its graphs are built from their strategies, which need torch.
         from fedlocal.report.webpage.page import write_page
 
-        write_page(report, into / "report.html")
+        write_page(report, output_folder / "report.html")
     # The folder of a run has checksums, also of the curves that the run drew.
-    renew_checksums(into, FILES)
+    renew_checksums(output_folder, FILES)
 
 
-def note_outdated_comparison(report: Report, into: Path) -> list[str]:
-    """Return a note if the comparison.csv in `into` is older than one of the runs; else []."""
-    comparison = into / "comparison.csv"
+def note_outdated_comparison(report: Report, output_folder: Path) -> list[str]:
+    """Return a note if the comparison.csv in `output_folder` is older than one of the runs; else []."""
+    comparison = output_folder / "comparison.csv"
     summaries = (x.folder / SUMMARY for x in report.runs)
     newest = max((path.stat().st_mtime_ns for path in summaries if path.exists()), default=0)
     if not comparison.exists() or comparison.stat().st_mtime_ns >= newest:
         return []
     return [
-        f"{into / 'comparison'}.* are older than some of the runs; write them again with"
+        f"{output_folder / 'comparison'}.* are older than some of the runs; write them again with"
         " fedlocal-report --compare"
     ]

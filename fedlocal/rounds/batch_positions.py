@@ -15,13 +15,13 @@ from fedlocal.utils.arrays import IntArray
 _POSITIONS_KEY = "batch positions"
 
 
-def read_positions(sim: Simulation, state: RunState, members: IntArray) -> IntArray | None:
-    """Return how many mini-batches each client in `members` has consumed so far, [S].
+def read_positions(sim: Simulation, state: RunState, client_ids: IntArray) -> IntArray | None:
+    """Return how many mini-batches each client in `client_ids` has consumed so far, [S].
 
     Each client resumes its endless sequence of mini-batches at this position. The result is None
     with `batch_order=round`, which draws the batches of each round independently.
     """
-    return None if sim.batch_order == "round" else _read_all_positions(sim, state)[members]
+    return None if sim.batch_order == "round" else _read_all_positions(sim, state)[client_ids]
 
 
 def advance_positions(
@@ -38,19 +38,23 @@ def advance_positions(
     return state._replace(extensions={**dict(state.extensions), _POSITIONS_KEY: positions})
 
 
-def draw_next_batches(sim: Simulation, plan: RoundPlan, positions: IntArray) -> list[IntArray]:
+def draw_next_batches(
+    sim: Simulation, plan: RoundPlan, consumed_batches: IntArray
+) -> list[IntArray]:
     """Draw a round's mini-batches by continuing each client's endless sequence of batches.
 
     Args:
         sim: The run.
         plan: Plan of the round, which lists the S clients that train.
-        positions: Number of mini-batches that each of these clients has consumed so far, [S].
+        consumed_batches: Number of mini-batches that each of these clients has consumed so far, [S].
 
     Returns:
         One array of example indices per client, [local steps, batch size].
     """
     sequences = sim.once(_create_sequences)
-    members = zip(plan.members.tolist(), positions.tolist(), plan.steps.tolist(), strict=True)
+    members = zip(
+        plan.members.tolist(), consumed_batches.tolist(), plan.steps.tolist(), strict=True
+    )
     return [sequences.draw(client, position, steps) for client, position, steps in members]
 
 

@@ -64,18 +64,18 @@ def list_score_names(scores: Iterable[ClientScore]) -> list[str]:
     return [*dict.fromkeys(name for score in scores for name in score.values)]
 
 
-def list_client_columns(metrics: CustomMetrics, name: str) -> dict[str, bool | None]:
-    """List the columns that summarize the metric `name` over clients, such as its mean.
+def list_client_columns(metrics: CustomMetrics, metric_name: str) -> dict[str, bool | None]:
+    """List the columns that summarize the metric `metric_name` over clients, such as its mean.
 
     Returns:
         For each column name, whether larger values are better; None if that is unknown.
     """
-    is_larger = _get_direction(metrics, name)
-    statistics = list(_select_statistics(metrics, name))
-    if _is_pooled(metrics, name):
+    is_larger = _get_direction(metrics, metric_name)
+    statistics = list(_select_statistics(metrics, metric_name))
+    if _is_pooled(metrics, metric_name):
         statistics.append("pooled")
     return {
-        format_client_column(name, statistic): STATISTIC_DIRECTIONS.get(statistic, is_larger)
+        format_client_column(metric_name, statistic): STATISTIC_DIRECTIONS.get(statistic, is_larger)
         for statistic in statistics
     }
 
@@ -102,29 +102,31 @@ def _compute_pooled_metric(
     return metrics.compute_from_states(_strip_metric_prefix(name), states)
 
 
-def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
+def pool_accuracy(client_counts: Sequence[dict[str, Any]]) -> float | None:
     """Return the accuracy on the examples of all clients together; None without any example.
 
-    Each dict in `states` holds one client's numbers of correct ("right") and of all ("counted")
+    Each dict in `client_counts` holds one client's numbers of correct ("right") and of all ("counted")
     predictions.
     """
-    counted = sum(state["counted"] for state in states)
-    return sum(state["right"] for state in states) / counted if counted else None
+    counted = sum(state["counted"] for state in client_counts)
+    return sum(state["right"] for state in client_counts) / counted if counted else None
 
 
-def list_metric_directions(sim: Simulation, is_measured: bool = True) -> dict[str, bool | None]:
+def list_metric_directions(
+    sim: Simulation, has_evaluation_data: bool = True
+) -> dict[str, bool | None]:
     """Map each metric of the run to whether larger values are better; None if unknown.
 
     Loss, accuracy and the user's metrics of outputs and targets are always listed. R2 and
-    perplexity are added if they apply to the task and `is_measured` is True; pass False if the run
+    perplexity are added if they apply to the task and `has_evaluation_data` is True; pass False if the run
     has no data to measure them on.
     """
     targets = sim.objective.sample_targets
     names = ["loss", "accuracy"]
     has_floats = targets.is_floating_point() and len(targets) > 0
-    if is_measured and (has_floats or sim.objective.decision.scoring.task == "regression"):
+    if has_evaluation_data and (has_floats or sim.objective.decision.scoring.task == "regression"):
         names.append("r2")
-    if is_measured and has_perplexity(sim.objective):
+    if has_evaluation_data and has_perplexity(sim.objective):
         names.append("perplexity")
     return {name: BUILT_IN_DIRECTIONS[name] for name in names} | get_declared_directions(
         sim.metrics.metrics
@@ -161,14 +163,14 @@ def is_optional_score(sim: Simulation, name: str) -> bool:
     )
 
 
-def format_client_column(name: str, statistic: str) -> str:
-    """Return the name of the column that holds a statistic of the metric `name` over clients.
+def format_client_column(metric_name: str, statistic: str) -> str:
+    """Return the name of the column that holds a statistic of the metric `metric_name` over clients.
 
     >>> format_client_column("accuracy", "mean"), format_client_column("global.accuracy", "mean")
     ('client_accuracy_mean', 'global_client_accuracy_mean')
     """
-    column = f"client_{name.removeprefix(GLOBAL_PREFIX)}_{statistic}"
-    return f"global_{column}" if name.startswith(GLOBAL_PREFIX) else column
+    column = f"client_{metric_name.removeprefix(GLOBAL_PREFIX)}_{statistic}"
+    return f"global_{column}" if metric_name.startswith(GLOBAL_PREFIX) else column
 
 
 def _strip_metric_prefix(name: str) -> str:

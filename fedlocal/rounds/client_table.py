@@ -229,18 +229,18 @@ class ClientTable:
         return tree_map(lambda t, like: t.to(like.device), states, self.fresh)
 
 
-def _is_whole_block(sources: list[Block], row_indices: IntArray) -> bool:
+def _is_whole_block(source_blocks: list[Block], row_indices: IntArray) -> bool:
     """Return whether a lookup asks for all rows of one block in order, and so needs no copy.
 
     Args:
-        sources: The distinct blocks of stacked client states that the lookup reads.
+        source_blocks: The distinct blocks of stacked client states that the lookup reads.
         row_indices: Row of each requested client within its block.
     """
-    return len(sources) == 1 and np.array_equal(row_indices, np.arange(sources[0].size))
+    return len(source_blocks) == 1 and np.array_equal(row_indices, np.arange(source_blocks[0].size))
 
 
 def _select_blocks_to_drop(
-    sizes: IntArray, live_rows: IntArray, max_blocks: int
+    block_sizes: IntArray, live_row_counts: IntArray, max_blocks: int
 ) -> NDArray[np.bool_]:
     """Choose the blocks of stacked client states to free when the table is compacted.
 
@@ -249,22 +249,22 @@ def _select_blocks_to_drop(
     If `max_blocks` old blocks still remain, the smaller half of them is dropped too.
 
     Args:
-        sizes: Number of rows in each block, [B].
-        live_rows: Number of rows in each block that hold a client's latest state, [B].
+        block_sizes: Number of rows in each block, [B].
+        live_row_counts: Number of rows in each block that hold a client's latest state, [B].
         max_blocks: Limit on the number of blocks.
 
     Returns:
         A mask of the blocks to drop, [B]. The caller moves their live rows to the newest block.
     """
-    is_dropped = live_rows == 0
-    emptiest = np.argsort(live_rows / sizes, kind="stable")
+    is_dropped = live_row_counts == 0
+    emptiest = np.argsort(live_row_counts / block_sizes, kind="stable")
     # Rows stored after dropping the first, the first two, ... of them.
-    stored_rows = sizes.sum() - np.cumsum((sizes - live_rows)[emptiest])
-    if sizes.sum() > 2 * live_rows.sum():
-        is_dropped[emptiest[: 1 + np.count_nonzero(stored_rows > 2 * live_rows.sum())]] = True
+    stored_rows = block_sizes.sum() - np.cumsum((block_sizes - live_row_counts)[emptiest])
+    if block_sizes.sum() > 2 * live_row_counts.sum():
+        is_dropped[emptiest[: 1 + np.count_nonzero(stored_rows > 2 * live_row_counts.sum())]] = True
     remaining = np.flatnonzero(~is_dropped)[:-1]
     if len(remaining) >= max_blocks:
-        smallest_first = remaining[np.argsort(live_rows[remaining], kind="stable")]
+        smallest_first = remaining[np.argsort(live_row_counts[remaining], kind="stable")]
         is_dropped[smallest_first[: len(remaining) // 2]] = True
     return is_dropped
 

@@ -21,7 +21,11 @@ from fedlocal.vectors.trees import Tree, stack, take
 
 
 def train_companions(
-    sim: Simulation, plan: RoundPlan, states: ClientState, received: Tensor, parts: LocalParts
+    sim: Simulation,
+    plan: RoundPlan,
+    states: ClientState,
+    received_models: Tensor,
+    parts: LocalParts,
 ) -> ClientState:
     """Train the clients' personalized models (companions) when the global model arrives.
 
@@ -31,7 +35,7 @@ def train_companions(
         sim: The run.
         plan: Plan of the round, which lists the S participating clients (its members).
         states: Their states, every tensor [S, ...].
-        received: Shared parameters that each member has received, [S, P].
+        received_models: Shared parameters that each member has received, [S, P].
         parts: Personal parameters and buffers of their models, every tensor [S, ...].
 
     Returns:
@@ -42,7 +46,7 @@ def train_companions(
         return states
 
     def train_member(row: int) -> Tree:
-        state, model, member_parts = take((states, received, parts), row)
+        state, model, member_parts = take((states, received_models, parts), row)
         member_plan = select_members(plan, np.array([row]))
         context = ()
         if sim.objective.in_context is not None:

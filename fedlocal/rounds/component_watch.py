@@ -190,11 +190,11 @@ def _has_client_hooks(component: Component) -> bool:
     return isinstance(component, KeepsLocalModel) or any(overrides)
 
 
-def _warn_of_mutation(change: str, on_clients: bool) -> None:
+def _warn_of_mutation(change_description: str, on_clients: bool) -> None:
     """Warn that a strategy component modifies its own attributes, and explain the consequences.
 
     Args:
-        change: Start of the message, which names the component and the attribute.
+        change_description: Start of the message, which names the component and the attribute.
         on_clients: Whether the component runs on the clients, which must then train one at a time.
     """
     effect = (
@@ -205,7 +205,7 @@ def _warn_of_mutation(change: str, on_clients: bool) -> None:
         " value"
     )
     warn(
-        f"{change} during the run, {effect}; keep it in the state that the component's hooks"
+        f"{change_description} during the run, {effect}; keep it in the state that the component's hooks"
         " receive and return",
         stacklevel=2,
     )

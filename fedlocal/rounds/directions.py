@@ -58,30 +58,32 @@ def get_declared_directions(metrics: Mapping[str, object]) -> dict[str, bool | N
     return {name: getattr(metric, DIRECTIONS_KEY, None) for name, metric in metrics.items()}
 
 
-def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bool | None:
+def infer_direction(
+    column: str, declared_directions: Mapping[str, bool | None] = {}
+) -> bool | None:
     """Return whether larger values of a column are better; None if that is unknown.
 
     Args:
         column: The name of a column or of a metric.
-        declared: `higher_is_better` of the run's metrics, by name.
+        declared_directions: `higher_is_better` of the run's metrics, by name.
 
     >>> [infer_direction(name) for name in ("test_rmse", "foreground_dice", "background")]
     [False, True, None]
     """
-    if column.removeprefix("personal_") == TRAIN_OBJECTIVE and column not in declared:
+    if column.removeprefix("personal_") == TRAIN_OBJECTIVE and column not in declared_directions:
         return False
     if match := _CLIENT_COLUMN.fullmatch(column):
         metric, statistic = match.groups()
         if statistic in STATISTIC_DIRECTIONS:
             return STATISTIC_DIRECTIONS[statistic]
         column = metric
-    contained_names = [name for name in declared if f"_{name}_" in f"_{column}_"]
+    contained_names = [name for name in declared_directions if f"_{name}_" in f"_{column}_"]
     suffixes = (name for name in contained_names if column.endswith(name))
     suffix_name = max(suffixes, key=len, default="")
-    if declared.get(suffix_name) is not None:
-        return declared[suffix_name]
+    if declared_directions.get(suffix_name) is not None:
+        return declared_directions[suffix_name]
     longest_name = max(contained_names, key=len, default="")
-    return _infer_direction_from_words(column, declared.get(longest_name))
+    return _infer_direction_from_words(column, declared_directions.get(longest_name))
 
 
 def _infer_direction_from_words(column: str, metric_direction: bool | None) -> bool | None:

@@ -6,7 +6,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.state_scores import list_evaluation_columns
 
 
-def check_columns_measured(sim: Simulation, away: bool) -> None:
+def check_columns_measured(sim: Simulation, has_remote_clients: bool) -> None:
     """Raise ValueError if a setting depends on a metric column that this run cannot measure.
 
     The settings are the stopping criterion `goal.metric`, and the loss from which an adaptive
@@ -14,10 +14,10 @@ def check_columns_measured(sim: Simulation, away: bool) -> None:
 
     Args:
         sim: The run.
-        away: Whether the clients run on other machines.
+        has_remote_clients: Whether the clients run on other machines.
     """
     period = sim.strategy.period
-    empty_columns = list_empty_columns(sim, away)
+    empty_columns = list_empty_columns(sim, has_remote_clients)
     parts = "the personal parts of the model" if sim.has_personal else "the training examples"
     reason = f"is empty in every row, as {parts} stay on their machines"
     if sim.goal.is_set and sim.goal.metric in empty_columns:
@@ -30,13 +30,13 @@ def check_columns_measured(sim: Simulation, away: bool) -> None:
         raise ValueError(f"{name} with loss={period.column} {reason}; use loss=local_loss")
 
 
-def list_empty_columns(sim: Simulation, away: bool) -> tuple[str, ...]:
+def list_empty_columns(sim: Simulation, has_remote_clients: bool) -> tuple[str, ...]:
     """List the metric columns that stay empty, because the server lacks data or parameters.
 
-    The training loss needs the clients' examples. If the clients run on other machines (`away`) and
+    The training loss needs the clients' examples. If the clients run on other machines (`has_remote_clients`) and
     keep personal parameters there, the server cannot evaluate the model at all.
     """
-    if sim.has_personal and away:
+    if sim.has_personal and has_remote_clients:
         return tuple(
             name for name in list_evaluation_columns(sim) if not name.startswith("client_")
         )

@@ -63,13 +63,13 @@ def summarize_exchanged_bytes(state: RunState) -> dict[str, int]:
     return summarize_byte_count(*state.extensions[_BYTE_COUNT_KEY])
 
 
-def summarize_byte_count(total: int, first_round: int) -> dict[str, int]:
-    """Return the run summary's entries for `total` bytes of measured traffic between processes.
+def summarize_byte_count(total_bytes: int, first_round: int) -> dict[str, int]:
+    """Return the run summary's entries for `total_bytes` bytes of measured traffic between processes.
 
     "exchanged_bytes" holds the total. If the measurement began after round 1, as it may in a
     resumed run, "exchanged_from_round" holds `first_round`.
     """
-    entries = {EXCHANGED_BYTES: total}
+    entries = {EXCHANGED_BYTES: total_bytes}
     if first_round > 1:
         # The run began in one process, or with a version that did not count.
         entries[EXCHANGED_FROM_ROUND] = first_round

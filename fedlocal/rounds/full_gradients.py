@@ -11,41 +11,49 @@ from fedlocal.vectors.trees import Tree, is_absent
 
 
 def compute_full_gradient(
-    gradients: Gradients, x: Tensor, parts: LocalParts, full_batch: Tree, context: Tree = ()
+    gradient_functions: Gradients,
+    x: Tensor,
+    parts: LocalParts,
+    full_batch: Tree,
+    loss_context: Tree = (),
 ) -> Tree:
     """Compute the gradient [P] of the mean loss over all of one client's examples.
 
     Args:
-        gradients: Functions that compute the gradient and the loss of one batch.
+        gradient_functions: Functions that compute the gradient and the loss of one batch.
         x: The shared parameters, [P].
         parts: Personal parameters and buffers of the model.
         full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
             ().
-        context: Extra inputs of the loss, such as the received global model; () if it needs none.
+        loss_context: Extra inputs of the loss, such as the received global model; () if it needs none.
     """
 
     def compute_batch_gradient(batch: Batch) -> Tensor:
-        return gradients.plain(x, parts, batch._replace(known=context)).shared
+        return gradient_functions.plain(x, parts, batch._replace(known=loss_context)).shared
 
     return _average_over_examples(compute_batch_gradient, full_batch, x.dtype)
 
 
 def compute_full_loss(
-    gradients: Gradients, x: Tensor, parts: LocalParts, full_batch: Tree, context: Tree = ()
+    gradient_functions: Gradients,
+    x: Tensor,
+    parts: LocalParts,
+    full_batch: Tree,
+    loss_context: Tree = (),
 ) -> Tree:
     """Compute the mean loss over all of one client's examples, as a scalar tensor.
 
     Args:
-        gradients: Functions that compute the gradient and the loss of one batch.
+        gradient_functions: Functions that compute the gradient and the loss of one batch.
         x: The shared parameters, [P].
         parts: Personal parameters and buffers of the model.
         full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
             ().
-        context: Extra inputs of the loss, such as the received global model; () if it needs none.
+        loss_context: Extra inputs of the loss, such as the received global model; () if it needs none.
     """
 
     def compute_batch_loss(batch: Batch) -> Tensor:
-        return gradients.plain(x, parts, batch._replace(known=context)).loss
+        return gradient_functions.plain(x, parts, batch._replace(known=loss_context)).loss
 
     return _average_over_examples(compute_batch_loss, full_batch, x.dtype)
 

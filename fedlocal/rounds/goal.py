@@ -22,34 +22,34 @@ def is_larger_better(metric: str, mode: str = "auto") -> bool:
     return bool(infer_direction(metric)) if mode == "auto" else mode == "max"
 
 
-def choose_mode(key: str, column: str, mode: Mode, is_larger: bool | None) -> Mode:
+def choose_mode(setting_name: str, column: str, mode: Mode, higher_is_better: bool | None) -> Mode:
     """Return "max" or "min": whether a monitored metric column is maximized or minimized.
 
     Args:
-        key: The setting that names the column, such as "goal.metric", for the error message.
+        setting_name: The setting that names the column, such as "goal.metric", for the error message.
         column: Name of the column.
         mode: The user's choice. "max" and "min" are returned unchanged, and "auto" follows
-            `is_larger`.
-        is_larger: Whether larger values of the column are better; None if that is unknown.
+            `higher_is_better`.
+        higher_is_better: Whether larger values of the column are better; None if that is unknown.
 
     Raises:
-        ValueError: The mode is "auto", and the column's direction `is_larger` is unknown.
+        ValueError: The mode is "auto", and the column's direction `higher_is_better` is unknown.
     """
-    if mode == "auto" and is_larger is None:
-        group = key.partition(".")[0]
+    if mode == "auto" and higher_is_better is None:
+        group = setting_name.partition(".")[0]
         raise ValueError(
-            f"{key}={column}: the name does not say whether larger values are better; give"
+            f"{setting_name}={column}: the name does not say whether larger values are better; give"
             f" {group}.mode=max or {group}.mode=min"
         )
     if mode != "auto":
         return mode
-    return "max" if is_larger else "min"
+    return "max" if higher_is_better else "min"
 
 
-def check_mode(key: str, mode: str) -> None:
-    """Raise ValueError unless `mode`, the value of the option `key`, is auto, max or min."""
+def check_mode(setting_name: str, mode: str) -> None:
+    """Raise ValueError unless `mode`, the value of the option `setting_name`, is auto, max or min."""
     if mode not in get_args(Mode):
-        raise ValueError(f"{key} must be auto, max or min, got {mode!r}")
+        raise ValueError(f"{setting_name} must be auto, max or min, got {mode!r}")
 
 
 class KeepBest(NamedTuple):

@@ -102,16 +102,18 @@ def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ra
         for rows, group in iterate_member_chunks(sim, state, rank_plan)
     )
     zero_part = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(indices) == 0 else None
-    weights = build_round_info(sim, state, plan, plan.members, lazy=True).weights
+    weights = build_round_info(sim, state, plan, plan.members, lazy_models=True).weights
     sums = accumulate_rows(zero_part or parts, weights)
     # The norms of the other ranks' rows are zero here.
     sums.all_reduce(ranks.all_reduce_sum(sums.lengths), ranks.all_reduce_sum)
     return sums
 
 
-def _can_sum_gradients(sim: Simulation, count: int) -> bool:
-    """Return whether to keep only a running sum of `count` clients' gradients, to save memory.
+def _can_sum_gradients(sim: Simulation, num_clients: int) -> bool:
+    """Return whether to keep only a running sum of `num_clients` clients' gradients, to save memory.
 
     This is so if their stack would be too large, and the strategy reads no individual gradient.
     """
-    return is_too_large_to_stack(count, len(sim.start)) and not list_stack_readers(sim.strategy)
+    return is_too_large_to_stack(num_clients, len(sim.start)) and not list_stack_readers(
+        sim.strategy
+    )

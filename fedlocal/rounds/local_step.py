@@ -228,12 +228,12 @@ def _reject_extra_gradient(point: Tensor) -> Tensor:
 
 
 def _accumulate_gradient(
-    before: MeanGradient, gradient: Tensor, num_targets: Tensor
+    running_mean: MeanGradient, gradient: Tensor, num_targets: Tensor
 ) -> MeanGradient:
     """Add a mini-batch's gradient [P] to a running mean, weighted by its number of targets."""
-    total = before.targets + num_targets
-    mean = before.gradient + num_targets / total * (gradient - before.gradient)
-    return MeanGradient(torch.where(num_targets > 0, mean, before.gradient), total)
+    total = running_mean.targets + num_targets
+    mean = running_mean.gradient + num_targets / total * (gradient - running_mean.gradient)
+    return MeanGradient(torch.where(num_targets > 0, mean, running_mean.gradient), total)
 
 
 def _advance_sent_model(before: SentModel, x: Tensor) -> SentModel:

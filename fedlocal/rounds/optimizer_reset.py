@@ -35,16 +35,16 @@ def lacks_optimizer_state(state: ClientState) -> bool:
     return is_absent(state.inner) and is_absent(state.personal.inner)
 
 
-def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
-    """Return a client's state with a newly initialized state of the optimizer `inner`.
+def add_optimizer_state(state: ClientState, optimizer: InnerOptimiser, x: Tensor) -> ClientState:
+    """Return a client's state with a newly initialized state of the optimizer `optimizer`.
 
     It is added for the shared parameters, whose shape and dtype `x` [P] gives, and for any personal
     parameters.
     """
     personal = state.personal
     if not is_absent(personal.params):
-        personal = personal._replace(inner=inner.init(personal.params))
-    return state._replace(inner=inner.init(x), personal=personal)
+        personal = personal._replace(inner=optimizer.init(personal.params))
+    return state._replace(inner=optimizer.init(x), personal=personal)
 
 
 def add_optimizer_state_if_small(
@@ -67,9 +67,9 @@ def add_optimizer_state_if_small(
 
 
 def fill_optimizer_states(
-    states: ClientState, strategy: Strategy, x: Tensor, count: int
+    states: ClientState, strategy: Strategy, x: Tensor, num_clients: int
 ) -> ClientState:
-    """Return the stacked states of `count` clients, with zeros for omitted optimizer state.
+    """Return the stacked states of `num_clients` clients, with zeros for omitted optimizer state.
 
     A run may omit the state of an optimizer that every round resets. The zeros are views of a
     single row, and the shared parameters `x` [P] give their shape and dtype.
@@ -78,6 +78,6 @@ def fill_optimizer_states(
         return states
     sample = add_optimizer_state(take(states, 0), strategy.inner, x)
     shared, personal = expand(
-        tree_map(torch.zeros_like, (sample.inner, sample.personal.inner)), count
+        tree_map(torch.zeros_like, (sample.inner, sample.personal.inner)), num_clients
     )
     return states._replace(inner=shared, personal=states.personal._replace(inner=personal))

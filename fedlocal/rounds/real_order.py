@@ -90,7 +90,7 @@ def open_request(sim: Simulation, state: RunState, event: Event) -> RunState:
     `event` is a dispatch event of an asynchronous run. The request stays open until the client's
     update arrives or is abandoned.
     """
-    in_flight = record_dispatch(sim, state, event.client, event.steps, arrival=event.seconds)
+    in_flight = record_dispatch(sim, state, event.client, event.steps, arrival_time=event.seconds)
     is_client = np.arange(len(sim.clients)) == event.client
     in_flight = in_flight._replace(
         done=np.where(is_client, in_flight.exchanges, in_flight.done),

@@ -22,15 +22,15 @@ from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import Tree, expand, take, tree_map
 
 
-def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
+def can_share_rows(strategy: Strategy, num_clients: int, num_parameters: int) -> bool:
     """Return whether the server may store one model per region instead of one per client.
 
     This needs a hierarchical strategy under which a region's clients always have the same model. It
-    is done only if `num_clients` models with `size` parameters each are too large to stack.
+    is done only if `num_clients` models with `num_parameters` parameters each are too large to stack.
     """
     is_plain = type(strategy.outer) is OuterSGD and type(strategy.downlink) is Identity
     mixes_regions = MixesRegions in type(strategy.mixing).__bases__
-    return is_plain and mixes_regions and is_too_large_to_stack(num_clients, size)
+    return is_plain and mixes_regions and is_too_large_to_stack(num_clients, num_parameters)
 
 
 def init_compact_server(
@@ -74,16 +74,16 @@ def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
 
 
 def wrap_region_rows(
-    server: ServerState, broadcast: Tree, index: Tensor
+    server: ServerState, broadcast: Tree, client_regions: Tensor
 ) -> tuple[ServerState, Tree]:
     """Make tensors with one row per region indexable by client id, without copying them.
 
     The global models, the server optimizer's state and the broadcast message of a hierarchical run
-    become `SharedRows`. `index` is the region of each client, [K].
+    become `SharedRows`. `client_regions` is the region of each client, [K].
 
     Returns:
         The server state and the broadcast message, with these tensors wrapped.
     """
     rows = server.anchor, server.outer, broadcast
-    anchor, outer, broadcast = tree_map(partial(SharedRows, index=index), rows)
+    anchor, outer, broadcast = tree_map(partial(SharedRows, index=client_regions), rows)
     return server._replace(anchor=anchor, outer=outer), broadcast

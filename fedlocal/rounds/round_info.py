@@ -36,8 +36,8 @@ def build_round_info(
     state: RunState,
     plan: RoundPlan,
     members: IntArray,
-    choice: Tree = (),
-    lazy: bool = False,
+    chosen_model_indices: Tree = (),
+    lazy_models: bool = False,
 ) -> Round:
     """Build the `Round` that tells server components the clients' weights, steps and learning rate.
 
@@ -46,9 +46,9 @@ def build_round_info(
         state: State of the run before the round.
         plan: Plan of the round.
         members: Ids of the clients whose updates are aggregated, [S].
-        choice: Index of the global model that each client has chosen, [S]; () unless clients choose
+        chosen_model_indices: Index of the global model that each client has chosen, [S]; () unless clients choose
             among several models.
-        lazy: Whether to stack the models that the clients received only on access. Set it in rounds
+        lazy_models: Whether to stack the models that the clients received only on access. Set it in rounds
             that sum the updates instead of stacking them.
     """
     like = sim.start
@@ -66,9 +66,13 @@ def build_round_info(
         # With a dtype: a Python number would be rounded to float32 first.
         return torch.as_tensor(value, dtype=like.dtype).to(like.device)
 
-    rows = torch.as_tensor(members, device=like.device) if is_absent(choice) else choice
+    rows = (
+        torch.as_tensor(members, device=like.device)
+        if is_absent(chosen_model_indices)
+        else chosen_model_indices
+    )
     start_models = build_start_models(
-        sim, state.server.anchor, rows, members, round_index=plan.round_index, lazy=lazy
+        sim, state.server.anchor, rows, members, round_index=plan.round_index, lazy=lazy_models
     )
     round_class = _LazyRound if isinstance(start_models, LazyRows) else Round
     return round_class(

@@ -67,7 +67,9 @@ def build_received_updates(
         return None
     members = answers.members
     is_summed = isinstance(answers.uploads.message, SummedMessages)
-    info = build_round_info(sim, state, plan, members, answers.uploads.choice, lazy=is_summed)
+    info = build_round_info(
+        sim, state, plan, members, answers.uploads.choice, lazy_models=is_summed
+    )
     info = weigh_by_targets(sim, info, answers.uploads)
     return ReceivedUpdates(
         members=members,

@@ -29,18 +29,21 @@ ROUND_FUNCTIONS = {
 
 
 def run_next_round(
-    sim: Simulation, progress: Progress, release: bool
+    sim: Simulation, progress: Progress, may_free_client_states: bool
 ) -> tuple[RunState, Row, RoundRecord]:
     """Run the round that follows `progress`, without appending it to the history.
 
-    If `release` is true, a large cohort may free the client states in `progress` as it replaces
+    If `may_free_client_states` is true, a large cohort may free the client states in `progress` as it replaces
     them, so the caller must not read them afterward. An out-of-memory error gets a note on the
     run's sizes.
 
     Returns:
         The run's next state, the round's row of metrics, and its record of steps and bytes.
     """
-    with explain_memory_errors(sim), _allow_state_release(progress) if release else nullcontext():
+    with (
+        explain_memory_errors(sim),
+        _allow_state_release(progress) if may_free_client_states else nullcontext(),
+    ):
         return run_single_round(sim, progress.state)
 
 

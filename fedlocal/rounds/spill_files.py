@@ -15,10 +15,10 @@ from torch import Tensor
 from fedlocal.vectors.trees import Tree, tree_map
 
 
-def spill_rows(parts: Iterator[Tree], num_rows: int, folder: Path) -> Tree:
+def spill_rows(chunks: Iterator[Tree], num_rows: int, folder: Path) -> Tree:
     """Concatenate chunks of client states into tensors that are memory-mapped from temporary files.
 
-    Each of `parts` is a tree of tensors [n, ...], and `num_rows` is their total number of rows.
+    Each of `chunks` is a tree of tensors [n, ...], and `num_rows` is their total number of rows.
 
     A file lives as long as its tensor. The files are unlinked before this returns, so a killed
     process leaves nothing behind. They are filled by write() and not through the mapping, so that a
@@ -32,10 +32,10 @@ def spill_rows(parts: Iterator[Tree], num_rows: int, folder: Path) -> Tree:
         file.flush()
         return torch.from_file(file.name, size=prod(shape), dtype=t.dtype).view(shape)
 
-    first = next(parts)
+    first = next(chunks)
     with ExitStack() as stack:
         new_file = partial(NamedTemporaryFile, dir=folder, prefix="fedlocal-")
         files = tree_map(lambda _: stack.enter_context(new_file()), first)
-        for part in chain([first], parts):
+        for part in chain([first], chunks):
             tree_map(lambda t, file: t.detach().cpu().numpy().tofile(file), part, files)
         return tree_map(map_file, first, files)

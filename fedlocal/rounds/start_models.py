@@ -12,7 +12,12 @@ from fedlocal.vectors.lazy_rows import LazyRows
 
 
 def build_start_models(
-    sim: Simulation, anchor: Tensor, rows: Tensor, members: IntArray, round_index: int, lazy: bool
+    sim: Simulation,
+    global_models: Tensor,
+    model_indices: Tensor,
+    members: IntArray,
+    round_index: int,
+    lazy: bool,
 ) -> Tensor:
     """Return the models from which S clients begin their local steps, [S, P].
 
@@ -21,8 +26,8 @@ def build_start_models(
 
     Args:
         sim: The run.
-        anchor: The server's global models, [A, P].
-        rows: Row of `anchor` that each client receives, [S].
+        global_models: The server's global models, [A, P].
+        model_indices: Row of `global_models` that each client receives, [S].
         members: Ids of the clients, [S].
         round_index: Index of the round.
         lazy: Whether to return `LazyRows`, which builds rows on access, if there are several global
@@ -31,9 +36,9 @@ def build_start_models(
 
     def build_rows(places: IntArray | slice) -> Tensor:
         return sim.compute_start_models(
-            select_global_models(anchor, rows[places]), members[places], round_index
+            select_global_models(global_models, model_indices[places]), members[places], round_index
         )
 
-    if lazy and len(anchor) > 1:
+    if lazy and len(global_models) > 1:
         return cast(Tensor, LazyRows(np.arange(len(members)), build_rows))
     return build_rows(slice(None))

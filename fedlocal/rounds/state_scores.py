@@ -104,7 +104,7 @@ def _iterate_client_models(models: Tree, clients: IntArray) -> Iterator[tuple[Te
 
 
 def _score_honest_clients(
-    sim: Simulation, models: Tree, examples: Examples, place: str | None = None
+    sim: Simulation, models: Tree, examples: Examples, error_label: str | None = None
 ) -> Scores:
     """Evaluate each non-Byzantine client's model on the same examples, and average the scores.
 
@@ -112,12 +112,12 @@ def _score_honest_clients(
         sim: The run.
         models: The shared parameters, and the personal parameters and buffers, of all clients.
         examples: The evaluation set.
-        place: Names the round and the set in error messages; None skips the custom metrics.
+        error_label: Names the round and the set in error messages; None skips the custom metrics.
     """
 
     def evaluate(clients: IntArray) -> list[Scores]:
         return [
-            _score_model(sim, *model, examples, place)
+            _score_model(sim, *model, examples, error_label)
             for model in _iterate_client_models(models, clients)
         ]
 
@@ -195,7 +195,11 @@ def _sample_training_examples(sim: Simulation, clients: IntArray) -> Iterator[Ex
 
 
 def _score_model(
-    sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples, place: str | None = None
+    sim: Simulation,
+    x: Tensor,
+    parts: LocalParts,
+    examples: Examples,
+    error_label: str | None = None,
 ) -> Scores:
     """Evaluate one model on the examples, and return its scores by metric name.
 
@@ -204,18 +208,22 @@ def _score_model(
         x: The model's shared parameters, [P].
         parts: The model's personal parameters and buffers.
         examples: The evaluation set.
-        place: Names the round and the set in error messages; None skips the custom metrics.
+        error_label: Names the round and the set in error messages; None skips the custom metrics.
     """
-    metrics = NO_METRICS if place is None else sim.metrics
+    metrics = NO_METRICS if error_label is None else sim.metrics
     objective = sim.objective
     batch_size = sim.evaluate.batch_size
-    label = place or ""
+    label = error_label or ""
     if objective.task is None:
         scores = score_model(objective, x, parts, examples, batch_size, sim.seed, metrics, label)
     else:
         result = score_task(objective, x, parts, examples, batch_size, sim.seed, metrics, label)
         scores = result.values
-    return scores if place is None else scores | score_model_copies(sim, x, parts, examples, place)
+    return (
+        scores
+        if error_label is None
+        else scores | score_model_copies(sim, x, parts, examples, error_label)
+    )
 
 
 def _average_scores(scores: Sequence[Scores]) -> Scores:
@@ -246,7 +254,7 @@ def list_evaluation_columns(sim: Simulation) -> dict[str, bool | None]:
 
     The value is None where that is unknown, as for metrics that are plain functions.
     """
-    metrics = list_metric_directions(sim, is_measured=bool(sim.test or sim.validation))
+    metrics = list_metric_directions(sim, has_evaluation_data=bool(sim.test or sim.validation))
     columns: dict[str, bool | None] = {"train_loss": BUILT_IN_DIRECTIONS["loss"]}
     if has_objective_column(sim):
         columns[TRAIN_OBJECTIVE] = False

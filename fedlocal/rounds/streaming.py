@@ -66,7 +66,9 @@ def train_streamed(
     is_summed = not sim.once(list_single_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
     stack = StackBuilder(len(members))
-    work = build_cohort_work(sim, plan, lazy=True, positions=read_positions(sim, state, members))
+    work = build_cohort_work(
+        sim, plan, lazy_noise=True, consumed_batches=read_positions(sim, state, members)
+    )
     table = train_groups(cohort, state.clients, work, put_uploads=(sums or stack).put)
     uploads, noise = stack.rows if sums is None else sums.build_summed_upload()
     return table, Answers(members, plan.invited, uploads, noise)

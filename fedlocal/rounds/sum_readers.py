@@ -90,16 +90,16 @@ def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[R
             yield slot, part, find_opted_in_class(part, "combine", ReadsSums)
 
 
-def _find_overriding_components(component: Component, method: str) -> Iterator[Component]:
-    """Yield a gradient correction or client optimizer if it overrides the base class's `method`.
+def _find_overriding_components(component: Component, method_name: str) -> Iterator[Component]:
+    """Yield a gradient correction or client optimizer if it overrides the base class's `method_name`.
 
     If `component` is a wrapper that only delegates the method, the components inside it are
     searched instead, recursively.
     """
-    implementation = getattr(type(component), method)
-    defaults = (getattr(base, method, None) for base in (Correction, InnerOptimiser))
-    if (wrapper := find_opted_in_class(component, method, Delegates)) is not None:
+    implementation = getattr(type(component), method_name)
+    defaults = (getattr(base, method_name, None) for base in (Correction, InnerOptimiser))
+    if (wrapper := find_opted_in_class(component, method_name, Delegates)) is not None:
         for part in wrapper.delegates(cast(Delegates, component)):
-            yield from _find_overriding_components(part, method)
+            yield from _find_overriding_components(part, method_name)
     elif implementation not in defaults:
         yield component

@@ -114,16 +114,16 @@ def get_eager_reason(state: RunState) -> str:
     return dict(state.extensions).get(_EAGER_REASON_KEY, "")
 
 
-def find_checked_round(number: int) -> int:
-    """Return the latest round, up to `number`, in which traced steps are compared with eager ones.
+def find_checked_round(round_number: int) -> int:
+    """Return the latest round, up to `round_number`, in which traced steps are compared with eager ones.
 
     These checks are scheduled in rounds 1, 2, 4, ..., 32, and then in every 32nd round.
 
     >>> [find_checked_round(number) for number in (1, 3, 16, 31, 100)]
     [1, 2, 16, 16, 96]
     """
-    last_multiple = number - number % _CHECK_INTERVAL
-    last_power_of_two = 1 << (max(number, 1).bit_length() - 1)
+    last_multiple = round_number - round_number % _CHECK_INTERVAL
+    last_power_of_two = 1 << (max(round_number, 1).bit_length() - 1)
     return last_multiple or last_power_of_two
 
 

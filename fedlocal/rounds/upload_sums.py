@@ -62,7 +62,7 @@ class UploadSums:
         self._sim = sim
         self._server = state.server
         self._max_norm = max_norm
-        info = build_round_info(sim, state, plan, members, choice, lazy=True)
+        info = build_round_info(sim, state, plan, members, choice, lazy_models=True)
         self._info = info._replace(choices=choice)
         self._clip_norm = get_clipping_norm(sim.strategy, state.server)
         self._clients = torch.as_tensor(members, device=sim.start.device)

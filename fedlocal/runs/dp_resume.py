@@ -36,7 +36,11 @@ def mark_killed_attempt(checkpoint_folder: Path) -> None:
 
 
 def bound_rounds_after_checkpoint(
-    sim: Simulation, saved: Checkpoint, folder: Path, every: int, matches_record: bool
+    sim: Simulation,
+    checkpoint: Checkpoint,
+    folder: Path,
+    checkpoint_interval: int,
+    settings_verified: bool,
 ) -> int:
     """Return the last round that an interrupted private run may have reached past its checkpoint.
 
@@ -44,17 +48,17 @@ def bound_rounds_after_checkpoint(
 
     Args:
         sim: The run.
-        saved: Its checkpoint.
+        checkpoint: Its checkpoint.
         folder: Folder of the run.
-        every: Checkpoint interval, in rounds, of the resuming `simulate` call.
+        checkpoint_interval: Checkpoint interval, in rounds, of the resuming `simulate` call.
             If it divides the checkpoint's round, the interrupted call is assumed to have used it.
-        matches_record: Whether the stored `RunRecord` shows that the settings are unchanged.
+        settings_verified: Whether the stored `RunRecord` shows that the settings are unchanged.
 
     Raises:
         ValueError: The run's settings may differ, which would invalidate the privacy accounting.
     """
-    identity, progress = saved
-    if not matches_record and identity.run != identify_run(sim, identity).run:
+    identity, progress = checkpoint
+    if not settings_verified and identity.run != identify_run(sim, identity).run:
         raise ValueError(
             f"fedlocal {identity.version} began this run, and its privacy,"
             " method, model or seed cannot be shown to be the same, so its rounds cannot be"
@@ -64,8 +68,8 @@ def bound_rounds_after_checkpoint(
     last_round = _count_calibrated_rounds(
         apply_restarts(sim, list_restarts(progress)), 2 * completed_rounds
     )
-    next_checkpoint = find_next_checkpoint(completed_rounds, every, last_round)
-    if not every or completed_rounds % every:
+    next_checkpoint = find_next_checkpoint(completed_rounds, checkpoint_interval, last_round)
+    if not checkpoint_interval or completed_rounds % checkpoint_interval:
         # The schedule of this call cannot have written the checkpoint.
         next_checkpoint = max(next_checkpoint, bound_next_checkpoint(completed_rounds, last_round))
     elif next_checkpoint < bound_next_checkpoint(completed_rounds, last_round):
@@ -73,7 +77,7 @@ def bound_rounds_after_checkpoint(
             "%s stores no checkpoint schedule, so epsilon assumes that the interrupted call also"
             " saved every %s; with a longer interval that call may have computed more rounds",
             folder,
-            format_count(every, "round"),
+            format_count(checkpoint_interval, "round"),
         )
     return max(next_checkpoint, count_rounds_in_files(folder))
 
@@ -101,12 +105,12 @@ def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
     return True
 
 
-def bound_rounds_without_checkpoint(sim: Simulation, folder: Path, interval_rounds: int) -> int:
+def bound_rounds_without_checkpoint(sim: Simulation, folder: Path, checkpoint_interval: int) -> int:
     """Return the last round that an interrupted private run without a checkpoint may have reached.
 
-    The bound assumes that the run saved every `interval_rounds` rounds, or on the default schedule.
+    The bound assumes that the run saved every `checkpoint_interval` rounds, or on the default schedule.
     """
-    intervals = interval_rounds, ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)
+    intervals = checkpoint_interval, ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)
     first_checkpoint = max(find_next_checkpoint(0, interval, sim.rounds) for interval in intervals)
     return max(first_checkpoint, count_rounds_in_files(folder))
 

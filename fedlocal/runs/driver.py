@@ -34,9 +34,9 @@ def drive_run(
     checkpointing: Checkpointing | None = None,
     recorders: Sequence[Callback] = (),
     save_result: Callable[[Result], None] | None = None,
-    held: Sequence[int] = (),
-    label: str | None = None,
-    warns: bool = True,
+    pending_signals: Sequence[int] = (),
+    progress_label: str | None = None,
+    warn_of_problems: bool = True,
     estimates_duration: bool = False,
 ) -> None:
     """Run the remaining rounds with callbacks, checkpoints and a progress display.
@@ -50,10 +50,10 @@ def drive_run(
         checkpointing: Rounds at which a checkpoint is due.
         recorders: Callbacks that write the metrics to files and trackers, and keep no snapshot.
         save_result: Called after the last round, before the recorders end.
-        held: The list to which `defer_signals` appends each OS signal that arrives. The run ends
+        pending_signals: The list to which `defer_signals` appends each OS signal that arrives. The run ends
             after the round in which the list becomes non-empty.
-        label: Name of the run in the progress display; None shows no progress.
-        warns: Whether to warn of a diverging loss and of clients that never reply.
+        progress_label: Name of the run in the progress display; None shows no progress.
+        warn_of_problems: Whether to warn of a diverging loss and of clients that never reply.
         estimates_duration: Whether to print the estimated duration of a long run.
 
     Raises:
@@ -62,45 +62,52 @@ def drive_run(
     trainer = run.trainer
     if folder is not None:
         is_private = isinstance(trainer, SlotTrainer) and trainer.sim.account is not None
-        start_saving_warnings(folder, is_private, keeps_earlier=bool(run.progress.history))
+        start_saving_warnings(folder, is_private, keep_existing=bool(run.progress.history))
     all_callbacks = [
         *recorders,
         *callbacks,
-        *_create_monitors(trainer.settings, label, warns, estimates_duration),
+        *_create_monitors(trainer.settings, progress_label, warn_of_problems, estimates_duration),
         # After the recorders, so that a kill in between repeats a round and does not lose it.
-        *_create_checkpoint_callbacks(trainer, folder, checkpointing or Checkpointing(), held),
+        *_create_checkpoint_callbacks(
+            trainer, folder, checkpointing or Checkpointing(), pending_signals
+        ),
     ]
     with Callbacks(trainer, run.progress, all_callbacks) as dispatcher:
-        run_rounds(run, dispatcher.after_round, release=not list_snapshot_keepers(callbacks))
+        run_rounds(
+            run, dispatcher.after_round, free_old_states=not list_snapshot_keepers(callbacks)
+        )
         run.progress = trainer.conclude(run.progress)
         budget = find_budget(trainer.settings.goal)
         if reason := run.progress.state.divergence:
             record_warning(f"the run ended after round {len(run.progress.history)}: {reason}")
-        elif warns and budget is not None and not has_short_arrival_order(trainer):
+        elif warn_of_problems and budget is not None and not has_short_arrival_order(trainer):
             warn_of_missed_budget(budget, run.progress.history)
         if save_result is not None:
             save_result(trainer.build_result(run.progress))
 
 
 def _create_monitors(
-    settings: RunSettings, label: str | None, warns: bool, estimates_duration: bool
+    settings: RunSettings,
+    progress_label: str | None,
+    warn_of_problems: bool,
+    estimates_duration: bool,
 ) -> list[Callback]:
     """Return the callbacks that report on a run while it trains.
 
     Args:
         settings: Settings of the run.
-        label: Name of the run in the progress display; None shows no progress.
-        warns: Whether to warn of a diverging loss and of clients that never reply.
+        progress_label: Name of the run in the progress display; None shows no progress.
+        warn_of_problems: Whether to warn of a diverging loss and of clients that never reply.
         estimates_duration: Whether to print the estimated duration of a long run.
     """
     monitors: list[Callback] = []
-    if warns:
+    if warn_of_problems:
         monitors += create_progress_checks(settings.guard.loss)
-    if label is not None:
+    if progress_label is not None:
         # rich takes 50 ms to import.
         from fedlocal.runs.callbacks.progress_bar import create_progress_display
 
-        monitors.append(create_progress_display(label))
+        monitors.append(create_progress_display(progress_label))
     has_known_length = settings.max_steps is None and find_budget(settings.goal) is None
     if estimates_duration and has_known_length:
         monitors.append(DurationEstimator(settings.evaluate))

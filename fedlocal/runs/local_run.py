@@ -59,26 +59,28 @@ from fedlocal.utils.version import __version__
 def run_to_result(
     sim: AnySimulation,
     callbacks: Sequence[Any],
-    schedule: Checkpointing | None,
-    resume: str | Path | None,
+    checkpoint_schedule: Checkpointing | None,
+    run_folder: str | Path | None,
     progress_bar: bool,
-    network: NetworkDescription | None = None,
+    model_description: NetworkDescription | None = None,
 ) -> Result:
     """Run a `simulate` call to its last round, or until Ctrl-C, and return the result.
 
     Args:
         sim: The run.
         callbacks: Callbacks of the user.
-        schedule: Rounds at which checkpoints are due; None saves ten in a run.
-        resume: Folder in which checkpoints are saved and from which the run resumes; None for none.
+        checkpoint_schedule: Rounds at which checkpoints are due; None saves ten in a run.
+        run_folder: Folder in which checkpoints are saved and from which the run resumes; None for none.
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
-        network: Description of the model's layers, which is compared when the run is resumed.
+        model_description: Description of the model's layers, which is compared when the run is resumed.
     """
-    schedule = schedule or Checkpointing(every=ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS))
+    checkpoint_schedule = checkpoint_schedule or Checkpointing(
+        every=ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)
+    )
     is_distributed = has_multiple_ranks(sim)
     is_follower = is_distributed and get_rank() != 0
     # Only rank 0 has a folder.
-    folder = None if resume is None or is_follower else Path(resume)
+    folder = None if run_folder is None or is_follower else Path(run_folder)
     with (
         ExitStack() as exit_stack,
         stop_workers_on_exit(),
@@ -86,21 +88,21 @@ def run_to_result(
         defer_signals([signal.SIGINT]) as pending_signals,
     ):
         if is_follower:
-            run = receive_run_start(cast(Simulation, sim), callbacks, returns_results=True)
+            run = receive_run_start(cast(Simulation, sim), callbacks, result_on_all_ranks=True)
             assert run is not None
             record = None
         else:
             with broadcast_start_error(sim):
                 run, record = _start_or_resume_run(
                     sim,
-                    network or NetworkDescription(),
+                    model_description or NetworkDescription(),
                     folder,
-                    checkpoint_every=schedule.every,
+                    checkpoint_every=checkpoint_schedule.every,
                     exit_stack=exit_stack,
                 )
             if is_distributed:
                 is_stored = folder is not None and has_checkpoint(folder / CHECKPOINT)
-                broadcast_run_start(run, callbacks, returns_results=True, sends_state=is_stored)
+                broadcast_run_start(run, callbacks, result_on_all_ranks=True, sends_state=is_stored)
         decision = get_scoring_decision(sim)
         scoring = ScoringRecord(decision.scoring)
         if folder is not None:
@@ -112,9 +114,9 @@ def run_to_result(
                 run,
                 callbacks,
                 folder=folder,
-                checkpointing=schedule,
-                held=pending_signals,
-                label="" if progress_bar else None,
+                checkpointing=checkpoint_schedule,
+                pending_signals=pending_signals,
+                progress_label="" if progress_bar else None,
                 estimates_duration=progress_bar,
             )
         except Interrupted as stop:
@@ -160,7 +162,7 @@ def _print_notice(line: str) -> None:
 
 def _start_or_resume_run(
     sim: AnySimulation,
-    network: NetworkDescription,
+    model_description: NetworkDescription,
     folder: Path | None,
     checkpoint_every: int,
     exit_stack: ExitStack,
@@ -169,7 +171,7 @@ def _start_or_resume_run(
 
     Args:
         sim: The simulation to run.
-        network: Description of the user's model, for the run record.
+        model_description: Description of the user's model, for the run record.
         folder: Folder of the run; None stores nothing.
         checkpoint_every: Rounds between two checkpoints.
         exit_stack: Holds the folder's lock until the caller closes the stack.
@@ -178,14 +180,16 @@ def _start_or_resume_run(
         The run, and the record that describes its settings, data, layers and code. For a finished
         run this is the stored record, which may be None.
     """
-    record = create_record(sim, network, reads_all=folder is not None)
+    record = create_record(sim, model_description, include_costly_digests=folder is not None)
     if folder is None:
         return create_trainer(sim).begin(), record
     folder_existed = exit_stack.enter_context(_lock_run_folder(folder, sim))
     refuse_cli_run_folder(folder)
     checkpoint_folder = folder / CHECKPOINT
     stored = load_record(checkpoint_folder) if has_checkpoint(checkpoint_folder) else None
-    if stored is not None and (reason := explain_resume_refusal(stored, record, computes=False)):
+    if stored is not None and (
+        reason := explain_resume_refusal(stored, record, has_rounds_left=False)
+    ):
         raise ValueError(f"resume={folder} {reason}")
     rules = _SimulateResumeRules(
         folder=folder,
@@ -289,7 +293,11 @@ class _SimulateResumeRules(ResumeRules):
         )
         checkpoint = Checkpoint(saved, progress)
         return bound_rounds_after_checkpoint(
-            sim, checkpoint, self.folder, every=self.checkpoint_every, matches_record=matches
+            sim,
+            checkpoint,
+            self.folder,
+            checkpoint_interval=self.checkpoint_every,
+            settings_verified=matches,
         )
 
     def _check_batch_order(self, saved: Identity) -> None:

@@ -15,17 +15,19 @@ from fedlocal.utils.memory import LARGEST_BLOCK_BYTES, release_freed_memory
 ROUNDS_PER_TRIM = 500
 
 
-def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release: bool) -> None:
+def run_rounds(
+    run: ActiveRun, after_round: Callable[[Progress], None], free_old_states: bool
+) -> None:
     """Advance a run to its last round.
 
     Args:
         run: The run. After each round, `run.progress` has the new state, metrics and best round.
         after_round: Called with the progress after each round.
-        release: Whether a round may free the clients' previous states to save memory.
+        free_old_states: Whether a round may free the clients' previous states to save memory.
     """
     settings = run.trainer.settings
     while not is_finished(settings, run.progress):
-        state, row, record, executor = run.trainer.step(run.progress, release)
+        state, row, record, executor = run.trainer.step(run.progress, free_old_states)
         _append_metrics(run.trainer, run.progress.history, row, state)
         append_record(run.progress.records, record)
         best = _choose_best_round(settings.keep_best, run.progress.best, state, row)

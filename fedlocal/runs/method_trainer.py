@@ -162,17 +162,20 @@ def _warm_up_optimizer_imports() -> None:
     torch.optim.SGD([torch.zeros(1)])
 
 
-def _check_column_has_value(setting: str, column: str, history: list[Row]) -> None:
-    """Raise MethodError if the metric `column` has had no value, even after an evaluation.
+def _check_column_has_value(option_name: str, metric_name: str, history: list[Row]) -> None:
+    """Raise MethodError if the metric `metric_name` has had no value, even after an evaluation.
 
-    `setting` is the option that names the metric, such as "goal.metric". The name cannot be checked
+    `option_name` is the option that names the metric, such as "goal.metric". The name cannot be checked
     before training, because the user's hooks decide which metrics exist. The check is skipped if no
     client replied in the last round.
     """
-    if any(row.get(column) is not None for row in reversed(history)) or not history[-1]["answered"]:
+    if (
+        any(row.get(metric_name) is not None for row in reversed(history))
+        or not history[-1]["answered"]
+    ):
         return
     defined = [name for name, value in history[-1].items() if value is not None]
     raise MethodError(
-        f"{setting}={column} has no value after the first evaluation"
-        f"{did_you_mean(column, defined)}; the run has {', '.join(defined)}"
+        f"{option_name}={metric_name} has no value after the first evaluation"
+        f"{did_you_mean(metric_name, defined)}; the run has {', '.join(defined)}"
     )

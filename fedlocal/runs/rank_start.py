@@ -71,14 +71,17 @@ def broadcast_start_error(sim: object) -> Iterator[None]:
 
 
 def broadcast_run_start(
-    run: ActiveRun | None, callbacks: Sequence[Any], returns_results: bool, sends_state: bool = True
+    run: ActiveRun | None,
+    callbacks: Sequence[Any],
+    result_on_all_ranks: bool,
+    sends_state: bool = True,
 ) -> None:
     """On rank 0, send the run's state to the other ranks, and make `run` distributed in place.
 
     Args:
         run: The run at its start or at its checkpoint; None if it is finished.
         callbacks: The user's callbacks on this rank.
-        returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
+        result_on_all_ranks: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
         sends_state: Whether to send the state; otherwise each rank creates the initial state.
     """
     if run is None:
@@ -94,18 +97,18 @@ def broadcast_run_start(
         if run.trainer.settings.device.type != "cpu":
             progress = copy_progress(progress, torch.device("cpu"))
     broadcast_from_rank_zero(_StartMessage(progress, torch.get_num_threads()))
-    _distribute_run(run, callbacks, returns_results)
+    _distribute_run(run, callbacks, result_on_all_ranks)
 
 
 def receive_run_start(
-    sim: Simulation, callbacks: Sequence[Any], returns_results: bool
+    sim: Simulation, callbacks: Sequence[Any], result_on_all_ranks: bool
 ) -> ActiveRun | None:
     """On a rank other than 0, wait for rank 0 to start the run, and return this rank's run.
 
     Args:
         sim: The simulation as this rank has built it.
         callbacks: The user's callbacks on this rank.
-        returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
+        result_on_all_ranks: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
 
     Returns:
         The run at the same round as on rank 0; None if the run is already finished.
@@ -126,14 +129,14 @@ def receive_run_start(
         run = ActiveRun(SlotTrainer(build_resumed_simulation(sim, progress)), progress)
     if run.progress.history:
         torch.set_num_threads(start.threads)
-    _distribute_run(run, callbacks, returns_results)
+    _distribute_run(run, callbacks, result_on_all_ranks)
     return run
 
 
-def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool) -> None:
+def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], result_on_all_ranks: bool) -> None:
     """Replace a run's trainer by a `RankTrainer`, and distribute the client states to the ranks.
 
-    All ranks must call this together. With `returns_results`, every rank will build a `Result`, not
+    All ranks must call this together. With `result_on_all_ranks`, every rank will build a `Result`, not
     only rank 0.
     """
     assert isinstance(run.trainer, SlotTrainer)
@@ -147,7 +150,7 @@ def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], returns_results: b
     if ranks.rank == 0:
         has_client_states = not run.progress.state.clients.is_empty
         _warn_of_simulated_savings(sim, sorted(snapshot_keepers), has_client_states)
-    trainer = RankTrainer(sim, ranks, keeps_snapshots, returns_results)
+    trainer = RankTrainer(sim, ranks, keeps_snapshots, result_on_all_ranks)
     run.trainer = trainer
     shards_clients = can_shard_clients(sim) and not keeps_snapshots
 
@@ -162,7 +165,7 @@ def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], returns_results: b
 
 
 def _warn_of_simulated_savings(
-    sim: Simulation, callback_names: list[str], has_states: bool
+    sim: Simulation, callback_names: list[str], has_client_states: bool
 ) -> None:
     """Warn if an algorithm's communication savings are only simulated in a distributed run.
 
@@ -171,7 +174,7 @@ def _warn_of_simulated_savings(
     Args:
         sim: The run.
         callback_names: Names of the callbacks that may read the states of all clients.
-        has_states: Whether the clients keep state between rounds.
+        has_client_states: Whether the clients keep state between rounds.
     """
     if not isinstance(sim.runner, DistributedRunner):
         log.warning("every rank trains all clients, because they share a component's attributes")
@@ -179,7 +182,7 @@ def _warn_of_simulated_savings(
     obstacles = list_sharding_obstacles(sim)
     exchange = Exchange("states", overlaps=False) if obstacles else choose_exchange(sim)
     readers = obstacles + [f"the callback {name}" for name in callback_names]
-    if line := describe_simulated_savings(sim, exchange, readers if has_states else []):
+    if line := describe_simulated_savings(sim, exchange, readers if has_client_states else []):
         log.warning("%s", line)
 
 

@@ -94,7 +94,7 @@ class RankTrainer(SlotTrainer):
         share_warnings()
         file = StateFile(self.offload_folder or (folder and folder.parent))
         progress = _gather_client_states(
-            progress, target=0, file=file, stay_mapped=self.offload_folder is not None
+            progress, target_rank=0, offload_file=file, stay_mapped=self.offload_folder is not None
         )
         if folder is not None:
             # The checkpoint includes its own transfer, which the running count gets a round later.
@@ -157,20 +157,20 @@ def _add_transfer_bytes(progress: Progress, nbytes: int) -> Progress:
 
 
 def _gather_client_states(
-    progress: Progress, target: int | None, file: StateFile, stay_mapped: bool
+    progress: Progress, target_rank: int | None, offload_file: StateFile, stay_mapped: bool
 ) -> Progress:
-    """Return the progress with the client states of all ranks, gathered on rank `target`.
+    """Return the progress with the client states of all ranks, gathered on rank `target_rank`.
 
     Args:
         progress: This rank's progress, which may hold only its own clients' states.
-        target: The receiving rank; None for all ranks. Other ranks keep their partial states.
-        file: Temporary storage on disk for large received states.
+        target_rank: The receiving rank; None for all ranks. Other ranks keep their partial states.
+        offload_file: Temporary storage on disk for large received states.
         stay_mapped: Whether to mark those states as offloaded, so that they stay memory-mapped.
     """
 
     def collect(table: ClientTable) -> ClientTable:
         if not isinstance(table, PartialTable):
             return table
-        return collect_states(table, target, file, stay_mapped)
+        return collect_states(table, target_rank, offload_file, stay_mapped)
 
     return map_client_tables(progress, collect)

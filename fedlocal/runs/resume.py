@@ -146,13 +146,13 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
     return run
 
 
-def _check_same_run(trainer: Trainer, saved: Checkpoint, rules: ResumeRules) -> str:
+def _check_same_run(trainer: Trainer, checkpoint: Checkpoint, rules: ResumeRules) -> str:
     """Raise an error unless a checkpoint has the same settings and data as the trainer's run.
 
     Returns:
         The notice to print if another version of fedlocal wrote the checkpoint, or "".
     """
-    stored = saved.identity
+    stored = checkpoint.identity
     current = trainer.identify(stored)
     if (
         rules.allows_changed_inputs
@@ -168,13 +168,13 @@ def _check_same_run(trainer: Trainer, saved: Checkpoint, rules: ResumeRules) -> 
         has_partition = rules.check_split(stored)
         _warn_of_unverified_split(rules.folder, has_partition)
         current = current._replace(data=stored.data)
-    _warn_of_changed_transforms(rules.folder, seeding_bugs, len(saved.progress.history))
+    _warn_of_changed_transforms(rules.folder, seeding_bugs, len(checkpoint.progress.history))
 
     if difference := stored.difference(current):
         raise rules.build_difference_error(difference, stored)
     is_upgrade = stored.version != current.version
     has_same_settings = not is_upgrade or stored.run == current.run
-    rules.check_resumable(saved, has_same_settings)
+    rules.check_resumable(checkpoint, has_same_settings)
     if is_upgrade and not seeding_bugs:
         return rules.describe_upgrade(stored, has_same_settings)
     return ""
@@ -208,7 +208,7 @@ def _warn_of_changed_transforms(
 
 
 def _resume_privacy_accounting(
-    run: ActiveRun, previous_version: str, saved: Identity | None, rules: ResumeRules
+    run: ActiveRun, previous_version: str, checkpoint_identity: Identity | None, rules: ResumeRules
 ) -> None:
     """Restore the privacy accounting of a resumed run in place; do nothing without privacy.
 
@@ -218,7 +218,7 @@ def _resume_privacy_accounting(
     Args:
         run: The resumed run.
         previous_version: The fedlocal version of the interrupted attempt.
-        saved: The checkpoint's digests of settings and data; None without a checkpoint.
+        checkpoint_identity: The checkpoint's digests of settings and data; None without a checkpoint.
         rules: Gives the folder, the bound on the interrupted rounds, and the errors to raise.
     """
     # Only strategies can have a privacy guarantee.
@@ -229,7 +229,7 @@ def _resume_privacy_accounting(
         if reason := find_resume_obstacle(sim, previous_version, identify_code(), can_restart(sim)):
             raise rules.build_error(reason)
         try:
-            last_lost_round = rules.bound_lost_rounds(sim, run.progress, saved)
+            last_lost_round = rules.bound_lost_rounds(sim, run.progress, checkpoint_identity)
             run.progress = restart_private_run(
                 sim, run.progress, last_lost_round, rules.folder / CHECKPOINT
             )

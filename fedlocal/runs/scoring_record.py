@@ -56,15 +56,17 @@ def read_scoring(folder: Path) -> ScoringRecord | None:
         return ScoringRecord(scoring, int(content["first_round"]))
 
 
-def record_scoring(folder: Path, decision: Decision, completed_rounds: int) -> ScoringRecord:
+def record_scoring(
+    folder: Path, output_interpretation: Decision, completed_rounds: int
+) -> ScoringRecord:
     """Write to a run folder how its metrics interpret the model's outputs, and return the record.
 
-    `decision` holds the current interpretation, such as the task type. If a run resumes after
+    `output_interpretation` holds the current interpretation, such as the task type. If a run resumes after
     `completed_rounds` with a different one, this warns and records the first affected round.
     """
     stored = read_scoring(folder) if completed_rounds else None
     first_round = min(stored.first_round, completed_rounds + 1) if stored else 1
-    if completed_rounds and (change := _describe_change(stored, decision)):
+    if completed_rounds and (change := _describe_change(stored, output_interpretation)):
         first_round = completed_rounds + 1
         log.warning(
             "%s: the scores change from round %d on, because %s. Earlier rounds keep their scores,"
@@ -73,7 +75,7 @@ def record_scoring(folder: Path, decision: Decision, completed_rounds: int) -> S
             first_round,
             change,
         )
-    record = ScoringRecord(decision.scoring, first_round)
+    record = ScoringRecord(output_interpretation.scoring, first_round)
     write_atomically(folder / SCORING, record.to_json())
     return record
 
@@ -84,12 +86,12 @@ def attach_scoring(result: Result, record: ScoringRecord) -> None:
         vars(final_or_best)["scoring_record"] = record.to_dict()
 
 
-def warn_of_outdated_scoring(folder: Path, decision: Decision) -> None:
+def warn_of_outdated_scoring(folder: Path, output_interpretation: Decision) -> None:
     """Warn if a finished run's stored metrics interpreted the model's outputs differently.
 
-    `decision` holds the current interpretation, such as the task type and logits or probabilities.
+    `output_interpretation` holds the current interpretation, such as the task type and logits or probabilities.
     """
-    if change := _describe_change(read_scoring(folder), decision):
+    if change := _describe_change(read_scoring(folder), output_interpretation):
         log.warning(
             "%s is finished and keeps its scores, although %s; run again in a new folder",
             folder,
@@ -97,16 +99,16 @@ def warn_of_outdated_scoring(folder: Path, decision: Decision) -> None:
         )
 
 
-def _describe_change(stored: ScoringRecord | None, decision: Decision) -> str:
+def _describe_change(stored_record: ScoringRecord | None, output_interpretation: Decision) -> str:
     """Describe how the metrics' interpretation of model outputs has changed; "" if it has not.
 
-    `decision` holds the current interpretation, and `stored` the one in the run folder, which is
+    `output_interpretation` holds the current interpretation, and `stored_record` the one in the run folder, which is
     None for runs of versions before 0.8.
     """
-    current = f"the scoring is now {describe_scoring(decision.scoring)}"
-    if stored is None:
+    current = f"the scoring is now {describe_scoring(output_interpretation.scoring)}"
+    if stored_record is None:
         cause = "versions before 0.8 read its outputs or targets differently"
-        return f"{current}, and {cause}" if decision.corrects_0_7 else ""
-    if stored.scoring == decision.scoring:
+        return f"{current}, and {cause}" if output_interpretation.corrects_0_7 else ""
+    if stored_record.scoring == output_interpretation.scoring:
         return ""
-    return f"{current}, and was {describe_scoring(stored.scoring)}"
+    return f"{current}, and was {describe_scoring(stored_record.scoring)}"

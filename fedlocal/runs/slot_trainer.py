@@ -123,9 +123,9 @@ class SlotTrainer(Trainer):
         return sim
 
 
-def ensure_trainer(source: Simulation | Trainer) -> Trainer:
+def ensure_trainer(sim_or_trainer: Simulation | Trainer) -> Trainer:
     """Wrap a `Simulation` in a trainer, for backward compatibility; return a trainer unchanged."""
-    return source if isinstance(source, Trainer) else SlotTrainer(source)
+    return sim_or_trainer if isinstance(sim_or_trainer, Trainer) else SlotTrainer(sim_or_trainer)
 
 
 def run_to_completion(

@@ -175,18 +175,18 @@ def _compute_across_ranks(
     return ranks.gather_rows(compute_rows(ranks.select_rows(shares)), shares)
 
 
-def _select_work_rows(plan: CohortWork, rows: IntArray) -> CohortWork:
-    """Return a round's training inputs, such as mini-batches, for only the clients at `rows`."""
+def _select_work_rows(cohort_work: CohortWork, client_positions: IntArray) -> CohortWork:
+    """Return a round's training inputs, such as mini-batches, for only the clients at `client_positions`."""
 
     def select_rows(field: Any) -> Any:
         if isinstance(field, list):
-            return [field[row] for row in rows] if field else field
-        return field[rows] if len(field) else field
+            return [field[row] for row in client_positions] if field else field
+        return field[client_positions] if len(field) else field
 
     round_fields = {"personal_steps", "is_last"}
     client_fields = {
         name: select_rows(field)
-        for name, field in plan._asdict().items()
+        for name, field in cohort_work._asdict().items()
         if name not in round_fields
     }
-    return plan._replace(**client_fields)
+    return cohort_work._replace(**client_fields)

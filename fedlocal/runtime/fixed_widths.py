@@ -20,8 +20,8 @@ MAX_PADDING_RATIO = 1.125
 _Scan = Callable[[Tree, Tree, Tree], Tree]
 
 
-def split_into_fixed_widths(count: int, max_width: int) -> Iterator[tuple[slice, int]]:
-    """Split `count` clients into batches of at most three sizes, to limit the CUDA graphs needed.
+def split_into_fixed_widths(num_clients: int, max_width: int) -> Iterator[tuple[slice, int]]:
+    """Split `num_clients` clients into batches of at most three sizes, to limit the CUDA graphs needed.
 
     A batch's width, its number of clients including padding, is `max_width`, the square root of
     that rounded up, or 1.
@@ -35,21 +35,21 @@ def split_into_fixed_widths(count: int, max_width: int) -> Iterator[tuple[slice,
     """
     first = 0
     for width in (max_width, ceil(sqrt(max_width)), 1):
-        while first < count and first + width <= MAX_PADDING_RATIO * count:
-            yield slice(first, min(first + width, count)), width
+        while first < num_clients and first + width <= MAX_PADDING_RATIO * num_clients:
+            yield slice(first, min(first + width, num_clients)), width
             first += width
 
 
-def build_fixed_width_scan(inner: _Scan, max_width: int) -> _Scan:
+def build_fixed_width_scan(step_loop: _Scan, max_group_size: int) -> _Scan:
     """Wrap a loop over local steps so that it runs on client batches of at most three sizes.
 
     Each size needs its own CUDA graph. Clients drop out as they finish their steps, and must be
     sorted by decreasing number of steps.
 
     Args:
-        inner: The loop, (state, per-step inputs, constant inputs) -> state. It receives contiguous
+        step_loop: The loop, (state, per-step inputs, constant inputs) -> state. It receives contiguous
             tensors, and only clients that take all of the steps.
-        max_width: The largest number of clients in a batch. The other sizes are its square root and
+        max_group_size: The largest number of clients in a batch. The other sizes are its square root and
             1.
     """
 
@@ -68,8 +68,8 @@ def build_fixed_width_scan(inner: _Scan, max_width: int) -> _Scan:
             inputs = state, take(per_step, slice(first, last)), shared
             state = _concatenate_parts(
                 [
-                    _scan_padded_batch(inner, *inputs, *one)
-                    for one in split_into_fixed_widths(remaining, max_width)
+                    _scan_padded_batch(step_loop, *inputs, *one)
+                    for one in split_into_fixed_widths(remaining, max_group_size)
                 ]
             )
             first = last
@@ -80,25 +80,36 @@ def build_fixed_width_scan(inner: _Scan, max_width: int) -> _Scan:
 
 
 def _scan_padded_batch(
-    inner: _Scan, state: Tree, per_step: Tree, shared: Tree, rows: slice, width: int
+    step_loop: _Scan,
+    state: Tree,
+    per_step: Tree,
+    constant_inputs: Tree,
+    client_slice: slice,
+    padded_size: int,
 ) -> Tree:
-    """Run the local steps of the clients at `rows`, and return their new state.
+    """Run the local steps of the clients at `client_slice`, and return their new state.
 
     Args:
-        inner: The loop over the steps, (state, per_step, shared) -> state.
+        step_loop: The loop over the steps, (state, per_step, shared) -> state.
         state: Training state of all G clients, every tensor [G, ...].
         per_step: Mini-batches and learning rates, every tensor [steps, G, ...].
-        shared: Inputs that are the same in every step, every tensor [G, ...].
-        rows: The clients to train.
-        width: Number of clients that `inner` receives; the last client is repeated as padding.
+        constant_inputs: Inputs that are the same in every step, every tensor [G, ...].
+        client_slice: The clients to train.
+        padded_size: Number of clients that `step_loop` receives; the last client is repeated as padding.
     """
-    picked = rows
-    count = rows.stop - rows.start
-    if count < width:
-        positions = torch.arange(rows.start, rows.start + width, device=per_step[1].device)
-        picked = positions.clamp(max=rows.stop - 1)
-    inputs = take(state, picked), take(per_step, (slice(None), picked)), take(shared, picked)  # type: ignore[arg-type]
-    return take(inner(*_make_contiguous(inputs)), slice(count))
+    picked = client_slice
+    count = client_slice.stop - client_slice.start
+    if count < padded_size:
+        positions = torch.arange(
+            client_slice.start, client_slice.start + padded_size, device=per_step[1].device
+        )
+        picked = positions.clamp(max=client_slice.stop - 1)
+    inputs = (
+        take(state, picked),
+        take(per_step, (slice(None), picked)),
+        take(constant_inputs, picked),
+    )  # type: ignore[arg-type]
+    return take(step_loop(*_make_contiguous(inputs)), slice(count))
 
 
 def _make_contiguous(tree: Tree) -> Tree:

@@ -36,22 +36,24 @@ GPU_SHARE = 1 / 3
 
 
 def choose_group_size(
-    executor: Executor, clients: int, step_bytes: Callable[[], int], like: Tensor
+    execution_mode: Executor, num_clients: int, measure_step_bytes: Callable[[], int], like: Tensor
 ) -> int:
     """Return how many clients train at once under vmap.
 
     Args:
-        executor: "vectorised" takes all, "sequential" one after another, "chunked" and "auto" as
+        execution_mode: "vectorised" takes all, "sequential" one after another, "chunked" and "auto" as
             many as fit into memory.
-        clients: Number of clients in a cohort.
-        step_bytes: Function that measures the bytes of one client's step.
+        num_clients: Number of clients in a cohort.
+        measure_step_bytes: Function that measures the bytes of one client's step.
         like: A tensor on the device whose memory budget applies.
     """
-    if executor == "vectorised" or clients == 1:
-        return clients
-    if executor == "sequential":
+    if execution_mode == "vectorised" or num_clients == 1:
+        return num_clients
+    if execution_mode == "sequential":
         return 1
-    return max(1, min(clients, get_step_memory_budget(like.device) // max(step_bytes(), 1)))
+    return max(
+        1, min(num_clients, get_step_memory_budget(like.device) // max(measure_step_bytes(), 1))
+    )
 
 
 def choose_threaded_group_size(num_clients: int, flops_per_op: float) -> int | None:
@@ -79,19 +81,23 @@ def get_step_memory_budget(device: torch.device) -> int:
     return CPU_BYTES if device.type == "cpu" else int(GPU_SHARE * get_gpu_memory_budget(device))
 
 
-def split_into_groups(rows: IntArray, max_size: int) -> list[IntArray]:
+def split_into_groups(client_positions: IntArray, max_size: int) -> list[IntArray]:
     """Split client positions into the fewest groups of at most `max_size` clients.
 
     The sizes are nearly equal, since each distinct size is traced separately.
     """
-    return [rows] if len(rows) <= max_size else np.array_split(rows, -(-len(rows) // max_size))
+    return (
+        [client_positions]
+        if len(client_positions) <= max_size
+        else np.array_split(client_positions, -(-len(client_positions) // max_size))
+    )
 
 
-def describe_groups(size: int, batchable_counts: Sequence[int]) -> str:
+def describe_groups(max_group_size: int, batchable_counts: Sequence[int]) -> str:
     """Describe how a round's clients are split into groups that train at once.
 
     Args:
-        size: Maximum number of clients in a group.
+        max_group_size: Maximum number of clients in a group.
         batchable_counts: Size of each set of clients whose mini-batch shapes let them share a
             group.
 
@@ -100,10 +106,10 @@ def describe_groups(size: int, batchable_counts: Sequence[int]) -> str:
     >>> describe_groups(64, [2, 1])
     'chunked: 2 groups of up to 2 clients, whose batches differ in size'
     """
-    counts = [ceil(clients / size) for clients in batchable_counts]
+    counts = [ceil(clients / max_group_size) for clients in batchable_counts]
     largest = max(ceil(n / count) for n, count in zip(batchable_counts, counts, strict=True))
     several = len(batchable_counts) > 1
-    suffix = ", whose batches differ in size" if several and size > 1 else ""
+    suffix = ", whose batches differ in size" if several and max_group_size > 1 else ""
     if largest == 1 and sum(counts) > 1:
         return f"sequential: {sum(batchable_counts)} clients{suffix}"
     if sum(counts) == 1:

@@ -25,9 +25,9 @@ def set_thread_count(sim: AnySimulation) -> None:
     torch.set_num_threads(1 if _has_small_steps(sim) else default)
 
 
-def share_cores(processes: int) -> None:
+def share_cores(num_processes: int) -> None:
     """Divide this process's thread count by the number of concurrent processes."""
-    torch.set_num_threads(max(1, _get_default_thread_count() // processes))
+    torch.set_num_threads(max(1, _get_default_thread_count() // num_processes))
     _get_default_thread_count.cache_clear()
 
 

@@ -74,15 +74,15 @@ def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
     )
 
 
-def warn_of_unused_methods(slot: str, component: Component) -> None:
+def warn_of_unused_methods(strategy_field: str, component: Component) -> None:
     """Warn if a user-defined component overrides no base class method, or seems to misspell one.
 
-    Components nested in `component` are checked too. `slot` is the strategy field that holds it,
+    Components nested in `component` are checked too. `strategy_field` is the strategy field that holds it,
     such as "mixing", and is named in the warning.
     """
     for part in find_custom_components(component):
         if problem := _describe_unused_methods(type(part)):
-            warn(f"{slot}={type(part).__name__} {problem}", stacklevel=5)
+            warn(f"{strategy_field}={type(part).__name__} {problem}", stacklevel=5)
 
 
 def _describe_unused_methods(cls: type) -> str:
@@ -113,37 +113,37 @@ def _describe_unused_methods(cls: type) -> str:
     return _describe_misnamed_hook(unused, members, hooks)
 
 
-def find_misnamed_hook(cls: type, hooks: list[str]) -> str:
+def find_misnamed_hook(cls: type, hook_names: list[str]) -> str:
     """Return a "did you mean" text if a user's class seems to misname an override; else "".
 
-    `hooks` are the names that the class can override. Both misspellings and the names that other
+    `hook_names` are the names that the class can override. Both misspellings and the names that other
     frameworks use, such as `fit` for `train`, are detected.
     """
     members = _collect_members(cls)
     called = {name for value in members.values() for name in _iter_referenced_names(value)}
-    unused = [name for name in members if name[0] != "_" and name not in {*hooks, *called}]
+    unused = [name for name in members if name[0] != "_" and name not in {*hook_names, *called}]
     aliases = (name for name in unused if _ALIASES.get(name, name) not in members)
     if name := next(aliases, None):
         return f"has the method {name}, which is not a hook; did you mean {_ALIASES[name]}?"
-    return _describe_misnamed_hook(unused, members, hooks, 0.75)
+    return _describe_misnamed_hook(unused, members, hook_names, 0.75)
 
 
 def _describe_misnamed_hook(
-    unused: list[str],
+    unused_names: list[str],
     members: dict[str, Any],
-    hooks: list[str],
+    hook_names: list[str],
     min_similarity: float = _MISSPELLING_SIMILARITY,
 ) -> str:
     """Return a warning about the first unused name that resembles a missing hook, or "".
 
     Args:
-        unused: Names of members that are not hooks, and that no other member refers to.
+        unused_names: Names of members that are not hooks, and that no other member refers to.
         members: The members that the user's class defines, by name.
-        hooks: Names of the hooks that the class can override.
+        hook_names: Names of the hooks that the class can override.
         min_similarity: Similarity in [0, 1] from which a name counts as a misspelling.
     """
-    for name in unused:
-        nearest = _rank_hooks(name, hooks)[0]
+    for name in unused_names:
+        nearest = _rank_hooks(name, hook_names)[0]
         if nearest not in members and _score_name_similarity(name, nearest) >= min_similarity:
             return f"has the method {name}, which is not a hook; did you mean {nearest}?"
     return ""
@@ -168,9 +168,9 @@ def _iter_referenced_names(member: Any) -> Iterator[str]:
             yield from _iter_referenced_names(constant)
 
 
-def _rank_hooks(name: str, hooks: list[str]) -> list[str]:
-    """Sort the overridable method names `hooks` by their similarity to `name`, best match first."""
-    return sorted(hooks, key=lambda hook: -_score_name_similarity(name, hook))
+def _rank_hooks(name: str, hook_names: list[str]) -> list[str]:
+    """Sort the overridable method names `hook_names` by their similarity to `name`, best match first."""
+    return sorted(hook_names, key=lambda hook: -_score_name_similarity(name, hook))
 
 
 def _score_name_similarity(name: str, hook: str) -> float:

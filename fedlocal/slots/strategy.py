@@ -248,14 +248,14 @@ def _describe_occupied_slot(slot: str, new: Component, current: Component) -> st
     )
 
 
-def check_compressor_formats(strategy: Strategy, x: Tensor) -> None:
+def check_compressor_formats(strategy: Strategy, flat_params: Tensor) -> None:
     """Check that the uplink and downlink compressors produce the message format they declare.
 
     Each compressor encodes a vector of zeros, and the result is compared with its `layout`.
 
     Args:
         strategy: Strategy, bound to the model's layers.
-        x: The model's flat parameter vector, [P].
+        flat_params: The model's flat parameter vector, [P].
 
     Raises:
         ValueError: An encoded tensor has another length or floating-point type than declared, or a
@@ -267,15 +267,17 @@ def check_compressor_formats(strategy: Strategy, x: Tensor) -> None:
     check_shifted_compression(strategy.uplink, strategy.downlink, strategy.mixing)
     for slot in ("uplink", "downlink"):
         compressor: Compressor = getattr(strategy, slot)
-        noise = x.new_zeros(compressor.noise_size(len(x)))
-        message, _ = compressor.encode(torch.zeros_like(x), compressor.init(x), noise)
+        noise = flat_params.new_zeros(compressor.noise_size(len(flat_params)))
+        message, _ = compressor.encode(
+            torch.zeros_like(flat_params), compressor.init(flat_params), noise
+        )
         for tensor, field in _pair_tensors_with_fields(
-            f"{slot}={compressor}", message, compressor.layout(len(x))
+            f"{slot}={compressor}", message, compressor.layout(len(flat_params))
         ):
-            _check_message_tensor(f"{slot}={compressor}", tensor, field, x.dtype)
+            _check_message_tensor(f"{slot}={compressor}", tensor, field, flat_params.dtype)
 
 
-def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
+def check_uplink_density(strategy: Strategy, flat_params: Tensor) -> None:
     """Raise ValueError if uploads are too sparse for coordinate-wise robust aggregation.
 
     If the uplink compressor zeroes more than half of the values, an aggregation rule such as the
@@ -285,17 +287,17 @@ def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
 
     Args:
         strategy: Strategy, bound to the model's layers.
-        x: The model's flat parameter vector, [P].
+        flat_params: The model's flat parameter vector, [P].
     """
     uplink = strategy.uplink
     mixing = strategy.mixing
-    size = len(x)
+    size = len(flat_params)
     if not view_as_base(mixing).coordinatewise or uplink.lossless:
         return
     rng = create_generator(0, Purpose.MIXING)
-    v = torch.from_numpy(rng.standard_normal(size)).to(x)
-    noise = torch.from_numpy(rng.random(uplink.noise_size(size))).to(x)
-    message, _ = uplink.encode(v, uplink.init(x), noise)
+    v = torch.from_numpy(rng.standard_normal(size)).to(flat_params)
+    noise = torch.from_numpy(rng.random(uplink.noise_size(size))).to(flat_params)
+    message, _ = uplink.encode(v, uplink.init(flat_params), noise)
     density = int(uplink.decode(message, noise, size).count_nonzero()) / size
     if density < 0.5:
         raise ValueError(
@@ -305,35 +307,37 @@ def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
         )
 
 
-def _check_message_tensor(name: str, tensor: Tensor, field: Field, dtype: torch.dtype) -> None:
+def _check_message_tensor(
+    compressor_name: str, tensor: Tensor, declared_format: Field, dtype: torch.dtype
+) -> None:
     """Raise ValueError if an encoded tensor has another length or float dtype than declared.
 
     Args:
-        name: Description of the compressor, for the error message.
+        compressor_name: Description of the compressor, for the error message.
         tensor: One tensor of a message that the compressor has encoded.
-        field: The wire format that the compressor declares for this tensor.
+        declared_format: The wire format that the compressor declares for this tensor.
         dtype: The model's dtype, in which floating-point values must be sent.
     """
-    if tensor.numel() != field.length:
+    if tensor.numel() != declared_format.length:
         raise ValueError(
-            f"{name} encodes {tensor.numel()} values where its layout declares {field.length};"
+            f"{compressor_name} encodes {tensor.numel()} values where its layout declares {declared_format.length};"
             " declare as many as are sent"
         )
-    if field.bits == 0 and tensor.is_floating_point() and tensor.dtype != dtype:
+    if declared_format.bits == 0 and tensor.is_floating_point() and tensor.dtype != dtype:
         raise ValueError(
-            f"{name} encodes {tensor.dtype} where its layout declares floating point of the run's"
+            f"{compressor_name} encodes {tensor.dtype} where its layout declares floating point of the run's"
             f" {dtype}, which would be counted and sent; encode {dtype}, or the bits as unsigned"
-            f" integers with Field({field.length}, bits={8 * tensor.dtype.itemsize})"
+            f" integers with Field({declared_format.length}, bits={8 * tensor.dtype.itemsize})"
         )
 
 
 def _pair_tensors_with_fields(
-    name: str, message: Tree, layout: Tree
+    compressor_name: str, message: Tree, layout: Tree
 ) -> Iterator[tuple[Tensor, Field]]:
     """Yield each tensor of a compressor's message together with its declared wire format.
 
     Args:
-        name: Description of the compressor, for the error message.
+        compressor_name: Description of the compressor, for the error message.
         message: The encoded message, a tensor or nested tuples of tensors.
         layout: The same nesting, with a `Field` (length and bit width) in place of each tensor.
 
@@ -346,7 +350,7 @@ def _pair_tensors_with_fields(
     is_nested = isinstance(message, tuple) and not isinstance(layout, Field)
     if not is_nested or len(message) != len(layout):
         raise ValueError(
-            f"{name} encodes a message whose structure differs from its layout; make the two match"
+            f"{compressor_name} encodes a message whose structure differs from its layout; make the two match"
         )
     for part, part_layout in zip(message, layout, strict=True):
-        yield from _pair_tensors_with_fields(name, part, part_layout)
+        yield from _pair_tensors_with_fields(compressor_name, part, part_layout)

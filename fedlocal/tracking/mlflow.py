@@ -139,30 +139,30 @@ class MlflowTracker:
                 self._client.log_artifact(self._id, str(self._folder / name))
 
 
-def _get_or_create_experiment(client: Any, name: str) -> str:
+def _get_or_create_experiment(mlflow_client: Any, name: str) -> str:
     """Return the id of the experiment, which is created if there is none."""
     from mlflow.exceptions import MlflowException
 
-    experiment = client.get_experiment_by_name(name)
+    experiment = mlflow_client.get_experiment_by_name(name)
     if experiment is not None:
         return experiment.experiment_id
     try:
-        return client.create_experiment(name)
+        return mlflow_client.create_experiment(name)
     except MlflowException:
         # Another job of the sweep may have created it meanwhile.
-        experiment = client.get_experiment_by_name(name)
+        experiment = mlflow_client.get_experiment_by_name(name)
         if experiment is None:
             raise
         return experiment.experiment_id
 
 
-def _batch_values(values: dict[str, Any], max_length: int) -> Iterator[list[tuple[str, str]]]:
+def _batch_values(values: dict[str, Any], max_value_length: int) -> Iterator[list[tuple[str, str]]]:
     """Split parameters or tags into lists of (key, text) pairs, each small enough for one request.
 
     A list has at most `MAX_BATCH_SIZE` pairs, which is MLflow's limit. Each value is converted to a
-    string and truncated to `max_length` characters.
+    string and truncated to `max_value_length` characters.
     """
-    texts = [(key, str(value)[:max_length]) for key, value in values.items()]
+    texts = [(key, str(value)[:max_value_length]) for key, value in values.items()]
     for start in range(0, len(texts), MAX_BATCH_SIZE):
         yield texts[start : start + MAX_BATCH_SIZE]
 

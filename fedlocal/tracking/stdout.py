@@ -33,11 +33,11 @@ class StdoutTracker(Service):
             print(f"{ROUND}{row['round']}/{self.rounds}  {line}", flush=True)
 
 
-def _format_local_loss(row: dict[str, Any]) -> str:
+def _format_local_loss(metrics: dict[str, Any]) -> str:
     """Format the clients' mean loss during their local steps, for a round's progress line.
 
-    `row` holds the round's metrics. The result is "" if it has no `local_loss`, or if it has a
+    `metrics` holds the round's metrics. The result is "" if it has no `local_loss`, or if it has a
     `train_loss` from an evaluation, which the line shows instead.
     """
-    measured = row["train_loss"] is not None or row["local_loss"] is None
-    return "" if measured else f"local loss {row['local_loss']:.4g}  "
+    measured = metrics["train_loss"] is not None or metrics["local_loss"] is None
+    return "" if measured else f"local loss {metrics['local_loss']:.4g}  "

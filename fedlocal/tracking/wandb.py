@@ -179,18 +179,18 @@ def _choose_run_id(folder: Path, sweep: str | None, completed_rounds: int) -> st
     return f"{agent_id}-{sha256(bytes(folder.absolute())).hexdigest()[:8]}"
 
 
-def _find_sent_rounds(run: Any, folder: Path, has_steps: bool) -> set[int]:
+def _find_sent_rounds(run: Any, folder: Path, has_step_counter: bool) -> set[int]:
     """Return the round numbers already logged to W&B, which a resumed run must not log again.
 
     Args:
         run: The reopened W&B run, whose summary tells which rounds the W&B server has.
         folder: The run's output folder. Rounds in its offline W&B logs count as logged too.
-        has_steps: Whether `run.step` is usable; False in W&B's "disabled" and "shared" modes.
+        has_step_counter: Whether `run.step` is usable; False in W&B's "disabled" and "shared" modes.
     """
     last = run.summary.get(LOGGED_ROUND)
     if last is None:
         # Up to version 0.7, the step was the round, unless the user's calls had advanced it.
-        last = min(run.step - 1, run.summary.get("round", 0)) if has_steps else 0
+        last = min(run.step - 1, run.summary.get("round", 0)) if has_step_counter else 0
     return read_offline_rounds(folder, run.id).union(range(1, int(last) + 1))
 
 

@@ -85,18 +85,18 @@ def check_types(**arguments: tuple[Any, type]) -> None:
             raise ValueError(f"{key} must be {article} {kind.__name__}, got {value!r}{advice}")
 
 
-def _guess_intended_class(value: Any, kind: type) -> type:
+def _guess_intended_class(value: Any, expected_class: type) -> type:
     """Guess which class a user meant to instantiate, for the hint in a wrong-type error.
 
-    `value` is what the user passed instead of an instance of `kind`, such as a class or a string.
-    The result is the subclass of `kind` with the same name, ignoring case and the underscores in
-    `value`, or `kind` itself if there is none.
+    `value` is what the user passed instead of an instance of `expected_class`, such as a class or a string.
+    The result is the subclass of `expected_class` with the same name, ignoring case and the underscores in
+    `value`, or `expected_class` itself if there is none.
     """
     name = getattr(value, "__name__", str(value)).replace("_", "").lower()
-    classes = [kind]
+    classes = [expected_class]
     for each in classes:
         classes += each.__subclasses__()
-    return next((each for each in classes if each.__name__.lower() == name), kind)
+    return next((each for each in classes if each.__name__.lower() == name), expected_class)
 
 
 def did_you_mean(name: str, names: Iterable[str]) -> str:

@@ -9,26 +9,28 @@ from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_layout import CHECKSUMS, CLIENT_MODELS, EVENTS, WARNINGS
 
 
-def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
+def write_checksums(folder: Path, pending_files: Mapping[str, bytes]) -> None:
     """Write a SHA256SUMS file for the files in a run's folder, except hidden files and logs.
 
     Args:
         folder: The run's folder. Of its subfolders, only those with LoRA adapters or with the
             clients' models are covered.
-        planned: Contents of files that the caller will write afterwards, by file name. Their
+        pending_files: Contents of files that the caller will write afterwards, by file name. Their
             checksums are computed from these bytes.
     """
     paths = [*folder.glob("[!.]*"), *folder.glob("adapter*/adapter_*")]
     paths += folder.glob(f"{CLIENT_MODELS}*/*")
     names = {path.relative_to(folder).as_posix() for path in paths if path.is_file()}
-    names -= {*planned, CHECKSUMS, EVENTS, WARNINGS}
+    names -= {*pending_files, CHECKSUMS, EVENTS, WARNINGS}
     digests = {name: _hash_file(folder / name) for name in names}
-    digests |= {name: hashlib.sha256(content).hexdigest() for name, content in planned.items()}
+    digests |= {
+        name: hashlib.sha256(content).hexdigest() for name, content in pending_files.items()
+    }
     lines = [f"{digest}  {name}\n" for name, digest in sorted(digests.items())]
     write_atomically(folder / CHECKSUMS, "".join(lines))
 
 
-def renew_checksums(folder: Path, names: Collection[str]) -> None:
+def renew_checksums(folder: Path, file_names: Collection[str]) -> None:
     """Recompute the entries of the named files in a folder's SHA256SUMS, after rewriting them.
 
     Other entries stay unchanged, and none are added. Without a SHA256SUMS file, nothing happens.
@@ -39,7 +41,7 @@ def renew_checksums(folder: Path, names: Collection[str]) -> None:
     lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
     renewed = [
         f"{_hash_file(folder / name)}  {name}\n"
-        if (name := line[66:].rstrip("\n")) in names
+        if (name := line[66:].rstrip("\n")) in file_names
         else line
         for line in lines
     ]

@@ -96,10 +96,10 @@ def export_torchrun_variables() -> None:
     os.environ.setdefault(MASTER_PORT_VARIABLE, str(PORTS[crc32(tasks.name.encode()) % len(PORTS)]))
 
 
-def find_first_host(nodes: str) -> str:
+def find_first_host(slurm_node_list: str) -> str:
     """Return the first host of a list in Slurm's notation.
 
     >>> [*map(find_first_host, ["gpu[07-09,12],cpu3", "a,b", "r[1-2]n[3,5]"])]
     ['gpu07', 'a', 'r1n3']
     """
-    return re.sub(r"\[(\w+)[^\]]*\]", r"\1", nodes).partition(",")[0]
+    return re.sub(r"\[(\w+)[^\]]*\]", r"\1", slurm_node_list).partition(",")[0]

@@ -67,7 +67,9 @@ def compute_likelihood_sums(
     return LikelihoodSums(likelihood, x.T @ compute_residuals(logits, y), (x.T * weights) @ x)
 
 
-def fit_by_newton(compute_sums: Callable[[FloatArray], LikelihoodSums], size: int) -> LogisticFit:
+def fit_by_newton(
+    compute_sums: Callable[[FloatArray], LikelihoodSums], num_coefficients: int
+) -> LogisticFit:
     """Fit a logistic regression by Newton's method; return the coefficients and their covariance.
 
     The features must be linearly independent, and scaled to a magnitude of about 1.
@@ -75,14 +77,14 @@ def fit_by_newton(compute_sums: Callable[[FloatArray], LikelihoodSums], size: in
     Args:
         compute_sums: Function that maps coefficients to the log-likelihood, its gradient and the
             Fisher information, each summed over all examples.
-        size: Number d of coefficients.
+        num_coefficients: Number d of coefficients.
 
     >>> x, y = np.ones((4, 1)), np.array([0, 1, 1, 1])
     >>> fit = fit_by_newton(lambda at: compute_likelihood_sums(x, y, at), 1)
     >>> float(np.exp(fit.coefficients[0]).round(9))
     3.0
     """
-    coefficients = step = np.zeros(size)
+    coefficients = step = np.zeros(num_coefficients)
     current = compute_sums(coefficients)
     for _ in range(MAX_NEWTON_STEPS):
         step = np.linalg.lstsq(current.information, current.gradient, rcond=1e-15)[0]

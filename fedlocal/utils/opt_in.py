@@ -5,7 +5,7 @@ from typing import TypeVar
 Hook = TypeVar("Hook")
 
 
-def find_opted_in_class(value: object, method: str, mixin: type[Hook]) -> type[Hook] | None:
+def find_opted_in_class(instance: object, method_name: str, mixin: type[Hook]) -> type[Hook] | None:
     """Return the class that implements an object's method, if that class directly inherits a mixin.
 
     A class lists a mixin such as `ReadsSums` among its bases to promise something about its own
@@ -13,13 +13,13 @@ def find_opted_in_class(value: object, method: str, mixin: type[Hook]) -> type[H
     must list the mixin again.
 
     Args:
-        value: The object to inspect.
-        method: Name of the method.
+        instance: The object to inspect.
+        method_name: Name of the method.
         mixin: The mixin class.
 
     Returns:
         The first class in the object's method resolution order that defines the method, or None if
         `mixin` is not one of that class's direct bases.
     """
-    owner = next((kind for kind in type(value).__mro__ if method in vars(kind)), object)
+    owner = next((kind for kind in type(instance).__mro__ if method_name in vars(kind)), object)
     return owner if mixin in owner.__bases__ else None  # type: ignore[return-value]

@@ -164,8 +164,8 @@ def check_unpacked_size(
     path: Path,
     unpacked_bytes: int,
     advice: str,
-    min_limit: int = SMALL_ARRAY_BYTES,
-    times: int = MAX_EXPANSION_RATIO,
+    always_allowed_bytes: int = SMALL_ARRAY_BYTES,
+    max_ratio: int = MAX_EXPANSION_RATIO,
 ) -> None:
     """Reject a file whose unpacked content is far larger than the file, as in a decompression bomb.
 
@@ -173,17 +173,17 @@ def check_unpacked_size(
         path: The file.
         unpacked_bytes: Bytes that the unpacked content takes in memory.
         advice: End of the error message, which tells the user how to load a legitimate file.
-        min_limit: Unpacked size in bytes that is always allowed, however small the file is.
-        times: Largest allowed ratio of unpacked size to file size, above `min_limit`.
+        always_allowed_bytes: Unpacked size in bytes that is always allowed, however small the file is.
+        max_ratio: Largest allowed ratio of unpacked size to file size, above `always_allowed_bytes`.
 
     Raises:
         FileRefused: `unpacked_bytes` exceeds both limits.
     """
     packed = path.stat().st_size
-    if unpacked_bytes > max(min_limit, times * packed):
+    if unpacked_bytes > max(always_allowed_bytes, max_ratio * packed):
         raise FileRefused(
             f"{path}: {packed} bytes that take {unpacked_bytes / 1e9:.2g} GB or more of memory,"
-            f" over {times} times as much; {advice}"
+            f" over {max_ratio} times as much; {advice}"
         )
 
 
@@ -353,7 +353,7 @@ def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
         }
 
 
-def _validate_array(member: Any) -> "NDArray[Any]":
+def _validate_array(loaded_value: Any) -> "NDArray[Any]":
     """Return a value loaded from a .npy or .npz file as an array, after a check of its shape.
 
     Raises:
@@ -363,7 +363,7 @@ def _validate_array(member: Any) -> "NDArray[Any]":
     import numpy as np
 
     # A member that is no array comes as bytes.
-    array = np.asarray(member)
+    array = np.asarray(loaded_value)
     if array.ndim and len(array) > array.nbytes:
         raise ValueError(f"an array {list(array.shape)} of {array.dtype} has rows without values")
     return array

@@ -105,12 +105,12 @@ class Snapshot:
             self._track_value(value, f"{path}.{name}", levels)
 
 
-def _track_contents(value: Any, path: str, max_elements: int) -> _ChangeTracker | None:
+def _track_contents(value: Any, attribute_path: str, max_elements: int) -> _ChangeTracker | None:
     """Record the state of a container, array or random generator, to detect and undo changes.
 
     Args:
         value: The object to watch.
-        path: Attribute path under which a change is reported, such as "self.history".
+        attribute_path: Attribute path under which a change is reported, such as "self.history".
         max_elements: Maximum number of elements to copy. Of a larger value only a sample is
             compared, and its changes cannot be undone.
 
@@ -122,10 +122,12 @@ def _track_contents(value: Any, path: str, max_elements: int) -> _ChangeTracker 
         read: Callable[[], Any], write: Callable[[Any], object], same: Any
     ) -> _ChangeTracker:
         before = read()
-        return _ChangeTracker(lambda: "" if same(before, read()) else path, lambda: write(before))
+        return _ChangeTracker(
+            lambda: "" if same(before, read()) else attribute_path, lambda: write(before)
+        )
 
     if isinstance(value, Tensor | np.ndarray):
-        return _track_array(value, path, max_elements)
+        return _track_array(value, attribute_path, max_elements)
     if isinstance(value, dict | list | deque | set) and len(value) > max_elements:
         items = value.values() if isinstance(value, dict) else value
         return record(lambda: (len(value), *islice(items, max_elements)), lambda _: None, _is_same)
@@ -150,12 +152,12 @@ def _track_contents(value: Any, path: str, max_elements: int) -> _ChangeTracker 
     return None
 
 
-def _track_array(array: Any, path: str, max_elements: int) -> _ChangeTracker:
+def _track_array(array: Any, attribute_path: str, max_elements: int) -> _ChangeTracker:
     """Copy an array's values, and return the functions that detect and undo later changes to it.
 
     Args:
         array: A tensor or NumPy array. Sparse, meta and nested tensors never report a change.
-        path: Attribute path under which a change is reported, such as "self.weights".
+        attribute_path: Attribute path under which a change is reported, such as "self.weights".
         max_elements: Maximum number of elements to copy. Of a larger array only an evenly spaced
             sample is compared, and its changes cannot be undone.
     """
@@ -179,7 +181,7 @@ def _track_array(array: Any, path: str, max_elements: int) -> _ChangeTracker:
         elif is_whole:
             array[...] = before
 
-    return _ChangeTracker(lambda: "" if _has_same_values(before, read()) else path, undo)
+    return _ChangeTracker(lambda: "" if _has_same_values(before, read()) else attribute_path, undo)
 
 
 def _has_same_values(a: Any, b: Any) -> bool:

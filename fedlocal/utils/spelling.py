@@ -66,9 +66,9 @@ def accept_field_aliases(kind: type[T]) -> type[T]:
     return kind
 
 
-def describe_spelling_clash(first: str, second: str) -> str:
+def describe_spelling_clash(first_spelling: str, second_spelling: str) -> str:
     """Return the error message for a setting given in both American and British spelling."""
-    return f"{first} and {second} are two spellings of one setting; give only one"
+    return f"{first_spelling} and {second_spelling} are two spellings of one setting; give only one"
 
 
 def to_stored_spelling(text: str) -> str:
@@ -79,14 +79,14 @@ def to_stored_spelling(text: str) -> str:
     return ALIAS_PATTERN.sub(lambda found: STORED_SPELLINGS[found[0]], text)
 
 
-def match_spelling(name: str, known: Collection[str]) -> str:
-    """Return the spelling of `name` that occurs among the valid names in `known`.
+def match_spelling(name: str, valid_names: Collection[str]) -> str:
+    """Return the spelling of `name` that occurs among the valid names in `valid_names`.
 
     For example, "optimizer" becomes "optimiser" if only the British form is valid. A name that is
     valid as it is, or in neither spelling, is returned unchanged.
     """
     return (
         to_stored_spelling(name)
-        if name not in known and to_stored_spelling(name) in known
+        if name not in valid_names and to_stored_spelling(name) in valid_names
         else name
     )

@@ -23,14 +23,14 @@ def stable_repr(self: Any) -> str:
     return f"{_STORED_NAMES.get(type(self), type(self).__qualname__)}({', '.join(shown)})"
 
 
-def stored_as(name: str) -> Callable[[type[Value]], type[Value]]:
-    """Return a class decorator that makes a renamed dataclass keep its old `name` in its repr.
+def stored_as(legacy_name: str) -> Callable[[type[Value]], type[Value]]:
+    """Return a class decorator that makes a renamed dataclass keep its old `legacy_name` in its repr.
 
     A saved run is identified by a hash of its components' reprs, which a rename must not change.
     """
 
     def decorate(kind: type[Value]) -> type[Value]:
-        _STORED_NAMES[kind] = name
+        _STORED_NAMES[kind] = legacy_name
         kind.__repr__ = stable_repr
         return kind
 

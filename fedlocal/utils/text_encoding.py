@@ -23,16 +23,16 @@ class Encoding(NamedTuple):
 
 
 def find_encoding(
-    first_bytes: bytes, given: str | None = None, zeros_are_text: bool = False
+    first_bytes: bytes, user_encoding: str | None = None, zeros_are_text: bool = False
 ) -> Encoding:
     r"""Detect a text file's encoding, and the length of its byte order mark, from its first bytes.
 
-    A byte order mark takes precedence, followed by `given`. Without either, the encoding is UTF-16
+    A byte order mark takes precedence, followed by `user_encoding`. Without either, the encoding is UTF-16
     if there are many zero bytes, and otherwise UTF-8.
 
     Args:
         first_bytes: The content of the file, or at least its first `SAMPLE_BYTES`.
-        given: The encoding that the user has named.
+        user_encoding: The encoding that the user has named.
         zeros_are_text: Whether the text may hold the character U+0000. Zero bytes then indicate
             neither UTF-32 nor UTF-16 without a mark.
 
@@ -46,6 +46,6 @@ def find_encoding(
     sample = first_bytes[:SAMPLE_BYTES].rstrip(b"\0")
     even = sample[::2].count(0)
     odd = sample[1::2].count(0)
-    if given or zeros_are_text or max(even, odd) <= len(sample) / 8:
-        return Encoding(0, given or "utf-8")
+    if user_encoding or zeros_are_text or max(even, odd) <= len(sample) / 8:
+        return Encoding(0, user_encoding or "utf-8")
     return Encoding(0, "utf-16-le" if odd > even else "utf-16-be")

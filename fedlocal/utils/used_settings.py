@@ -30,12 +30,12 @@ def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
     return {"lr": strategy["lr"]}
 
 
-def apply_used_settings(overrides: Sequence[str], used: Mapping[str, Any]) -> list[str]:
+def apply_used_settings(overrides: Sequence[str], effective_values: Mapping[str, Any]) -> list[str]:
     """Rewrite a run's command-line overrides to show the values that the run actually used.
 
     Args:
         overrides: Hydra overrides of the form "key=value".
-        used: Actual values by config key. None marks an ignored setting, whose override is dropped.
+        effective_values: Actual values by config key. None marks an ignored setting, whose override is dropped.
             Overrides of keys that are not listed stay unchanged.
 
     >>> apply_used_settings(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
@@ -43,7 +43,7 @@ def apply_used_settings(overrides: Sequence[str], used: Mapping[str, Any]) -> li
     """
     pairs = [(override, override.lstrip("+").partition("=")[0]) for override in overrides]
     return [
-        f"{key}={used[key]}" if key in used else override
+        f"{key}={effective_values[key]}" if key in effective_values else override
         for override, key in pairs
-        if used.get(key, override) is not None
+        if effective_values.get(key, override) is not None
     ]

@@ -21,21 +21,21 @@ _LIBRARIES = {"fedlocal", "numpy", "torch", "torchvision", "transformers"}
 _method_packages = set[str]()
 
 
-def register_method_package(module: str) -> None:
-    """Mark the top-level package of the module named `module` as user code, even if installed.
+def register_method_package(module_name: str) -> None:
+    """Mark the top-level package of the module named `module_name` as user code, even if installed.
 
     This is called whenever a module defines a subclass of `fedlocal.Method`. Other packages in
     site-packages count as libraries.
     """
-    _method_packages.add(get_package(module))
+    _method_packages.add(get_package(module_name))
 
 
-def is_user_file(file: str | Path, packages: Collection[str] | None = None) -> bool:
+def is_user_file(file: str | Path, user_packages: Collection[str] | None = None) -> bool:
     """Return whether a source file is user code, not part of fedlocal, Python or a library.
 
     Args:
         file: Path of the file.
-        packages: Top-level packages that count as user code even if they are in site-packages. None
+        user_packages: Top-level packages that count as user code even if they are in site-packages. None
             means the imported packages that define a subclass of `fedlocal.Method`.
     """
     if str(file).startswith((*FEDLOCAL_FOLDERS, "<frozen")):
@@ -45,17 +45,17 @@ def is_user_file(file: str | Path, packages: Collection[str] | None = None) -> b
     if not installations:
         return not str(file).startswith(_LIBRARY_FOLDERS)
     package = parts[installations[-1] + 1].removesuffix(".py")
-    return package in (_method_packages if packages is None else packages)
+    return package in (_method_packages if user_packages is None else user_packages)
 
 
-def is_user_module(name: str, packages: Collection[str] | None = None) -> bool:
+def is_user_module(name: str, user_packages: Collection[str] | None = None) -> bool:
     """Return whether an imported module is user code, not part of fedlocal, Python or a library.
 
     The running script or notebook is always user code.
 
     Args:
         name: Dotted name of the module.
-        packages: Top-level packages that count as user code even if they are in site-packages. None
+        user_packages: Top-level packages that count as user code even if they are in site-packages. None
             means the imported packages that define a subclass of `fedlocal.Method`.
     """
     if name in SCRIPT_NAMES:
@@ -65,15 +65,15 @@ def is_user_module(name: str, packages: Collection[str] | None = None) -> bool:
     file = get_module_file(name) or get_module_file(get_package(name))
     if file is None:
         return get_package(name) not in sys.stdlib_module_names
-    return is_user_file(file, packages)
+    return is_user_file(file, user_packages)
 
 
-def is_core_library(module: str) -> bool:
+def is_core_library(module_name: str) -> bool:
     """Return whether a module is in fedlocal, NumPy, PyTorch, torchvision or transformers.
 
     These libraries do not count as user code, even if they run from a source checkout.
     """
-    return get_package(module) in _LIBRARIES
+    return get_package(module_name) in _LIBRARIES
 
 
 def is_fedlocal_module(name: str) -> bool:

@@ -17,26 +17,26 @@ from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 UNREADABLE_MESSAGE = f"earlier warnings are unknown, because {WARNINGS} could not be read"
 
 
-def start_saving_warnings(folder: Path, is_private: bool, keeps_earlier: bool) -> None:
+def start_saving_warnings(folder: Path, owner_only: bool, keep_existing: bool) -> None:
     """Start saving the collected warnings to `warnings.json` in a run's folder.
 
     The file is written now and again after each new warning, because the run may be killed.
 
     Args:
         folder: Output folder of the run.
-        is_private: Whether only the owner may read the file.
-        keeps_earlier: Whether to keep the warnings that the file already holds, as a resumed run
+        owner_only: Whether only the owner may read the file.
+        keep_existing: Whether to keep the warnings that the file already holds, as a resumed run
             does. Otherwise they are discarded.
     """
     collected = get_warning_log()
-    earlier = read_warnings(folder) if keeps_earlier else {}
+    earlier = read_warnings(folder) if keep_existing else {}
     with LOG_LOCK:
         if earlier:
             collected.prepend(earlier)
         collected.on_change = partial(
-            _try_write_warnings, folder.absolute(), collected.messages, is_private
+            _try_write_warnings, folder.absolute(), collected.messages, owner_only
         )
-        write_warnings(folder, collected.messages, is_private)
+        write_warnings(folder, collected.messages, owner_only)
 
 
 def _try_write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
@@ -52,20 +52,20 @@ def _try_write_warnings(folder: Path, messages: Mapping[str, str], is_private: b
         write_warnings(folder, messages, is_private)
 
 
-def write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
+def write_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool) -> None:
     """Overwrite the folder's `warnings.json`, or delete the file if `messages` is empty.
 
     Args:
         folder: Output folder of the run.
         messages: Mapping from the text of each warning to the name of its category.
-        is_private: Whether only the owner may read the file.
+        owner_only: Whether only the owner may read the file.
     """
     path = folder / WARNINGS
     if messages:
         general = {_omit_folder(text, folder): category for text, category in messages.items()}
         entries = [{"category": category, "message": text} for text, category in general.items()]
         content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
-        write_atomically(path, f"{content}\n", OWNER_ONLY_MODE if is_private else None)
+        write_atomically(path, f"{content}\n", OWNER_ONLY_MODE if owner_only else None)
     elif path.exists():
         path.unlink()
 
@@ -97,7 +97,7 @@ def read_warnings(folder: Path) -> dict[str, str]:
         return {UNREADABLE_MESSAGE: LOG_CATEGORY}
 
 
-def append_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
+def append_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool) -> None:
     """Add warnings to the folder's `warnings.json`, which another process may have written.
 
     An OSError while writing the file is silently ignored.
@@ -105,8 +105,8 @@ def append_warnings(folder: Path, messages: Mapping[str, str], is_private: bool)
     Args:
         folder: Output folder of the run.
         messages: Mapping from the text of each warning to the name of its category.
-        is_private: Whether only the owner may read the file.
+        owner_only: Whether only the owner may read the file.
     """
     stored = WarningLog(read_warnings(folder))
-    stored.on_change = partial(_try_write_warnings, folder, stored.messages, is_private)
+    stored.on_change = partial(_try_write_warnings, folder, stored.messages, owner_only)
     stored.extend({_omit_folder(text, folder): category for text, category in messages.items()})

@@ -102,47 +102,49 @@ def _iter_block_ranges(num_groups: int, layout: _Layout) -> Iterator[tuple[int, 
 
 
 @cache
-def _make_lane_mask(bits: int, lane: int) -> np.uint64:
-    """Return a 64-bit mask with the lowest `bits` bits set in every field of `lane` bits.
+def _make_lane_mask(value_bits: int, lane_bits: int) -> np.uint64:
+    """Return a 64-bit mask with the lowest `value_bits` bits set in every field of `lane_bits` bits.
 
     For example, 4 bits in fields of 16 give 0x000F000F000F000F.
     """
-    return np.uint64(sum(((1 << bits) - 1) << start for start in range(0, 64, lane)))
+    return np.uint64(sum(((1 << value_bits) - 1) << start for start in range(0, 64, lane_bits)))
 
 
-def _pack_lanes(words: Words, lane: int, bits: int) -> Words:
+def _pack_lanes(words: Words, lane_bits: int, value_bits: int) -> Words:
     """Move the small integers within each 64-bit word together at the word's low end.
 
     Neighboring fields are joined in pairs, then in fours, then in eights, until no gap remains.
 
     Args:
-        words: Words that hold one integer in each field of `lane` bits.
-        lane: Bits per integer before packing: 8, 16, 32 or 64.
-        bits: Bits per integer after packing. Higher bits are discarded.
+        words: Words that hold one integer in each field of `lane_bits` bits.
+        lane_bits: Bits per integer before packing: 8, 16, 32 or 64.
+        value_bits: Bits per integer after packing. Higher bits are discarded.
     """
-    words = words & _make_lane_mask(bits, lane)
-    while lane < 64:
-        mask = _make_lane_mask(bits, 2 * lane)
-        upper = (words >> np.uint64(lane - bits)) & (mask << np.uint64(bits))
+    words = words & _make_lane_mask(value_bits, lane_bits)
+    while lane_bits < 64:
+        mask = _make_lane_mask(value_bits, 2 * lane_bits)
+        upper = (words >> np.uint64(lane_bits - value_bits)) & (mask << np.uint64(value_bits))
         words = (words & mask) | upper
-        lane = 2 * lane
-        bits = 2 * bits
+        lane_bits = 2 * lane_bits
+        value_bits = 2 * value_bits
     return words
 
 
-def _unpack_lanes(words: Words, lane: int, bits: int) -> Words:
+def _unpack_lanes(words: Words, lane_bits: int, value_bits: int) -> Words:
     """Spread the small integers within each 64-bit word out into zero-padded fields (lanes).
 
     Args:
-        words: Words that each hold 64 / `lane` integers, without gaps, at their low end.
-        lane: Bits per integer after unpacking: 8, 16, 32 or 64.
-        bits: Bits per integer before unpacking.
+        words: Words that each hold 64 / `lane_bits` integers, without gaps, at their low end.
+        lane_bits: Bits per integer after unpacking: 8, 16, 32 or 64.
+        value_bits: Bits per integer before unpacking.
     """
-    if lane == 64:
+    if lane_bits == 64:
         return words
-    words = _unpack_lanes(words, 2 * lane, 2 * bits)
-    upper = words & (_make_lane_mask(bits, 2 * lane) << np.uint64(bits))
-    return (words & _make_lane_mask(bits, 2 * lane)) | (upper << np.uint64(lane - bits))
+    words = _unpack_lanes(words, 2 * lane_bits, 2 * value_bits)
+    upper = words & (_make_lane_mask(value_bits, 2 * lane_bits) << np.uint64(value_bits))
+    return (words & _make_lane_mask(value_bits, 2 * lane_bits)) | (
+        upper << np.uint64(lane_bits - value_bits)
+    )
 
 
 def _write_words(packed: Words, fields: Words, layout: _Layout) -> None:

@@ -78,17 +78,17 @@ def set_global_states(states: Mapping[str, Any]) -> None:
         setters[name](state)
 
 
-def select_changed_states(earlier: Mapping[str, Any]) -> dict[str, Any]:
+def select_changed_states(previous_states: Mapping[str, Any]) -> dict[str, Any]:
     """Return the current states of the global random generators that changed since a snapshot.
 
-    The snapshot `earlier` and the result are keyed by "python", "numpy" or "torch". Only the
+    The snapshot `previous_states` and the result are keyed by "python", "numpy" or "torch". Only the
     generators in the snapshot are compared.
     """
     current = get_global_states()
     return {
         name: current[name]
-        for name in earlier
-        if _serialize_state(current[name]) != _serialize_state(earlier[name])
+        for name in previous_states
+        if _serialize_state(current[name]) != _serialize_state(previous_states[name])
     }
 
 

@@ -61,23 +61,23 @@ def find_tied_names(model: nn.Module) -> set[str]:
     return {n for n, p in model.named_parameters(remove_duplicate=False) if holders[id(p)] > 1}
 
 
-def _read_adapter(name: str, module: Any) -> Adapter:
+def _read_adapter(layer_name: str, module: Any) -> Adapter:
     """Return the parameter names and scale of the LoRA adapter in the peft layer `module`.
 
-    `name` is the layer's dotted name in the model.
+    `layer_name` is the layer's dotted name in the model.
 
     Raises:
         ValueError: The layer has several adapters, is not linear, or uses a variant such as DoRA.
     """
     if reason := _explain_unsupported_lora(module):
         raise ValueError(
-            f"this method combines one product B A for each linear layer, and {name} {reason};"
+            f"this method combines one product B A for each linear layer, and {layer_name} {reason};"
             " use plain LoRA on linear layers, or strategy=fedavg"
         )
     (key,) = module.lora_A
     parts = f"lora_A.{key}", f"lora_B.{key}", "base_layer"
-    a, b, base = (f"{name}.{part}.weight".removeprefix(".") for part in parts)
-    return Adapter(name, a, b, base, float(module.scaling[key]), bool(module.fan_in_fan_out))
+    a, b, base = (f"{layer_name}.{part}.weight".removeprefix(".") for part in parts)
+    return Adapter(layer_name, a, b, base, float(module.scaling[key]), bool(module.fan_in_fan_out))
 
 
 def _explain_unsupported_lora(module: Any) -> str:

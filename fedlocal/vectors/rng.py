@@ -106,7 +106,7 @@ def map_to_unit_interval(keys: NDArray[np.uint64]) -> NDArray[np.float64]:
 
 
 def derive_step_keys(
-    seed: int, purpose: Purpose, clients: NDArray[np.int64], round_index: int, steps: int
+    seed: int, purpose: Purpose, clients: NDArray[np.int64], round_index: int, num_steps: int
 ) -> NDArray[np.int64]:
     """Derive a pseudo-random 64-bit seed per client and local step, [clients, steps].
 
@@ -114,7 +114,7 @@ def derive_step_keys(
     """
     with np.errstate(over="ignore"):
         client_keys = derive_client_keys(seed, purpose, clients, round_index)[:, None]
-        return _splitmix64(client_keys + np.arange(steps, dtype=np.uint64)).view(np.int64)
+        return _splitmix64(client_keys + np.arange(num_steps, dtype=np.uint64)).view(np.int64)
 
 
 def _splitmix64(state: NDArray[np.uint64]) -> NDArray[np.uint64]:

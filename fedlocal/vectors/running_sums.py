@@ -15,23 +15,23 @@ BLOCK = 1 << 20
 PROPORTIONALITY_ULPS = 8
 
 
-def is_too_large_to_stack(count: int, size: int) -> bool:
+def is_too_large_to_stack(num_rows: int, row_length: int) -> bool:
     """Return whether a matrix of this shape would have more than `MAX_STACK_ELEMENTS` elements.
 
     Above this limit, vectors such as client updates are processed in blocks instead of stacked.
     """
-    return count * size > MAX_STACK_ELEMENTS
+    return num_rows * row_length > MAX_STACK_ELEMENTS
 
 
-def count_rows_per_block(size: int) -> int:
-    """Return how many vectors of length `size` to process at once when summing in blocks.
+def count_rows_per_block(row_length: int) -> int:
+    """Return how many vectors of length `row_length` to process at once when summing in blocks.
 
     To bound memory, a block has at most `BLOCK` elements, but always at least one vector.
     """
-    return max(1, BLOCK // max(size, 1))
+    return max(1, BLOCK // max(row_length, 1))
 
 
-def split_row_indices(count: int, size: int) -> list[NDArray[np.int64]]:
+def split_row_indices(num_rows: int, row_length: int) -> list[NDArray[np.int64]]:
     """Split the row indices of a matrix of this shape into consecutive blocks to bound memory.
 
     A matrix of at most `MAX_STACK_ELEMENTS` elements gives a single block.
@@ -39,11 +39,11 @@ def split_row_indices(count: int, size: int) -> list[NDArray[np.int64]]:
     >>> [block.tolist() for block in split_row_indices(3, MAX_STACK_ELEMENTS // 2)]
     [[0], [1], [2]]
     """
-    indices = np.arange(count)
-    width = count_rows_per_block(size)
+    indices = np.arange(num_rows)
+    width = count_rows_per_block(row_length)
     return (
         np.split(indices, indices[width::width])
-        if is_too_large_to_stack(count, size)
+        if is_too_large_to_stack(num_rows, row_length)
         else [indices]
     )
 

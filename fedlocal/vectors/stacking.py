@@ -43,34 +43,36 @@ class StackBuilder:
             whole.index_copy_(0, ids.to(whole.device), part)
 
 
-def assemble_rows(parts: Iterable[tuple[RowIndices, Tree]], count: int) -> Tree:
-    """Stack batches of rows, which may come in any order, into tensors of `count` rows.
+def assemble_rows(indexed_batches: Iterable[tuple[RowIndices, Tree]], num_rows: int) -> Tree:
+    """Stack batches of rows, which may come in any order, into tensors of `num_rows` rows.
 
     Args:
-        parts: Pairs of n positions in the result and the rows for these positions. The rows are a
+        indexed_batches: Pairs of n positions in the result and the rows for these positions. The rows are a
             tensor [n, ...] or a nested tuple of such tensors.
-        count: Total number of rows. Together, the pairs must cover every position.
+        num_rows: Total number of rows. Together, the pairs must cover every position.
 
     >>> assemble_rows([(np.array([1]), torch.tensor([5])), (np.array([0]), torch.tensor([7]))], 2)
     tensor([7, 5])
     """
-    stack = StackBuilder(count)
-    for indices, rows in parts:
+    stack = StackBuilder(num_rows)
+    for indices, rows in indexed_batches:
         stack.put(indices, rows)
         # Free them before the next part is made.
         del rows
     return stack.rows
 
 
-def accumulate_rows(parts: Iterable[tuple[RowIndices, Tensor]], weights: Tensor) -> RunningSums:
+def accumulate_rows(
+    indexed_batches: Iterable[tuple[RowIndices, Tensor]], weights: Tensor
+) -> RunningSums:
     """Accumulate the weighted sum of rows that come in batches, without stacking all rows.
 
     Args:
-        parts: Pairs of n indices into `weights` and the corresponding rows [n, ...].
+        indexed_batches: Pairs of n indices into `weights` and the corresponding rows [n, ...].
         weights: One weight for each row of all batches.
     """
     sums = RunningSums([weights])
-    for indices, rows in parts:
+    for indices, rows in indexed_batches:
         add_rows(sums, torch.from_numpy(indices).to(rows.device), rows)
     return sums
 

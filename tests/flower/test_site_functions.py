@@ -110,7 +110,7 @@ def test_a_pinned_preparation_refuses_a_function(tmp_path, rules):
     with pytest.raises(NodesMissing, match=r"site west: .* need a table"):
         lab.run()
     with pytest.raises(ValueError, match="need a table"):
-        checks.check_local_data(lab.configs["west"], is_pinned=True)
+        checks.check_local_data(lab.configs["west"], has_pinned_preprocessing=True)
 
 
 def test_only_the_site_chooses_the_code(lab, monkeypatch):

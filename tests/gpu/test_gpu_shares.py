@@ -220,8 +220,8 @@ def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch, tmp_p
     first = ActiveRun(SlotTrainer(sim), initial_progress(sim)._replace(state=final(sim)))
     dist.init_process_group("gloo", init_method=f"file://{tmp_path}/met", rank=0, world_size=1)
     try:
-        rank_start.broadcast_run_start(first, [], returns_results=False)
-        second = rank_start.receive_run_start(other, [], returns_results=False)
+        rank_start.broadcast_run_start(first, [], result_on_all_ranks=False)
+        second = rank_start.receive_run_start(other, [], result_on_all_ranks=False)
     finally:
         dist.destroy_process_group()
     for one, device in ((sent[0], "cpu"), (first, "gpu:0"), (second, "gpu:1")):

@@ -66,7 +66,7 @@ def test_another_trainer_gets_checkpoints_callbacks_a_goal_and_a_resume(tmp_path
             folder=tmp_path,
             recorders=[MetricsFile(tmp_path / "metrics.csv")],
             save_result=results.append,
-            held=held,
+            pending_signals=held,
             estimates_duration=True,
         )
 

@@ -52,7 +52,7 @@ def test_packed_broadcasts_and_deadlines_have_the_lengths_of_the_ledger():
     sim = ragged.simulation(des_loc(LR, 2, 2, 3), rounds=7)
     state = init_run_state(sim)
     for _ in range(sim.rounds):
-        packed = pack_broadcast(sim, state, 0, whole=True)
+        packed = pack_broadcast(sim, state, 0, send_full_model=True)
         up, down = compute_max_traffic(sim, plan_round(sim, state))
         state, _, record = run_single_round(sim, state)
         assert (record.uplink_bytes == up).all()

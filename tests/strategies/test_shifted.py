@@ -89,7 +89,7 @@ def test_one_coordinate_of_three_leads_to_the_minimum(name):
 def test_a_node_that_holds_nothing_is_sent_the_shift_of_the_broadcast():
     sim = simulation(ef21_bc(0.1, TopK(0.3), TopK(0.3)))
     state = final(sim)
-    data = pack_broadcast(sim, state, 0, whole=True)
+    data = pack_broadcast(sim, state, 0, send_full_model=True)
     held = unpack_broadcast(sim, data, 0, state.round_index, None)[0]
     assert isinstance(held, ReceiverState)
     model, shift = held

@@ -61,7 +61,7 @@ def test_a_script_without_handlers_still_sees_logged_warnings(monkeypatch, capsy
 def test_a_warning_of_every_round_leaves_room_for_others_across_resumes(tmp_path):
     for start in (0, 600):
         with collect_warnings():
-            start_saving_warnings(tmp_path, is_private=False, keeps_earlier=True)
+            start_saving_warnings(tmp_path, owner_only=False, keep_existing=True)
             for number in range(start, start + 600):
                 log.warning("round %d lacks %s", number, [*range(1 + number % 30)])
             log.warning("another one")
@@ -146,6 +146,6 @@ def test_a_private_thread_cannot_warn_the_next_run_through_a_new_thread(pool):
 def test_concurrent_warnings_all_reach_the_file(pool, tmp_path):
     messages = {"a" * count for count in range(1, 40)}
     with collect_warnings(), ThreadPoolExecutor(8) as threads:
-        start_saving_warnings(tmp_path, is_private=False, keeps_earlier=False)
+        start_saving_warnings(tmp_path, owner_only=False, keep_existing=False)
         list(threads.map(run_warnings.record_warning, messages))
     assert read_warnings(tmp_path).keys() == messages

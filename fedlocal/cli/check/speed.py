@@ -98,14 +98,14 @@ def benchmark_workload(
     return fedlocal_cost, pytorch_cost
 
 
-def _measure_rounds(rounds: _Rounds, size: BenchmarkSize, device: torch.device) -> Cost:
+def _measure_rounds(round_iterator: _Rounds, size: BenchmarkSize, device: torch.device) -> Cost:
     """Run the rounds, and measure the median time per client step and the peak memory."""
     seconds = []
     execution = ""
     with track_peak_memory(device) as peak:
         for number in range(1, size.rounds + 1):
             began = read_synchronized_time(device)
-            execution = next(rounds)
+            execution = next(round_iterator)
             # Rounds 1, 2, 4 and 8 record the step, or compare the recording with the model.
             if number & (number - 1):
                 seconds.append(read_synchronized_time(device) - began)

@@ -244,13 +244,13 @@ class Clients:
 
 
 def _zip_with_generators(
-    members: IntArray, steps: IntArray, seed: int, round_index: int
+    client_ids: IntArray, steps: IntArray, seed: int, round_index: int
 ) -> Iterator[tuple[int, int, np.random.Generator]]:
     """Yield (client id, local steps, random generator for mini-batches) for a round's clients.
 
-    `members` has the ids of the participating clients, and `steps` the step count of each.
+    `client_ids` has the ids of the participating clients, and `steps` the step count of each.
     """
-    ids = members.tolist()
+    ids = client_ids.tolist()
     return zip(
         ids,
         steps.tolist(),

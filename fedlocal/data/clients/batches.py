@@ -82,15 +82,15 @@ def plan_batch_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntAr
     return [(pool, min(quota, len(pool) // 2)) for pool, quota in pools]
 
 
-def interleave_batch_pairs(columns: list[IntArray]) -> IntArray:
+def interleave_batch_pairs(indices_by_subset: list[IntArray]) -> IntArray:
     """Combine sampled example indices into two interleaved mini-batches per step, [steps, 2 b].
 
-    `columns` has one array [steps, 2 q] per subset of a client's examples, with q indices for the
+    `indices_by_subset` has one array [steps, 2 q] per subset of a client's examples, with q indices for the
     first batch followed by q for the second. In the result, the first batch has the even positions
     and the second batch the odd positions.
     """
-    steps = len(columns[0])
-    both = np.concatenate([column.reshape(steps, 2, -1) for column in columns], axis=2)
+    steps = len(indices_by_subset[0])
+    both = np.concatenate([column.reshape(steps, 2, -1) for column in indices_by_subset], axis=2)
     return both.swapaxes(1, 2).reshape(steps, -1)
 
 
@@ -117,37 +117,48 @@ def merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntAr
     return [(pool, min(len(pool), int(share * len(pool) + 0.5))) for pool in joined]
 
 
-def _draw_batch_positions(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
-    """Draw `steps` mini-batches of `quota` indices in 0..size-1 each, [steps, quota].
+def _draw_batch_positions(
+    rng: np.random.Generator, num_examples: int, batch_size: int, steps: int
+) -> IntArray:
+    """Draw `steps` mini-batches of `batch_size` indices in 0..size-1 each, [steps, quota].
 
     If a batch takes all indices, they stay in order and `rng` is not used.
     """
-    if quota == size:
-        return np.broadcast_to(np.arange(size), (steps, size))
-    return _draw_shuffled_batches(rng, size, quota, steps)
+    if batch_size == num_examples:
+        return np.broadcast_to(np.arange(num_examples), (steps, num_examples))
+    return _draw_shuffled_batches(rng, num_examples, batch_size, steps)
 
 
-def _draw_shuffled_batches(rng: np.random.Generator, size: int, quota: int, steps: int) -> IntArray:
-    """Cut random permutations of 0..size-1 into `steps` mini-batches of `quota` indices each.
+def _draw_shuffled_batches(
+    rng: np.random.Generator, num_examples: int, batch_size: int, steps: int
+) -> IntArray:
+    """Cut random permutations of 0..size-1 into `steps` mini-batches of `batch_size` indices each.
 
     The incomplete batch at the end of each permutation is dropped.
     """
-    if size >= LARGE_POOL_SIZE and MIN_POOL_TO_DRAW_RATIO * steps * quota <= size:
-        return _draw_permutation_prefix(rng, size, steps * quota).reshape(steps, quota)
-    per_pass = size // quota
-    orders = np.empty((-(-steps // per_pass), size), dtype=np.int64)
-    orders[:] = np.arange(size)
+    if (
+        num_examples >= LARGE_POOL_SIZE
+        and MIN_POOL_TO_DRAW_RATIO * steps * batch_size <= num_examples
+    ):
+        return _draw_permutation_prefix(rng, num_examples, steps * batch_size).reshape(
+            steps, batch_size
+        )
+    per_pass = num_examples // batch_size
+    orders = np.empty((-(-steps // per_pass), num_examples), dtype=np.int64)
+    orders[:] = np.arange(num_examples)
     # This gives the same numbers as one call of `rng.permutation` per row.
     rng.permuted(orders, axis=1, out=orders)
-    return orders[:, : per_pass * quota].reshape(-1, quota)[:steps]
+    return orders[:, : per_pass * batch_size].reshape(-1, batch_size)[:steps]
 
 
-def _draw_permutation_prefix(rng: np.random.Generator, size: int, count: int) -> IntArray:
+def _draw_permutation_prefix(
+    rng: np.random.Generator, population_size: int, count: int
+) -> IntArray:
     """Sample `count` distinct integers from 0..size-1, without building a full permutation.
 
-    Integers are drawn uniformly and repetitions are dropped, so `count` must be far below `size`.
+    Integers are drawn uniformly and repetitions are dropped, so `count` must be far below `population_size`.
     """
     # Half of the draws are spare; the probability of more repetitions is below 1e-50.
-    drawn = rng.integers(size, size=2 * count + 20)
+    drawn = rng.integers(population_size, size=2 * count + 20)
     _, first = np.unique(drawn, return_index=True)
     return drawn[np.sort(first)[:count]]

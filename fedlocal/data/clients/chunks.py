@@ -12,38 +12,40 @@ from fedlocal.utils.row_indices import BLOCK
 Chunks = Sequence[IntArray]
 
 
-def check_chunks(clients: Sequence[Chunks], num_counts: int, pool_size: int) -> None:
+def check_chunks(client_indices: Sequence[Chunks], num_weights: int, num_examples: int) -> None:
     """Raise ValueError unless each client has a weight, an example, and in-range indices.
 
     Args:
-        clients: Each client's arrays of indices into the pool of examples.
-        num_counts: Length of `Clients.counts`, the clients' weights.
-        pool_size: Number of examples in the pool.
+        client_indices: Each client's arrays of indices into the pool of examples.
+        num_weights: Length of `Clients.counts`, the clients' weights.
+        num_examples: Number of examples in the pool.
     """
-    if len(clients) == 0 or num_counts != len(clients):
+    if len(client_indices) == 0 or num_weights != len(client_indices):
         raise ValueError(
-            f"there are {num_counts} counts for {len(clients)} clients; one for each"
+            f"there are {num_weights} counts for {len(client_indices)} clients; one for each"
             " is needed, and at least one client"
         )
-    for client, chunks in enumerate(clients):
+    for client, chunks in enumerate(client_indices):
         if not chunks or len(chunks[0]) == 0:
             raise ValueError(
                 f"client {client} holds no example of its own; use fewer clients, or a"
                 " partition with min_size of at least 1"
             )
-    if not all(_are_in_bounds(part, pool_size) for part in iterate_indices(clients)):
-        validity = (_are_in_bounds(np.concatenate(chunks), pool_size) for chunks in clients)
+    if not all(_are_in_bounds(part, num_examples) for part in iterate_indices(client_indices)):
+        validity = (
+            _are_in_bounds(np.concatenate(chunks), num_examples) for chunks in client_indices
+        )
         client = next(client for client, is_valid in enumerate(validity) if not is_valid)
-        raise ValueError(f"client {client} holds indices outside 0..{pool_size - 1}")
+        raise ValueError(f"client {client} holds indices outside 0..{num_examples - 1}")
 
 
-def iterate_indices(clients: Sequence[Chunks]) -> Iterator[IntArray]:
+def iterate_indices(client_indices: Sequence[Chunks]) -> Iterator[IntArray]:
     """Yield the example indices of all clients in a few arrays, for fast vectorized scans.
 
     Each client has one or more index arrays. Small arrays are concatenated, and large ones are
     yielded without a copy. An array that several clients share is included once.
     """
-    all_chunks = [chunk for chunks in clients for chunk in chunks]
+    all_chunks = [chunk for chunks in client_indices for chunk in chunks]
     distinct = [*dict(zip(map(id, all_chunks), all_chunks, strict=True)).values()]
     parts = np.cumsum([*map(len, distinct)]) // BLOCK
     cuts = np.flatnonzero(np.diff(parts, prepend=-1, append=-1))

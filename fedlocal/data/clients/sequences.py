@@ -174,18 +174,20 @@ def _draw_with_replacement(size: int, steps: int, width: int, rng: np.random.Gen
     return rng.integers(size, size=(steps, width)).astype(np.min_scalar_type(size))
 
 
-def _create_weighted_pool(rows: IntArray, epoch: EpochPlan) -> _Pool:
-    """Create a mini-batch sampler over `rows` that imitates a `WeightedRandomSampler`.
+def _create_weighted_pool(example_indices: IntArray, epoch_plan: EpochPlan) -> _Pool:
+    """Create a mini-batch sampler over `example_indices` that imitates a `WeightedRandomSampler`.
 
-    `epoch` gives the weights, the batch size, and whether to sample with replacement.
+    `epoch_plan` gives the weights, the batch size, and whether to sample with replacement.
     """
-    assert epoch.options is not None
-    steps = epoch.length // epoch.batch_size
-    if epoch.options.replacement:
+    assert epoch_plan.options is not None
+    steps = epoch_plan.length // epoch_plan.batch_size
+    if epoch_plan.options.replacement:
         # Each block reads all weights, however short the sampler's epoch is.
-        steps = ceil(max(_MIN_BLOCK_DRAWS, len(rows)) / epoch.batch_size)
-    block = EpochPlan(epoch.size, steps * epoch.batch_size, epoch.batch_size, epoch.options)
-    return _Pool(rows, steps, partial(_draw_weighted_batches, block))
+        steps = ceil(max(_MIN_BLOCK_DRAWS, len(example_indices)) / epoch_plan.batch_size)
+    block = EpochPlan(
+        epoch_plan.size, steps * epoch_plan.batch_size, epoch_plan.batch_size, epoch_plan.options
+    )
+    return _Pool(example_indices, steps, partial(_draw_weighted_batches, block))
 
 
 def _draw_weighted_batches(block: EpochPlan, rng: np.random.Generator) -> IntArray:

@@ -23,30 +23,34 @@ def walk_datasets(datasets: Iterable[Any]) -> Iterator[Any]:
         yield from walk_datasets(_list_wrapped_datasets(dataset))
 
 
-def has_dataset_attribute(datasets: Iterable[Any], key: str) -> bool:
-    """Return whether any dataset, or a dataset that it wraps, has the attribute `key`."""
-    return any(_get_attribute(one, key) is not None for one in walk_datasets(datasets))
+def has_dataset_attribute(datasets: Iterable[Any], attribute_name: str) -> bool:
+    """Return whether any dataset, or a dataset that it wraps, has the attribute `attribute_name`."""
+    return any(_get_attribute(one, attribute_name) is not None for one in walk_datasets(datasets))
 
 
-def read_example_attribute(datasets: Mapping[str, Any], x: Tensor, key: str) -> NDArray[Any]:
+def read_example_attribute(
+    datasets: Mapping[str, Any], joined_inputs: Tensor, attribute_name: str
+) -> NDArray[Any]:
     """Read a per-example attribute of datasets, such as `client_ids`, as integers or strings [n].
 
     Args:
         datasets: The user's datasets, keyed by display name. Their values are concatenated.
-        x: The concatenated inputs of these datasets. If they are streamed through a `DataLoader`,
+        joined_inputs: The concatenated inputs of these datasets. If they are streamed through a `DataLoader`,
             only the examples that its sampler selects get a value.
-        key: The name of the attribute.
+        attribute_name: The name of the attribute.
 
     Raises:
         ValueError: A set does not have one integer or string for each example.
     """
-    reader = _AttributeReader(key)
+    reader = _AttributeReader(attribute_name)
     parts = [reader.read(dataset, name) for name, dataset in datasets.items()]
-    opened = x.stream.examples.sets if isinstance(x, StreamedInputs) else ()
+    opened = joined_inputs.stream.examples.sets if isinstance(joined_inputs, StreamedInputs) else ()
     for at, one in enumerate(opened):
         if one.options and one.items is not one.options.loader.dataset:
             parts[at] = parts[at][one.items.indices]
-    return _to_integers_or_strings(np.concatenate(parts), f"{next(iter(datasets))}: {key}")
+    return _to_integers_or_strings(
+        np.concatenate(parts), f"{next(iter(datasets))}: {attribute_name}"
+    )
 
 
 class _AttributeReader:
@@ -101,18 +105,18 @@ def _list_wrapped_datasets(dataset: Any) -> Sequence[Any]:
     return dataset.datasets if isinstance(dataset, ConcatDataset) else ()
 
 
-def _get_attribute(dataset: Any, key: str) -> Any:
-    """Return the attribute `key` of a dataset, or None if the dataset has no such attribute.
+def _get_attribute(dataset: Any, attribute_name: str) -> Any:
+    """Return the attribute `attribute_name` of a dataset, or None if the dataset has no such attribute.
 
     A `Subset`, `ConcatDataset` or `DataLoader` must define the attribute itself: per-example values
     that its `__getattr__` forwards from the wrapped dataset would be in the wrong order.
     """
     # A wrapper's `__getattr__` would give the values of the wrapped set, in that set's order.
-    if _list_wrapped_datasets(dataset) and getattr_static(dataset, key, None) is None:
+    if _list_wrapped_datasets(dataset) and getattr_static(dataset, attribute_name, None) is None:
         return None
     # A `__getattr__` that looks names up in a dict raises KeyError.
     with suppress(AttributeError, LookupError, NotImplementedError):
-        return getattr(dataset, key)
+        return getattr(dataset, attribute_name)
 
 
 def _to_object_array(attribute: Any, display_name: str) -> NDArray[np.object_]:

@@ -122,10 +122,10 @@ def _collate_pairs(items: Sequence[_DatasetItem], allows_nan: bool) -> PairBatch
         raise FileRefused(str(error)) from None
 
 
-def _convert_batch(x: Tensor, y: Tensor, name: str, allows_nan: bool) -> PairBatch:
+def _convert_batch(x: Tensor, y: Tensor, display_name: str, allows_nan: bool) -> PairBatch:
     """Validate a batch's inputs and targets, and convert them to plain CPU tensors."""
     # A subclass, such as MONAI's, may lack operations of a tensor.
     x = x.as_subclass(Tensor)
     y = y.as_subclass(Tensor)
-    inputs = as_inputs(x, f"{name}: x", allows_nan)
-    return PairBatch(inputs.cpu(), as_targets(y, f"{name}: y").cpu(), name)
+    inputs = as_inputs(x, f"{display_name}: x", allows_nan)
+    return PairBatch(inputs.cpu(), as_targets(y, f"{display_name}: y").cpu(), display_name)

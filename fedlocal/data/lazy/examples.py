@@ -50,27 +50,27 @@ class BatchRequest(NamedTuple):
 
 
 def draw_transform_seeds(
-    seed: int, client: int, round_index: int, batches: IntArray, skip: int = 0
+    run_seed: int, client: int, round_index: int, batch_indices: IntArray, block_offset: int = 0
 ) -> IntArray:
     """Draw a seed for the random dataset transforms of each example in a client's round.
 
     Args:
-        seed: The run's seed.
+        run_seed: The run's seed.
         client: The client's index.
         round_index: The index of the round.
-        batches: The example indices of each local step, [steps, b]. Only the shape is used.
-        skip: Offset into the random stream, in blocks, for further batches of the same round.
+        batch_indices: The example indices of each local step, [steps, b]. Only the shape is used.
+        block_offset: Offset into the random stream, in blocks, for further batches of the same round.
 
     Returns:
         The seeds, [steps, b].
     """
-    rng = create_generator(seed, Purpose.TRANSFORMS, client, round_index, skip)
-    return _as_seeds(rng.bit_generator.random_raw(batches.shape))
+    rng = create_generator(run_seed, Purpose.TRANSFORMS, client, round_index, block_offset)
+    return _as_seeds(rng.bit_generator.random_raw(batch_indices.shape))
 
 
-def _as_seeds(keys: Any) -> IntArray:
+def _as_seeds(random_uint64: Any) -> IntArray:
     """Keep the upper 32 bits of random uint64 values, since `np.random.seed` accepts only 32."""
-    return (keys >> np.uint64(32)).astype(np.int64)
+    return (random_uint64 >> np.uint64(32)).astype(np.int64)
 
 
 @dataclass(eq=False)
@@ -213,7 +213,7 @@ class LazyExamples:
         return digest_values(options).encode() * bool(options)
 
 
-def open_lazy_dataset(dataset: Any, name: str) -> LazyDataset:
+def open_lazy_dataset(dataset: Any, display_name: str) -> LazyDataset:
     """Wrap a `DataLoader`, map-style `Dataset`, list of examples or arrays for lazy reading.
 
     Raises:
@@ -222,15 +222,17 @@ def open_lazy_dataset(dataset: Any, name: str) -> LazyDataset:
     collate = default_collate
     options = None
     if isinstance(dataset, DataLoader):
-        _check_map_style(dataset.dataset, name)
+        _check_map_style(dataset.dataset, display_name)
         collate = dataset.collate_fn
-        items, options = unpack_loader(dataset, name)
+        items, options = unpack_loader(dataset, display_name)
     else:
-        items = _NestedArrayDataset(dataset, name) if is_array_dataset(dataset) else dataset
-        _check_map_style(items, name)
+        items = _NestedArrayDataset(dataset, display_name) if is_array_dataset(dataset) else dataset
+        _check_map_style(items, display_name)
     if len(items) == 0:
-        raise ValueError(f"{name} has no examples; at least 1 is needed")
-    return LazyDataset(name, items, collate, options, DatasetGenerators(find_generators(items)))
+        raise ValueError(f"{display_name} has no examples; at least 1 is needed")
+    return LazyDataset(
+        display_name, items, collate, options, DatasetGenerators(find_generators(items))
+    )
 
 
 def is_read_error(error: Exception) -> bool:
@@ -247,12 +249,12 @@ def is_array_dataset(dataset: Any) -> bool:
     return is_pair or isinstance(dataset, tuple)
 
 
-def _check_map_style(items: Any, name: str) -> None:
+def _check_map_style(dataset: Any, display_name: str) -> None:
     """Raise ValueError unless a dataset has a length and can be read by index."""
-    is_indexed = hasattr(items, "__len__") and hasattr(items, "__getitem__")
-    if not is_indexed or isinstance(items, IterableDataset | Mapping | str):
+    is_indexed = hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")
+    if not is_indexed or isinstance(dataset, IterableDataset | Mapping | str):
         raise ValueError(
-            f"{name} is a {type(items).__name__}, whose examples cannot be read by index; pass a"
+            f"{display_name} is a {type(dataset).__name__}, whose examples cannot be read by index; pass a"
             " tuple of tensors, or a Dataset with __len__ and __getitem__, or a DataLoader of one"
         )
 

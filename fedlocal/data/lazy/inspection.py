@@ -93,9 +93,9 @@ class ReproducibilityProbe(MetadataRequest):
         return example._replace(is_random=True, fault="" if is_restored else ACCUMULATING_MESSAGE)
 
 
-def select_spaced_rows(count: int, size: int = _SAMPLE_SIZE) -> IntArray:
-    """Return up to `size` evenly spaced indices into a dataset of `count` examples."""
-    return np.unique(np.linspace(0, count - 1, size).astype(np.int64))
+def select_spaced_rows(num_examples: int, max_rows: int = _SAMPLE_SIZE) -> IntArray:
+    """Return up to `max_rows` evenly spaced indices into a dataset of `num_examples` examples."""
+    return np.unique(np.linspace(0, num_examples - 1, max_rows).astype(np.int64))
 
 
 def stack_labels(labels: Sequence[float | None]) -> Tensor | None:
@@ -105,21 +105,21 @@ def stack_labels(labels: Sequence[float | None]) -> Tensor | None:
     return torch.from_numpy(array if array.dtype.kind == "f" else array.astype(np.int64))
 
 
-def warn_of_full_pass(name: str, count: int) -> None:
-    """Warn that startup is slow because all `count` examples are read to collect their targets.
+def warn_of_full_pass(dataset_name: str, num_examples: int) -> None:
+    """Warn that startup is slow because all `num_examples` examples are read to collect their targets.
 
-    `name` is the dataset's name. Nothing is logged for fewer than 10,000 examples.
+    `dataset_name` is the dataset's name. Nothing is logged for fewer than 10,000 examples.
     """
-    if count >= _LONG_PASS_EXAMPLES:
+    if num_examples >= _LONG_PASS_EXAMPLES:
         log.warning(
             "%s: reading all %d examples once for their targets; a Dataset that lists its class"
             " labels in an attribute `targets` starts at once",
-            name,
-            count,
+            dataset_name,
+            num_examples,
         )
 
 
-def _extract_metadata(item: Any, name: str) -> ExampleMetadata:
+def _extract_metadata(item: Any, example_name: str) -> ExampleMetadata:
     """Return the shapes, scalar label and structure of a dataset item."""
     shapes = tuple([*one.shape] for one in iterate_values(item) if is_array(one) and one.ndim)
     last = item[-1] if isinstance(item, tuple | list) and len(item) > 1 else None
@@ -130,4 +130,6 @@ def _extract_metadata(item: Any, name: str) -> ExampleMetadata:
     is_pair = is_plain_pair(item) and not any(isinstance(part, str) for part in item)
     kinds = {str(getattr(part, "dtype", type(part).__name__)) for part in item} if is_pair else ()
     is_converted = any(kind.removeprefix("torch.") not in _PRESERVED_DTYPES for kind in kinds)
-    return ExampleMetadata(name, shapes, label.item() if is_label else None, is_pair, is_converted)
+    return ExampleMetadata(
+        example_name, shapes, label.item() if is_label else None, is_pair, is_converted
+    )

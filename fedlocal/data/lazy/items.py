@@ -32,24 +32,26 @@ class ItemReader(ABC):
         return default_collate(items)
 
 
-def create_item_reader(x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> ItemReader:
+def create_item_reader(
+    x: Tensor, y: Tensor, normalization: Scale | None, rows: IntArray
+) -> ItemReader:
     """Create a CPU reader of single examples that suits the way the inputs `x` are stored.
 
     Args:
         x: All inputs: an in-memory tensor, or a lazy one that reads examples on demand.
         y: All targets.
-        scale: Normalization of uint8 images; None for other inputs.
+        normalization: Normalization of uint8 images; None for other inputs.
         rows: Indices of the examples that the reader serves.
     """
-    scale = scale and Scale(scale.mean.cpu(), scale.std.cpu())
+    normalization = normalization and Scale(normalization.mean.cpu(), normalization.std.cpu())
     if not isinstance(x, StreamedInputs):
-        return _LoadedPairReader(x, y, scale, rows)
+        return _LoadedPairReader(x, y, normalization, rows)
     if (was_taken := x.stream.prefetcher.was_taken) is not None:
         # Other processes may read any of them.
         was_taken[x.rows[rows]] = True
     if isinstance(x, CollatedInputs):
         return _RawItemReader(x, rows)
-    return _StreamedPairReader(x, y, scale, rows)
+    return _StreamedPairReader(x, y, normalization, rows)
 
 
 class _LoadedPairReader(ItemReader):
@@ -115,6 +117,6 @@ class _RawItemReader(ItemReader):
         return place_batch(batch, self._like)
 
 
-def _unbatch_pairs(x: Tensor, y: Tensor, scale: Scale | None) -> list[Any]:
-    """Split a batch into (x, y) examples; `scale`, if given, normalizes uint8 images."""
-    return [*zip(x if scale is None else scale.normalize(x), y, strict=True)]
+def _unbatch_pairs(x: Tensor, y: Tensor, normalization: Scale | None) -> list[Any]:
+    """Split a batch into (x, y) examples; `normalization`, if given, normalizes uint8 images."""
+    return [*zip(x if normalization is None else normalization.normalize(x), y, strict=True)]

@@ -58,7 +58,7 @@ class LoaderOptions:
     replacement: bool = False
 
 
-def unpack_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]:
+def unpack_loader(loader: DataLoader[Any], loader_name: str) -> tuple[Any, LoaderOptions]:
     """Take a user's `DataLoader` apart, so that fedlocal can draw the batches itself.
 
     Returns:
@@ -66,32 +66,32 @@ def unpack_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOption
         batching and sampling settings.
 
     Raises:
-        ValueError: The loader has no batch size, or has invalid sampling weights. `name` is the
+        ValueError: The loader has no batch size, or has invalid sampling weights. `loader_name` is the
             loader's name in the message.
     """
     batches = loader.batch_sampler
     items = loader.dataset
     if batches is None:
         raise ValueError(
-            f"{name} is a DataLoader with no batch_size, but a run draws the batches itself; give"
+            f"{loader_name} is a DataLoader with no batch_size, but a run draws the batches itself; give"
             " the loader a batch_size, and a collate_fn that joins any examples"
         )
     count = len(items)  # type: ignore[arg-type]
     if type(batches) is not BatchSampler:
         rows, size, share = _probe_sampler(lambda: batches, count)
         options = LoaderOptions(loader, size, drop_last=False, epoch_share=share)
-        return _create_subset(items, rows, name), options
+        return _create_subset(items, rows, loader_name), options
     sampler: Any = batches.sampler
     options = LoaderOptions(loader, batches.batch_size, batches.drop_last)
     if type(sampler) is SubsetRandomSampler:
-        return _create_subset(items, [*map(int, sampler.indices)], name), options
+        return _create_subset(items, [*map(int, sampler.indices)], loader_name), options
     if type(sampler) is WeightedRandomSampler:
-        weights = _read_sampler_weights(sampler, count, name)
+        weights = _read_sampler_weights(sampler, count, loader_name)
     elif type(sampler) in (RandomSampler, SequentialSampler) and len(sampler.data_source) == count:
         weights = np.ones(count) if getattr(sampler, "replacement", False) else None
     else:
         rows, _, share = _probe_sampler(lambda: zip(sampler), count)
-        return _create_subset(items, rows, name), replace(options, epoch_share=share)
+        return _create_subset(items, rows, loader_name), replace(options, epoch_share=share)
     return items, replace(
         options,
         weights=weights,
@@ -142,54 +142,56 @@ def _describe_unused_options(options: LoaderOptions, for_evaluation: bool) -> It
         )
 
 
-def _create_subset(dataset: Any, rows: list[int], name: str) -> Subset[Any]:
+def _create_subset(dataset: Any, rows: list[int], dataset_name: str) -> Subset[Any]:
     """Return `Subset(dataset, rows)` for the indices that a `DataLoader`'s sampler has yielded.
 
-    If an index is repeated, a warning with the dataset's `name` is logged.
+    If an index is repeated, a warning with the dataset's `dataset_name` is logged.
     """
     if len({*rows}) < len(rows):
         log.warning(
             "%s: the sampler repeats examples. Each copy adds to the client's weight, and held-out"
             " examples may have copies in training; oversample with a WeightedRandomSampler",
-            name,
+            dataset_name,
         )
     return Subset(dataset, rows)
 
 
-def _read_sampler_weights(sampler: WeightedRandomSampler, count: int, name: str) -> FloatArray:
-    """Return a sampler's weights; raise ValueError unless they are valid for `count` examples."""
+def _read_sampler_weights(
+    sampler: WeightedRandomSampler, num_examples: int, loader_name: str
+) -> FloatArray:
+    """Return a sampler's weights; raise ValueError unless they are valid for `num_examples` examples."""
     weights = sampler.weights.numpy(force=True)
     needed = 1 if sampler.replacement else len(sampler)
     is_valid = np.isfinite(weights).all() and (weights >= 0).all()
-    if len(weights) != count or not is_valid or np.count_nonzero(weights) < needed:
+    if len(weights) != num_examples or not is_valid or np.count_nonzero(weights) < needed:
         raise ValueError(
-            f"{name} has {count} examples and a WeightedRandomSampler with {len(weights)} weights;"
+            f"{loader_name} has {num_examples} examples and a WeightedRandomSampler with {len(weights)} weights;"
             f" give each example a finite weight >= 0, and at least {needed} a positive one"
         )
     return weights
 
 
 def _probe_sampler(
-    start_epoch: Callable[[], Iterable[Any]], count: int
+    iterate_epoch: Callable[[], Iterable[Any]], num_examples: int
 ) -> tuple[list[int], int, float]:
     """Iterate over a user's custom sampler to find out which examples and batch sizes it yields.
 
     Args:
-        start_epoch: Returns the batches of indices of a new epoch.
-        count: The number of examples in the loader's dataset.
+        iterate_epoch: Returns the batches of indices of a new epoch.
+        num_examples: The number of examples in the loader's dataset.
 
     Returns:
         The sorted example indices, the median batch size, and the number of examples drawn per
         epoch as a fraction of those indices. If epochs differ or never end, the indices are the
         union over many epochs.
     """
-    limit = _ENDLESS_DRAWS_PER_EXAMPLE * count
+    limit = _ENDLESS_DRAWS_PER_EXAMPLE * num_examples
     sizes = list[int]()
 
     def list_epoch() -> list[int]:
         rows = list[int]()
         sizes.clear()
-        for batch in start_epoch():
+        for batch in iterate_epoch():
             rows += map(int, batch)
             sizes.append(len(batch))
             if len(rows) > limit:
@@ -202,7 +204,9 @@ def _probe_sampler(
         if length > limit or rows != list_epoch():
             seen = {*rows}
             drawn = len(rows)
-            while rows and len(seen) < count and drawn < _ENDLESS_DRAWS_PER_EXAMPLE * len(seen):
+            while (
+                rows and len(seen) < num_examples and drawn < _ENDLESS_DRAWS_PER_EXAMPLE * len(seen)
+            ):
                 rows = list_epoch()
                 seen.update(rows)
                 drawn += len(rows)

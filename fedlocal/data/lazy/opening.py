@@ -270,12 +270,12 @@ class DatasetOpener:
         log.warning("%s", fault.format(name))
 
 
-def warn_of_random_evaluation(name: str) -> None:
-    """Warn that the evaluation set `name` has random transforms, which may distort its scores."""
+def warn_of_random_evaluation(dataset_name: str) -> None:
+    """Warn that the evaluation set `dataset_name` has random transforms, which may distort its scores."""
     log.warning(
         "%s: scores are measured on examples with one fixed draw of their random transforms; if"
         " these are an augmentation, evaluate on a set without it",
-        name,
+        dataset_name,
     )
 
 

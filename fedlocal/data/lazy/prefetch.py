@@ -224,17 +224,19 @@ def stop_workers_on_exit() -> Iterator[None]:
             prefetcher.stop()
 
 
-def _schedule_tasks(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> Iterator[ReadTask]:
-    """Yield read tasks for the workers forever, up to `ahead` batches in advance per queue."""
+def _schedule_tasks(
+    queues: WeakValueDictionary[int, BatchQueue], prefetch_depth: int
+) -> Iterator[ReadTask]:
+    """Yield read tasks for the workers forever, up to `prefetch_depth` batches in advance per queue."""
     while True:
-        yield _claim_next_task(queues, ahead)
+        yield _claim_next_task(queues, prefetch_depth)
 
 
-def _claim_next_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -> ReadTask:
+def _claim_next_task(queues: WeakValueDictionary[int, BatchQueue], prefetch_depth: int) -> ReadTask:
     """Pick the next batch for a worker to prefetch, and mark it as submitted in its queue.
 
     The started queue with the fewest prefetched batches comes first, then the queue that starts
-    next. No queue gets more than `ahead` batches in advance.
+    next. No queue gets more than `prefetch_depth` batches in advance.
 
     Returns:
         (queue id, index in the queue, batch request), or None if there is nothing to prefetch.
@@ -244,7 +246,8 @@ def _claim_next_task(queues: WeakValueDictionary[int, BatchQueue], ahead: int) -
     candidates = [
         (not one.is_started, one.num_submitted - one.num_taken, n)
         for n, one in unfinished.items()
-        if (one.is_started or n == next_to_start) and one.num_submitted - one.num_taken < ahead
+        if (one.is_started or n == next_to_start)
+        and one.num_submitted - one.num_taken < prefetch_depth
     ]
     if not candidates:
         return None

@@ -140,17 +140,17 @@ class OrderedBatches:
 
 
 def split_evaluation_rows(
-    x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True
+    x: Tensor, rows: IntArray, batch_size: int, is_batch_independent: bool = True
 ) -> list[IntArray]:
     """Split the example indices `rows` of the inputs `x` into evaluation batches.
 
-    A `DataLoader` keeps its batch size. Other examples have batches of `size`, or form one batch if
-    the model's outputs depend on the rest of their batch (`is_rowwise` is False). No batch mixes
+    A `DataLoader` keeps its batch size. Other examples have batches of `batch_size`, or form one batch if
+    the model's outputs depend on the rest of their batch (`is_batch_independent` is False). No batch mixes
     datasets that are collated separately.
     """
-    size = size if is_rowwise else max(1, len(rows))
+    batch_size = batch_size if is_batch_independent else max(1, len(rows))
     if not isinstance(x, StreamedInputs) or not len(rows) or not is_batched_per_dataset(x):
-        return _split_into_batches(rows, size)
+        return _split_into_batches(rows, batch_size)
     examples = x.stream.examples
     dataset_indices = examples.find_dataset_indices(x.rows[rows])
     starts = [0, *np.flatnonzero(np.diff(dataset_indices)) + 1]
@@ -158,7 +158,7 @@ def split_evaluation_rows(
     return [
         batch
         for options, part in zip(loaders, np.split(rows, starts[1:]), strict=True)
-        for batch in _split_into_batches(part, options.batch_size if options else size)
+        for batch in _split_into_batches(part, options.batch_size if options else batch_size)
     ]
 
 

@@ -210,11 +210,11 @@ class ExampleStream(Stream):
         return batch
 
 
-def stack_pairs(examples: Sequence[PairBatch]) -> PairBatch:
+def stack_pairs(batches: Sequence[PairBatch]) -> PairBatch:
     """Join batches; raise FileRefused unless their examples have one shape and dtype."""
-    for example in examples:
-        _check_same_shape_and_dtype(examples[0], example)
-    x, y, names = zip(*examples, strict=True)
+    for example in batches:
+        _check_same_shape_and_dtype(batches[0], example)
+    x, y, names = zip(*batches, strict=True)
     return PairBatch(torch.cat(x), torch.cat(y), names[0])
 
 

@@ -92,18 +92,18 @@ def _move_to_device(value: Any, device: torch.device) -> Any:
     return map_fields(partial(map_nested_values, partial(_move_to_device, device=device)), value)
 
 
-def iterate_values(value: Any, depth: int = _MAX_SEARCH_DEPTH) -> Iterator[Any]:
+def iterate_values(value: Any, max_depth: int = _MAX_SEARCH_DEPTH) -> Iterator[Any]:
     """Yield the arrays, numbers and strings in a value's containers and attributes."""
     if isinstance(value, Tensor | int | float | str | bytes):
         yield value
     elif hasattr(value, "__array_interface__"):
         array = np.asarray(value)
-        yield from iterate_values(array.tolist(), depth) if array.dtype.hasobject else [array]
-    elif depth and not (ismodule(value) or isinstance(value, type | Dataset)):
+        yield from iterate_values(array.tolist(), max_depth) if array.dtype.hasobject else [array]
+    elif max_depth and not (ismodule(value) or isinstance(value, type | Dataset)):
         members = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
         parts = (members[key] for key in sorted(members, key=str))
         for part in value if isinstance(value, tuple | list) else parts:
-            yield from iterate_values(part, depth - 1)
+            yield from iterate_values(part, max_depth - 1)
 
 
 def digest_values(value: Any) -> str:

@@ -22,33 +22,33 @@ log = get_logger(__name__)
 SHARED_CLASSES_ADVICE = "give all of them one list of classes"
 
 
-def warn_of_dataset_class_conflicts(sets: Mapping[str, Any]) -> None:
+def warn_of_dataset_class_conflicts(datasets_by_name: Mapping[str, Any]) -> None:
     """Warn if datasets that will be combined map class names to different label indices.
 
-    `sets` holds the Hugging Face or torch datasets, keyed by their names in the warning.
+    `datasets_by_name` holds the Hugging Face or torch datasets, keyed by their names in the warning.
     """
-    _warn_of_numbering_conflict(list_class_numberings(sets), SHARED_CLASSES_ADVICE)
+    _warn_of_numbering_conflict(list_class_numberings(datasets_by_name), SHARED_CLASSES_ADVICE)
 
 
-def list_class_numberings(sets: Mapping[str, Any]) -> list[ClassNumbering]:
+def list_class_numberings(datasets_by_name: Mapping[str, Any]) -> list[ClassNumbering]:
     """Return the distinct class numberings (class name to index) of several datasets.
 
-    `sets` maps a display name to a dataset, `DataLoader`, `Subset` or `ConcatDataset`.
+    `datasets_by_name` maps a display name to a dataset, `DataLoader`, `Subset` or `ConcatDataset`.
     """
-    return _collect_numberings(sets, {})
+    return _collect_numberings(datasets_by_name, {})
 
 
 def _collect_numberings(
-    sets: Mapping[str, Any], cache: dict[int, ClassNumbering]
+    datasets_by_name: Mapping[str, Any], cache: dict[int, ClassNumbering]
 ) -> list[ClassNumbering]:
     """Return the distinct mappings from class name to label index that some datasets declare.
 
     Args:
-        sets: The datasets, keyed by their names in messages.
+        datasets_by_name: The datasets, keyed by their names in messages.
         cache: The mappings read so far, by dataset `id`, since many subsets may share one dataset.
     """
     distinct = dict[object, ClassNumbering]()
-    for name, dataset in sets.items():
+    for name, dataset in datasets_by_name.items():
         for numbering in _find_numberings(name, dataset, cache):
             distinct.setdefault((numbering.is_strict, *numbering.numbers.items()), numbering)
     return [*distinct.values()]
@@ -89,7 +89,7 @@ def _warn_of_numbering_conflict(numberings: Iterable[ClassNumbering], advice: st
 
 
 def _find_numberings(
-    name: str, dataset: Any, cache: dict[int, ClassNumbering]
+    dataset_name: str, dataset: Any, cache: dict[int, ClassNumbering]
 ) -> list[ClassNumbering]:
     """Return the mappings from class name to label index that apply to one dataset.
 
@@ -97,7 +97,7 @@ def _find_numberings(
     The result is empty if no classes are declared, or if a `target_transform` may renumber them.
 
     Args:
-        name: The dataset's name in messages.
+        dataset_name: The dataset's name in messages.
         dataset: A torch or Hugging Face dataset, or a `DataLoader`.
         cache: The mappings read so far, by dataset `id`; it is updated.
     """
@@ -105,11 +105,13 @@ def _find_numberings(
         return []
     parts = {}
     if isinstance(dataset, Subset | DataLoader):
-        parts = {name: dataset.dataset}
+        parts = {dataset_name: dataset.dataset}
     elif isinstance(dataset, ConcatDataset):
-        parts = {f"part {number} of {name}": one for number, one in enumerate(dataset.datasets)}
+        parts = {
+            f"part {number} of {dataset_name}": one for number, one in enumerate(dataset.datasets)
+        }
     if id(dataset) not in cache:
-        cache[id(dataset)] = _read_numbering(name, dataset)
+        cache[id(dataset)] = _read_numbering(dataset_name, dataset)
     numbering = cache[id(dataset)]
     if not numbering.numbers or any(map(_has_target_transform, parts.values())):
         return _collect_numberings(parts, cache)
@@ -118,7 +120,7 @@ def _find_numberings(
     return (keeps_labels and _collect_numberings(parts, cache)) or [numbering]
 
 
-def _read_numbering(name: str, dataset: Any) -> ClassNumbering:
+def _read_numbering(dataset_name: str, dataset: Any) -> ClassNumbering:
     """Read the mapping from class name to label index that a dataset declares; it may be empty.
 
     The source is a Hugging Face `ClassLabel`, or the attribute `class_to_idx` or `classes`.
@@ -131,20 +133,20 @@ def _read_numbering(name: str, dataset: Any) -> ClassNumbering:
         is_transformed = dataset.format["type"] == "custom"
         target = None if is_transformed else dataset.features.get(find_target_column(dataset))
         return ClassNumbering(
-            name, index_class_names(getattr(target, "names", None) or ()), is_strict=True
+            dataset_name, index_class_names(getattr(target, "names", None) or ()), is_strict=True
         )
     class_to_idx = _get_attribute_or_none(dataset, "class_to_idx")
     if isinstance(class_to_idx, Mapping) and all(map(_is_whole_number, class_to_idx.values())):
         numbers = {str(key): int(number) for key, number in class_to_idx.items() if number >= 0}
         is_wrapper = isinstance(dataset, Subset | DataLoader | ConcatDataset)
         is_ordered = [*class_to_idx.values()] == [*range(len(class_to_idx))]
-        return ClassNumbering(name, numbers, is_strict=is_ordered and not is_wrapper)
+        return ClassNumbering(dataset_name, numbers, is_strict=is_ordered and not is_wrapper)
     names = _get_attribute_or_none(dataset, "classes")
     names = names.tolist() if hasattr(names, "tolist") else names
     # The attribute may also be a count, the labels that occur, or the label of each example.
     are_names = isinstance(names, list | tuple) and all(isinstance(one, str) for one in names)
     return ClassNumbering(
-        name, index_class_names(names) if are_names and len({*names}) == len(names) else {}
+        dataset_name, index_class_names(names) if are_names and len({*names}) == len(names) else {}
     )
 
 

@@ -189,31 +189,31 @@ def as_dataset(
     return dataset
 
 
-def _check_client_lists(result: Any, name: str, is_site: bool) -> None:
+def _check_client_lists(loader_result: Any, dataset_name: str, is_site: bool) -> None:
     """Raise ValueError if a data function's lists of per-client datasets are malformed.
 
     `is_site` marks the function of one deployment site, which must not return lists at all.
     """
     if is_site:
         raise ValueError(
-            f"dataset {name}: a site is one client, so its function cannot return a list of sets;"
+            f"dataset {dataset_name}: a site is one client, so its function cannot return a list of sets;"
             " return one training set or a tuple (training set, test set)"
         )
-    clients, *tests = result if isinstance(result, tuple) else (result,)
+    clients, *tests = loader_result if isinstance(loader_result, tuple) else (loader_result,)
     are_tests = all(isinstance(one, list) or _is_dataset_or_array_pair(one) for one in tests)
     if not isinstance(clients, list) or len(tests) > 1 or not are_tests:
         raise ValueError(
-            f"dataset {name}: return a list with each client's training set, or a tuple of that"
+            f"dataset {dataset_name}: return a list with each client's training set, or a tuple of that"
             " list and either one test set or a list with each client's test set"
         )
     if tests and isinstance(tests[0], list) and len(tests[0]) != len(clients):
         raise ValueError(
-            f"dataset {name}: the lists have {len(clients)} training and {len(tests[0])} test sets;"
+            f"dataset {dataset_name}: the lists have {len(clients)} training and {len(tests[0])} test sets;"
             " give each client a test set, or return one test set without a list"
         )
 
 
-def _has_arrays_to_collate(result: Any, opener: _CustomSetOpener) -> bool:
+def _has_arrays_to_collate(loader_result: Any, opener: _CustomSetOpener) -> bool:
     """Return whether a data function returned (x, y) arrays that must bypass `Dataset`'s checks.
 
     A custom model with an explicit loss may use scalar inputs, or negative or multidimensional
@@ -221,10 +221,10 @@ def _has_arrays_to_collate(result: Any, opener: _CustomSetOpener) -> bool:
     """
     is_pair = (
         opener.takes_any_targets
-        and isinstance(result, tuple)
-        and _is_dataset_or_array_pair(result[:2])
+        and isinstance(loader_result, tuple)
+        and _is_dataset_or_array_pair(loader_result[:2])
     )
-    return is_pair and opener.needs_collation(*opener.convert_pair(result[:2], "dataset"))
+    return is_pair and opener.needs_collation(*opener.convert_pair(loader_result[:2], "dataset"))
 
 
 def _warn_of_unseen_classes(dataset: Dataset) -> None:
@@ -246,23 +246,25 @@ def _warn_of_unseen_classes(dataset: Dataset) -> None:
         )
 
 
-def _extract_train_test_sets(result: Any, wraps_arrays: bool) -> Sequence[Any]:
-    """Return the training set and any test set in the `result` of a user's data function.
+def _extract_train_test_sets(loader_result: Any, wraps_arrays: bool) -> Sequence[Any]:
+    """Return the training set and any test set in the `loader_result` of a user's data function.
 
     Each may be a list with one dataset per client. With `wraps_arrays`, (x, y) arrays become
     `TensorDataset`s; without it, a flat tuple of arrays gives (), as does any other kind of result.
     """
     sets = (
-        result if isinstance(result, tuple) and not _is_dataset_or_array_pair(result) else (result,)
+        loader_result
+        if isinstance(loader_result, tuple) and not _is_dataset_or_array_pair(loader_result)
+        else (loader_result,)
     )
     if wraps_arrays and len(sets) == len(ARRAY_FIELDS):
         sets = tuple(sets[:2]), tuple(sets[2:])
     if len(sets) not in (1, 2) or not (
-        has_client_list(result) or all(map(_is_dataset_or_array_pair, sets))
+        has_client_list(loader_result) or all(map(_is_dataset_or_array_pair, sets))
     ):
         return ()
     if not wraps_arrays:
-        return () if sets[0] is result and isinstance(result, tuple) else sets
+        return () if sets[0] is loader_result and isinstance(loader_result, tuple) else sets
     return [*map(_wrap_arrays, sets)]
 
 
@@ -272,18 +274,21 @@ def _wrap_arrays(value: Any) -> Any:
 
 
 def _build_dataset_from_sets(
-    sets: Sequence[Any], name: str, opener: _CustomSetOpener, needs_ids: Callable[[], bool] | None
+    sets: Sequence[Any],
+    dataset_name: str,
+    opener: _CustomSetOpener,
+    needs_client_ids: Callable[[], bool] | None,
 ) -> Dataset:
     """Read a user's training set and optional test set into one `Dataset`.
 
     Args:
         sets: The training set, then any test set; each may be a list with one dataset per client.
-        name: The dataset's name.
+        dataset_name: The dataset's name.
         opener: Loads or streams the examples.
-        needs_ids: Returns whether the run asks for client ids; None for the data of one site.
+        needs_client_ids: Returns whether the run asks for client ids; None for the data of one site.
     """
     named_sets = [
-        assign_display_names(one, role, name)
+        assign_display_names(one, role, dataset_name)
         for one, role in zip(sets, ("train", "test"), strict=False)
     ]
     warn_of_dataset_class_conflicts(named_sets[0] | named_sets[-1])
@@ -302,16 +307,20 @@ def _build_dataset_from_sets(
         CustomSplit(named_sets[index], opened[index], isinstance(one, list))
         for index, one in enumerate(sets)
     ]
-    client_fields = {} if needs_ids is None else infer_client_fields(parts, name, needs_ids)
+    client_fields = (
+        {}
+        if needs_client_ids is None
+        else infer_client_fields(parts, dataset_name, needs_client_ids)
+    )
     if not are_plain:
-        dataset = _build_collated_dataset(opened, name, origin)
+        dataset = _build_collated_dataset(opened, dataset_name, origin)
         return replace(
             dataset, categories=_find_partition_labels(named_sets[0], dataset), **client_fields
         )
     warn_of_identifiers(*([*one.values()] for one in named_sets))
     arrays = [part for one in opened for part in one[:2]]
     plain = build_dataset_from_arrays(
-        arrays, name, opener.least_classes, opener.expects_float_labels
+        arrays, dataset_name, opener.least_classes, opener.expects_float_labels
     )
     field_values = {one.name: getattr(plain, one.name) for one in fields(plain)}
     return OpenedDataset(**field_values | client_fields, origin=origin)
@@ -361,22 +370,26 @@ def _find_partition_labels(sets_by_name: Mapping[str, Any], dataset: Dataset) ->
 
 
 def _build_collated_dataset(
-    opened: Sequence[JoinedDatasets], name: str, origin: DataOrigin
+    opened_splits: Sequence[JoinedDatasets], name: str, origin: DataOrigin
 ) -> Dataset:
     """Build a `Dataset` of examples of any structure, which a `collate_fn` batches on demand.
 
-    `opened` holds the training examples, then any test examples; `origin` records how they are
+    `opened_splits` holds the training examples, then any test examples; `origin` records how they are
     read. The labels count as classes if the training labels are indices of at least two classes.
     """
-    labels = opened[0].y
+    labels = opened_splits[0].y
     limit = max(1000, len(labels))
     are_classes = not labels.is_floating_point() and 0 <= labels.min() < labels.max() < limit
-    targets = [one.y.long().clamp(0) if are_classes else one.y[:, None].double() for one in opened]
-    has_test = len(opened) > 1
-    x_test = opened[1].x if has_test else None
+    targets = [
+        one.y.long().clamp(0) if are_classes else one.y[:, None].double() for one in opened_splits
+    ]
+    has_test = len(opened_splits) > 1
+    x_test = opened_splits[1].x if has_test else None
     y_test = targets[1] if has_test else None
     classes = count_classes(torch.cat(targets).numpy(), f"dataset {name}") if are_classes else None
-    return _CollatedDataset(name, opened[0].x, targets[0], x_test, y_test, classes, origin=origin)
+    return _CollatedDataset(
+        name, opened_splits[0].x, targets[0], x_test, y_test, classes, origin=origin
+    )
 
 
 def _is_dataset_or_array_pair(value: Any) -> bool:

@@ -49,30 +49,31 @@ def is_dataset(value: Any) -> bool:
     return isinstance(value, Dataset | DataLoader) or is_hugging_face(value)
 
 
-def has_client_list(result: Any) -> bool:
+def has_client_list(loader_result: Any) -> bool:
     """Return whether a user's data function has returned a list with one dataset per client.
 
-    The list may be the whole `result`, or an element of a (train, test) tuple.
+    The list may be the whole `loader_result`, or an element of a (train, test) tuple.
     """
-    parts = result if isinstance(result, tuple) else (result,)
+    parts = loader_result if isinstance(loader_result, tuple) else (loader_result,)
     return any(isinstance(part, list) and any(map(is_dataset, part[:1])) for part in parts)
 
 
-def assign_display_names(sets: Any, role: str, name: str) -> dict[str, Any]:
+def assign_display_names(sets: Any, split_name: str, dataset_name: str) -> dict[str, Any]:
     """Return a dataset, or a list of per-client datasets, as a dict keyed by display name.
 
     Args:
         sets: The dataset or the list.
-        role: "train" or "test".
-        name: Name of the whole dataset.
+        split_name: "train" or "test".
+        dataset_name: Name of the whole dataset.
 
     Raises:
         ValueError: An entry of a list is no dataset, or is empty.
     """
     if not isinstance(sets, list):
-        return {f"the {role} set of dataset {name}": sets}
+        return {f"the {split_name} set of dataset {dataset_name}": sets}
     sets_by_name = {
-        f"the {role} set of client {k} of dataset {name}": dataset for k, dataset in enumerate(sets)
+        f"the {split_name} set of client {k} of dataset {dataset_name}": dataset
+        for k, dataset in enumerate(sets)
     }
     for key, dataset in sets_by_name.items():
         if not is_dataset(dataset):
@@ -83,7 +84,7 @@ def assign_display_names(sets: Any, role: str, name: str) -> dict[str, Any]:
 
 
 def infer_client_fields(
-    splits: Sequence[CustomSplit], name: str, needs_ids: Callable[[], bool]
+    splits: Sequence[CustomSplit], dataset_name: str, needs_client_ids: Callable[[], bool]
 ) -> dict[str, Any]:
     """Work out which client owns each example that a user's data function has returned.
 
@@ -91,8 +92,8 @@ def infer_client_fields(
 
     Args:
         splits: The training examples, and the test examples if there are any.
-        name: The name of the dataset.
-        needs_ids: Returns whether the run's settings ask for client ids. Only then is the
+        dataset_name: The name of the dataset.
+        needs_client_ids: Returns whether the run's settings ask for client ids. Only then is the
             attribute `client_ids` read, because earlier releases ignored it under other settings.
 
     Returns:
@@ -104,35 +105,35 @@ def infer_client_fields(
     """
     train, *tests = splits
     if train.is_per_client:
-        if len(train.sets_by_name) == 2 and not tests and not needs_ids():
+        if len(train.sets_by_name) == 2 and not tests and not needs_client_ids():
             log.warning(
                 "dataset %s: a list of two sets is two clients, which partition=natural confirms;"
                 " for a training set and a test set, return a tuple",
-                name,
+                dataset_name,
             )
-        return _build_client_fields_from_list(splits, name)
+        return _build_client_fields_from_list(splits, dataset_name)
     if not train.has_client_ids:
         return {}
-    if not needs_ids():
+    if not needs_client_ids():
         log.warning(
             "the run ignores the client_ids of dataset %s, and partitions the pooled examples; for"
             " one client per id, start a run with partition=natural and without K",
-            name,
+            dataset_name,
         )
         return {}
-    return _build_client_fields(*_factorize_client_ids(splits, name), name) | {
+    return _build_client_fields(*_factorize_client_ids(splits, dataset_name), dataset_name) | {
         "has_optional_ids": True
     }
 
 
 def _factorize_client_ids(
-    splits: Sequence[CustomSplit], name: str
+    splits: Sequence[CustomSplit], dataset_name: str
 ) -> tuple[list[str], list[IntArray]]:
     """Read the `client_ids` attribute of a user's datasets, and number the clients from 0.
 
     Args:
         splits: The training split, then any test split. Splits without the attribute are skipped.
-        name: The dataset's name, for messages.
+        dataset_name: The dataset's name, for messages.
 
     Returns:
         The sorted distinct ids as strings, and for each split an array with every example's index
@@ -145,16 +146,18 @@ def _factorize_client_ids(
     ]
     if len({one.dtype.kind for one in ids}) > 1:
         raise ValueError(
-            f"dataset {name}: the training set has client_ids such as {ids[0][0].item()!r}, and the"
+            f"dataset {dataset_name}: the training set has client_ids such as {ids[0][0].item()!r}, and the"
             f" test set such as {ids[1][0].item()!r}; give both as integers or both as strings"
         )
     names, numbers = factorize_names(
-        np.concatenate(ids), f"dataset {name}: {_CLIENT_IDS_ATTRIBUTE}"
+        np.concatenate(ids), f"dataset {dataset_name}: {_CLIENT_IDS_ATTRIBUTE}"
     )
     return names, np.split(numbers, [len(ids[0])])[: len(ids)]
 
 
-def _build_client_fields_from_list(splits: Sequence[CustomSplit], name: str) -> dict[str, Any]:
+def _build_client_fields_from_list(
+    splits: Sequence[CustomSplit], dataset_name: str
+) -> dict[str, Any]:
     """Return `Dataset`'s client id and name arguments for data given as one dataset per client.
 
     Clients are numbered by list position. If each training set has a single, distinct value of
@@ -162,44 +165,46 @@ def _build_client_fields_from_list(splits: Sequence[CustomSplit], name: str) -> 
     """
     positions = [split.set_indices for split in splits if split.is_per_client]
     if splits[0].has_client_ids:
-        names, ids = _factorize_client_ids(splits, name)
+        names, ids = _factorize_client_ids(splits, dataset_name)
         first_ids = ids[0][np.cumsum([0, *splits[0].examples.sizes[:-1]])]
         position_of = np.full(len(names), -1)
         position_of[first_ids] = np.arange(len(first_ids))
         if np.array_equal(position_of[ids[0]], positions[0]):
             client_ids = [*(position_of[one] for one in ids), *positions[len(ids) :]]
-            return _build_client_fields([names[first] for first in first_ids], client_ids, name)
+            return _build_client_fields(
+                [names[first] for first in first_ids], client_ids, dataset_name
+            )
     if any(split.has_client_ids for split in splits):
         log.warning(
             "the run ignores the client_ids of dataset %s, because its list defines the clients;"
             " the ids count only if each training set in the list has one id of its own",
-            name,
+            dataset_name,
         )
-    return _build_client_fields(None, positions, name)
+    return _build_client_fields(None, positions, dataset_name)
 
 
 def _build_client_fields(
-    names: Sequence[str] | None, ids: Sequence[IntArray], name: str
+    client_names: Sequence[str] | None, client_ids_by_split: Sequence[IntArray], dataset_name: str
 ) -> dict[str, Any]:
     """Return the `Dataset` arguments `client_names`, `client_ids` and any `test_client_ids`.
 
     A warning is logged if test examples belong to clients that have no training examples.
 
     Args:
-        names: The name of each client, or None.
-        ids: The client index of each training example, then optionally that of each test example.
-        name: The dataset's name, for the warning.
+        client_names: The name of each client, or None.
+        client_ids_by_split: The client index of each training example, then optionally that of each test example.
+        dataset_name: The dataset's name, for the warning.
     """
-    fields = {"client_names": names, "client_ids": ids[0]}
-    if len(ids) == 1:
+    fields = {"client_names": client_names, "client_ids": client_ids_by_split[0]}
+    if len(client_ids_by_split) == 1:
         return fields
-    is_unknown = ~np.isin(ids[1], ids[0])
+    is_unknown = ~np.isin(client_ids_by_split[1], client_ids_by_split[0])
     if is_unknown.any():
         log.warning(
             "dataset %s: %d of %d test examples have client_ids without training examples, so they"
             " count only in the global test set",
-            name,
+            dataset_name,
             is_unknown.sum(),
             len(is_unknown),
         )
-    return fields | {"test_client_ids": None if is_unknown.all() else ids[1]}
+    return fields | {"test_client_ids": None if is_unknown.all() else client_ids_by_split[1]}

@@ -18,13 +18,13 @@ _COMPRESSION_SIGNATURES = {
 }
 
 
-def require_file(path: str | Path, name: str, content: str) -> Path:
+def require_file(path: str | Path, dataset_name: str, expected_content: str) -> Path:
     """Check that a dataset file exists, and return its path with `~` expanded.
 
     Args:
         path: As the user gave it.
-        name: The dataset's name, for the message.
-        content: What the file should hold, for the message.
+        dataset_name: The dataset's name, for the message.
+        expected_content: What the file should hold, for the message.
 
     Raises:
         FileNotFoundError: No file is there.
@@ -32,7 +32,9 @@ def require_file(path: str | Path, name: str, content: str) -> Path:
     """
     path = Path(path).expanduser()
     if not path.is_file():
-        raise FileNotFoundError(f"dataset {name}: no file {path}; {content} should be there")
+        raise FileNotFoundError(
+            f"dataset {dataset_name}: no file {path}; {expected_content} should be there"
+        )
     reject_unsupported_compression(path)
     return path
 

@@ -39,7 +39,7 @@ class SingleSplit(NamedTuple):
 
 
 def load_single_split(
-    name: str,
+    dataset_name: str,
     columns: Sequence[str],
     path: str | Path | None,
     revision: str | None,
@@ -48,7 +48,7 @@ def load_single_split(
     """Load a Flower Labs dataset that has only one split, from the Hugging Face Hub or from disk.
 
     Args:
-        name: The dataset's name; its repository is flwrlabs/NAME.
+        dataset_name: The dataset's name; its repository is flwrlabs/NAME.
         columns: The columns to return.
         path: A local copy to read instead of the repository, or None.
         revision: A branch, tag or commit of the repository; None for the latest version.
@@ -59,19 +59,19 @@ def load_single_split(
         ValueError: There are several splits, columns or values are missing, or both `path` and
             `revision` are given.
     """
-    require_datasets_package(name)
+    require_datasets_package(dataset_name)
     if path is None:
-        source = f"flwrlabs/{name}"
-        read = partial(_read_snapshot_splits, name, columns)
+        source = f"flwrlabs/{dataset_name}"
+        read = partial(_read_snapshot_splits, dataset_name, columns)
         table = _get_only_split(source, load_hub_splits(source, None, revision, download, read))
     elif revision is None:
         source = str(path)
-        table = _read_local_table(name, Path(path).expanduser(), columns)
+        table = _read_local_table(dataset_name, Path(path).expanduser(), columns)
     else:
         raise ValueError("dataset.revision selects a version on the Hub; leave out dataset.path")
     if missing := [column for column in columns if column not in table.column_names]:
         raise ValueError(
-            f"{source}: there is no column {missing[0]}; a copy of flwrlabs/{name} has"
+            f"{source}: there is no column {missing[0]}; a copy of flwrlabs/{dataset_name} has"
             f" {', '.join(columns)}, and dataset=huggingface reads other columns"
         )
     if not len(table):
@@ -108,11 +108,11 @@ def _read_local_table(name: str, path: Path, columns: Sequence[str]) -> Any:
         )
 
 
-def _get_only_split(source: str, splits: dict[str, Any]) -> Any:
+def _get_only_split(dataset_name: str, splits: dict[str, Any]) -> Any:
     """Return the only split as a `pyarrow.Table`; raise ValueError unless there is exactly one."""
     if len(splits) != 1:
         raise ValueError(
-            f"{source}: the splits are {', '.join(splits)}, but the published dataset has only"
+            f"{dataset_name}: the splits are {', '.join(splits)}, but the published dataset has only"
             " train; give an unchanged copy"
         )
     return next(iter(splits.values())).with_format("arrow")[:]

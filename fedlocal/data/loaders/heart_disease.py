@@ -147,14 +147,16 @@ def heart_disease(
     )
 
 
-def _load_public_preprocessing(path: Path, preparation: str, per_hospital: bool) -> Preparation:
+def _load_public_preprocessing(
+    dataset_folder: Path, public_ranges_file: str, per_hospital: bool
+) -> Preparation:
     """Build the feature preprocessing from publicly known value ranges and categories.
 
     Nothing is fitted on patient data, so the preprocessing reveals nothing about the patients.
 
     Args:
-        path: The dataset's folder.
-        preparation: The file that declares each column's range or categories.
+        dataset_folder: The dataset's folder.
+        public_ranges_file: The file that declares each column's range or categories.
         per_hospital: Whether the user also asked for statistics fitted per hospital, which
             conflicts with the file and raises ValueError.
     """
@@ -163,19 +165,19 @@ def _load_public_preprocessing(path: Path, preparation: str, per_hospital: bool)
             "dataset heart_disease: per_hospital fits the statistics that preparation already"
             " provides; set only one of the two"
         )
-    public = replace(read_public_file(preparation), target=Target("disease", ("0", "1")))
-    preprocessing = public.build_preparation(path, COLUMNS, COLUMNS)
+    public = replace(read_public_file(public_ranges_file), target=Target("disease", ("0", "1")))
+    preprocessing = public.build_preparation(dataset_folder, COLUMNS, COLUMNS)
     for line in preprocessing.lines():
         log.warning("%s", line)
     return preprocessing
 
 
 def _encode_with_public_preprocessing(
-    tables: list[FloatArray], preprocessing: Preparation, indicators: bool
+    tables: list[FloatArray], preprocessing: Preparation, adds_missing_flags: bool
 ) -> torch.Tensor:
     """Encode all hospitals' tables with publicly known ranges and categories, float32 [n, d].
 
-    `indicators` appends missing-value indicators.
+    `adds_missing_flags` appends missing-value indicators.
     """
     import pandas as pd
 
@@ -184,7 +186,7 @@ def _encode_with_public_preprocessing(
     for line in find_schema_warnings(preprocessing.wrap_frame(frame), preprocessing):
         log.warning("heart_disease: %s", line)
     parts: list[NDArray[np.floating]] = [preprocessing.encode_rows(frame)]
-    if indicators:
+    if adds_missing_flags:
         parts.append(_build_missing_indicators(table))
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))
 
@@ -214,15 +216,17 @@ def _read_cleaned_hospital(folder: Path, hospital: str) -> tuple[FloatArray, NDA
     return np.where((table == 0) & np.isin(COLUMNS, ZERO_IS_MISSING_COLUMNS), np.nan, table), labels
 
 
-def read_hospital(folder: Path, hospital: str, loader: str) -> tuple[FloatArray, NDArray[np.int64]]:
+def read_hospital(
+    folder: Path, hospital: str, loader_name: str
+) -> tuple[FloatArray, NDArray[np.int64]]:
     """Read a hospital's columns, [n, 13] with NaN for "?", and its labels [n].
 
     Raises:
-        FileNotFoundError: The file is missing; the message names the `loader`.
+        FileNotFoundError: The file is missing; the message names the `loader_name`.
         ValueError: A malformed line.
     """
     file = require_file(
-        folder / f"processed.{hospital}.data", loader, "one of UCI's four processed files"
+        folder / f"processed.{hospital}.data", loader_name, "one of UCI's four processed files"
     )
     with explain_parse_errors(file, "CSV"):
         text = read_text(file)
@@ -269,15 +273,18 @@ def _fit_statistics(table: FloatArray) -> _ColumnStatistics:
     return _ColumnStatistics(fill, filled.mean(axis=0), np.where(std > 0, std, 1.0))
 
 
-def _choose_fill_value(name: str, measured: FloatArray) -> float:
+def _choose_fill_value(column_name: str, observed_values: FloatArray) -> float:
     """Return a column's imputation value: the most frequent category, or the median of numbers.
 
-    `name` is the column's name, and `measured` holds its non-missing training values.
+    `column_name` is the column's name, and `observed_values` holds its non-missing training values.
     """
-    if name in CATEGORY_LEVELS:
+    if column_name in CATEGORY_LEVELS:
         # The lowest level wins a tie, and is also used if none was measured.
-        return max(CATEGORY_LEVELS[name], key=lambda level: np.count_nonzero(measured == level))
-    return float(np.median(measured)) if len(measured) else 0.0
+        return max(
+            CATEGORY_LEVELS[column_name],
+            key=lambda level: np.count_nonzero(observed_values == level),
+        )
+    return float(np.median(observed_values)) if len(observed_values) else 0.0
 
 
 def _describe_features(statistics: _ColumnStatistics, missing_counts: list[int]) -> list[Term]:
@@ -297,10 +304,12 @@ def _describe_features(statistics: _ColumnStatistics, missing_counts: list[int])
 
 
 def _encode_hospitals(
-    tables: list[FloatArray], statistics: list[_ColumnStatistics], indicators: bool
+    tables: list[FloatArray], statistics: list[_ColumnStatistics], adds_missing_flags: bool
 ) -> torch.Tensor:
     """Encode each hospital's table with its statistics, and concatenate the tables as float32."""
-    encoded = [_encode_table(t, fit, indicators) for t, fit in zip(tables, statistics, strict=True)]
+    encoded = [
+        _encode_table(t, fit, adds_missing_flags) for t, fit in zip(tables, statistics, strict=True)
+    ]
     return torch.from_numpy(np.concatenate(encoded).astype(np.float32))
 
 
@@ -309,8 +318,10 @@ def _build_missing_indicators(table: FloatArray) -> FloatArray:
     return np.isnan(table[:, [name not in REQUIRED_COLUMNS for name in COLUMNS]]) * 1.0
 
 
-def _encode_table(table: FloatArray, statistics: _ColumnStatistics, indicators: bool) -> FloatArray:
-    """Impute, standardize and one-hot encode a table; `indicators` appends missing-value flags."""
+def _encode_table(
+    table: FloatArray, statistics: _ColumnStatistics, adds_missing_flags: bool
+) -> FloatArray:
+    """Impute, standardize and one-hot encode a table; `adds_missing_flags` appends missing-value flags."""
     missing = np.isnan(table)
     filled = np.where(missing, statistics.fill, table)
     scaled = (filled - statistics.mean) / statistics.std
@@ -323,6 +334,6 @@ def _encode_table(table: FloatArray, statistics: _ColumnStatistics, indicators: 
             features.append(filled[:, index, None])
         else:
             features.append((filled[:, index, None] == levels).astype(np.float64))
-    if indicators:
+    if adds_missing_flags:
         features.append(_build_missing_indicators(table))
     return np.concatenate(features, axis=1)

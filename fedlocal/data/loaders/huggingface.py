@@ -218,32 +218,38 @@ def huggingface(
 
 def _load_splits(
     path: str | Path | None,
-    reading: int,
+    loader_version: int,
     repo: str | None,
     subset: str | None,
     revision: str | None,
     download: bool,
-    client: str | None,
+    client_column: str | None,
 ) -> tuple[Path, dict[str, Any]]:
     """Load all splits of a Hugging Face dataset from either a local folder or the Hub.
 
     Args:
         path: The local folder; None if `repo` is given.
-        reading: Loader version; older versions reproduce how earlier releases read the files.
+        loader_version: Loader version; older versions reproduce how earlier releases read the files.
         repo: ORG/NAME on the Hub; None if `path` is given.
         subset: A configuration of `repo`; None for the default one.
         revision: A branch, tag or commit of `repo`; None for the latest version.
         download: Whether `repo` may be downloaded. False reads only the cache.
-        client: The column with each example's client name, or None.
+        client_column: The column with each example's client name, or None.
 
     Returns:
         The folder or the repository's name, for messages, and the splits by name.
     """
     require_datasets_package("huggingface")
-    read = partial(load_folder_splits, "huggingface", reading=reading, subset=subset, client=client)
+    read = partial(
+        load_folder_splits,
+        "huggingface",
+        reading=loader_version,
+        subset=subset,
+        client=client_column,
+    )
     if path is None and repo is not None:
         return Path(repo), load_hub_splits(
-            repo, subset, revision, download, read, by_name=reading > 4
+            repo, subset, revision, download, read, match_classes_by_name=loader_version > 4
         )
     if path is None or repo is not None:
         raise ValueError(
@@ -256,21 +262,23 @@ def _load_splits(
             " give the folder of the subset"
         )
     folder = Path(path).expanduser()
-    is_in_cache = reading > 4 and folder.name.startswith("datasets--")
+    is_in_cache = loader_version > 4 and folder.name.startswith("datasets--")
     return folder, read((find_snapshot(folder) if is_in_cache else None) or folder)
 
 
-def _drop_columns(path: Path, split: Any, drop: Sequence[Any], required: Sequence[Any]) -> Any:
-    """Return a Hugging Face split without the columns in `drop`; None entries are ignored.
+def _drop_columns(
+    path: Path, split: Any, columns_to_drop: Sequence[Any], required_columns: Sequence[Any]
+) -> Any:
+    """Return a Hugging Face split without the columns in `columns_to_drop`; None entries are ignored.
 
     Raises:
-        ValueError: A column in `drop` or `required` does not exist. The message starts with `path`.
+        ValueError: A column in `columns_to_drop` or `required_columns` does not exist. The message starts with `path`.
     """
-    for column in (*drop, *required):
+    for column in (*columns_to_drop, *required_columns):
         if column is not None and column not in split.column_names:
             hint = did_you_mean(column, split.column_names)
             raise ValueError(f"{path}: there is no column {column}{hint}")
-    return split.remove_columns([column for column in drop if column is not None])
+    return split.remove_columns([column for column in columns_to_drop if column is not None])
 
 
 def _select_splits(
@@ -278,7 +286,7 @@ def _select_splits(
     splits: Mapping[str, Any],
     columns: ColumnSelection,
     requested: Mapping[str, str],
-    reading: int,
+    loader_version: int,
 ) -> list[Any]:
     """Return the training split, then any test and validation splits, and log the choice.
 
@@ -287,10 +295,10 @@ def _select_splits(
         splits: All splits of the Hugging Face dataset, by name.
         columns: The input and target columns. Splits without target values are passed over.
         requested: The split names that the user has set, by "train", "test" or "validation".
-        reading: Loader version; versions below 3 recognize fewer split names.
+        loader_version: Loader version; versions below 3 recognize fewer split names.
     """
     labeled = [name for name, part in splits.items() if _has_targets(part, columns.target)]
-    names = choose_splits(path, splits, labeled, requested, reading)
+    names = choose_splits(path, splits, labeled, requested, loader_version)
     uses = [
         f"{name} to {use}" for name, use in zip(names, ("train", "test", "validate"), strict=False)
     ]
@@ -327,57 +335,72 @@ def _concat_splits(path: Path, splits: Sequence[Any], columns: set[Any]) -> Any:
         return concatenate_datasets(unify_column_types(unify_class_lists(selected, source), source))
 
 
-def _read_targets(dataset: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:
+def _read_targets(
+    dataset: Any, target_column: str, dataset_name: str, merges_spellings: bool
+) -> tuple[Tensor, list[str]]:
     """Read the target column, and return the targets and the class names ([] for regression).
 
-    `unify` merges spelling variants of a class name.
+    `merges_spellings` merges spelling variants of a class name.
     """
-    values = read_column_array(dataset, target, name)
+    values = read_column_array(dataset, target_column, dataset_name)
     if values.dtype.kind == "f":
         if (values == np.round(values)).all():
             log.warning(
-                "%s: %s is %s and is treated as a regression target", name, target, values.dtype
+                "%s: %s is %s and is treated as a regression target",
+                dataset_name,
+                target_column,
+                values.dtype,
             )
-        return as_targets(values.reshape(len(values), -1), f"{name}: {target}"), []
+        return as_targets(values.reshape(len(values), -1), f"{dataset_name}: {target_column}"), []
     if values.dtype.kind == "U":
-        classes, values = factorize_names(values, f"{name}: {target}", unify)
+        classes, values = factorize_names(
+            values, f"{dataset_name}: {target_column}", merges_spellings
+        )
         return torch.from_numpy(values), classes
-    if unify and (merged := _merge_label_spellings(dataset, target, values, name)):
+    if merges_spellings and (
+        merged := _merge_label_spellings(dataset, target_column, values, dataset_name)
+    ):
         return torch.from_numpy(merged[1]), merged[0]
-    y = as_targets(values, f"{name}: {target}")
-    names = getattr(dataset.features[target], "names", [])
-    return y, names or [*map(str, range(count_classes(values, name)))]
+    y = as_targets(values, f"{dataset_name}: {target_column}")
+    names = getattr(dataset.features[target_column], "names", [])
+    return y, names or [*map(str, range(count_classes(values, dataset_name)))]
 
 
 def _read_client_ids(
-    dataset: Any, client: str, name: str, unify: bool
+    dataset: Any, client_column: str, dataset_name: str, merges_spellings: bool
 ) -> tuple[list[str], NDArray[np.int64]]:
-    """Return the names in the column `client`, and each example's index into them, [n].
+    """Return the names in the column `client_column`, and each example's index into them, [n].
 
-    `unify` merges spelling variants of a name, and uses the names of a `ClassLabel` column.
+    `merges_spellings` merges spelling variants of a name, and uses the names of a `ClassLabel` column.
     """
-    values = read_column_array(dataset, client, name)
-    merged = _merge_label_spellings(dataset, client, values, name) if unify else None
-    labels, values = merged or (getattr(dataset.features[client], "names", None), values)
-    names, client_ids = factorize_names(values, f"{name}: {client}", unify)
-    if unify and labels and values.min() >= 0:
+    values = read_column_array(dataset, client_column, dataset_name)
+    merged = (
+        _merge_label_spellings(dataset, client_column, values, dataset_name)
+        if merges_spellings
+        else None
+    )
+    labels, values = merged or (getattr(dataset.features[client_column], "names", None), values)
+    names, client_ids = factorize_names(
+        values, f"{dataset_name}: {client_column}", merges_spellings
+    )
+    if merges_spellings and labels and values.min() >= 0:
         # A ClassLabel holds indices of names.
         names = [labels[int(index)] for index in names]
     return names, client_ids
 
 
 def _merge_label_spellings(
-    dataset: Any, column: str, values: NDArray[Any], name: str
+    dataset: Any, column: str, values: NDArray[Any], dataset_name: str
 ) -> tuple[list[str], NDArray[np.int64]] | None:
     """Merge the class names of a `ClassLabel` column that differ only in spaces or Unicode form.
 
-    `values` holds the column's label indices, and `name` names the dataset in warnings.
+    `values` holds the column's label indices, and `dataset_name` names the dataset in warnings.
 
     Returns:
         The merged names and the renumbered `values`; None if no names merge or a value is negative.
     """
     labels = getattr(dataset.features[column], "names", None) or []
-    names = unify_names(labels, f"{name}: {column}")
+    names = unify_names(labels, f"{dataset_name}: {column}")
     index_by_name = {each: index for index, each in enumerate(dict.fromkeys(names.values()))}
     if len(index_by_name) == len(labels) or values.min() < 0:
         return None

@@ -28,10 +28,10 @@ def find_class_conflicts(features: Sequence[Any]) -> list[str]:
     ]
 
 
-def unify_class_lists(datasets: Sequence[Any], source: str) -> list[Any]:
+def unify_class_lists(datasets: Sequence[Any], display_name: str) -> list[Any]:
     """Renumber the `ClassLabel` columns of datasets so that a class has one index in all of them.
 
-    The shared class list has the names in order of first appearance. `source` describes the
+    The shared class list has the names in order of first appearance. `display_name` describes the
     datasets in messages.
 
     Raises:
@@ -44,21 +44,21 @@ def unify_class_lists(datasets: Sequence[Any], source: str) -> list[Any]:
                 name for dataset in datasets for name in _get_class_names(dataset.features, column)
             )
         ]
-        datasets = [_renumber_classes(dataset, column, names, source) for dataset in datasets]
+        datasets = [_renumber_classes(dataset, column, names, display_name) for dataset in datasets]
         log.warning(
             "%s have different class lists for %s, and are joined by class name: %s",
-            source,
+            display_name,
             column,
             format_name_list(names),
         )
     return datasets
 
 
-def unify_column_types(datasets: Sequence[Any], source: str) -> list[Any]:
+def unify_column_types(datasets: Sequence[Any], display_name: str) -> list[Any]:
     """Cast Hugging Face datasets to common column types, so that they can be concatenated.
 
     A column that is a `ClassLabel` in any dataset becomes one in all. Other scalar columns are
-    promoted to their widest type. `source` describes the datasets in warnings.
+    promoted to their widest type. `display_name` describes the datasets in warnings.
     """
     import pyarrow as pa
     from datasets import Features
@@ -68,7 +68,10 @@ def unify_column_types(datasets: Sequence[Any], source: str) -> list[Any]:
         if shared := next((each for each in types if _get_class_names(each, column)), None):
             names = format_name_list(_get_class_names(shared, column))
             log.warning(
-                "%s without class names for %s take those of the others: %s", source, column, names
+                "%s without class names for %s take those of the others: %s",
+                display_name,
+                column,
+                names,
             )
         elif all(type(each[column]).__name__ == "Value" for each in types):
             schemas = [pa.schema({column: each[column].pa_type}) for each in types]
@@ -85,8 +88,8 @@ def _get_class_names(features: Any, column: str) -> tuple[str, ...]:
     return tuple(getattr(features.get(column), "names", None) or ())
 
 
-def _renumber_classes(dataset: Any, column: str, names: list[str], source: str) -> Any:
-    """Return a dataset whose labels in `column` are indices into the shared class list `names`."""
+def _renumber_classes(dataset: Any, column: str, class_names: list[str], display_name: str) -> Any:
+    """Return a dataset whose labels in `column` are indices into the shared class list `class_names`."""
     import pyarrow as pa
     from datasets import ClassLabel
 
@@ -98,15 +101,15 @@ def _renumber_classes(dataset: Any, column: str, names: list[str], source: str) 
     old_labels = table[column].cast(pa.int64()).fill_null(-1).to_numpy()
     if old_labels.max(initial=-1) >= len(old_names):
         raise ValueError(
-            f"{source} have different class lists for {column}, and one has no name for its class"
+            f"{display_name} have different class lists for {column}, and one has no name for its class"
             f" {old_labels.max()}; write all of them with one ClassLabel"
         )
-    index_by_name = {name: index for index, name in enumerate(names)}
+    index_by_name = {name: index for index, name in enumerate(class_names)}
     new_labels = np.array([*(index_by_name[name] for name in old_names), -1])[
         np.maximum(old_labels, -1)
     ]
     labels = pa.array(new_labels, mask=table[column].is_null().to_numpy())
-    return _cast_column(dataset, column, ClassLabel(names=names), labels)
+    return _cast_column(dataset, column, ClassLabel(names=class_names), labels)
 
 
 def _cast_column(dataset: Any, column: str, feature: Any, values: Any = None) -> Any:

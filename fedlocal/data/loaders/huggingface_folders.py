@@ -43,24 +43,24 @@ _FORMAT_ADVICE = (
 )
 
 
-def require_datasets_package(name: str) -> None:
-    """Raise ValueError unless the package `datasets` is usable; `name` is the calling loader."""
+def require_datasets_package(loader_name: str) -> None:
+    """Raise ValueError unless the package `datasets` is usable; `loader_name` is the calling loader."""
     try:
         import_module("datasets")
     except ImportError as error:
-        raise ValueError(f"dataset={name} needs the package: {_INSTALL_COMMAND}") from error
-    check_datasets_version(f"dataset={name}")
+        raise ValueError(f"dataset={loader_name} needs the package: {_INSTALL_COMMAND}") from error
+    check_datasets_version(f"dataset={loader_name}")
 
 
-def check_datasets_version(setting: str) -> None:
+def check_datasets_version(required_by: str) -> None:
     """Raise ValueError if Hugging Face `datasets` is too old (below 4.4) for Python 3.14 or later.
 
-    `setting` is the option that needs the package, such as "partition=flwr", for the message.
+    `required_by` is the option that needs the package, such as "partition=flwr", for the message.
     """
     version = import_module("datasets").__version__
     if sys.version_info >= (3, 14) and [*map(int, version.split(".")[:2])] < [4, 4]:
         raise ValueError(
-            f"{setting}: datasets {version} does not work on Python 3.14; {_INSTALL_COMMAND}"
+            f"{required_by}: datasets {version} does not work on Python 3.14; {_INSTALL_COMMAND}"
         )
 
 
@@ -135,10 +135,10 @@ def list_json_and_csv_files(folder: Path) -> list[list[Path]]:
     return [some for some in formats if some]
 
 
-def _read_parquet_shards(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
+def _read_parquet_shards(folder: Path, files: Sequence[Path], match_classes_by_name: bool) -> Any:
     """Read the Parquet files of one split, and concatenate them into a `datasets.Dataset`.
 
-    If the files have different `ClassLabel` names, `by_name` renumbers the labels to match.
+    If the files have different `ClassLabel` names, `match_classes_by_name` renumbers the labels to match.
     Otherwise the label indices are kept, with a warning. `folder` is used in messages.
     """
     from datasets import concatenate_datasets
@@ -152,7 +152,7 @@ def _read_parquet_shards(folder: Path, files: Sequence[Path], by_name: bool) -> 
                 features.append(read_features(require_regular_file(file)))
     conflicts = find_class_conflicts(features)
     shards = format_name_list([file.name for file in files])
-    if conflicts and not by_name:
+    if conflicts and not match_classes_by_name:
         log.warning(
             "%s: %s have different class lists for %s, but are joined by class number; their"
             " labels are probably wrong",
@@ -161,7 +161,7 @@ def _read_parquet_shards(folder: Path, files: Sequence[Path], by_name: bool) -> 
             format_name_list(conflicts),
         )
     with explain_parse_errors(folder, "Parquet files with the same columns"):
-        if not (conflicts and by_name):
+        if not (conflicts and match_classes_by_name):
             return to_huggingface_dataset(read_table([*files]))
         parts = [to_huggingface_dataset(read_table([file])) for file in files]
         return concatenate_datasets(unify_class_lists(parts, f"{folder}: the shards {shards}"))

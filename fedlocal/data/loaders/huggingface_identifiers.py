@@ -27,20 +27,26 @@ _UNUSED_COLUMN_WARNING = "%s %s and is not used; %s makes it an input"
 
 
 def choose_identifier_columns(
-    train: Any, others: Sequence[Any], target: str | None, keep: Collection[str], name: str
+    train: Any,
+    eval_splits: Sequence[Any],
+    target: str | None,
+    columns_to_keep: Collection[str],
+    dataset_name: str,
 ) -> set[str]:
     """Return the identifier columns to exclude from the inputs, and log the reasons.
 
     Args:
         train: The training split.
-        others: The other splits.
+        eval_splits: The other splits.
         target: The target column; None detects it.
-        keep: Columns that stay inputs in any case.
-        name: The dataset's name in messages.
+        columns_to_keep: Columns that stay inputs in any case.
+        dataset_name: The dataset's name in messages.
     """
     target = target or find_target_column(train)
-    reason_by_column, index_like_columns = _find_ambiguous_id_columns([train], others, target)
-    ids = {*reason_by_column, *filter(ID_COLUMN_PATTERN.fullmatch, train.column_names)} - {*keep}
+    reason_by_column, index_like_columns = _find_ambiguous_id_columns([train], eval_splits, target)
+    ids = {*reason_by_column, *filter(ID_COLUMN_PATTERN.fullmatch, train.column_names)} - {
+        *columns_to_keep
+    }
     candidates = {*train.column_names} - {target}
     ids -= {
         key for key, is_measured in index_like_columns.items() if is_measured or ids >= candidates
@@ -52,11 +58,13 @@ def choose_identifier_columns(
         reason_by_column | dict.fromkeys(index_like_columns, _INDEX_NAME_REASON)
     ).items():
         if key in ids:
-            log.warning(_UNUSED_COLUMN_WARNING, f"{name}: {key}", reason, f"'dataset.keep=[{key}]'")
+            log.warning(
+                _UNUSED_COLUMN_WARNING, f"{dataset_name}: {key}", reason, f"'dataset.keep=[{key}]'"
+            )
     return ids
 
 
-def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> None:
+def warn_of_identifiers(train_sets: Sequence[Any], eval_sets: Sequence[Any] = ()) -> None:
     """Warn about columns of a user's Hugging Face tables that are probably in the wrong role.
 
     One warning is for a row identifier that is used as a model input. The other is for a feature
@@ -64,17 +72,17 @@ def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> N
     changed, because the user's model and checkpoints depend on their number.
 
     Args:
-        clients: The training sets of a run; all but Hugging Face tables are ignored.
-        others: The run's test and validation sets.
+        train_sets: The training sets of a run; all but Hugging Face tables are ignored.
+        eval_sets: The run's test and validation sets.
     """
-    clients, others = ([*filter(is_hugging_face, sets)] for sets in (clients, others))
+    train_sets, eval_sets = ([*filter(is_hugging_face, sets)] for sets in (train_sets, eval_sets))
     try:
-        columns = infer_column_selection(clients[0], "client 0")
+        columns = infer_column_selection(train_sets[0], "client 0")
     except (IndexError, ValueError):
         # There is no table, or its ambiguous columns are reported when they are read.
         return
     reason_by_column, index_like_columns = _find_ambiguous_id_columns(
-        clients, others, columns.target
+        train_sets, eval_sets, columns.target
     )
     if len(reason_by_column) < len(columns.inputs):
         for key, reason in reason_by_column.items():
@@ -85,7 +93,7 @@ def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> N
 
 
 def _find_ambiguous_id_columns(
-    clients: Sequence[Any], others: Sequence[Any], target: str | None
+    train_sets: Sequence[Any], eval_sets: Sequence[Any], target: str | None
 ) -> tuple[dict[str, str], dict[str, bool]]:
     """Find the columns whose names mislead about whether they are row identifiers.
 
@@ -93,8 +101,8 @@ def _find_ambiguous_id_columns(
     This function checks that guess with the CSV loader's detection, which also looks at the values.
 
     Args:
-        clients: The Hugging Face training sets.
-        others: The test and validation sets.
+        train_sets: The Hugging Face training sets.
+        eval_sets: The test and validation sets.
         target: The target column, which is not examined.
 
     Returns:
@@ -104,10 +112,11 @@ def _find_ambiguous_id_columns(
     """
     import pandas as pd
 
-    if not (names := list_scalar_columns(clients[0], target)):
+    if not (names := list_scalar_columns(train_sets[0], target)):
         return {}, {}
     tables = (
-        each.select_columns([*{*names} & {*each.column_names}]) for each in (*clients, *others)
+        each.select_columns([*{*names} & {*each.column_names}])
+        for each in (*train_sets, *eval_sets)
     )
     frames = [
         each.with_format("arrow")[:].to_pandas(ignore_metadata=True).reindex(columns=names)
@@ -116,7 +125,7 @@ def _find_ambiguous_id_columns(
     reason_by_column = find_identifier_columns(frames, names)
     all_rows = pd.concat(frames)
     # The counter of a shuffled split or of a shard is consecutive only together with the others.
-    for joined in (pd.concat(frames[: len(clients)]), all_rows):
+    for joined in (pd.concat(frames[: len(train_sets)]), all_rows):
         if len(joined) >= MIN_IDENTIFIER_ROWS:
             reason_by_column |= find_identifier_columns([joined], names)
     index_like_columns = filter_by_dtype(

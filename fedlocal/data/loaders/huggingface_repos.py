@@ -28,7 +28,7 @@ def load_hub_splits(
     revision: str | None,
     download: bool,
     read_folder: Callable[[Path], dict[str, Any]],
-    by_name: bool = False,
+    match_classes_by_name: bool = False,
 ) -> dict[str, Any]:
     """Load a dataset from the Hugging Face Hub or its cache, and log which commit was loaded.
 
@@ -39,7 +39,7 @@ def load_hub_splits(
         download: False reads only the caches, and opens no connection.
         read_folder: Reads the repository's files where `hf download` has put them, if `datasets`
             has no copy of its own.
-        by_name: Whether to reread the files with `read_folder` if shards have different class
+        match_classes_by_name: Whether to reread the files with `read_folder` if shards have different class
             lists, so that classes are matched by name. False keeps the indices and warns.
 
     Returns:
@@ -62,23 +62,25 @@ def load_hub_splits(
         return read_folder(snapshot)
     snapshot = _find_cached_snapshot(repo, commit) if commit else None
     if snapshot and _has_class_conflicts(snapshot):
-        if by_name:
+        if match_classes_by_name:
             return read_folder(snapshot)
         log.warning("%s: its files have different class lists, but are joined by number", repo)
     return splits
 
 
-def find_snapshot(root: Path, revision: str | None = None) -> Path | None:
+def find_snapshot(repo_cache_folder: Path, revision: str | None = None) -> Path | None:
     """Return the folder with one revision's files in the Hugging Face cache; None if not found.
 
     Args:
-        root: The repository's cache folder, `datasets--ORG--NAME`.
+        repo_cache_folder: The repository's cache folder, `datasets--ORG--NAME`.
         revision: A branch, a tag, or at least 7 characters of a commit hash. None means `main`, or
             the only cached revision if `main` is unknown.
     """
-    ref = root / "refs" / (revision or "main")
+    ref = repo_cache_folder / "refs" / (revision or "main")
     commit = ref.read_text(encoding="utf-8").strip() if ref.is_file() else revision or ""
-    snapshots = [one for one in root.glob("snapshots/*") if one.name.startswith(commit)]
+    snapshots = [
+        one for one in repo_cache_folder.glob("snapshots/*") if one.name.startswith(commit)
+    ]
     is_named = len(commit) >= 7 or revision is None
     return snapshots[0] if len(snapshots) == 1 and is_named else None
 

@@ -58,23 +58,27 @@ def assign_files_to_splits(
     return {split: [path / name for name in split_files] for split, split_files in splits.items()}
 
 
-def _warn_of_missing_shards(path: Path, names: Sequence[Path]) -> None:
+def _warn_of_missing_shards(path: Path, relative_paths: Sequence[Path]) -> None:
     """Warn if files named like `train-00000-of-00004` are fewer than their names announce.
 
-    `names` are the files of one split, relative to the dataset's folder `path`.
+    `relative_paths` are the files of one split, relative to the dataset's folder `path`.
     """
-    matches = (re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\D.*", name.as_posix()) for name in names)
+    matches = (
+        re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\D.*", name.as_posix()) for name in relative_paths
+    )
     for (stem, total), count in Counter(each.groups() for each in matches if each).items():
         if count < int(total):
             log.warning("%s has only %d of the %d shards of %s", path, count, int(total), stem)
 
 
-def _infer_splits(path: Path, names: Sequence[Path], loader_version: int) -> dict[str, list[Path]]:
+def _infer_splits(
+    path: Path, relative_paths: Sequence[Path], loader_version: int
+) -> dict[str, list[Path]]:
     """Group data files into splits by words such as "train" or "test" in their paths.
 
     Args:
         path: The dataset's folder.
-        names: The data files, relative to that folder.
+        relative_paths: The data files, relative to that folder.
         loader_version: Below 3, files of no recognized split form the split "all". Later versions
             follow the rules of `datasets`, and name the split of a leftover file "./STEM".
 
@@ -85,15 +89,15 @@ def _infer_splits(path: Path, names: Sequence[Path], loader_version: int) -> dic
         splits = _group_by_split(
             {
                 name: _find_split_word(str(name), _LEGACY_SPLIT_NAMES_BY_ROLE) or "all"
-                for name in names
+                for name in relative_paths
             }
         )
     else:
-        splits = _group_by_shard_name(names) or _group_by_split_word(path, names)
+        splits = _group_by_shard_name(relative_paths) or _group_by_split_word(path, relative_paths)
         used = {name for split_files in splits.values() for name in split_files}
         # Remaining files form splits that are chosen automatically only if no other split exists.
         splits |= _group_by_split(
-            {name: f"./{_strip_shard_number(name)}" for name in names if name not in used}
+            {name: f"./{_strip_shard_number(name)}" for name in relative_paths if name not in used}
         )
     for split, split_files in splits.items():
         folders = sorted({str(path / name.parent) for name in split_files})
@@ -121,9 +125,9 @@ def _strip_shard_number(name: Path) -> str:
     return re.sub(r"(-\d{5}-of-\d{5}.*|\b\d+)$", "", name.with_suffix("").as_posix())
 
 
-def _format_paths(names: Sequence[Path]) -> str:
+def _format_paths(paths: Sequence[Path]) -> str:
     """Join the first five paths for a message, and count the rest."""
-    return ", ".join(map(str, names[:5])) + f" and {len(names) - 5} more" * (len(names) > 5)
+    return ", ".join(map(str, paths[:5])) + f" and {len(paths) - 5} more" * (len(paths) > 5)
 
 
 def _find_split_word(name: str, names_by_role: Mapping[str, Sequence[str]]) -> str | None:
@@ -135,13 +139,13 @@ def _find_split_word(name: str, names_by_role: Mapping[str, Sequence[str]]) -> s
 
 
 def _read_declared_splits(
-    path: Path, names: Sequence[Path], subset: str | None
+    path: Path, relative_paths: Sequence[Path], subset: str | None
 ) -> dict[str, list[Path]]:
     """Return the files of each split that the dataset card (README.md) declares; {} if none.
 
     Args:
         path: The dataset's folder.
-        names: The data files that exist, relative to that folder. Only these are returned.
+        relative_paths: The data files that exist, relative to that folder. Only these are returned.
         subset: The card's configuration to read; None takes the default or the only one with files.
 
     Raises:
@@ -156,7 +160,7 @@ def _read_declared_splits(
         head = re.match(r"\s*---\n(.*?)\n---", read_text(card), re.DOTALL)
         configs = (yaml.safe_load(head[1]) or {}).get("configs", []) if head else []
         splits_by_config = {
-            each["config_name"]: _list_split_files(path, each, names) for each in configs
+            each["config_name"]: _list_split_files(path, each, relative_paths) for each in configs
         }
         marked_defaults = [each["config_name"] for each in configs if each.get("default")]
     present = [
@@ -175,7 +179,7 @@ def _read_declared_splits(
         )
     splits = splits_by_config[candidates[0]] if candidates else {}
     used = {name for split_files in splits.values() for name in split_files}
-    if splits and (others := [name for name in names if name not in used]):
+    if splits and (others := [name for name in relative_paths if name not in used]):
         log.warning(
             "%s: not used, as README.md assigns them to no split: %s", path, _format_paths(others)
         )
@@ -183,7 +187,7 @@ def _read_declared_splits(
 
 
 def _list_split_files(
-    path: Path, config: Mapping[str, Any], names: Sequence[Path]
+    path: Path, config: Mapping[str, Any], relative_paths: Sequence[Path]
 ) -> dict[str, list[Path]]:
     """Return the files of each split that one configuration of a dataset card declares.
 
@@ -191,7 +195,7 @@ def _list_split_files(
         path: The dataset's folder.
         config: An entry of `configs` in the YAML header of README.md. Its `data_files` are glob
             patterns of the split "train", or named splits with patterns.
-        names: The data files to match, relative to the folder.
+        relative_paths: The data files to match, relative to the folder.
     """
     data_files = config.get("data_files", [])
     splits = defaultdict[str, list[Path]](list)
@@ -205,38 +209,40 @@ def _list_split_files(
         for pattern in [patterns] if isinstance(patterns, str) else patterns:
             data_dir = path / config.get("data_dir", "")
             matches = {data_dir / name for name in glob(pattern, root_dir=data_dir, recursive=True)}
-            splits[str(split)] += [name for name in names if path / name in matches]
+            splits[str(split)] += [name for name in relative_paths if path / name in matches]
     return {split: files for split, files in splits.items() if files}
 
 
-def _group_by_shard_name(names: Sequence[Path]) -> dict[str, list[Path]]:
+def _group_by_shard_name(relative_paths: Sequence[Path]) -> dict[str, list[Path]]:
     """Group files that are named like `data/SPLIT-00000-of-00002.parquet` by their SPLIT.
 
     Files outside `data/` are left out, unless all files are such shards in one folder. That is the
     layout of a single Hub configuration, whose dataset card is one level up.
     """
     shards = {
-        name: found[1] for name in names if (found := _SHARD_NAME_PATTERN.fullmatch(name.name))
+        name: found[1]
+        for name in relative_paths
+        if (found := _SHARD_NAME_PATTERN.fullmatch(name.name))
     }
-    if len(shards) == len(names) and len({name.parent for name in names}) == 1:
+    if len(shards) == len(relative_paths) and len({name.parent for name in relative_paths}) == 1:
         return _group_by_split(shards)
     return _group_by_split(
         {name: split for name, split in shards.items() if name.parent == Path("data")}
     )
 
 
-def _group_by_split_word(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
+def _group_by_split_word(path: Path, relative_paths: Sequence[Path]) -> dict[str, list[Path]]:
     """Group files into "train", "test" and "validation" by words such as "dev" in their paths.
 
-    `names` are relative to the dataset's folder `path`. Folder names decide, unless the file names
+    `relative_paths` are relative to the dataset's folder `path`. Folder names decide, unless the file names
     distinguish more splits. Files without such a word are left out; if none has one, all are
     "train".
 
     Raises:
         ValueError: A name matches two splits.
     """
-    by_folder = {name: _find_split_roles(name.parent.as_posix()) for name in names}
-    by_file = {name: _find_split_roles(name.name) for name in names}
+    by_folder = {name: _find_split_roles(name.parent.as_posix()) for name in relative_paths}
+    by_file = {name: _find_split_roles(name.name) for name in relative_paths}
     roles_by_file = max(by_folder, by_file, key=lambda each: len({*each.values()} - {()}))
     for name, roles in roles_by_file.items():
         if len(roles) > 1:
@@ -245,7 +251,7 @@ def _group_by_split_word(path: Path, names: Sequence[Path]) -> dict[str, list[Pa
                 " it"
             )
     splits = _group_by_split({name: roles[0] for name, roles in roles_by_file.items() if roles})
-    return splits or {"train": [*names]}
+    return splits or {"train": [*relative_paths]}
 
 
 def _find_split_roles(name: str) -> tuple[str, ...]:
@@ -277,33 +283,33 @@ def find_candidate_splits(splits: Collection[str], role: str) -> list[str]:
 def choose_splits(
     path: Path,
     splits: Collection[str],
-    labeled: Collection[str],
+    labeled_splits: Collection[str],
     requested: Mapping[str, str],
-    reading: int,
+    loader_version: int,
 ) -> list[str]:
     """Return the names of the training split, and then of any test and validation splits.
 
     Args:
         path: The folder, for messages.
         splits: Names of all splits.
-        labeled: Names of the splits with targets.
+        labeled_splits: Names of the splits with targets.
         requested: The splits that the user has chosen, keyed by "train", "test" or "validation".
-        reading: Loader version. Versions below 3 recognize only exact names such as "test", and
+        loader_version: Loader version. Versions below 3 recognize only exact names such as "test", and
             later ones also names such as "test_a".
 
     Raises:
         ValueError: The splits are ambiguous, or the user's choice cannot be used.
     """
     for role, name in requested.items():
-        if name not in labeled or [*requested.values()].count(name) > 1:
+        if name not in labeled_splits or [*requested.values()].count(name) > 1:
             raise ValueError(
                 f"{path}: dataset.{role}_split={name} must be a split with targets and no other"
-                f" use; the splits with targets are {', '.join(labeled) or 'none'}"
+                f" use; the splits with targets are {', '.join(labeled_splits) or 'none'}"
             )
     if len(splits) == 1:
         return [*splits]
-    unassigned = [name for name in labeled if name not in requested.values()]
-    if reading < 3:
+    unassigned = [name for name in labeled_splits if name not in requested.values()]
+    if loader_version < 3:
         candidates = {
             role: [name for name in _LEGACY_SPLIT_NAMES_BY_ROLE[role] if name in unassigned][:1]
             for role in SPLIT_NAMES_BY_ROLE

@@ -17,12 +17,12 @@ CSV_SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
 _ValuesByColumn = dict[str, list[Any]]
 
 
-def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
+def read_tables(files: Sequence[Path], client_column: str | None) -> list[Any]:
     """Read each JSON or CSV file as a `pyarrow.Table`, inferring column types across all files.
 
     Args:
         files: JSON files or CSV files.
-        client: Column that names clients, in which 007 and 7 are different names.
+        client_column: Column that names clients, in which 007 and 7 are different names.
 
     Raises:
         ValueError: A file cannot be read, or has no rows.
@@ -30,7 +30,9 @@ def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
     import pyarrow as pa
 
     is_json = files[0].name.lower().endswith(JSON_SUFFIXES)
-    parts = [*map(_read_json_columns, files)] if is_json else _read_csv_columns(files, client)
+    parts = (
+        [*map(_read_json_columns, files)] if is_json else _read_csv_columns(files, client_column)
+    )
     sizes = [len(next(iter(part.values()), ())) for part in parts]
     if 0 in sizes:
         raise FileRefused(f"{files[sizes.index(0)]} has no rows")
@@ -63,15 +65,15 @@ def _read_json_columns(file: Path) -> _ValuesByColumn:
     return {name: [record.get(name) for record in records] for name in names}
 
 
-def _read_csv_columns(files: Sequence[Path], client: str | None) -> list[_ValuesByColumn]:
+def _read_csv_columns(files: Sequence[Path], client_column: str | None) -> list[_ValuesByColumn]:
     """Read CSV files, and return for each a dict from column name to values (None if missing).
 
-    A column that is text in any file is read as text in all. `client` is the column of client
+    A column that is text in any file is read as text in all. `client_column` is the column of client
     names, if any, in which 007 and 7 stay distinct.
     """
 
     def read_sheets(texts: set[str]) -> list[Any]:
-        return [read_sheet(file, header=True, texts=texts, client=client) for file in files]
+        return [read_sheet(file, header=True, texts=texts, client=client_column) for file in files]
 
     def find_text_columns(sheet: Any) -> set[str]:
         return {*sheet.frame.select_dtypes(exclude=["number", "bool"]).columns}
@@ -89,12 +91,14 @@ def _read_csv_columns(files: Sequence[Path], client: str | None) -> list[_Values
     return [frame.to_dict("list") for frame in frames]
 
 
-def _to_arrow_array(values: list[Any], name: str, folder: Path) -> Any:
+def _to_arrow_array(values: list[Any], column_name: str, folder: Path) -> Any:
     """Convert a column to an Arrow array; mixed types become text, with a warning."""
     import pyarrow as pa
 
     try:
         return pa.array(values, from_pandas=True)
     except (pa.ArrowException, OverflowError):
-        log.warning("%s: the column %s mixes types of values, and is read as text", folder, name)
+        log.warning(
+            "%s: the column %s mixes types of values, and is read as text", folder, column_name
+        )
         return pa.array([v if v is None or isinstance(v, str) else json.dumps(v) for v in values])

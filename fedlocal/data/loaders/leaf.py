@@ -228,13 +228,13 @@ def _to_code_points(texts: list[str]) -> NDArray[np.uint32]:
     return points.reshape(len(texts), -1)
 
 
-def _choose_alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
+def _choose_alphabet(path: Path, users: list[_User], public_text_file: str | None) -> str:
     """Return the character vocabulary for next-character prediction.
 
     Args:
         path: The dataset's folder, for messages.
         users: The training and test examples of all LEAF users.
-        preparation: A non-private text file whose characters are the vocabulary. None takes LEAF's
+        public_text_file: A non-private text file whose characters are the vocabulary. None takes LEAF's
             Shakespeare alphabet if it covers the examples, and else the examples' own characters.
 
     Raises:
@@ -245,30 +245,32 @@ def _choose_alphabet(path: Path, users: list[_User], preparation: str | None) ->
     )
     characters = {*map(chr, code_points)}
     alphabet = (
-        SHAKESPEARE_ALPHABET if preparation is None else read_public_characters(preparation, "leaf")
+        SHAKESPEARE_ALPHABET
+        if public_text_file is None
+        else read_public_characters(public_text_file, "leaf")
     )
     if unknown := sorted(characters - {*alphabet}):
-        if preparation is None:
+        if public_text_file is None:
             return "".join(sorted(characters))
         raise ValueError(
-            f"{path}: has {len(unknown)} characters that {preparation} does not have, the first is"
+            f"{path}: has {len(unknown)} characters that {public_text_file} does not have, the first is"
             f" {unknown[0]!r}; add them to that file"
         )
     return alphabet
 
 
-def _list_fitted_statistics(kind: str, alphabet: str | None) -> tuple[str, ...]:
+def _list_fitted_statistics(input_dtype_kind: str, alphabet: str | None) -> tuple[str, ...]:
     """Describe, in short phrases, any vocabulary that was derived from the private examples.
 
     The dataset records these phrases because differential privacy does not cover such statistics.
 
     Args:
-        kind: The NumPy `dtype.kind` of the raw inputs. "O" means tweets, whose words are collected.
+        input_dtype_kind: The NumPy `dtype.kind` of the raw inputs. "O" means tweets, whose words are collected.
         alphabet: The character vocabulary, or None. LEAF's standard alphabet is not reported.
     """
     if alphabet not in (None, SHAKESPEARE_ALPHABET):
         return ("the characters of the texts",)
-    return FITTED_STATISTICS if kind == "O" else ()
+    return FITTED_STATISTICS if input_dtype_kind == "O" else ()
 
 
 def _concat_users(
@@ -291,16 +293,19 @@ def _concat_users(
 
 
 def _encode_inputs(
-    path: Path, inputs_by_split: list[NDArray[Any]], preparation: str | None, splits_scripts: bool
+    path: Path,
+    inputs_by_split: list[NDArray[Any]],
+    public_text_file: str | None,
+    splits_unspaced_text: bool,
 ) -> tuple[list[Tensor], list[str]]:
     """Convert raw inputs to tensors: decode image files, tokenize tweets, and keep numbers.
 
     Args:
         path: The dataset's folder.
         inputs_by_split: The training inputs, then any test inputs.
-        preparation: A non-private text file that defines the vocabulary of tweets; None builds the
+        public_text_file: A non-private text file that defines the vocabulary of tweets; None builds the
             vocabulary from the training tweets.
-        splits_scripts: Whether scripts without spaces, like Chinese, may be split into characters.
+        splits_unspaced_text: Whether scripts without spaces, like Chinese, may be split into characters.
 
     Returns:
         A tensor for each split, and the vocabulary's words ([] unless the inputs are tweets).
@@ -316,13 +321,15 @@ def _encode_inputs(
         return [torch.from_numpy(part) for part in inputs_by_split], []
     tweets = np.concatenate(inputs_by_split).tolist()
     public_words = None
-    if preparation is not None:
+    if public_text_file is not None:
         public_words = read_public_words(
-            preparation, "leaf", _MAX_VOCABULARY_WORDS, 2, splits_scripts
+            public_text_file, "leaf", _MAX_VOCABULARY_WORDS, 2, splits_unspaced_text
         )
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.
     texts = TokenizedTexts(
-        tweets, reading=2, split=splits_scripts and needs_character_splitting(tweets, public_words)
+        tweets,
+        reading=2,
+        split=splits_unspaced_text and needs_character_splitting(tweets, public_words),
     )
     train, test = np.split(np.arange(len(tweets)), [len(inputs_by_split[0])])
     words = public_words or texts.build_vocabulary(

@@ -186,7 +186,7 @@ def _build_dense_matrix(
         advice = f"if the largest index is right, set dataset.num_features={width}"
         for file, examples in zip(files, parsed, strict=True):
             check_unpacked_size(
-                file, 4 * len(examples.labels) * width, advice, times=_MAX_EXPANSION_RATIO
+                file, 4 * len(examples.labels) * width, advice, max_ratio=_MAX_EXPANSION_RATIO
             )
     x = _allocate_matrix(path, count, width)
     start = 0
@@ -198,13 +198,13 @@ def _build_dense_matrix(
     return x
 
 
-def _allocate_matrix(path: Path, rows: int, columns: int) -> np.ndarray:
+def _allocate_matrix(path: Path, num_rows: int, num_columns: int) -> np.ndarray:
     """Return a float32 zero matrix; raise a ValueError that names `path` if memory is too small."""
     try:
-        return np.zeros((rows, columns), dtype=np.float32)
+        return np.zeros((num_rows, num_columns), dtype=np.float32)
     except (MemoryError, ValueError) as error:
         raise ValueError(
-            f"{path}: {rows} examples of {columns} features do not fit into memory as a matrix;"
+            f"{path}: {num_rows} examples of {num_columns} features do not fit into memory as a matrix;"
             " is the largest index right?"
         ) from error
 

@@ -27,7 +27,7 @@ def squeeze_mask_channel(x: NDArray[Any], y: NDArray[Any]) -> NDArray[Any]:
 
 
 def encode_masks(
-    masks: Mapping[str, NDArray[Any]], num_classes: int | None, where: str
+    masks: Mapping[str, NDArray[Any]], num_classes: int | None, location: str
 ) -> tuple[dict[str, NDArray[np.int64]], int]:
     """Convert the pixel values of segmentation masks to class indices that count from 0.
 
@@ -37,7 +37,7 @@ def encode_masks(
     Args:
         masks: Whole numbers [n, H, W] of each split.
         num_classes: None takes the largest class plus one.
-        where: The file, for messages.
+        location: The file, for messages.
 
     Returns:
         The converted masks of each split, and the number of classes.
@@ -61,10 +61,10 @@ def encode_masks(
         raw_values[labels != raw_values], labels[labels != raw_values], strict=True
     ):
         role = "class 1" if label == 1 else "an unlabeled pixel, which loss and metrics ignore"
-        log.warning("%s: %d in the masks is read as %s", where, value, role)
+        log.warning("%s: %d in the masks is read as %s", location, value, role)
     labeled = labels != NO_TOKEN
     if detect_label_offset(labels[labeled], num_classes):
-        log.warning("%s: labels count from 1; they become 0 to %d", where, labels.max() - 1)
+        log.warning("%s: labels count from 1; they become 0 to %d", location, labels.max() - 1)
         labels[labeled] -= 1
     classes = {key: labels[np.searchsorted(raw_values, y)] for key, y in masks.items()}
-    return classes, num_classes or count_classes(labels[labeled], where)
+    return classes, num_classes or count_classes(labels[labeled], location)

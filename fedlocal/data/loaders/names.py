@@ -14,7 +14,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def unify_names(spellings: Iterable[str], where: str) -> dict[str, str]:
+def unify_names(spellings: Iterable[str], location: str) -> dict[str, str]:
     """Map each spelling of a client or class name to one canonical spelling.
 
     Spellings are merged if they differ only in Unicode form, surrounding spaces, kinds of spaces or
@@ -22,7 +22,7 @@ def unify_names(spellings: Iterable[str], where: str) -> dict[str, str]:
 
     Args:
         spellings: Names as the data have them.
-        where: The file and column that the names come from, for warnings.
+        location: The file and column that the names come from, for warnings.
 
     >>> unify_names(["Bern", "Bern "], "sites.npz: client_ids")
     {'Bern': 'Bern', 'Bern ': 'Bern'}
@@ -32,33 +32,33 @@ def unify_names(spellings: Iterable[str], where: str) -> dict[str, str]:
     counts = Counter(names.values())
     if merged := [name for name, count in counts.items() if count > 1]:
         log.warning(
-            "%s: several spellings are read as one name: %s", where, format_name_list(merged)
+            "%s: several spellings are read as one name: %s", location, format_name_list(merged)
         )
     folded = Counter(name.casefold() for name in counts)
     if case_variants := [name for name in counts if folded[name.casefold()] > 1]:
         log.warning(
             "%s: these names differ only in letter case and are kept apart; use one spelling"
             " if they mean the same: %s",
-            where,
+            location,
             format_name_list(case_variants),
         )
     return names
 
 
 def factorize_names(
-    values: NDArray[Any], where: str, unify: bool = True
+    values: NDArray[Any], location: str, merges_spellings: bool = True
 ) -> tuple[list[str], NDArray[np.int64]]:
     """Encode client or class names as integers; return the sorted distinct names and the codes.
 
     Args:
         values: One name per example, as strings or numbers, [n].
-        where: The file and column that the names come from, for warnings.
-        unify: Whether to merge names that differ only in spaces or Unicode form. False keeps them
+        location: The file and column that the names come from, for warnings.
+        merges_spellings: Whether to merge names that differ only in spaces or Unicode form. False keeps them
             apart, as fedlocal 0.4 did.
     """
     distinct, indices = np.unique(values, return_inverse=True)
-    if unify and distinct.dtype.kind == "U":
-        names = [*unify_names(distinct.tolist(), where).values()]
+    if merges_spellings and distinct.dtype.kind == "U":
+        names = [*unify_names(distinct.tolist(), location).values()]
         distinct, merged_indices = np.unique(names, return_inverse=True)
         indices = merged_indices[indices]
     return [str(name) for name in distinct], indices.astype(np.int64, copy=False)

@@ -88,7 +88,7 @@ def npz(
         raise ValueError(f"{path} is one array; give the folder, with x_train.npy and y_train.npy")
     if not path.is_dir():
         path = require_file(path, "npz", "a numpy .npz with x_train and y_train")
-    arrays, client_names, class_names = _read_numeric_arrays(path, unify=reading > 2)
+    arrays, client_names, class_names = _read_numeric_arrays(path, merges_spellings=reading > 2)
     if reading == 1:
         has_float_targets = arrays["y_train"].dtype.kind == "f"
         task = task or ("regression" if has_float_targets else "classification")
@@ -144,11 +144,11 @@ def npz(
 
 
 def _read_numeric_arrays(
-    path: Path, unify: bool
+    path: Path, merges_spellings: bool
 ) -> tuple[dict[str, np.ndarray], list[str] | None, list[str] | None]:
     """Read and validate an .npz dataset, replacing string labels and client names by indices.
 
-    `unify` merges spelling variants of a name.
+    `merges_spellings` merges spelling variants of a name.
 
     Returns:
         The arrays by key, the client names and the class names. Names are None for numeric arrays.
@@ -165,10 +165,10 @@ def _read_numeric_arrays(
             " optional are x_test with y_test, x_val with y_val, client_ids, and test_client_ids"
         )
     class_names, labels = _encode_names(
-        path, {key: arrays[key] for key in _TARGET_KEYS if key in arrays}, unify
+        path, {key: arrays[key] for key in _TARGET_KEYS if key in arrays}, merges_spellings
     )
     client_names, client_ids = _encode_names(
-        path, {key: arrays[key] for key in _CLIENT_ID_KEYS if key in arrays}, unify
+        path, {key: arrays[key] for key in _CLIENT_ID_KEYS if key in arrays}, merges_spellings
     )
     arrays |= labels | client_ids
     for key, array in arrays.items():
@@ -182,14 +182,14 @@ def _read_numeric_arrays(
 
 
 def _encode_names(
-    path: Path, arrays: dict[str, np.ndarray], unify: bool
+    path: Path, arrays: dict[str, np.ndarray], merges_spellings: bool
 ) -> tuple[list[str] | None, dict[str, np.ndarray]]:
     """Replace the class or client names in several arrays by indices into one shared name list.
 
     Args:
         path: The data file, for messages.
         arrays: The label arrays, or the client id arrays, of all splits by key.
-        unify: Whether to merge names that differ only in spaces or Unicode form.
+        merges_spellings: Whether to merge names that differ only in spaces or Unicode form.
 
     Returns:
         The sorted names and the index arrays; or None and the unchanged arrays, unless all arrays
@@ -199,7 +199,7 @@ def _encode_names(
         return None, arrays
     where = f"{path}: {' and '.join(arrays)}"
     sorted_names, indices = factorize_names(
-        np.concatenate([*arrays.values()], axis=None), where, unify
+        np.concatenate([*arrays.values()], axis=None), where, merges_spellings
     )
     log.warning("%s are numbered by name: %s", where, format_name_list(sorted_names))
     parts = np.split(indices, np.cumsum([names.size for names in arrays.values()])[:-1])
@@ -225,14 +225,14 @@ def _check_matching_dtypes(path: Path, arrays: dict[str, np.ndarray]) -> None:
             )
 
 
-def _interpret_dtype(key: str, array: np.ndarray) -> str:
+def _interpret_dtype(array_name: str, array: np.ndarray) -> str:
     """Classify an array as "pixels" (uint8 inputs), "fractions" (float targets) or "numbers".
 
-    `key` is the array's name, such as "x_train", which tells inputs from targets.
+    `array_name` is the array's name, such as "x_train", which tells inputs from targets.
     """
-    if key in _INPUT_KEYS and array.dtype == np.uint8:
+    if array_name in _INPUT_KEYS and array.dtype == np.uint8:
         return "pixels"
-    return "fractions" if key in _TARGET_KEYS and array.dtype.kind == "f" else "numbers"
+    return "fractions" if array_name in _TARGET_KEYS and array.dtype.kind == "f" else "numbers"
 
 
 def _is_classification(

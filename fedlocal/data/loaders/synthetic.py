@@ -99,7 +99,7 @@ def _generate_client_data(
     rng: np.random.Generator,
     alpha: float,
     beta: float,
-    shared_model: tuple[FloatArray, FloatArray] | None,
+    iid_labeling_model: tuple[FloatArray, FloatArray] | None,
 ) -> tuple[FloatArray, NDArray[np.int64]]:
     """Draw one client's Gaussian inputs, [n, 60], and their labels from a softmax model, [n].
 
@@ -107,16 +107,16 @@ def _generate_client_data(
         rng: The client's random generator, which also draws n.
         alpha: Standard deviation, across clients, of the mean of the model's parameters.
         beta: Standard deviation, across clients, of the center of the input means.
-        shared_model: For IID data, the (weight, bias) that all clients use; `alpha` and `beta`
+        iid_labeling_model: For IID data, the (weight, bias) that all clients use; `alpha` and `beta`
             are then ignored. None draws a model for this client.
     """
     size = int(rng.lognormal(4.0, 2.0)) + 50
-    if shared_model is None:
+    if iid_labeling_model is None:
         weight, bias = _draw_softmax_model(rng, mean=rng.normal(0.0, alpha))
         input_mean_mean = rng.normal(0.0, beta)
         input_mean = rng.normal(input_mean_mean, 1.0, NUM_FEATURES)
     else:
-        weight, bias = shared_model
+        weight, bias = iid_labeling_model
         input_mean = np.zeros(NUM_FEATURES)
     x = input_mean + INPUT_STD * rng.standard_normal((size, NUM_FEATURES))
     return x, np.argmax(x @ weight + bias, axis=1)

@@ -44,11 +44,11 @@ def format_name_list(names: Collection[str], limit: int = MAX_LISTED_NAMES) -> s
     return shown + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
-def find_column(columns: Sequence[str], column: str | int, setting: str) -> str:
+def find_column(columns: Sequence[str], column: str | int, option_name: str) -> str:
     """Return the name of a column that is given by name, in any letter case, or by number from 1.
 
     Raises:
-        ValueError: No such column; the message names `setting`, the option that asked for it.
+        ValueError: No such column; the message names `option_name`, the option that asked for it.
 
     >>> find_column(["age", "sex"], 2, "target"), find_column(["age", "sex"], "AGE", "target")
     ('sex', 'age')
@@ -61,17 +61,17 @@ def find_column(columns: Sequence[str], column: str | int, setting: str) -> str:
         return next(iter(matches))
     suggestion = did_you_mean(str(column), columns)
     raise ValueError(
-        f"{setting}={column}: no such column{suggestion}; there are {format_name_list(columns, 30)}"
+        f"{option_name}={column}: no such column{suggestion}; there are {format_name_list(columns, 30)}"
     )
 
 
 def find_columns(
-    columns: Sequence[str], selectors: Sequence[str | int] | str | int, setting: str
+    columns: Sequence[str], selectors: Sequence[str | int] | str | int, option_name: str
 ) -> list[str]:
     """Resolve column names, 1-based numbers or glob patterns to a list of distinct column names.
 
     Raises:
-        ValueError: A selector matches no column. The message names `setting`, the option from which
+        ValueError: A selector matches no column. The message names `option_name`, the option from which
             the selectors come.
 
     >>> find_columns(["label", "pixel0", "pixel1"], ["pixel*"], "keep")
@@ -79,7 +79,7 @@ def find_columns(
     """
     names: list[str] = []
     for selector in [selectors] if isinstance(selectors, str | int) else selectors:
-        names += matching(columns, str(selector)) or [find_column(columns, selector, setting)]
+        names += matching(columns, str(selector)) or [find_column(columns, selector, option_name)]
     return [*dict.fromkeys(names)]
 
 
@@ -111,24 +111,24 @@ def match_ignoring_case(columns: Collection[str], wanted: Collection[str]) -> di
     return {names[0]: name for name, names in variants.items() if len(names) == 1}
 
 
-def with_columns(frame: Frame, changed: Mapping[str, Any]) -> Frame:
-    """Return a data frame in which the columns named in `changed` have the given new values.
+def with_columns(frame: Frame, values_by_column: Mapping[str, Any]) -> Frame:
+    """Return a data frame in which the columns named in `values_by_column` have the given new values.
 
     `frame` is not modified. `DataFrame.assign` would take time quadratic in the number of columns.
     """
     import pandas as pd
 
-    if not changed:
+    if not values_by_column:
         return frame
-    return pd.DataFrame({name: changed.get(name, cells) for name, cells in frame.items()})
+    return pd.DataFrame({name: values_by_column.get(name, cells) for name, cells in frame.items()})
 
 
-def filter_by_dtype(frame: Frame, names: Collection[str], kinds: str) -> list[str]:
+def filter_by_dtype(frame: Frame, names: Collection[str], dtype_kinds: str) -> list[str]:
     """Return those of the columns `names` whose dtype is of one of the given kinds.
 
-    `kinds` is a string of NumPy kind codes: "b" for Boolean, "i" for integer and "f" for float.
+    `dtype_kinds` is a string of NumPy kind codes: "b" for Boolean, "i" for integer and "f" for float.
     """
-    found = {name for name, kind in frame.dtypes.items() if kind.kind in kinds}
+    found = {name for name, kind in frame.dtypes.items() if kind.kind in dtype_kinds}
     return [name for name in names if name in found]
 
 
@@ -186,18 +186,18 @@ def fold_case(column: Column) -> Column:
     return column if column.dtype.kind in "bif" else column_to_strings(column).str.upper()
 
 
-def encode_categories(column: Column, values: Sequence[str]) -> NDArray[np.int64]:
+def encode_categories(column: Column, categories: Sequence[str]) -> NDArray[np.int64]:
     """Return the index of each cell among the given values; -1 if it is unknown or missing.
 
-    Equivalent spellings match (1.0 and 1, TRUE and True), unless `values` contains both.
+    Equivalent spellings match (1.0 and 1, TRUE and True), unless `categories` contains both.
     """
     import pandas as pd
 
     codes, distinct = pd.factorize(column)
     texts = column_to_strings(pd.Series(distinct)).astype(object)
-    indices = pd.Index(values, dtype=object).get_indexer(texts)
+    indices = pd.Index(categories, dtype=object).get_indexer(texts)
     if (indices < 0).any():
-        parsed_values = [*map(parse_cell, values)]
+        parsed_values = [*map(parse_cell, categories)]
         unambiguous = {
             each: k for k, each in enumerate(parsed_values) if parsed_values.count(each) == 1
         }

@@ -19,8 +19,8 @@ _SHORT_DATE_FORMATS = ("%d.%m.%y", "%d/%m/%y", "%m/%d/%y", "%y/%m/%d", "%m/%Y", 
 PLAUSIBLE_YEARS = 1700, 2200
 
 
-def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
-    """Convert the time column `name` of several tables to numbers in chronological order.
+def parse_time_column(sheets: Sequence[Sheet], column_name: str) -> tuple[FloatArray, bool]:
+    """Convert the time column `column_name` of several tables to numbers in chronological order.
 
     Dates, including integers such as 20240131, become seconds since 1970, and each table may have
     its own date format. Other numbers, such as years, stay as they are.
@@ -35,7 +35,7 @@ def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, b
     times = []
     file_by_is_date = dict[bool, str]()
     for sheet in sheets:
-        column = sheet.frame[name]
+        column = sheet.frame[column_name]
         values = np.full(len(column), np.nan)
         if len(cells := column.dropna()):
             with locate_cell_errors([sheet]):
@@ -47,7 +47,7 @@ def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, b
         times.append(values)
     if len(file_by_is_date) > 1:
         raise ValueError(
-            f"{name} has numbers in {file_by_is_date[False]}, and dates in {file_by_is_date[True]};"
+            f"{column_name} has numbers in {file_by_is_date[False]}, and dates in {file_by_is_date[True]};"
             f" {_ISO_DATE_ADVICE}"
         )
     return np.concatenate(times), True in file_by_is_date
@@ -119,10 +119,10 @@ def _guess_date_formats(cells: list[str]) -> list[str]:
     return [*sorted(filter(None, formats)), *_SHORT_DATE_FORMATS]
 
 
-def parse_split_time(test_from: str | float, are_dates: bool) -> float:
+def parse_split_time(test_from: str | float, column_has_dates: bool) -> float:
     """Convert `test_from`, the time at which a table's test set begins, to a number.
 
-    `are_dates` says whether the table's time column holds dates. If so, `test_from` is an ISO date,
+    `column_has_dates` says whether the table's time column holds dates. If so, `test_from` is an ISO date,
     and becomes seconds since 1970. Otherwise it is a plain number.
 
     Raises:
@@ -131,11 +131,11 @@ def parse_split_time(test_from: str | float, are_dates: bool) -> float:
     import pandas as pd
 
     try:
-        if not are_dates:
+        if not column_has_dates:
             return float(test_from)
         return pd.to_datetime(str(test_from), format="ISO8601", utc=True).timestamp()
     except ValueError:
-        fix = _ISO_DATE_ADVICE if are_dates else "the column has numbers"
+        fix = _ISO_DATE_ADVICE if column_has_dates else "the column has numbers"
         raise ValueError(
             f"test_from={test_from} cannot be compared with the column; {fix}"
         ) from None

@@ -137,21 +137,22 @@ def _has_different_distributions(client_values: Sequence[FloatArray]) -> bool:
 
 
 def describe_mismatches(
-    ranges: Mapping[str, str], unshared: Mapping[str, Collection[str]]
+    range_gap_by_column: Mapping[str, str], clients_by_category: Mapping[str, Collection[str]]
 ) -> list[str]:
     """Format warnings about table columns whose units or spellings may differ between clients.
 
     Args:
-        ranges: For each column, a text on the clients' value ranges that do not overlap, or "".
-        unshared: Maps each category that some clients lack, as "COLUMN = VALUE", to the names of
+        range_gap_by_column: For each column, a text on the clients' value ranges that do not overlap, or "".
+        clients_by_category: Maps each category that some clients lack, as "COLUMN = VALUE", to the names of
             the clients that have it.
     """
     cases_by_heading = {
         "ranges that do not overlap; are the units the same?": [
-            f"{name} ({spans})" for name, spans in ranges.items() if spans
+            f"{name} ({spans})" for name, spans in range_gap_by_column.items() if spans
         ],
         "values that only some clients have; are they spelled the same way?": [
-            f"{value} ({format_name_list(holders)})" for value, holders in unshared.items()
+            f"{value} ({format_name_list(holders)})"
+            for value, holders in clients_by_category.items()
         ],
     }
     return [

@@ -31,14 +31,14 @@ RuleOrReason = Number | Category | str
 
 
 def fit_column_rules(
-    frame: Frame, columns: Sequence[str], kept: Collection[str] = ()
+    frame: Frame, columns: Sequence[str], columns_to_keep: Collection[str] = ()
 ) -> dict[str, RuleOrReason]:
     """Fit the preprocessing of each column: standardization for numbers, one-hot for categories.
 
     Args:
         frame: The training examples of all clients.
         columns: Candidate input columns.
-        kept: Columns that stay inputs even if they are constant or have many different texts.
+        columns_to_keep: Columns that stay inputs even if they are constant or have many different texts.
 
     Returns:
         A dict from column name to the fitted `Number` or `Category`. An unusable column maps to a
@@ -55,7 +55,11 @@ def fit_column_rules(
         complete = np.isfinite(values).all(axis=1)
         complete_names = [names[index] for index in np.flatnonzero(complete).tolist()]
         fitted |= _fit_numeric_columns(
-            complete_names, values if complete.all() else values[complete], 0, integer_columns, kept
+            complete_names,
+            values if complete.all() else values[complete],
+            0,
+            integer_columns,
+            columns_to_keep,
         )
         for index in np.flatnonzero(~complete).tolist():
             name = names[index]
@@ -63,34 +67,45 @@ def fit_column_rules(
             if np.isinf(known).any():
                 # Raises the error for the infinite cell.
                 column_to_floats(frame[name])
-            fitted |= _fit_numeric_columns([name], known[None], len(frame) - len(known), (), kept)
+            fitted |= _fit_numeric_columns(
+                [name], known[None], len(frame) - len(known), (), columns_to_keep
+            )
     return {
-        name: fitted.get(name) or _fit_text_column(frame[name], name in kept) for name in columns
+        name: fitted.get(name) or _fit_text_column(frame[name], name in columns_to_keep)
+        for name in columns
     }
 
 
 def select_fitted_inputs(
-    fitted: dict[str, RuleOrReason], target: str, left_out: dict[str, str]
+    rule_or_reason_by_column: dict[str, RuleOrReason],
+    target: str,
+    exclusion_reasons: dict[str, str],
 ) -> tuple[tuple[Number | Category, ...], dict[str, str]]:
     """Separate the table columns that become model inputs from those that are excluded.
 
     Args:
-        fitted: Maps each column to its fitted preprocessing, or to the reason why it is unusable.
+        rule_or_reason_by_column: Maps each column to its fitted preprocessing, or to the reason why it is unusable.
         target: Name of the target column, for the error message.
-        left_out: Maps the columns that were excluded earlier to the reasons.
+        exclusion_reasons: Maps the columns that were excluded earlier to the reasons.
 
     Returns:
-        The preprocessing of each input column, and `left_out` extended by the unusable columns.
+        The preprocessing of each input column, and `exclusion_reasons` extended by the unusable columns.
 
     Raises:
         ValueError: There is no input.
     """
-    left_out = left_out | {name: why for name, why in fitted.items() if isinstance(why, str)}
-    inputs = tuple(column for column in fitted.values() if not isinstance(column, str))
+    exclusion_reasons = exclusion_reasons | {
+        name: why for name, why in rule_or_reason_by_column.items() if isinstance(why, str)
+    }
+    inputs = tuple(
+        column for column in rule_or_reason_by_column.values() if not isinstance(column, str)
+    )
     if not inputs:
-        reasons = format_name_list([f"{name} ({reason})" for name, reason in left_out.items()])
+        reasons = format_name_list(
+            [f"{name} ({reason})" for name, reason in exclusion_reasons.items()]
+        )
         raise ValueError(f"no column is left as an input apart from {target}: {reasons}")
-    return inputs, left_out
+    return inputs, exclusion_reasons
 
 
 def _fit_numeric_columns(
@@ -98,7 +113,7 @@ def _fit_numeric_columns(
     values: FloatArray,
     num_missing: int,
     integer_columns: Collection[str],
-    keep: Collection[str],
+    columns_to_keep: Collection[str],
 ) -> Iterator[tuple[str, RuleOrReason]]:
     """Fit median imputation and standardization to numeric columns.
 
@@ -110,7 +125,7 @@ def _fit_numeric_columns(
         values: Their non-missing values, [columns, m].
         num_missing: Number of missing values in each of these columns.
         integer_columns: Integer columns, which are checked for having no repeated value.
-        keep: Columns that stay inputs even if they are constant.
+        columns_to_keep: Columns that stay inputs even if they are constant.
     """
     if not values.size:
         yield from ((name, "empty") for name in names)
@@ -135,7 +150,12 @@ def _fit_numeric_columns(
         rule = Number(
             name, fill, center, spread, num_missing, bool(merged[k]), unique, typical_range
         )
-        yield name, "one value" if is_constant[k] and not num_missing and name not in keep else rule
+        yield (
+            name,
+            "one value"
+            if is_constant[k] and not num_missing and name not in columns_to_keep
+            else rule,
+        )
 
 
 def _count_distinct(sorted_values: NDArray[np.floating]) -> FloatArray:
@@ -170,10 +190,10 @@ def _compute_medians(values: FloatArray, sorted_sample: FloatArray) -> FloatArra
     return np.array(medians)
 
 
-def _fit_text_column(column: Column, keep: bool) -> RuleOrReason:
+def _fit_text_column(column: Column, always_keep: bool) -> RuleOrReason:
     """Fit the encoding of a text or Boolean column as model inputs.
 
-    With `keep`, the column stays an input even if it is constant or has many distinct values.
+    With `always_keep`, the column stays an input even if it is constant or has many distinct values.
 
     Returns:
         A one-hot `Category` for text, a 0/1 `Number` for Booleans, or a string with the reason to
@@ -184,7 +204,7 @@ def _fit_text_column(column: Column, keep: bool) -> RuleOrReason:
     values = sorted(column_to_strings(column.drop_duplicates().dropna()).unique())
     if not values:
         return "empty"
-    if len(values) == 1 and not missing and not keep:
+    if len(values) == 1 and not missing and not always_keep:
         return "one value"
     if column.dtype.kind == "b":
         return Number(name, fill=0.0)
@@ -196,8 +216,11 @@ def _fit_text_column(column: Column, keep: bool) -> RuleOrReason:
         return Number(
             name, fill=float(column_to_floats(column.dropna()).mean() >= 0.5), missing=missing
         )
-    if len(values) == len(column) > 2 and not keep:
+    if len(values) == len(column) > 2 and not always_keep:
         return "has a different text in each row"
-    if len(values) > min(MAX_CATEGORIES, max(MIN_IDENTIFIER_ROWS, len(column) // 2)) and not keep:
+    if (
+        len(values) > min(MAX_CATEGORIES, max(MIN_IDENTIFIER_ROWS, len(column) // 2))
+        and not always_keep
+    ):
         return f"{len(values)} different texts"
     return Category(name, (*values, *([None] if missing else [])))

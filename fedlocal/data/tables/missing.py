@@ -99,9 +99,9 @@ def mask_missing_codes(
     return sheet._replace(frame=frame, units=units, non_numeric=non_numeric)
 
 
-def _match_codes(column: Column, values: Collection[Any]) -> Column:
-    """Return a mask of the cells that equal one of the missing-value codes in `values`."""
-    numbers = [value for value in values if not isinstance(value, str)]
+def _match_codes(column: Column, missing_codes: Collection[Any]) -> Column:
+    """Return a mask of the cells that equal one of the missing-value codes in `missing_codes`."""
+    numbers = [value for value in missing_codes if not isinstance(value, str)]
     if column.dtype.kind in "if":
         return column.isin(numbers)
     cells = {cell: str(cell) for cell in column.dropna().unique()}
@@ -110,7 +110,10 @@ def _match_codes(column: Column, values: Collection[Any]) -> Column:
         cell for cell, text in cells.items() if parse_cell(text.split(" ")[0]) in numbers
     ]
     return column.isin(
-        [*numeric_matches, *(cell for cell, text in cells.items() if parse_cell(text) in values)]
+        [
+            *numeric_matches,
+            *(cell for cell, text in cells.items() if parse_cell(text) in missing_codes),
+        ]
     )
 
 
@@ -137,17 +140,17 @@ def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
     ]
 
 
-def _screen_for_codes(block: FloatArray, extremes: FloatArray) -> FloatArray:
+def _screen_for_codes(column_values: FloatArray, extremes: FloatArray) -> FloatArray:
     """Return a mask of the columns that may contain a missing-value code such as -999.
 
     This is a cheap filter before a closer test. It selects a column whose minimum or maximum is a
     commonly used code, or whose extremes repeat and lie far from the other values.
 
     Args:
-        block: Values of numeric columns, [columns, n].
+        column_values: Values of numeric columns, [columns, n].
         extremes: Minimum and maximum of each column, [columns, 2].
     """
-    sample = sample_evenly(block)
+    sample = sample_evenly(column_values)
     low, high = extremes.T[:, :, None]
     inner = np.where((sample > low) & (sample < high), sample, np.nan)
     inner_min = np.fmin.reduce(inner, axis=1)

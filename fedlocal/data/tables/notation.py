@@ -132,9 +132,9 @@ class Notation:
         return {"counted as missing": codes, "converted": [*self.conversions]}
 
 
-def match_column_case(sheet: Sheet, wanted: Collection[str]) -> Sheet:
-    """Rename the columns that match a `wanted` name except for letter case, with a warning."""
-    names = match_ignoring_case([*sheet.frame.columns], wanted)
+def match_column_case(sheet: Sheet, expected_names: Collection[str]) -> Sheet:
+    """Rename the columns that match a `expected_names` name except for letter case, with a warning."""
+    names = match_ignoring_case([*sheet.frame.columns], expected_names)
     if not names:
         return sheet
     renamed = format_name_list([f"{name} for {other}" for name, other in names.items()])

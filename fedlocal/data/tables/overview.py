@@ -132,8 +132,8 @@ def _format_percent(share: float) -> str:
 def count_subset_statistics(
     frame: Frame,
     target: Target,
-    inputs: Sequence[str],
-    group: object,
+    input_columns: Sequence[str],
+    group_column: object,
     subsets: Sequence[IntArray],
 ) -> Counts:
     """Count rows, groups, classes and missing values in each subset of a frame's rows.
@@ -141,8 +141,8 @@ def count_subset_statistics(
     Args:
         frame: The table.
         target: Column to predict. A regression target is summed instead of counted.
-        inputs: Columns whose missing values are counted.
-        group: Name of the grouping column, or None.
+        input_columns: Columns whose missing values are counted.
+        group_column: Name of the grouping column, or None.
         subsets: Row positions of each subset.
     """
     import pandas as pd
@@ -154,11 +154,11 @@ def count_subset_statistics(
         return np.bincount(ids, np.asarray(values, np.float64)[rows], len(subsets))
 
     counts: Counts = {ROWS: sum_per_subset(np.ones(len(frame)))}
-    if group in frame:
-        codes = pd.factorize(fold_case(frame[group]))[0]
+    if group_column in frame:
+        codes = pd.factorize(fold_case(frame[group_column]))[0]
         codes = np.where(codes < 0, len(frame) + np.arange(len(frame)), codes)
         pairs = np.unique(codes[rows] * len(subsets) + ids)
-        counts[COUNT, f"{GROUPS_PREFIX}{group}"] = np.bincount(
+        counts[COUNT, f"{GROUPS_PREFIX}{group_column}"] = np.bincount(
             pairs % len(subsets), None, len(subsets)
         )
     if target.classes is None:
@@ -167,7 +167,7 @@ def count_subset_statistics(
         codes = encode_categories(frame[target.name], target.classes)
         for place, name in format_class_headings(target).items():
             counts[CLASS, name] = sum_per_subset(codes == place)
-    is_missing = frame[[*inputs]].isna()
+    is_missing = frame[[*input_columns]].isna()
     return counts | {
         (MISSING, f"{name} missing"): sum_per_subset(is_missing[name])
         for name in is_missing.loc[:, is_missing.any()]
@@ -175,15 +175,19 @@ def count_subset_statistics(
 
 
 def build_local_overview(
-    frame: Frame, target: Target, inputs: Sequence[str], group: object
+    frame: Frame, target: Target, input_columns: Sequence[str], group_column: object
 ) -> Overview:
     """Count the rows, groups, classes and missing values of one machine's table, for display.
 
-    `inputs` names the columns whose missing values are counted. `group` names the grouping column,
+    `input_columns` names the columns whose missing values are counted. `group_column` names the grouping column,
     such as the patient, or is None.
     """
     return Overview(
-        (), count_subset_statistics(frame, target, inputs, group, [np.arange(len(frame))]), target
+        (),
+        count_subset_statistics(
+            frame, target, input_columns, group_column, [np.arange(len(frame))]
+        ),
+        target,
     )
 
 

@@ -221,12 +221,12 @@ class Preparation:
         ]
 
 
-def _parse_legacy_units(stored: Mapping[str, Any]) -> dict[str, str]:
+def _parse_legacy_units(file_content: Mapping[str, Any]) -> dict[str, str]:
     """Return {column: unit} from the JSON content of a preprocessing file in the old format 3.
 
     That format records units only in the free text of its `source` entry: `t.csv (dose in mg)`.
     """
-    notes = re.findall(r"(?:\(|[,;] )(.+?) in (\S+?)(?=[,;] |\)$)", stored["source"])
+    notes = re.findall(r"(?:\(|[,;] )(.+?) in (\S+?)(?=[,;] |\)$)", file_content["source"])
     return {name.rpartition(", ")[2]: unit for name, unit in reversed(notes)}
 
 
@@ -263,17 +263,17 @@ def read_preparation(path: Path) -> Preparation:
     return parse_preparation(path, read_json(path))
 
 
-def parse_preparation(path: Path, stored: Mapping[str, Any]) -> Preparation:
-    """Build a table's fitted preprocessing from `stored`, the JSON content of the file `path`.
+def parse_preparation(path: Path, file_content: Mapping[str, Any]) -> Preparation:
+    """Build a table's fitted preprocessing from `file_content`, the JSON content of the file `path`.
 
     Raises:
         ValueError: The content is not a preprocessing in a supported format.
     """
     with explain_parse_errors(path, "the preparation of a table"):
-        check_format(path, stored["format"])
-        if "rows" in stored:
+        check_format(path, file_content["format"])
+        if "rows" in file_content:
             raise FileRefused(
                 f"{path} describes one table; join those of all machines with `fedlocal-deploy"
                 f" describe {path.name} OTHER.json > {COLUMNS_FILE}`"
             )
-        return Preparation.from_json(stored)
+        return Preparation.from_json(file_content)

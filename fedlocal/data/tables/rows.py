@@ -124,7 +124,7 @@ class TableRows:
 
 
 def read_rows(
-    path: Path, roles: ColumnRoles, read: Callable[[ColumnRoles], list[Sheet]]
+    path: Path, roles: ColumnRoles, parse_files: Callable[[ColumnRoles], list[Sheet]]
 ) -> TableRows:
     """Read a table's files, choose its target and input columns, and assign rows to clients.
 
@@ -134,7 +134,7 @@ def read_rows(
     Args:
         path: A file, or a folder with one for each client.
         roles: The user's settings for the columns.
-        read: Parses the files with the given column settings, and returns one table per file.
+        parse_files: Parses the files with the given column settings, and returns one table per file.
 
     Raises:
         ValueError: No such column, or files with different columns or units.
@@ -142,7 +142,7 @@ def read_rows(
     sheets = []
     columns = dict.fromkeys(name for name in roles.inputs or () if "*" not in name)
     present = dict[str, None]()
-    for sheet in read(roles):
+    for sheet in parse_files(roles):
         sheets.append(match_column_case(sheet, columns | present))
         present |= dict.fromkeys(sheets[-1].frame.columns.tolist())
     if roles.inputs is not None:
@@ -153,7 +153,7 @@ def read_rows(
         column.dtype.kind == "O" and column.hasnans for column in target_columns
     ):
         # The words for missing values may be classes.
-        return read_rows(path, replace(roles, target=resolved.target), read)
+        return read_rows(path, replace(roles, target=resolved.target), parse_files)
     left_out = dict.fromkeys(find_columns([*present], roles.drop, "drop"), "listed in drop")
     role_reasons = {
         resolved.group: "is the group column",
@@ -239,9 +239,9 @@ def _resolve_roles(
 
 
 def _assign_clients(
-    path: Path, sheets: Sequence[Sheet], frame: Frame, client: str | int | None
+    path: Path, sheets: Sequence[Sheet], frame: Frame, client_column: str | int | None
 ) -> tuple[IntArray | None, tuple[str, ...]]:
-    """Assign each row to a client, by the column `client`, or else by its file in a folder.
+    """Assign each row to a client, by the column `client_column`, or else by its file in a folder.
 
     `frame` holds the concatenated rows of `sheets`, the files at `path`. Rows with an empty client
     cell form one extra client.
@@ -252,11 +252,11 @@ def _assign_clients(
     """
     import pandas as pd
 
-    if client is None:
+    if client_column is None:
         file_clients, clients = list_file_clients(sheets)
         ids = np.repeat(file_clients, [len(sheet.frame) for sheet in sheets])
         return (ids, clients) if path.is_dir() else (None, ("",))
-    ids, values = pd.factorize(frame[client], sort=True)
+    ids, values = pd.factorize(frame[client_column], sort=True)
     names = [*column_to_strings(pd.Series(values))]
     if (ids < 0).any():
         ids[ids < 0] = len(names)
@@ -264,11 +264,11 @@ def _assign_clients(
     return ids.astype(np.int64), tuple(names)
 
 
-def _describe_client_and_split_columns(rows: TableRows, inputs: Sequence[str]) -> list[str]:
+def _describe_client_and_split_columns(rows: TableRows, input_columns: Sequence[str]) -> list[str]:
     """Return warnings about columns that look like client ids or train/test markers.
 
     A client column is reported if the rows have no clients, and a train/test column if it is among
-    the model's `inputs`.
+    the model's `input_columns`.
     """
     lines = [
         f"the column {name} seems to name the clients, but is not used to assign rows to clients;"
@@ -276,7 +276,7 @@ def _describe_client_and_split_columns(rows: TableRows, inputs: Sequence[str]) -
         for name in (rows.frame if rows.client_ids is None else ())
         if _CLIENT_COLUMN_NAME.fullmatch(name) and name not in (rows.target, rows.roles.group)
     ]
-    for name in filter_by_dtype(rows.frame, inputs, "O"):
+    for name in filter_by_dtype(rows.frame, input_columns, "O"):
         cells = rows.frame[name]
         if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in _SPLIT_NAMES:
             values = {str(value).lower() for value in cells.dropna().unique()}
@@ -288,7 +288,7 @@ def _describe_client_and_split_columns(rows: TableRows, inputs: Sequence[str]) -
     return lines
 
 
-def check_units_and_values(path: Path, rows: TableRows, inputs: Sequence[str]) -> Notation:
+def check_units_and_values(path: Path, rows: TableRows, input_columns: Sequence[str]) -> Notation:
     """Check the units of the target and inputs, and warn about suspicious values and columns.
 
     Returns:
@@ -297,7 +297,7 @@ def check_units_and_values(path: Path, rows: TableRows, inputs: Sequence[str]) -
     Raises:
         ValueError: Files have different units.
     """
-    used = dict.fromkeys([*inputs, rows.target])
+    used = dict.fromkeys([*input_columns, rows.target])
     roles = rows.roles
     units = resolve_column_units(rows.sheets, used)
     for sheet in rows.sheets:
@@ -320,9 +320,9 @@ def check_units_and_values(path: Path, rows: TableRows, inputs: Sequence[str]) -
                 f" {format_name_list(similar_names)}"
             )
         lines += describe_client_differences(
-            rows.frame, [rows.target, *inputs], rows.client_ids, rows.client_names
+            rows.frame, [rows.target, *input_columns], rows.client_ids, rows.client_names
         )
-    lines += _describe_client_and_split_columns(rows, inputs)
+    lines += _describe_client_and_split_columns(rows, input_columns)
     if roles.group is None:
         others = [name for name in rows.frame if name not in (rows.target, roles.client)]
         lines += suggest_group_column(rows.frame, others, rows.client_ids)

@@ -23,7 +23,7 @@ log = get_logger(__name__)
 OUTLIER_STDS = 4
 
 
-def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
+def find_schema_warnings(sheet: Sheet, preprocessing: Preparation) -> list[str]:
     """Return warnings about where a new table does not fit an existing preprocessing.
 
     The warnings cover unknown categories, values that will be clipped, unexpected units, and
@@ -36,7 +36,7 @@ def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
     lines = []
     ranges = dict[str, str]()
     frame = sheet.frame
-    for place, column in enumerate(preparation.columns):
+    for place, column in enumerate(preprocessing.columns):
         name = column.name
         if isinstance(column, Category) and (cells := column.find_unknown_values(frame[name])):
             values = format_name_list(dict.fromkeys(cells))
@@ -47,11 +47,11 @@ def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
             bounds = f"{column.low:g} to {column.high:g}"
             lines.append(f"{name} is outside {bounds} in {count} rows, and is clipped")
         if isinstance(column, Number) and place < MAX_COMPARED_COLUMNS:
-            if column.usual and name in sheet.units and name not in preparation.notation.units:
+            if column.usual and name in sheet.units and name not in preprocessing.notation.units:
                 lines.append(
                     f"{name} is in {sheet.units[name]}, and has no unit in {TRAINING_DATA_NAME}"
                 )
-            train_unit = preparation.notation.units.get(name, "")
+            train_unit = preprocessing.notation.units.get(name, "")
             ranges[name] = _describe_disjoint_ranges(sheet, column, train_unit)
     return [*lines, *describe_mismatches(ranges, {})]
 
@@ -115,7 +115,7 @@ def _describe_suspected_missing_codes(
 
 
 def log_schema_warnings(
-    sheet: Sheet, preparation: Preparation, train_frame: Frame | None = None
+    sheet: Sheet, preprocessing: Preparation, train_frame: Frame | None = None
 ) -> None:
     """Log warnings about where a new table does not fit an existing preprocessing.
 
@@ -124,15 +124,15 @@ def log_schema_warnings(
 
     Args:
         sheet: The table.
-        preparation: The fitted preprocessing.
+        preprocessing: The fitted preprocessing.
         train_frame: The training rows, if they are available.
     """
     with locate_cell_errors([sheet]):
-        lines = find_schema_warnings(sheet, preparation)
-    for column in preparation.columns[:MAX_COMPARED_COLUMNS]:
+        lines = find_schema_warnings(sheet, preprocessing)
+    for column in preprocessing.columns[:MAX_COMPARED_COLUMNS]:
         if isinstance(column, Number) and column.usual:
             lines += _describe_suspected_missing_codes(sheet.frame, column, train_frame)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]
-    lines += suggest_missing_codes(sheet.frame, [column.name for column in preparation.columns])
+    lines += suggest_missing_codes(sheet.frame, [column.name for column in preprocessing.columns])
     for line in lines:
         log.warning("%s: %s", sheet.path, line)

@@ -78,7 +78,7 @@ def build_split_constraints(rows: TableRows) -> Ties | None:
 def split_at_random(
     labels: IntArray | None,
     client_ids: IntArray,
-    ties: Ties | None,
+    constraints: Ties | None,
     test_fraction: float,
     seed: int,
 ) -> tuple[IntArray, IntArray]:
@@ -87,7 +87,7 @@ def split_at_random(
     Args:
         labels: Class of each example, [n]; None if labels must not affect the split.
         client_ids: Client of each example, [n].
-        ties: The group (such as the patient) of each example, to keep each group on one side of the
+        constraints: The group (such as the patient) of each example, to keep each group on one side of the
             split; None splits individual examples.
         test_fraction: Share to test on.
         seed: Seed of the split.
@@ -95,12 +95,12 @@ def split_at_random(
     Returns:
         The indices of the training examples, and those of the test examples.
     """
-    if ties is not None:
-        group_labels = None if labels is None else ties.rarest(labels)
+    if constraints is not None:
+        group_labels = None if labels is None else constraints.rarest(labels)
         train_groups, test_groups = split_at_random(
-            group_labels, ties.rarest(client_ids), None, test_fraction, seed
+            group_labels, constraints.rarest(client_ids), None, test_fraction, seed
         )
-        train, test = ties.examples(train_groups, test_groups)
+        train, test = constraints.examples(train_groups, test_groups)
         return train, test
     if labels is None:
         return split_within_clients(client_ids, len(client_ids), test_fraction, seed)
@@ -110,7 +110,7 @@ def split_at_random(
 
 
 def split_by_date(
-    rows: TableRows, ties: Ties, test_fraction: float, start: str | float | None
+    rows: TableRows, constraints: Ties, test_fraction: float, test_from: str | float | None
 ) -> tuple[IntArray, IntArray]:
     """Split a table's rows into a training set and a test set at a cutoff time.
 
@@ -119,9 +119,9 @@ def split_by_date(
 
     Args:
         rows: The examples.
-        ties: The group id and the timestamp of each example.
-        test_fraction: Share of the groups to test on, where `start` is None.
-        start: The cutoff time, as given in the `test_from` setting.
+        constraints: The group id and the timestamp of each example.
+        test_fraction: Share of the groups to test on, where `test_from` is None.
+        test_from: The cutoff time, as given in the `test_from` setting.
 
     Returns:
         The indices of the training examples, and those of the test examples.
@@ -129,21 +129,21 @@ def split_by_date(
     Raises:
         ValueError: The training or the test set would be empty.
     """
-    assert ties.times is not None
+    assert constraints.times is not None
     check_test_fraction(test_fraction)
     column = rows.frame[rows.roles.split_by]
-    cutoff = ties.cut(test_fraction)
-    if start is not None:
-        cutoff = parse_split_time(start, parse_time_column(rows.sheets, column.name)[1])
-    train = np.flatnonzero(ties.times < cutoff)
-    test = np.flatnonzero(ties.begins()[ties.groups] >= cutoff)
+    cutoff = constraints.cut(test_fraction)
+    if test_from is not None:
+        cutoff = parse_split_time(test_from, parse_time_column(rows.sheets, column.name)[1])
+    train = np.flatnonzero(constraints.times < cutoff)
+    test = np.flatnonzero(constraints.begins()[constraints.groups] >= cutoff)
 
     def describe_period(indices: IntArray) -> str:
-        assert ties.times is not None
-        ends = indices[[ties.times[indices].argmin(), ties.times[indices].argmax()]]
+        assert constraints.times is not None
+        ends = indices[[constraints.times[indices].argmin(), constraints.times[indices].argmax()]]
         return " to ".join(column_to_strings(column.iloc[ends]))
 
-    if not len(train) or (not len(test) and (test_fraction or start is not None)):
+    if not len(train) or (not len(test) and (test_fraction or test_from is not None)):
         subject = "rows" if rows.roles.group is None else f"values of {rows.roles.group} that begin"
         raise ValueError(
             f"split_by={column.name} leaves no {subject} on one side of the split; the column has"

@@ -286,21 +286,21 @@ def csv(
     return data
 
 
-def _check_split(test: Any, split_by: Any, test_from: Any, preparation: Any) -> None:
+def _check_split(test_path: Any, split_by: Any, test_from: Any, preprocessing_file: Any) -> None:
     """Raise ValueError if the settings that define the test set are incomplete or conflict.
 
     Args:
-        test: Path of separate test data, or None.
+        test_path: Path of separate test data, or None.
         split_by: Column of dates by which to split off the test set instead, or None.
         test_from: Date at which the test set begins; None derives it from the rows.
-        preparation: File with public preprocessing, or None. With such a file, the date may not
+        preprocessing_file: File with public preprocessing, or None. With such a file, the date may not
             be derived from the rows.
     """
     if split_by is None and test_from is not None:
         raise ValueError(f"test_from={test_from} needs the column of dates; give split_by=COLUMN")
-    if split_by is not None and test is not None:
+    if split_by is not None and test_path is not None:
         raise ValueError("test and split_by both define the test set; set only one of the two")
-    if split_by is not None and test_from is None and preparation is not None:
+    if split_by is not None and test_from is None and preprocessing_file is not None:
         raise ValueError(
             "with public preprocessing (preparation), the split date cannot be derived from the"
             " rows; give test_from=DATE"

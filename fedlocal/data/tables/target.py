@@ -135,17 +135,17 @@ def fit_target(column: Column, task: str) -> Target:
     return Target(name, classes)
 
 
-def _are_classes(distinct: Column, num_rows: int) -> bool:
+def _are_classes(distinct_values: Column, num_rows: int) -> bool:
     """Return whether a numeric target's distinct values are few integers, and so class labels."""
-    values = column_to_floats(distinct)
+    values = column_to_floats(distinct_values)
     few = len(values) <= max(2, min(MAX_INFERRED_CLASSES, num_rows // 2))
     return few and bool((values == values.round()).all())
 
 
-def check_spelling_variants(column: str, texts: Collection[str]) -> None:
+def check_spelling_variants(column: str, categories: Collection[str]) -> None:
     """Raise ValueError if two categories of a column differ only in case or trailing periods."""
     spellings: dict[str, str] = {}
-    for text in texts:
+    for text in categories:
         first_spelling = spellings.setdefault(text.lower().rstrip("."), text)
         if first_spelling != text:
             raise ValueError(

@@ -140,19 +140,21 @@ def is_conversion_applicable(
     )
 
 
-def _group_by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
+def _group_by_unit(
+    column: Column, default_unit: str, decimal: str | None
+) -> dict[str, tuple[Any, Any]]:
     """Parse a column of cells such as "5 kg" and "11 lb", and group the numbers by their unit.
 
     Args:
         column: The cells.
-        unit: The unit to report if the column is already numeric.
+        default_unit: The unit to report if the column is already numeric.
         decimal: The decimal separator; None if it is unknown.
 
     Returns:
         {unit: (row positions, values)}; empty if any cell cannot be parsed as a number.
     """
     if column.dtype.kind in "bif":
-        return {unit: (slice(None), column_to_floats(column))}
+        return {default_unit: (slice(None), column_to_floats(column))}
     cells = (
         column_to_strings(column.reset_index(drop=True).dropna())
         .astype(object)

@@ -237,7 +237,7 @@ def select_subset(values: Tensor, rows: Rows) -> Tensor:
     )
 
 
-def append_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> Tensor:
+def append_copies(values: Tensor, rows: Rows, token_map: Tensor | None = None) -> Tensor:
     """Return `values` followed by copies of some rows, optionally with their labels remapped.
 
     Data poisoning attacks use this. Token windows that are read from files on demand stay unloaded.
@@ -245,40 +245,48 @@ def append_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> T
     Args:
         values: Tokens, [n, T].
         rows: The rows to copy, in 0..n-1, [m].
-        labels: Lookup table that turns token t of a copy into `labels[t]`; None keeps the tokens.
+        token_map: Lookup table that turns token t of a copy into `labels[t]`; None keeps the tokens.
     """
     if not isinstance(values, LazyWindows) or not (columns := values._find_source_columns()):
-        return torch.cat([values, values[rows] if labels is None else labels[values[rows]]])
+        return torch.cat([values, values[rows] if token_map is None else token_map[values[rows]]])
     source = values._table.source
-    table = None if labels is None else labels.numpy(force=True)
+    table = None if token_map is None else token_map.numpy(force=True)
     both = WindowSourceWithCopies(
         source.spans, source.context, original=source, copied=rows, labels=table
     )
     return LazyWindows._from_table(WindowTable(both, columns, values.device))
 
 
-def append_changed_rows(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
+def append_changed_rows(values: Tensor, source_rows: Rows, changed_copies: Tensor) -> Tensor:
     """Concatenate `values` with modified copies of some of its rows, such as poisoned examples.
 
-    Token windows that are read from files on demand stay unloaded, provided that `changed` has the
+    Token windows that are read from files on demand stay unloaded, provided that `changed_copies` has the
     same dtype and row shape.
 
     Args:
         values: Examples, [n, ...].
-        rows: The rows of which `changed` holds modified copies, [m].
-        changed: The copies, [m, ...].
+        source_rows: The rows of which `changed_copies` holds modified copies, [m].
+        changed_copies: The copies, [m, ...].
     """
-    is_alike = changed.dtype == values.dtype and changed.shape == (len(rows), *values.shape[1:])
+    is_alike = changed_copies.dtype == values.dtype and changed_copies.shape == (
+        len(source_rows),
+        *values.shape[1:],
+    )
     if (
         not is_alike
         or not isinstance(values, LazyWindows)
         or not (columns := values._find_source_columns())
     ):
-        return torch.cat([values, changed])
+        return torch.cat([values, changed_copies])
     source = values._table.source
-    stored = changed.numpy(force=True)
+    stored = changed_copies.numpy(force=True)
     both = WindowSourceWithCopies(
-        source.spans, source.context, original=source, copied=rows, stored=stored, first=columns[0]
+        source.spans,
+        source.context,
+        original=source,
+        copied=source_rows,
+        stored=stored,
+        first=columns[0],
     )
     return LazyWindows._from_table(WindowTable(both, columns, values.device))
 

@@ -153,24 +153,27 @@ _OPEN_STREAMS = WeakValueDictionary[tuple[Path, Stamp, int | None, str], MappedS
 
 
 def open_mapped_stream(
-    path: Path, max_tokens: int | None, layout: str, map_file: Callable[[], np.memmap[Any, Any]]
+    path: Path,
+    max_tokens: int | None,
+    format_name: str,
+    create_memmap: Callable[[], np.memmap[Any, Any]],
 ) -> MappedStream:
     """Memory-map a token file, or reuse this process's open map of the same, unchanged file.
 
     Args:
         path: The token file.
         max_tokens: Number of tokens to use from the start of the file; None for all.
-        layout: A label for how the bytes are interpreted, such as "npy". A map is reused only with
+        format_name: A label for how the bytes are interpreted, such as "npy". A map is reused only with
             the same label and token limit.
-        map_file: Creates the memory map if none can be reused.
+        create_memmap: Creates the memory map if none can be reused.
     """
     path = path.resolve()
     stamp = Stamp.from_path(path)
-    stream = _OPEN_STREAMS.get((path, stamp, max_tokens, layout))
+    stream = _OPEN_STREAMS.get((path, stamp, max_tokens, format_name))
     if stream is None:
         _wait_for_next_tick(stamp)
-        stream = _OPEN_STREAMS[path, stamp, max_tokens, layout] = MappedStream(
-            map_file(), max_tokens, path, stamp
+        stream = _OPEN_STREAMS[path, stamp, max_tokens, format_name] = MappedStream(
+            create_memmap(), max_tokens, path, stamp
         )
     return stream
 

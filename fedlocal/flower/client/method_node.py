@@ -208,13 +208,13 @@ def _split_error_location(error: Exception) -> tuple[str, str]:
     return error.__notes__[-1], str(error)
 
 
-def _read_states(records: RecordDict, run: str) -> dict[int, dict[int, Array]]:
+def _read_states(records: RecordDict, run_token: str) -> dict[int, dict[int, Array]]:
     """Return the serialized client states in a node's records, as {client: {round: state}}.
 
-    The result is empty if the records belong to a run other than the one with the token `run`.
+    The result is empty if the records belong to a run other than the one with the token `run_token`.
     """
     states: dict[int, dict[int, Array]] = {}
-    if records.config_records.get(RUN_RECORD, {}).get(RUN_RECORD) == run:
+    if records.config_records.get(RUN_RECORD, {}).get(RUN_RECORD) == run_token:
         for key, array in records.array_records[STATES_RECORD].items():
             client, index = map(int, key.split())
             states.setdefault(client, {})[index] = array

@@ -304,18 +304,20 @@ def _build_cached_node(
     return BuiltNode(node, digest_shared_run(sim), job.deterministic, split)
 
 
-def _build_data_outline(job: Job, client: int, data: str) -> str:
+def _build_data_outline(job: Job, client: int, data_path: str) -> str:
     """Build the JSON summary of a site's data that the server receives in the handshake.
 
     It holds what the run's settings do not determine, such as columns, classes, scaling and the
-    number of test rows. `client` is the site's client id, and `data` is the path of its data.
+    number of test rows. `client` is the site's client id, and `data_path` is the path of its data.
     """
     clients = job.simulation.clients
     tests = job.simulation.client_test
     is_random_share = clients.ties is None and clients.sizes.sum() < len(clients.x)
     num_test_rows = None if tests is None or is_random_share else len(tests.rows[client])
     reading = job.images and job.images.reading
-    has_images = Path(data).expanduser().is_dir() or bool(reading and reading.scaling == IMAGENET)
+    has_images = Path(data_path).expanduser().is_dir() or bool(
+        reading and reading.scaling == IMAGENET
+    )
     scoring = encode_inferred_scoring(job.simulation)
     facts = build_data_outline(
         job.preparation, num_test_rows, has_images=has_images, scoring=scoring
@@ -332,7 +334,7 @@ def reseed_node(node: Node, seed: int) -> Node:
     return replace(node, sim=replace(node.sim, restart_seed=seed).with_runner_of(node.sim))
 
 
-def _redact_build_error(error: Exception, request: NodeRequest, columns: str) -> str:
+def _redact_build_error(error: Exception, request: NodeRequest, preprocessing_path: str) -> str:
     """Return a reason for a failed build that is safe to send to the server.
 
     Error text that could quote the site's data is only printed locally. To tell, the run may be
@@ -341,7 +343,7 @@ def _redact_build_error(error: Exception, request: NodeRequest, columns: str) ->
     Args:
         error: The exception raised while the run was built.
         request: The server's message, with the path of the local data.
-        columns: Path of the table preprocessing file; "" for none.
+        preprocessing_path: Path of the table preprocessing file; "" for none.
     """
     causes = [one for one in list_causes(error) if isinstance(one, Exception)]
     cause = next((one for one in causes if isinstance(one, OwnTableError | SetupError)), None)
@@ -360,7 +362,7 @@ def _redact_build_error(error: Exception, request: NodeRequest, columns: str) ->
             return (
                 f"{CANNOT_READ}{location} cannot be used; this machine's own log gives the reason"
             )
-        _build_site_job(cfg, own=None, columns=columns or default_columns_file)
+        _build_site_job(cfg, own=None, columns=preprocessing_path or default_columns_file)
     except Exception as error_without_data:
         # An error that also occurs without the data says nothing about them.
         if str(error_without_data) == str(error):

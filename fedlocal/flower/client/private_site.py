@@ -42,8 +42,8 @@ _CLIP_NORM_RANGE = 1e-6, 1e6
 _BUDGET_RULE_TEXT = "its budget allow.epsilon"
 
 
-def read_private_table(data: str, limits: Limits) -> Dataset:
-    """Load and preprocess the table at the path `data`, for a site with a privacy budget.
+def read_private_table(data_path: str, limits: Limits) -> Dataset:
+    """Load and preprocess the table at the path `data_path`, for a site with a privacy budget.
 
     The preprocessing comes from the file that the site has fixed in `limits.preparation`, so no
     statistics are fitted on the private rows.
@@ -52,7 +52,9 @@ def read_private_table(data: str, limits: Limits) -> Dataset:
         Declined: The table cannot be loaded; the details are only printed locally.
     """
     try:
-        return read_and_preprocess_table(Path(data).expanduser(), read_pinned_preprocessing(limits))
+        return read_and_preprocess_table(
+            Path(data_path).expanduser(), read_pinned_preprocessing(limits)
+        )
     except Exception as error:
         print_exception(error)
         raise Declined(

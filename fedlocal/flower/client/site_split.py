@@ -126,15 +126,15 @@ def locate_split_file(request: NodeRequest) -> Path:
 
 
 def build_with_split(
-    build: Callable[[], Job], client: int, file: Path, least_rows: int
+    build: Callable[[], Job], client: int, split_file: Path, min_held_out_rows: int
 ) -> tuple[Job, SiteSplit | None]:
     """Build a site's job so that its rows keep the train/test split stored for the run.
 
     Args:
         build: Builds the job; called again if its split differs from the stored split.
         client: The site's client id.
-        file: The file that stores the split.
-        least_rows: Minimum number of held-out rows, from `allow.least_rows`.
+        split_file: The file that stores the split.
+        min_held_out_rows: Minimum number of held-out rows, from `allow.least_rows`.
 
     Returns:
         The job, and its split (None if no rows are scored).
@@ -156,25 +156,25 @@ def build_with_split(
                 np.isin(np.union1d(train_rows, test_rows), test_rows), TEST, TRAIN
             )
         keys = compute_row_keys(data)
-        if (stored := _load_split_record(file)) is None:
-            return job, SiteSplit(file, create_split_record(keys, drawn_sides), UNRECORDED)
+        if (stored := _load_split_record(split_file)) is None:
+            return job, SiteSplit(split_file, create_split_record(keys, drawn_sides), UNRECORDED)
         try:
             sides, record = assign_row_splits(
                 stored, keys, data.ties, isinstance(data, FunctionDataset)
             )
             if np.array_equal(sides, drawn_sides):
-                return job, SiteSplit(file, record, RECORDED)
+                return job, SiteSplit(split_file, record, RECORDED)
             counts = np.bincount(sides, minlength=3)
-            if 0 < counts[TEST] < least_rows:
+            if 0 < counts[TEST] < min_held_out_rows:
                 raise UnknownSides(TOO_FEW)
             examples[0] = apply_split_assignment(data, sides)
         except UnknownSides as error:
-            return job, SiteSplit(file, stored, str(error))
+            return job, SiteSplit(split_file, stored, str(error))
         del job, clients, tests, data
         job = build()
     notice = "the run keeps its split: {} rows train, {} are held out, and {} are not used"
     status = RECORDED if _has_test_set(job) else IMMOVABLE
-    return job, SiteSplit(file, record, status, notice.format(*counts))
+    return job, SiteSplit(split_file, record, status, notice.format(*counts))
 
 
 def _has_test_set(job: Job) -> bool:

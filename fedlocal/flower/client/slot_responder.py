@@ -115,8 +115,8 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     return Response(reply, encode_node_state(request.run, new_state), losses)
 
 
-def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
-    """Decode the state of a node's clients from its stored records of the run with token `run`.
+def _read_stored_state(node: Node, records: RecordDict, run_token: str) -> NodeState:
+    """Decode the state of a node's clients from its stored records of the run with token `run_token`.
 
     Records written by fedlocal 0.4 may include optimizer state that the strategy resets in every
     round anyway; that part is discarded.
@@ -126,11 +126,11 @@ def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
     stored_count = len(records.array_records.get("kept", ()))
     expected_count = len([*leaves((initial.states, initial.anchor))])
     if stored_count <= expected_count or not is_optimizer_state_reset(sim.strategy):
-        return decode_node_state(records, run, initial)
+        return decode_node_state(records, run_token, initial)
     states = fill_optimizer_states(
         initial.states, sim.strategy, sim.start.cpu(), initial.rounds.size
     )
-    state = decode_node_state(records, run, initial._replace(states=states))
+    state = decode_node_state(records, run_token, initial._replace(states=states))
     return state._replace(states=drop_optimizer_state(state.states))
 
 

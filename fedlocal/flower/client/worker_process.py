@@ -31,13 +31,13 @@ from fedlocal.utils.memory import release_freed_memory
 WATCH_SECONDS = 0.5
 
 
-def main(folder: Path, ticket: bytes, ready: int) -> None:
+def main(folder: Path, spec_json: bytes, ready_fd: int) -> None:
     """Serve calls until the node ends, the idle timeout passes, or the worker is replaced.
 
     Args:
         folder: Folder of the worker's socket and authentication key.
-        ticket: The worker's start parameters as JSON, which a caller must match.
-        ready: File descriptor that receives one byte once the worker listens.
+        spec_json: The worker's start parameters as JSON, which a caller must match.
+        ready_fd: File descriptor that receives one byte once the worker listens.
     """
     faulthandler.enable()
     key = (folder / KEY_FILE).read_bytes()
@@ -45,25 +45,27 @@ def main(folder: Path, ticket: bytes, ready: int) -> None:
     try:
         with Listener(str(folder / SOCKET_FILE), "AF_UNIX", backlog=16, authkey=key) as listener:
             Thread(
-                target=_exit_when_orphaned_or_idle, args=(folder, key, ticket, served), daemon=True
+                target=_exit_when_orphaned_or_idle,
+                args=(folder, key, spec_json, served),
+                daemon=True,
             ).start()
-            os.write(ready, b"1")
-            os.close(ready)
-            while _serve_next_caller(listener, folder, ticket):
+            os.write(ready_fd, b"1")
+            os.close(ready_fd)
+            while _serve_next_caller(listener, folder, spec_json):
                 served.set()
     finally:
         _remove_socket_and_key(folder, key)
 
 
-def _serve_next_caller(listener: Listener, folder: Path, ticket: bytes) -> bool:
+def _serve_next_caller(listener: Listener, folder: Path, spec_json: bytes) -> bool:
     """Accept one connection and run its function call; return whether to keep serving.
 
     The caller first sends the start parameters that it needs. If they differ from this worker's
-    `ticket`, the worker closes the listener, deletes its key in `folder`, and returns False.
+    `spec_json`, the worker closes the listener, deletes its key in `folder`, and returns False.
     """
     # A caller without the key, or one that disconnected, does not stop the others.
     with suppress(*DISCONNECT_ERRORS, AuthenticationError), listener.accept() as connection:
-        if connection.recv_bytes() != ticket:
+        if connection.recv_bytes() != spec_json:
             # Before the reply, so that the caller later finds no files of this worker.
             listener.close()
             (folder / KEY_FILE).unlink(missing_ok=True)
@@ -108,20 +110,22 @@ def _make_picklable(error: Exception, note: str) -> Exception:
         return plain
 
 
-def _exit_when_orphaned_or_idle(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
+def _exit_when_orphaned_or_idle(
+    folder: Path, key: bytes, spec_json: bytes, call_served: Event
+) -> None:
     """Exit this process once its node has ended (even during a call), or after the idle timeout.
 
     Args:
         folder: The worker's folder, whose socket and key files are removed on exit.
         key: This worker's authentication key, to tell its files from those of a newer worker.
-        ticket: The worker's start parameters as JSON, with the node's process and the timeout.
-        served: Set after every call, which restarts the idle timer.
+        spec_json: The worker's start parameters as JSON, with the node's process and the timeout.
+        call_served: Set after every call, which restarts the idle timer.
     """
-    node, _, idle_seconds, *_ = json.loads(ticket)
+    node, _, idle_seconds, *_ = json.loads(spec_json)
     idle_since = monotonic()
     while is_process_alive(Process(*node)):
-        if served.wait(WATCH_SECONDS):
-            served.clear()
+        if call_served.wait(WATCH_SECONDS):
+            call_served.clear()
             idle_since = monotonic()
         if monotonic() - idle_since > idle_seconds and _try_lock_worker(folder):
             break

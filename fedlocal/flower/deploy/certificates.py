@@ -88,20 +88,20 @@ def generate_node_key_pair() -> tuple[bytes, bytes]:
     return private, derive_public_key(private)
 
 
-def ssh_to_pem(public: bytes) -> bytes:
+def ssh_to_pem(public_key: bytes) -> bytes:
     """Convert a public key from OpenSSH format to PEM, in which a SuperLink stores it."""
-    key = ssh.load_ssh_public_key(public)
+    key = ssh.load_ssh_public_key(public_key)
     return key.public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
 
 
-def derive_public_key(private: bytes) -> bytes:
+def derive_public_key(private_key: bytes) -> bytes:
     """Return the OpenSSH public key that belongs to a node's private key.
 
     Raises:
         ValueError: Not an OpenSSH private key on a NIST curve, or one with a pass phrase.
     """
     try:
-        key = ssh.load_ssh_private_key(private, password=None)
+        key = ssh.load_ssh_private_key(private_key, password=None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise ValueError(f"not an OpenSSH private key without pass phrase ({error})") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):

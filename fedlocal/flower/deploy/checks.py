@@ -146,12 +146,14 @@ def check_certificate_host(folder: Path, node: NodeSettings) -> str:
     return f"{host} is in the certificate"
 
 
-def check_local_data(config: Mapping[str, ConfigValue], is_pinned: bool = False) -> str:
+def check_local_data(
+    config: Mapping[str, ConfigValue], has_pinned_preprocessing: bool = False
+) -> str:
     """Check that the site's local data can be read, and return a summary of them.
 
     Args:
         config: The node's configuration, whose entry `data` is the path of the data.
-        is_pinned: Whether the site prescribes a table preprocessing file (`allow.preparation`),
+        has_pinned_preprocessing: Whether the site prescribes a table preprocessing file (`allow.preparation`),
             which rules out data that come from a Python function.
     """
     if "data" not in config:
@@ -162,7 +164,7 @@ def check_local_data(config: Mapping[str, ConfigValue], is_pinned: bool = False)
     from fedlocal.flower.deploy.data_trial import summarize_site_data
 
     classes, columns = (str(config.get(key, "")) or None for key in ("classes", "columns"))
-    return summarize_site_data(str(config["data"]), classes, columns, is_pinned)
+    return summarize_site_data(str(config["data"]), classes, columns, has_pinned_preprocessing)
 
 
 def check_state_folder(config: Mapping[str, ConfigValue]) -> str:

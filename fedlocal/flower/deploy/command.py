@@ -137,7 +137,7 @@ def _run_superlink(options: argparse.Namespace) -> int:
 
     def start() -> int:
         program = programs.build_superlink_program(
-            folder, port, listen, insecure=options.insecure, is_open=options.open
+            folder, port, listen, insecure=options.insecure, allow_remote_control=options.open
         )
         # Sites may have been admitted or revoked since the last start.
         register = programs.build_registration_program(

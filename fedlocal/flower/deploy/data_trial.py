@@ -24,22 +24,27 @@ _MAX_LISTED_COLUMNS = 100
 
 
 def summarize_site_data(
-    data: str, classes: str | None, columns: str | None, is_pinned: bool
+    data_source: str,
+    classes_path: str | None,
+    preprocessing_path: str | None,
+    has_pinned_preprocessing: bool,
 ) -> str:
     """Load a site's data and summarize them; raise ValueError or OSError if they are unusable.
 
     Args:
-        data: Path of the site's data, or a loading function as FILE.py:NAME.
-        classes: Path of the file with all class names, or None.
-        columns: Path of the table preprocessing file, or None.
-        is_pinned: Whether the site prescribes a table preprocessing file (`allow.preparation`),
+        data_source: Path of the site's data, or a loading function as FILE.py:NAME.
+        classes_path: Path of the file with all class names, or None.
+        preprocessing_path: Path of the table preprocessing file, or None.
+        has_pinned_preprocessing: Whether the site prescribes a table preprocessing file (`allow.preparation`),
             which rules out a loading function.
     """
-    if parse_function_path(data)[1]:
-        if is_pinned:
-            raise ValueError(f"{data}: {TABLE_REQUIRED_MESSAGE}")
-        return _summarize_function_data(data)
-    read = partial(read_local_dataset, data, classes, columns=columns, may_split=True)
+    if parse_function_path(data_source)[1]:
+        if has_pinned_preprocessing:
+            raise ValueError(f"{data_source}: {TABLE_REQUIRED_MESSAGE}")
+        return _summarize_function_data(data_source)
+    read = partial(
+        read_local_dataset, data_source, classes_path, columns=preprocessing_path, may_split=True
+    )
     try:
         return _describe_data(read())
     except UnequalSizes:
@@ -49,13 +54,13 @@ def summarize_site_data(
         return _describe_data(resized, "of different sizes (a run needs dataset.size)")
 
 
-def _summarize_function_data(data: str) -> str:
+def _summarize_function_data(loader_reference: str) -> str:
     """Call a site's data loading function, given as FILE.py:NAME, and summarize its dataset."""
     try:
-        dataset = load_from_function(data, stream=True, has_loss=True)
+        dataset = load_from_function(loader_reference, stream=True, has_loss=True)
     except Exception as error:
         print_exception(error)
-        raise ValueError(f"{data} fails with {describe_error(error)}") from error
+        raise ValueError(f"{loader_reference} fails with {describe_error(error)}") from error
     summary = (
         _describe_data(dataset)
         if has_plain_examples(dataset)

@@ -150,14 +150,14 @@ def open_shell(folder: Path) -> Iterator[Shell]:
             print("\nstopping the demo's processes", flush=True)
 
 
-def _describe_tables(shell: Shell, tables: Mapping[str, str], target: str | None) -> None:
+def _describe_tables(shell: Shell, table_paths: Mapping[str, str], target: str | None) -> None:
     """Compute each demo site's table statistics, and merge them into a shared preprocessing file.
 
-    The file is columns.json. `tables` maps site names to shell-quoted paths, and `target` is the
+    The file is columns.json. `table_paths` maps site names to shell-quoted paths, and `target` is the
     column to predict (None infers it).
     """
     flag = f" --target {quote(target)}" if target else ""
-    for site, table in tables.items():
+    for site, table in table_paths.items():
         shell.run_command(f"fedlocal-deploy describe {table}{flag} > {site}.json")
     descriptions = " ".join(f"{site}.json" for site in SITES)
     shell.run_command(f"fedlocal-deploy describe {descriptions} > columns.json")
@@ -176,17 +176,19 @@ def _create_sites(shell: Shell) -> None:
         shell.run_command(f"cat rules.toml >> {site}/node.toml")
 
 
-def _train_and_predict(shell: Shell, tables: Mapping[str, str]) -> None:
+def _train_and_predict(shell: Shell, table_paths: Mapping[str, str]) -> None:
     """Start the demo's SuperLink and nodes, train, and predict with the model saved at one site.
 
-    `tables` maps each site's name to the shell-quoted path of its data.
+    `table_paths` maps each site's name to the shell-quoted path of its data.
     """
     shell.start_service(f"fedlocal-deploy superlink {_SUPERLINK}", "superlink.log")
     shell.wait_until(lambda: is_in_use(shell.folder / _SUPERLINK / SUBMITTED))
-    for site, table in tables.items():
+    for site, table in table_paths.items():
         shell.start_service(f"fedlocal-deploy supernode {site} --data {table}", f"{site}.log")
     shell.run_command(f"fedlocal-deploy run {_SUPERLINK} --folder runs/1 {_SETTINGS}")
-    shell.run_command(f"{quote(sys.executable)} -c '{_PREDICT}' north/models/1 {tables['north']}")
+    shell.run_command(
+        f"{quote(sys.executable)} -c '{_PREDICT}' north/models/1 {table_paths['north']}"
+    )
 
 
 def _stop_service(running: processes.RunningProgram) -> None:

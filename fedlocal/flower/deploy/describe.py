@@ -140,19 +140,21 @@ def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
     return text, [*description.summarize_description(table_description), *overview.format_table()]
 
 
-def _check_no_budget(table: Path, node: Path | None) -> None:
+def _check_no_budget(table: Path, node_folder: Path | None) -> None:
     """Raise ValueError if the table may belong to a node with a privacy budget.
 
     Exact statistics of the table would bypass that budget. This looks at the node.toml in the
-    folder `node`, if given, and in the table's parent folders. Without either, it looks in the
+    folder `node_folder`, if given, and in the table's parent folders. Without either, it looks in the
     working directory, its subfolders, and the folders next to the table.
     """
-    if node is not None:
-        require_file(node / NODE_SETTINGS)
+    if node_folder is not None:
+        require_file(node_folder / NODE_SETTINGS)
     enclosing = [parent for parent in table.absolute().parents if exists(parent / NODE_SETTINGS)]
     nearby = [Path(), *Path().glob("*/"), *table.parent.glob("*/")]
-    candidates = [node, *enclosing] if node else (enclosing or nearby)
-    hint = "" if node or enclosing else ", or give --node if the table belongs to another node"
+    candidates = [node_folder, *enclosing] if node_folder else (enclosing or nearby)
+    hint = (
+        "" if node_folder or enclosing else ", or give --node if the table belongs to another node"
+    )
     for folder in candidates:
         if _has_budget(folder / NODE_SETTINGS):
             raise ValueError(

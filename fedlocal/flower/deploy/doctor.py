@@ -247,20 +247,22 @@ def _check_node_settings(
     return results
 
 
-def _check_connection(superlink: str, ca: Path | None) -> list[CheckResult]:
+def _check_connection(superlink_address: str, ca: Path | None) -> list[CheckResult]:
     """Check that the SuperLink is reachable, and that its software and clock match this machine's.
 
     The remaining checks are skipped if the SuperLink cannot be reached or queried.
 
     Args:
-        superlink: The SuperLink's address, HOST:PORT.
+        superlink_address: The SuperLink's address, HOST:PORT.
         ca: The CA certificate with which to verify the SuperLink; None for no TLS.
     """
-    reached = _run_check("reach", lambda: network_checks.check_reachable(superlink, ca is not None))
+    reached = _run_check(
+        "reach", lambda: network_checks.check_reachable(superlink_address, ca is not None)
+    )
     if not reached.ok:
         return [reached]
     try:
-        info = network_checks.fetch_superlink_info(superlink, ca)
+        info = network_checks.fetch_superlink_info(superlink_address, ca)
     except (OSError, ValueError) as error:
         return [reached, CheckResult("SuperLink", False, str(error))]
     encrypted = "not encrypted" if ca is None else "encrypted, with this deployment's certificate"
@@ -299,9 +301,9 @@ def _check_deployment(folder: Path) -> list[CheckResult]:
     return results
 
 
-def _build_host_check(superlink: Path, node: Path) -> Callable[[], str]:
+def _build_host_check(superlink_folder: Path, node_folder: Path) -> Callable[[], str]:
     """Return a check that the SuperLink's certificate covers the host name that a node uses."""
-    return lambda: checks.check_certificate_host(superlink, load_node_settings(node))
+    return lambda: checks.check_certificate_host(superlink_folder, load_node_settings(node_folder))
 
 
 def _check_installation() -> str:

@@ -174,27 +174,31 @@ def load_certificate(path: Path) -> certificates.x509.Certificate:
         raise ValueError(f"{path}: not a certificate in PEM format ({error})") from error
 
 
-def is_loopback_only(superlink: Path) -> bool:
+def is_loopback_only(superlink_folder: Path) -> bool:
     """Return whether a SuperLink's certificate names only loopback hosts."""
-    server = superlink / SERVER_CERT
+    server = superlink_folder / SERVER_CERT
     return server.exists() and set(certificates.list_hosts(load_certificate(server))) <= LOOPBACK
 
 
-def list_public_key_files(superlink: Path) -> list[Path]:
+def list_public_key_files(superlink_folder: Path) -> list[Path]:
     """Return the nodes' public key files in a SuperLink's folder, in numerical order."""
-    return sorted((superlink / NODES).glob("*.pub"), key=lambda key: (len(key.stem), key.stem))
+    return sorted(
+        (superlink_folder / NODES).glob("*.pub"), key=lambda key: (len(key.stem), key.stem)
+    )
 
 
-def list_site_names(superlink: Path) -> list[str]:
+def list_site_names(superlink_folder: Path) -> list[str]:
     """Read the names of the sites from a SuperLink's folder, in the order of their partition ids.
 
     Raises:
         ValueError: Its settings are invalid.
     """
-    if (superlink / ROSTER).exists():
-        return [*load_roster(superlink / ROSTER).keys]
-    file = require_file(superlink / SUPERLINK_SETTINGS)
-    names = read_toml(file).get("names", [key.stem for key in list_public_key_files(superlink)])
+    if (superlink_folder / ROSTER).exists():
+        return [*load_roster(superlink_folder / ROSTER).keys]
+    file = require_file(superlink_folder / SUPERLINK_SETTINGS)
+    names = read_toml(file).get(
+        "names", [key.stem for key in list_public_key_files(superlink_folder)]
+    )
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
         raise ValueError(f'{file}: names must be a list such as ["north", "south"], got {names}')
     return names
@@ -206,11 +210,11 @@ def list_node_folders(folder: Path) -> list[Path]:
     return sorted(nodes, key=lambda node: (len(node.name), node.name))
 
 
-def _write_server_credentials(superlink: Path, server: certificates.Credentials) -> None:
+def _write_server_credentials(superlink_folder: Path, server: certificates.Credentials) -> None:
     """Write the server's TLS private key and certificate into the SuperLink's folder."""
     # The key first: a certificate without its key would stop a SuperLink from starting.
-    _write_file(superlink / SERVER_KEY, certificates.key_to_pem(server), secret=True)
-    _write_file(superlink / SERVER_CERT, certificates.certificate_to_pem(server))
+    _write_file(superlink_folder / SERVER_KEY, certificates.key_to_pem(server), secret=True)
+    _write_file(superlink_folder / SERVER_CERT, certificates.certificate_to_pem(server))
 
 
 def _write_file(path: Path, content: bytes | str, secret: bool = False) -> None:

@@ -35,16 +35,18 @@ class NodeSettings:
     node_config: Mapping[str, ConfigValue]
 
 
-def load_port(superlink: Path) -> int:
+def load_port(superlink_folder: Path) -> int:
     """Read the port from a SuperLink's settings.
 
     Raises:
         FileNotFoundError: Not a SuperLink's folder.
         ValueError: Invalid settings.
     """
-    port = read_toml(require_file(superlink / SUPERLINK_SETTINGS)).get("port")
+    port = read_toml(require_file(superlink_folder / SUPERLINK_SETTINGS)).get("port")
     if not isinstance(port, int) or not 1 <= port <= 65535:
-        raise ValueError(f"{superlink / SUPERLINK_SETTINGS}: port must be 1 to 65535, got {port}")
+        raise ValueError(
+            f"{superlink_folder / SUPERLINK_SETTINGS}: port must be 1 to 65535, got {port}"
+        )
     return port
 
 
@@ -79,13 +81,13 @@ def load_node_settings(node: Path) -> NodeSettings:
     return NodeSettings(superlink, make_paths_absolute(config, node))
 
 
-def _derive_roster_config(roster: Roster, node: Path) -> dict[str, ConfigValue]:
+def _derive_roster_config(roster: Roster, node_folder: Path) -> dict[str, ConfigValue]:
     """Derive a node's site name and default partition id from the deployment's list of sites.
 
-    The site is found in the roster by the private key in the folder `node`. Its position there is
+    The site is found in the roster by the private key in the folder `node_folder`. Its position there is
     its partition id, unless the server assigns one for a run. The result has node config keys.
     """
-    name = roster.find_site_name(load_private_key(node))
+    name = roster.find_site_name(load_private_key(node_folder))
     names = [*roster.keys]
     partition = {"partition-id": names.index(name), "num-partitions": len(names)}
     return {"site-name": name, "server-assigns": True, **partition}
@@ -123,11 +125,11 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def split_address(superlink: str) -> tuple[str, int]:
+def split_address(address: str) -> tuple[str, int]:
     """Split HOST:PORT into (host, port); raise ValueError for any other form."""
-    host, _, port = superlink.rpartition(":")
+    host, _, port = address.rpartition(":")
     if not host or not port.isdigit() or "/" in host:
-        raise ValueError(f"superlink must be HOST:PORT without https://, got {superlink!r}")
+        raise ValueError(f"superlink must be HOST:PORT without https://, got {address!r}")
     return host.strip("[]"), int(port)
 
 

@@ -48,13 +48,13 @@ EXCEPTION_PREFIX = "ServerApp failed with exception: "
 
 
 @contextmanager
-def manage_runs(superlink: Path) -> Iterator[None]:
+def manage_runs(superlink_folder: Path) -> Iterator[None]:
     """Start and resume submitted runs in a background thread while the `with` block lasts.
 
-    `superlink` is the SuperLink's folder, in which `fedlocal-deploy run` stores the runs.
+    `superlink_folder` is the SuperLink's folder, in which `fedlocal-deploy run` stores the runs.
     """
     ended = Event()
-    manager = RunManager(superlink, ControlApi(superlink))
+    manager = RunManager(superlink_folder, ControlApi(superlink_folder))
     thread = Thread(target=manager.run, args=(ended,), daemon=True)
     thread.start()
     try:

@@ -72,19 +72,19 @@ def create_site(folder: Path, name: str) -> str:
     return request["key"]
 
 
-def admit_sites(superlink: Path, requests: Sequence[Path]) -> Roster:
+def admit_sites(superlink_folder: Path, request_files: Sequence[Path]) -> Roster:
     """Add sites to a deployment, and return its new roster (the list of sites and their keys).
 
     Args:
-        superlink: The SuperLink's folder.
-        requests: The sites' request.json files, each with a site's name and public key.
+        superlink_folder: The SuperLink's folder.
+        request_files: The sites' request.json files, each with a site's name and public key.
 
     Raises:
         ValueError: A request is invalid, its name or key is taken, or a run is active.
     """
-    keys = _read_site_keys(superlink)
-    revoked = read_revoked_keys(superlink)
-    for path in requests:
+    keys = _read_site_keys(superlink_folder)
+    revoked = read_revoked_keys(superlink_folder)
+    for path in request_files:
         name, key = _read_request(path)
         if certificates.ssh_to_pem(key.encode()) in revoked:
             raise ValueError(f"{path}: this key was revoked; the site must make a new request")
@@ -92,26 +92,31 @@ def admit_sites(superlink: Path, requests: Sequence[Path]) -> Roster:
             raise ValueError(f"{path}: site {name} has another key; revoke that site first")
     if not keys:
         raise ValueError("there is no site yet; give the files of `fedlocal-deploy request`")
-    return _replace_sites(superlink, keys)
+    return _replace_sites(superlink_folder, keys)
 
 
-def revoke_sites(superlink: Path, names: Sequence[str]) -> Roster:
+def revoke_sites(superlink_folder: Path, names: Sequence[str]) -> Roster:
     """Remove the named sites from a deployment, and block their keys permanently.
 
-    `superlink` is the SuperLink's folder. The result lists the remaining sites and their keys.
+    `superlink_folder` is the SuperLink's folder. The result lists the remaining sites and their keys.
 
     Raises:
         ValueError: There is no such site, or a run is active.
     """
-    keys = _read_site_keys(superlink)
+    keys = _read_site_keys(superlink_folder)
     if unknown := [name for name in names if name not in keys]:
         raise ValueError(f"there is no site {unknown[0]}; the sites are {', '.join(keys)}")
-    return _replace_sites(superlink, {name: key for name, key in keys.items() if name not in names})
+    return _replace_sites(
+        superlink_folder, {name: key for name, key in keys.items() if name not in names}
+    )
 
 
-def read_revoked_keys(superlink: Path) -> list[bytes]:
+def read_revoked_keys(superlink_folder: Path) -> list[bytes]:
     """Read the public keys of all removed sites from a SuperLink's folder, in PEM format."""
-    return [certificates.ssh_to_pem(key.read_bytes()) for key in superlink.glob(f"{REVOKED}/*.pub")]
+    return [
+        certificates.ssh_to_pem(key.read_bytes())
+        for key in superlink_folder.glob(f"{REVOKED}/*.pub")
+    ]
 
 
 def pin_roster(site_folder: Path, roster_file: Path) -> Roster:
@@ -156,16 +161,17 @@ def _read_request(path: Path) -> tuple[str, str]:
         return request["name"], format_public_key(parse_public_key(request["key"]))
 
 
-def _read_site_keys(superlink: Path) -> dict[str, str]:
+def _read_site_keys(superlink_folder: Path) -> dict[str, str]:
     """Read the public key of each admitted site from a SuperLink's folder, by site name.
 
     The keys come from roster.json. If that is missing, as it is after `fedlocal-deploy init`, they
     come from the sites' .pub files.
     """
-    if (superlink / ROSTER).exists():
-        return dict(load_roster(superlink / ROSTER).keys)
+    if (superlink_folder / ROSTER).exists():
+        return dict(load_roster(superlink_folder / ROSTER).keys)
     files = (
-        superlink / folders.NODES / f"{name}.pub" for name in folders.list_site_names(superlink)
+        superlink_folder / folders.NODES / f"{name}.pub"
+        for name in folders.list_site_names(superlink_folder)
     )
     return {
         file.stem: format_public_key(parse_public_key(read_text(require_file(file))))
@@ -173,40 +179,45 @@ def _read_site_keys(superlink: Path) -> dict[str, str]:
     }
 
 
-def _replace_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
+def _replace_sites(superlink_folder: Path, keys: Mapping[str, str]) -> Roster:
     """Replace the deployment's sites, and save and return the new list of sites (the roster).
 
     The keys of removed sites are revoked. The call is safe to repeat after an interruption.
 
     Args:
-        superlink: The SuperLink's folder.
+        superlink_folder: The SuperLink's folder.
         keys: The public key of every site that the deployment is to have, by site name.
 
     Raises:
         ValueError: The sites would change while a run is active.
     """
-    old_keys = _read_site_keys(superlink)
-    if keys != old_keys and (runs := [one for one in load_submissions(superlink) if one.is_active]):
+    old_keys = _read_site_keys(superlink_folder)
+    if keys != old_keys and (
+        runs := [one for one in load_submissions(superlink_folder) if one.is_active]
+    ):
         raise ValueError(
             f"sites can change only between runs, and {runs[0].folder} is {runs[0].state}; wait"
             " for it, or use `fedlocal-deploy stop`"
         )
-    host = certificates.list_hosts(folders.load_certificate(superlink / folders.SERVER_CERT))[0]
-    superlink_address = format_address(host, load_port(superlink))
-    authority = read_text(superlink / folders.CA_CERT)
+    host = certificates.list_hosts(
+        folders.load_certificate(superlink_folder / folders.SERVER_CERT)
+    )[0]
+    superlink_address = format_address(host, load_port(superlink_folder))
+    authority = read_text(superlink_folder / folders.CA_CERT)
     roster = Roster(keys, superlink_address, authority)
     # After an interruption, `_read_site_keys` must still find the keys that are removed below.
-    save_roster(Roster(old_keys, superlink_address, authority), superlink / ROSTER)
+    save_roster(Roster(old_keys, superlink_address, authority), superlink_folder / ROSTER)
     for name in old_keys.keys() - keys.keys():
-        (superlink / REVOKED).mkdir(exist_ok=True)
+        (superlink_folder / REVOKED).mkdir(exist_ok=True)
         write_atomically(
-            superlink / REVOKED / f"{compute_fingerprint(old_keys[name])}.pub", old_keys[name]
+            superlink_folder / REVOKED / f"{compute_fingerprint(old_keys[name])}.pub",
+            old_keys[name],
         )
-        (superlink / folders.NODES / f"{name}.pub").unlink(missing_ok=True)
-    (superlink / folders.NODES).mkdir(exist_ok=True)
+        (superlink_folder / folders.NODES / f"{name}.pub").unlink(missing_ok=True)
+    (superlink_folder / folders.NODES).mkdir(exist_ok=True)
     for name, key in keys.items():
-        write_atomically(superlink / folders.NODES / f"{name}.pub", key + "\n", 0o644)
-    (superlink / ROSTERS).mkdir(exist_ok=True)
-    save_roster(roster, superlink / ROSTERS / f"{roster.fingerprint}.json")
-    save_roster(roster, superlink / ROSTER)
+        write_atomically(superlink_folder / folders.NODES / f"{name}.pub", key + "\n", 0o644)
+    (superlink_folder / ROSTERS).mkdir(exist_ok=True)
+    save_roster(roster, superlink_folder / ROSTERS / f"{roster.fingerprint}.json")
+    save_roster(roster, superlink_folder / ROSTER)
     return roster

@@ -68,44 +68,54 @@ def run_pin(options: Namespace) -> int:
     return 0
 
 
-def _print_and_apply_roster(superlink: Path, roster: Roster) -> int:
+def _print_and_apply_roster(superlink_folder: Path, roster: Roster) -> int:
     """Print the deployment's new list of sites, and apply it to the SuperLink if that is running.
 
     The output also tells the operator which files to send to the sites, and how unfinished runs are
     affected. The result is the command's exit code, 0.
     """
     _print_roster(roster)
-    print(escape_controls(f"send {superlink / ROSTER} to every site, for `fedlocal-deploy pin`"))
-    if (superlink / CONSTRAINTS).exists():
-        print(escape_controls(f"each site also copies {superlink / CONSTRAINTS} into its folder"))
-    if is_in_use(superlink / SUBMITTED):
+    print(
+        escape_controls(
+            f"send {superlink_folder / ROSTER} to every site, for `fedlocal-deploy pin`"
+        )
+    )
+    if (superlink_folder / CONSTRAINTS).exists():
+        print(
+            escape_controls(
+                f"each site also copies {superlink_folder / CONSTRAINTS} into its folder"
+            )
+        )
+    if is_in_use(superlink_folder / SUBMITTED):
         from fedlocal.flower.deploy.control_api import ControlApi
 
         admitted = [ssh_to_pem(key.encode()) for key in roster.keys.values()]
         try:
-            ControlApi(superlink).update_nodes(admitted, membership.read_revoked_keys(superlink))
+            ControlApi(superlink_folder).update_nodes(
+                admitted, membership.read_revoked_keys(superlink_folder)
+            )
         except ConnectionError as error:
             raise ConnectionError(f"{error}; restart it, so that it applies the roster") from error
     else:
         print(
             escape_controls(
-                f"no SuperLink is running with {superlink}; it applies the roster at its start"
+                f"no SuperLink is running with {superlink_folder}; it applies the roster at its start"
             )
         )
-    _show_unfinished_runs(superlink)
+    _show_unfinished_runs(superlink_folder)
     return 0
 
 
-def _show_unfinished_runs(superlink: Path) -> None:
+def _show_unfinished_runs(superlink_folder: Path) -> None:
     """Print how a change of the sites affects each unfinished run with secure aggregation."""
     # This imports Flower, which the commands of a site need not wait for.
     from fedlocal.flower.deploy.run_sites import SiteRevoked, advise_on_roster
 
-    for submission in load_submissions(superlink):
+    for submission in load_submissions(superlink_folder):
         if submission.state == "finished":
             continue
         try:
-            if advice := advise_on_roster(superlink, submission):
+            if advice := advise_on_roster(superlink_folder, submission):
                 print(escape_controls(advice))
         except SiteRevoked as error:
             print(escape_controls(str(error)))

@@ -117,7 +117,7 @@ def check_port(listen_port: int, ca: Path | None) -> str:
     return f"{listen_port}, where the SuperLink is running"
 
 
-def check_reachable(superlink: str, is_encrypted: bool = True) -> str:
+def check_reachable(superlink_address: str, is_encrypted: bool = True) -> str:
     """Check that a TCP connection to the SuperLink at HOST:PORT can be opened.
 
     If an HTTP proxy applies, only the proxy is tested. `is_encrypted` selects between the proxy
@@ -129,24 +129,24 @@ def check_reachable(superlink: str, is_encrypted: bool = True) -> str:
     Raises:
         ValueError: The connection failed; the message suggests a fix.
     """
-    host, port_number = split_address(superlink)
+    host, port_number = split_address(superlink_address)
     proxy = getproxies().get("https" if is_encrypted else "http") or getproxies().get("all")
-    if proxy and host not in _UNPROXIED_HOSTS and not proxy_bypass(superlink):
-        return f"the HTTP proxy {_check_proxy_reachable(proxy)}, for {superlink}"
+    if proxy and host not in _UNPROXIED_HOSTS and not proxy_bypass(superlink_address):
+        return f"the HTTP proxy {_check_proxy_reachable(proxy)}, for {superlink_address}"
     try:
         with socket.create_connection((host, port_number), timeout=5):
-            return superlink
+            return superlink_address
     except socket.gaierror as error:
         raise ValueError(
             f"there is no host {host} ({error}); a typing error in node.toml?"
         ) from error
     except TimeoutError as error:
         raise ValueError(
-            f"no answer from {superlink} for 5 s; does a firewall block port {port_number}?"
+            f"no answer from {superlink_address} for 5 s; does a firewall block port {port_number}?"
         ) from error
     except OSError as error:
         raise ValueError(
-            f"nothing listens at {superlink} ({error}); is the SuperLink started, on this port?"
+            f"nothing listens at {superlink_address} ({error}); is the SuperLink started, on this port?"
         ) from error
 
 
@@ -170,29 +170,29 @@ def _check_proxy_reachable(proxy: str) -> str:
         raise ValueError(f"the HTTP proxy cannot be reached ({reason}); {_PROXY_ADVICE}") from error
 
 
-def fetch_superlink_info(superlink: str, ca: Path | None) -> SuperLinkInfo:
+def fetch_superlink_info(superlink_address: str, ca: Path | None) -> SuperLinkInfo:
     """Fetch the software versions and the current time of the SuperLink at HOST:PORT.
 
     `ca` is the CA certificate with which to verify the SuperLink; None for no TLS. TLS failures are
     raised as a ValueError that names the likely cause.
     """
-    host, port_number = split_address(superlink)
+    host, port_number = split_address(superlink_address)
     try:
         return query_superlink(host, port_number, None if ca is None else require_file(ca))
     except ssl.SSLCertVerificationError as error:
         raise ValueError(
-            f"{superlink} has no certificate for this name from {CA_CERT} next to node.toml"
+            f"{superlink_address} has no certificate for this name from {CA_CERT} next to node.toml"
             f" ({error.verify_message}); the folder may be another deployment's, the host name may"
             " not have been given to init, or the certificate may have expired"
         ) from error
     except CLOSED_CONNECTION as error:
         raise ValueError(
-            f"{superlink} closes the connection without an answer; if it is a port forwarder, is"
+            f"{superlink_address} closes the connection without an answer; if it is a port forwarder, is"
             " the SuperLink behind it started?"
         ) from error
     except ssl.SSLError as error:
         raise ValueError(
-            f"{superlink} does not encrypt ({error.reason}); was it started with --insecure?"
+            f"{superlink_address} does not encrypt ({error.reason}); was it started with --insecure?"
         ) from error
 
 

@@ -14,22 +14,22 @@ from fedlocal.utils.run_layout import EVENTS, SITE_MODEL
 MAX_LOG_LINES = 10
 
 
-def read_node_status(node: Path) -> dict[str, Any]:
+def read_node_status(node_folder: Path) -> dict[str, Any]:
     """Collect the JSON-serializable report of `fedlocal-deploy status` for a node's folder.
 
     The report has the site's name, the SuperLink's address, whether the SuperNode is running or
     needs a restart, the folders of the saved models, and the last lines of the event log.
     """
-    settings = load_node_settings(node)
+    settings = load_node_settings(node_folder)
     events = []
     config = settings.node_config
-    home = Path(str(config.get("site-folder") or node))
+    home = Path(str(config.get("site-folder") or node_folder))
     with (
         suppress(FileNotFoundError),
         (home / EVENTS).open(encoding="utf-8", errors="replace") as log,
     ):
         events = [line.rstrip("\n") for line in deque(log, MAX_LOG_LINES)]
-    service = find_supernode(node)
+    service = find_supernode(node_folder)
     return {
         "site": str(config.get("site-name", config.get("partition-id", ""))),
         "superlink": settings.superlink,

@@ -49,28 +49,28 @@ class RunningProgram:
     mark: str
 
 
-def create_marker(parent_marker: str = "") -> str:
+def create_marker(parent_tag: str = "") -> str:
     """Return a unique string with which to tag a process and its descendants for later cleanup.
 
     The processes inherit the tag in an environment variable. The new tag has the prefix
-    `parent_marker`, so killing the processes with that tag also kills those with the new one.
+    `parent_tag`, so killing the processes with that tag also kills those with the new one.
     """
-    return f"{parent_marker}/{secrets.token_hex(8)}"
+    return f"{parent_tag}/{secrets.token_hex(8)}"
 
 
 def start_program(
-    program: Program, mark: str, output: int | IO[bytes] | None = None, cwd: Path | None = None
+    program: Program, env_tag: str, output: int | IO[bytes] | None = None, cwd: Path | None = None
 ) -> RunningProgram:
     """Start a program in its own session, which a terminal's Ctrl-C does not reach.
 
     Args:
         program: The command and its additional environment variables.
-        mark: A unique tag that the program and its descendants inherit in their environment, so
+        env_tag: A unique tag that the program and its descendants inherit in their environment, so
             that they can all be found and killed.
         output: Receives both stdout and stderr; None shares those of this process.
         cwd: The working directory; None for the current one.
     """
-    tracking_env = {MARKER_VARIABLE: mark, PARENT_PID_VARIABLE: str(os.getpid())}
+    tracking_env = {MARKER_VARIABLE: env_tag, PARENT_PID_VARIABLE: str(os.getpid())}
     process = subprocess.Popen(
         program.command,
         env={**os.environ, **program.environment, **tracking_env},
@@ -80,7 +80,7 @@ def start_program(
         stderr=None if output is None else subprocess.STDOUT,
         start_new_session=True,
     )
-    return RunningProgram(process, mark)
+    return RunningProgram(process, env_tag)
 
 
 def kill_program(running: RunningProgram) -> None:
@@ -93,20 +93,20 @@ def kill_program(running: RunningProgram) -> None:
     kill_marked_processes(running.mark)
 
 
-def kill_marked_processes(mark: str) -> None:
-    """Kill every process whose environment variable FEDLOCAL_DEPLOYMENT starts with `mark`.
+def kill_marked_processes(tag_prefix: str) -> None:
+    """Kill every process whose environment variable FEDLOCAL_DEPLOYMENT starts with `tag_prefix`.
 
     The search repeats until none is left, since the processes may start children meanwhile.
     """
-    while processes := find_marked_processes(mark):
+    while processes := find_marked_processes(tag_prefix):
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         time.sleep(0.02)
 
 
-def find_marked_processes(mark: str) -> list[psutil.Process]:
-    """Return the processes whose environment variable FEDLOCAL_DEPLOYMENT starts with `mark`.
+def find_marked_processes(tag_prefix: str) -> list[psutil.Process]:
+    """Return the processes whose environment variable FEDLOCAL_DEPLOYMENT starts with `tag_prefix`.
 
     A started program passes this variable to all its descendants. This works on Linux only.
     """
@@ -114,7 +114,7 @@ def find_marked_processes(mark: str) -> list[psutil.Process]:
     return [
         process
         for process in psutil.process_iter(["environ"])
-        if (process.info["environ"] or {}).get(MARKER_VARIABLE, "").startswith(mark)
+        if (process.info["environ"] or {}).get(MARKER_VARIABLE, "").startswith(tag_prefix)
     ]
 
 

@@ -43,10 +43,10 @@ def get_software_versions() -> dict[str, str]:
     }
 
 
-def proxy(app: App, is_open: bool) -> App:
+def proxy(app: App, allow_remote_control: bool) -> App:
     """Wrap an ASGI app so that other machines can call only the API that SuperNodes need.
 
-    Loopback connections may call everything, and so may all machines if `is_open` is set. The
+    Loopback connections may call everything, and so may all machines if `allow_remote_control` is set. The
     wrapper itself answers /about with this machine's software versions and time.
     """
 
@@ -55,7 +55,7 @@ def proxy(app: App, is_open: bool) -> App:
         if scope["type"] == "http" and path == ABOUT_PATH:
             about = {"software": get_software_versions(), "time": time.time()}
             await _send_json(send, 200, about)
-        elif scope["type"] == "lifespan" or is_open or _is_local_connection(scope):
+        elif scope["type"] == "lifespan" or allow_remote_control or _is_local_connection(scope):
             await app(scope, receive, send)
         elif scope["type"] == "http" and NODE_API_PATH.fullmatch(scope["raw_path"]):
             await app(scope, receive, send)

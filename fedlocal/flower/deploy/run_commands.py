@@ -47,17 +47,21 @@ _PROGRESS = re.compile(r"(?:.*  )??((round \d+/\d+)  .*|a round is in progress$)
 
 
 def submit_run(
-    superlink: Path, folder: Path | None, overrides: Sequence[str], app: Path | None, detach: bool
+    superlink_folder: Path,
+    run_folder: Path | None,
+    overrides: Sequence[str],
+    app_folder: Path | None,
+    detach: bool,
 ) -> int:
     """Queue a training run at a running SuperLink, and print its log until it ends.
 
     If the same run is already active in the folder, it is not queued again.
 
     Args:
-        superlink: The SuperLink's folder.
-        folder: The run's output folder; None for a dated folder under outputs/.
+        superlink_folder: The SuperLink's folder.
+        run_folder: The run's output folder; None for a dated folder under outputs/.
         overrides: The run's Hydra overrides.
-        app: A folder with user code to send to the nodes, if any.
+        app_folder: A folder with user code to send to the nodes, if any.
         detach: Whether to return at once instead of waiting for the run.
 
     Returns:
@@ -67,22 +71,22 @@ def submit_run(
         ValueError: The SuperLink is not running, the folder is in use by another run, or a secure
             run needs a revoked site.
     """
-    _check_superlink_running(superlink)
-    path = os.path.abspath((folder or Path(strftime("outputs/%Y-%m-%d/%H-%M-%S"))).expanduser())
+    _check_superlink_running(superlink_folder)
+    path = os.path.abspath((run_folder or Path(strftime("outputs/%Y-%m-%d/%H-%M-%S"))).expanduser())
     if invalid := [override for override in overrides if len(override.splitlines()) != 1]:
         raise ValueError(f"a setting must be one line of text, got {invalid[0]!r}")
     has_runtime = any(override.lstrip("+").startswith("runtime=") for override in overrides)
     default_runtime = [] if has_runtime else ["runtime=flower"]
     submission = Submission(path, [*default_runtime, *overrides], os.getcwd())
-    earlier = load_submission(superlink, path)
+    earlier = load_submission(superlink_folder, path)
     if earlier is None or not earlier.is_active:
         # Repeating a finished run only delivers its model, which does not need all sites.
         is_done = (
             earlier and earlier.state == "finished" and earlier.overrides == submission.overrides
         )
-        if not is_done and (advice := advise_on_roster(superlink, submission)):
+        if not is_done and (advice := advise_on_roster(superlink_folder, submission)):
             _print_escaped(advice)
-        _store_submission(superlink, submission, app)
+        _store_submission(superlink_folder, submission, app_folder)
     elif earlier.overrides != submission.overrides:
         raise ValueError(
             f"{path} is in use by a run with other settings ({shlex.join(earlier.overrides)}); stop"
@@ -90,10 +94,10 @@ def submit_run(
         )
     if detach:
         _print_escaped(
-            f"run {path} is submitted; `{_format_command('status', superlink)}` shows its progress"
+            f"run {path} is submitted; `{_format_command('status', superlink_folder)}` shows its progress"
         )
         return 0
-    return 0 if _follow_run(superlink, path, with_log=True).state == "finished" else 1
+    return 0 if _follow_run(superlink_folder, path, with_log=True).state == "finished" else 1
 
 
 def print_status(folder: Path, as_json: bool) -> int:
@@ -113,14 +117,14 @@ def print_status(folder: Path, as_json: bool) -> int:
     return 0
 
 
-def stop_runs(superlink: Path, folder: Path | None = None) -> int:
+def stop_runs(superlink_folder: Path, run_folder: Path | None = None) -> int:
     """Ask runs to stop after their current round, and wait for that if the SuperLink is running.
 
     Failed runs that would resume at the SuperLink's next start no longer do so.
 
     Args:
-        superlink: The SuperLink's folder.
-        folder: The output folder of the run to stop; None stops all runs.
+        superlink_folder: The SuperLink's folder.
+        run_folder: The output folder of the run to stop; None stops all runs.
 
     Returns:
         The exit code: 1 if a run failed instead of stopping, otherwise 0.
@@ -128,50 +132,54 @@ def stop_runs(superlink: Path, folder: Path | None = None) -> int:
     Raises:
         ValueError: No run was submitted with this folder.
     """
-    load_port(superlink)
-    submissions = load_submissions(superlink)
-    if folder is not None:
-        path = folder.expanduser().resolve()
+    load_port(superlink_folder)
+    submissions = load_submissions(superlink_folder)
+    if run_folder is not None:
+        path = run_folder.expanduser().resolve()
         submissions = [one for one in submissions if Path(one.folder).resolve() == path]
         if not submissions:
-            command = _format_command("status", superlink)
+            command = _format_command("status", superlink_folder)
             raise ValueError(f"no run was submitted with the folder {path}; see `{command}`")
     active = [one for one in submissions if one.is_active]
     waiting = [one for one in submissions if one.resumes]
     for submission in waiting:
         submission.resumes = False
-        save_submission(superlink, submission)
+        save_submission(superlink_folder, submission)
         _print_escaped(f"run {submission.folder} will not resume by itself")
     for submission in active:
         Path(submission.folder, STOP).touch()
     if not active and not waiting:
-        _print_escaped(f"run {folder} is not active" if folder else "no submitted run is active")
-    if active and not is_in_use(superlink / SUBMITTED):
+        _print_escaped(
+            f"run {run_folder} is not active" if run_folder else "no submitted run is active"
+        )
+    if active and not is_in_use(superlink_folder / SUBMITTED):
         _print_escaped(
             "the SuperLink is not running; when it starts, it only writes the models of its runs"
         )
         return 0
     for submission in active:
         _print_escaped(f"run {submission.folder} stops after the current round")
-    ended = [_follow_run(superlink, one.folder, with_log=False) for one in active]
+    ended = [_follow_run(superlink_folder, one.folder, with_log=False) for one in active]
     return int(any(one.state == "failed" for one in ended))
 
 
-def _check_superlink_running(superlink: Path) -> None:
+def _check_superlink_running(superlink_folder: Path) -> None:
     """Wait briefly for the SuperLink to start; raise ValueError if it is not running."""
-    load_port(superlink)
+    load_port(superlink_folder)
     deadline = monotonic() + STARTING_SECONDS
-    while not is_in_use(superlink / SUBMITTED):
+    while not is_in_use(superlink_folder / SUBMITTED):
         if monotonic() > deadline:
-            command = _format_command("superlink", superlink)
+            command = _format_command("superlink", superlink_folder)
             raise ValueError(f"the SuperLink is not running; start it with `{command}`")
         sleep(PAUSE_SECONDS)
 
 
-def _store_submission(superlink: Path, submission: Submission, app: Path | None) -> None:
+def _store_submission(
+    superlink_folder: Path, submission: Submission, app_folder: Path | None
+) -> None:
     """Queue a run by saving its settings and a copy of its code in the SuperLink's folder.
 
-    `app` is the folder with the user's code, if any.
+    `app_folder` is the folder with the user's code, if any.
 
     Raises:
         ValueError: Another run is using the output folder, or the app is invalid.
@@ -179,26 +187,28 @@ def _store_submission(superlink: Path, submission: Submission, app: Path | None)
     folder = Path(submission.folder)
     if is_in_use(folder):
         raise ValueError(f"{folder} is in use by another run; wait for it, or give another folder")
-    store_app(app, locate_submission(superlink, submission.folder) / "app")
+    store_app(app_folder, locate_submission(superlink_folder, submission.folder) / "app")
     folder.mkdir(parents=True, exist_ok=True)
     (folder / STOP).unlink(missing_ok=True)
-    save_submission(superlink, submission)
+    save_submission(superlink_folder, submission)
 
 
-def _follow_run(superlink: Path, folder: str, with_log: bool) -> Submission:
+def _follow_run(superlink_folder: Path, run_folder: str, with_log: bool) -> Submission:
     """Wait for a run to end, across SuperLink restarts; print and return its final state.
 
-    `folder` is the run's output folder. With `with_log`, the run's log is printed while waiting.
+    `run_folder` is the run's output folder. With `with_log`, the run's log is printed while waiting.
     Ctrl-C exits this process without stopping the run.
     """
-    run_log = _RunLogPrinter(ControlApi(superlink))
+    run_log = _RunLogPrinter(ControlApi(superlink_folder))
     last_notice = ""
     try:
         while True:
-            if (submission := load_submission(superlink, folder)) is None:
-                raise ValueError(f"the submission of {folder} has been removed from {superlink}")
+            if (submission := load_submission(superlink_folder, run_folder)) is None:
+                raise ValueError(
+                    f"the submission of {run_folder} has been removed from {superlink_folder}"
+                )
             notice = submission.message and f"{submission.message}; the run starts again"
-            if not is_in_use(superlink / SUBMITTED):
+            if not is_in_use(superlink_folder / SUBMITTED):
                 notice = "the SuperLink is not running; the run resumes when it starts"
             # Before the log, which blocks until the attempt ends.
             if submission.is_active and notice and last_notice != notice:
@@ -212,14 +222,14 @@ def _follow_run(superlink: Path, folder: str, with_log: bool) -> Submission:
             sleep(PAUSE_SECONDS)
     except KeyboardInterrupt:
         _print_escaped(
-            f"\nno longer waiting; `{_format_command('status', superlink)}` shows the run"
+            f"\nno longer waiting; `{_format_command('status', superlink_folder)}` shows the run"
         )
         sys.exit(INTERRUPTED_EXIT_CODE)
-    last_round = read_latest_metrics(Path(folder)).get("round")
+    last_round = read_latest_metrics(Path(run_folder)).get("round")
     after = f" after round {last_round}" if last_round else ""
     reason = "" if run_log.last_error.endswith(submission.message) else submission.message
     reason_suffix = f": {reason}" if reason else ""
-    _print_escaped(f"run {folder} has {submission.state}{after}{reason_suffix}")
+    _print_escaped(f"run {run_folder} has {submission.state}{after}{reason_suffix}")
     return submission
 
 
@@ -255,9 +265,9 @@ class _RunLogPrinter:
                 self.last_error = line
 
 
-def _format_command(subcommand: str, superlink: Path) -> str:
+def _format_command(subcommand: str, superlink_folder: Path) -> str:
     """Return the shell command `fedlocal-deploy SUBCOMMAND SUPERLINK_FOLDER`."""
-    return shlex.join(["fedlocal-deploy", subcommand, str(superlink)])
+    return shlex.join(["fedlocal-deploy", subcommand, str(superlink_folder)])
 
 
 def _print_escaped(text: str) -> None:

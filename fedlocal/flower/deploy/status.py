@@ -28,13 +28,13 @@ SHOWN_METRIC_SUFFIXES = (
 )
 
 
-def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
+def read_superlink_status(superlink_folder: Path, api: ControlApi) -> dict[str, Any]:
     """Collect the JSON-serializable report of `fedlocal-deploy status` for a SuperLink's folder.
 
     The report says whether the SuperLink is running and which sites are connected. It describes all
     active runs, or the most recent run if none is active.
     """
-    submissions = load_submissions(superlink)
+    submissions = load_submissions(superlink_folder)
     shown = [one for one in submissions if one.is_active] or submissions[-1:]
     try:
         online = [key.strip() for key in api.list_online_keys()]
@@ -45,13 +45,13 @@ def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
     last_answers = dict(sorted((site.name, site.last_answer) for site in sites))
     keys = {
         key.stem: ssh_to_pem(key.read_bytes()).strip()
-        for key in folders.list_public_key_files(superlink)
+        for key in folders.list_public_key_files(superlink_folder)
     }
     # With --insecure the nodes connect with keys of their own making.
     is_known = online is not None and {*online} <= {*keys.values()}
     return {
         "superlink_is_running": online is not None,
-        "restart_advice": advise_restart(find_superlink(superlink)) or None,
+        "restart_advice": advise_restart(find_superlink(superlink_folder)) or None,
         "runs": [*map(_read_run_status, shown)],
         "sites": [
             {
@@ -60,7 +60,7 @@ def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
                 "last_answer": last_answers.get(name) or None,
                 "version": versions.get(name),
             }
-            for name in folders.list_site_names(superlink)
+            for name in folders.list_site_names(superlink_folder)
         ],
     }
 

@@ -64,41 +64,43 @@ class Submission:
         return self.state in ("queued", "running")
 
 
-def locate_submission(superlink: Path, folder: str) -> Path:
+def locate_submission(superlink_folder: Path, run_folder: str) -> Path:
     """Return the subfolder of the SuperLink's folder that holds a submitted run's state and code.
 
-    The run is identified by `folder`, the absolute path of its output folder.
+    The run is identified by `run_folder`, the absolute path of its output folder.
     """
-    return superlink / SUBMITTED / sha256(fsencode(folder)).hexdigest()[:16]
+    return superlink_folder / SUBMITTED / sha256(fsencode(run_folder)).hexdigest()[:16]
 
 
-def save_submission(superlink: Path, submission: Submission) -> None:
-    """Write a submitted run's settings and state to its existing subfolder of `superlink`.
+def save_submission(superlink_folder: Path, submission: Submission) -> None:
+    """Write a submitted run's settings and state to its existing subfolder of `superlink_folder`.
 
     Only the owner can read the file, because the settings may contain a secret seed.
     """
     text = json.dumps({"format": FORMAT} | asdict(submission), indent=1) + "\n"
     write_atomically(
-        locate_submission(superlink, submission.folder) / SUBMISSION_FILE, text, OWNER_ONLY_MODE
+        locate_submission(superlink_folder, submission.folder) / SUBMISSION_FILE,
+        text,
+        OWNER_ONLY_MODE,
     )
 
 
-def load_submission(superlink: Path, folder: str) -> Submission | None:
-    """Load the settings and state of the submitted run whose output folder is `folder`.
+def load_submission(superlink_folder: Path, run_folder: str) -> Submission | None:
+    """Load the settings and state of the submitted run whose output folder is `run_folder`.
 
-    `superlink` is the SuperLink's folder. The result is None if no such run was submitted or, with
+    `superlink_folder` is the SuperLink's folder. The result is None if no such run was submitted or, with
     a warning, if its file is invalid.
     """
-    return _read_submission(locate_submission(superlink, folder) / SUBMISSION_FILE)
+    return _read_submission(locate_submission(superlink_folder, run_folder) / SUBMISSION_FILE)
 
 
-def load_submissions(superlink: Path) -> list[Submission]:
+def load_submissions(superlink_folder: Path) -> list[Submission]:
     """Load the settings and state of all submitted runs from a SuperLink's folder, oldest first.
 
     Invalid files are skipped with a warning.
     """
     submissions = filter(
-        None, map(_read_submission, (superlink / SUBMITTED).glob(f"*/{SUBMISSION_FILE}"))
+        None, map(_read_submission, (superlink_folder / SUBMITTED).glob(f"*/{SUBMISSION_FILE}"))
     )
     return sorted(submissions, key=lambda one: one.submitted)
 

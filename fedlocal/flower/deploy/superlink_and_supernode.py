@@ -39,21 +39,29 @@ def get_flower_home(folder: Path) -> Path:
 
 
 def build_superlink_program(
-    folder: Path, port: int, listen: str, *, insecure: bool = False, is_open: bool = False
+    folder: Path,
+    port: int,
+    listen_address: str,
+    *,
+    insecure: bool = False,
+    allow_remote_control: bool = False,
 ) -> Program:
     """Return the command that starts the SuperLink on a free loopback port, behind its proxy.
 
     Args:
         folder: The SuperLink's folder.
         port: The proxy's port, over which everything is reached.
-        listen: The IP address on which the proxy listens, one of `LISTEN_ADDRESSES`.
+        listen_address: The IP address on which the proxy listens, one of `LISTEN_ADDRESSES`.
         insecure: Whether to turn off encryption and authentication of nodes.
-        is_open: Let other machines add nodes and start runs too.
+        allow_remote_control: Let other machines add nodes and start runs too.
     """
     folder = folder.absolute()
-    proxy = "--open-proxy" if is_open else "--proxy"
+    proxy = "--open-proxy" if allow_remote_control else "--proxy"
     command = _build_script_command(
-        "watchdog.py", proxy, format_address(listen, port), find_flower_program("flower-superlink")
+        "watchdog.py",
+        proxy,
+        format_address(listen_address, port),
+        find_flower_program("flower-superlink"),
     )
     command += ["--insecure"] if insecure else _build_security_flags(folder)
     command += ["--disable-runtime-dependency-installation"]
@@ -64,24 +72,24 @@ def build_superlink_program(
 
 
 def build_registration_program(
-    folder: Path, port: int, listen: str, keys: Sequence[Path]
+    folder: Path, port: int, listen_address: str, key_files: Sequence[Path]
 ) -> Program:
     """Return the command that registers the nodes' public keys with the local SuperLink.
 
     Args:
         folder: The SuperLink's folder.
         port: The port at which the SuperLink is reached.
-        listen: The IP address on which the SuperLink's proxy listens.
-        keys: The nodes' public key files.
+        listen_address: The IP address on which the SuperLink's proxy listens.
+        key_files: The nodes' public key files.
     """
     command = _build_script_command(
         "register_keys.py",
-        _choose_loopback(listen),
+        _choose_loopback(listen_address),
         str(port),
         find_flower_program("flwr"),
         CONNECTION,
     )
-    command += [str(key.absolute()) for key in keys]
+    command += [str(key.absolute()) for key in key_files]
     return Program(command, build_flower_env(get_flower_home(folder)))
 
 
@@ -117,20 +125,24 @@ def build_supernode_program(
     return Program(command, build_flower_env(get_flower_home(folder)))
 
 
-def write_connection(folder: Path, port: int, listen: str, *, insecure: bool = False) -> None:
+def write_connection(
+    folder: Path, port: int, listen_address: str, *, insecure: bool = False
+) -> None:
     """Add the SuperLink to Flower's config.toml, for `flwr run`; keep other connections.
 
     Args:
         folder: The SuperLink's folder, which contains Flower's home directory.
         port: The port at which the SuperLink is reached.
-        listen: The IP address on which the SuperLink's proxy listens.
+        listen_address: The IP address on which the SuperLink's proxy listens.
         insecure: Whether to connect without TLS.
 
     Raises:
         ValueError: The existing file is not valid TOML.
     """
     file = get_flower_home(folder) / "config.toml"
-    connection: dict[str, ConfigValue] = {"address": format_address(_choose_loopback(listen), port)}
+    connection: dict[str, ConfigValue] = {
+        "address": format_address(_choose_loopback(listen_address), port)
+    }
     if insecure:
         connection["insecure"] = True
     else:
@@ -191,9 +203,9 @@ def format_program(program: Program) -> str:
     return f"{' '.join(words)} {shlex.join(program.command)}"
 
 
-def _choose_loopback(listen: str) -> str:
-    """Return the loopback address at which a program that listens on `listen` is reached."""
-    return "::1" if listen == "::" else "127.0.0.1"
+def _choose_loopback(listen_address: str) -> str:
+    """Return the loopback address at which a program that listens on `listen_address` is reached."""
+    return "::1" if listen_address == "::" else "127.0.0.1"
 
 
 def _build_security_flags(folder: Path) -> list[str]:

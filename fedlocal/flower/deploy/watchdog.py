@@ -92,16 +92,19 @@ def _create_database(path: Path) -> None:
             database.executescript("PRAGMA page_size = 65536; VACUUM")
 
 
-def _start_proxy(address: str, is_open: bool, flags: list[str]) -> subprocess.Popen[bytes]:
+def _start_proxy(
+    address: str, allow_remote_control: bool, flags: list[str]
+) -> subprocess.Popen[bytes]:
     """Start the proxy at `address`, in front of a SuperLink with these command-line flags.
 
-    With `is_open`, other machines may also add nodes and start runs.
+    With `allow_remote_control`, other machines may also add nodes and start runs.
     """
     # -P: files next to the script must not hide Python's own modules.
     command = [sys.executable, "-P", str(Path(__file__).with_name("proxy_server.py"))]
     # The proxy ends when its input is closed, which happens however this process ends.
     return subprocess.Popen(
-        [*command, address, "open" if is_open else "closed", *flags], stdin=subprocess.PIPE
+        [*command, address, "open" if allow_remote_control else "closed", *flags],
+        stdin=subprocess.PIPE,
     )
 
 

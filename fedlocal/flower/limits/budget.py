@@ -60,13 +60,13 @@ class RemainingBudget(NamedTuple):
 
 
 def charge_budget(
-    limits: Limits, run: str, noise_multiplier: float, sampling_rate: float, steps: int
+    limits: Limits, run_token: str, noise_multiplier: float, sampling_rate: float, steps: int
 ) -> None:
     """Deduct the privacy cost of DP-SGD steps from a site's budget, and save its budget file.
 
     Args:
         limits: The site's epsilon and delta, and the folder of its budget file.
-        run: The unique id of the run that takes the steps.
+        run_token: The unique id of the run that takes the steps.
         noise_multiplier: The noise multiplier.
         sampling_rate: The probability with which a step samples each example.
         steps: The number of steps.
@@ -88,7 +88,7 @@ def charge_budget(
             )
         _add_charge(
             record,
-            {"run": run, "noise": noise_multiplier, "sampling_rate": sampling_rate},
+            {"run": run_token, "noise": noise_multiplier, "sampling_rate": sampling_rate},
             steps,
             cost,
         )

@@ -76,17 +76,17 @@ def check_scored_rows(sim: AnySimulation, clients: IntArray, min_rows: int) -> N
 
 
 def check_trained_rows(
-    sim: Simulation, plan: RoundPlan, positions: IntArray | None, min_rows: int
+    sim: Simulation, plan: RoundPlan, batch_positions: IntArray | None, min_rows: int
 ) -> None:
     """Raise Declined if a client's training loss in a round would cover too few examples.
 
     Args:
         sim: The run.
         plan: The round's clients at this site, and their numbers of local steps.
-        positions: Each client's position in its batch sequence; None with `batch_order=round`.
+        batch_positions: Each client's position in its batch sequence; None with `batch_order=round`.
         min_rows: The fewest examples over which the site is willing to release a loss.
     """
-    if len(plan.members) and min(count_loss_examples(sim, plan, positions)) < min_rows:
+    if len(plan.members) and min(count_loss_examples(sim, plan, batch_positions)) < min_rows:
         advice = "raise H or batch_size, or give privacy=example, which sends no loss"
         _raise_too_few_rows(min_rows, "the loss of this round has", advice)
 

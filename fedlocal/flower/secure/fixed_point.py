@@ -14,7 +14,7 @@ WORD = np.dtype("<u8")
 FRACTION_BITS = 40
 
 
-def compute_magnitude_bound(words: int) -> float:
+def compute_magnitude_bound(num_words: int) -> float:
     """Return the bound on the magnitude of fixed-point numbers with this many 64-bit words.
 
     A spare bit keeps a rounded mean of such numbers in range.
@@ -22,31 +22,31 @@ def compute_magnitude_bound(words: int) -> float:
     >>> compute_magnitude_bound(1), compute_magnitude_bound(2)
     (4194304.0, 70368744177664.0)
     """
-    return 2.0 ** ((64 - FRACTION_BITS) * words - 2)
+    return 2.0 ** ((64 - FRACTION_BITS) * num_words - 2)
 
 
-def check_range(values: FloatArray, words: int) -> None:
+def check_range(values: FloatArray, num_words: int) -> None:
     """Raise OverflowError unless all values are finite and fit the fixed-point format.
 
-    `words` is the number of 64-bit words per value. Magnitudes must be below 2^22 for one word, and
+    `num_words` is the number of 64-bit words per value. Magnitudes must be below 2^22 for one word, and
     below 2^46 for two.
     """
     if (
-        not -compute_magnitude_bound(words)
+        not -compute_magnitude_bound(num_words)
         < values.min(initial=0)
         <= values.max(initial=0)
-        < compute_magnitude_bound(words)
+        < compute_magnitude_bound(num_words)
     ):
         raise OverflowError("a number is not finite, or outside the fixed-point range")
 
 
-def encode(values: FloatArray, words: int) -> Words:
+def encode(values: FloatArray, num_words: int) -> Words:
     """Convert n floats to two's complement fixed-point numbers, a uint64 array [words, n].
 
-    `words` is the number of 64-bit words per value, 1 or 2, with the low word first. The caller
+    `num_words` is the number of 64-bit words per value, 1 or 2, with the low word first. The caller
     must check that the values are in range.
     """
-    if words == 1:
+    if num_words == 1:
         return np.rint(values * 2.0**FRACTION_BITS).astype(np.int64).view(np.uint64)[None]
     low, high = np.modf(np.abs(values) * 2.0 ** (2 * FRACTION_BITS - 64))
     return _negate_where(np.stack([np.rint(low * 2.0**64), high]).astype(np.uint64), values < 0)

@@ -45,12 +45,12 @@ def count_terms_bytes(num_sites: int, num_clients: int) -> int:
     return num_sites * OFFER_BYTES + 2 * num_clients * _WEIGHT_DTYPE.itemsize
 
 
-def add_terms(content: RecordDict, terms: MaskedSumTerms) -> RecordDict:
+def add_terms(content: RecordDict, keys_and_weights: MaskedSumTerms) -> RecordDict:
     """Add the sites' one-time public keys and the clients' weights to a request for a secure sum.
 
     The request is changed in place and returned.
     """
-    content[TERMS] = ConfigRecord({TERMS: terms.to_bytes()})
+    content[TERMS] = ConfigRecord({TERMS: keys_and_weights.to_bytes()})
     return content
 
 
@@ -73,12 +73,12 @@ def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> MaskedS
     )
 
 
-def encode_offer_request(run_spec: RunSpec, run: str) -> RecordDict:
+def encode_offer_request(run_spec: RunSpec, run_token: str) -> RecordDict:
     """Encode a request that asks a site only for a new signed one-time public key.
 
-    The masks of secure aggregation are derived from these keys. `run` is the run's unique id.
+    The masks of secure aggregation are derived from these keys. `run_token` is the run's unique id.
     """
-    return RecordDict({**encode_handshake(run_spec, run), NEW_OFFER: ConfigRecord()})
+    return RecordDict({**encode_handshake(run_spec, run_token), NEW_OFFER: ConfigRecord()})
 
 
 def count_reply_bytes(shapes: Shapes) -> int:
@@ -89,28 +89,33 @@ def count_reply_bytes(shapes: Shapes) -> int:
     return sum(words * n for words, n in shapes) * WORD.itemsize + OFFER_BYTES + CHECKSUM_BYTES
 
 
-def encode_masked_reply(parts: Sequence[Words], offer: bytes, terms: bytes = b"") -> RecordDict:
+def encode_masked_reply(
+    masked_arrays: Sequence[Words], next_signed_key: bytes, keys_and_weights: bytes = b""
+) -> RecordDict:
     """Encode a site's reply in secure aggregation.
 
     Args:
-        parts: The site's contribution to the sum, as masked fixed-point arrays.
-        offer: The site's signed one-time public key for the next sum.
-        terms: The serialized keys and weights of the request. They are not sent back, but enter the
+        masked_arrays: The site's contribution to the sum, as masked fixed-point arrays.
+        next_signed_key: The site's signed one-time public key for the next sum.
+        keys_and_weights: The serialized keys and weights of the request. They are not sent back, but enter the
             checksum, which ties the reply to that request.
     """
-    pieces = [*(np.ascontiguousarray(part, WORD).reshape(-1).data for part in parts), offer]
-    return encode_reply([b"".join([*pieces, _compute_checksum(terms, *pieces)])])
+    pieces = [
+        *(np.ascontiguousarray(part, WORD).reshape(-1).data for part in masked_arrays),
+        next_signed_key,
+    ]
+    return encode_reply([b"".join([*pieces, _compute_checksum(keys_and_weights, *pieces)])])
 
 
 def decode_masked_reply(
-    content: RecordDict, shapes: Shapes = (), terms: bytes = b""
+    content: RecordDict, shapes: Shapes = (), keys_and_weights: bytes = b""
 ) -> tuple[list[Words], bytes]:
     """Decode and verify a site's reply in secure aggregation.
 
     Args:
         content: The reply.
         shapes: The expected shapes of the arrays; empty if only a key was requested.
-        terms: The serialized keys and weights of the request, which the checksum must cover.
+        keys_and_weights: The serialized keys and weights of the request, which the checksum must cover.
 
     Returns:
         The masked fixed-point arrays, and the site's signed one-time public key for the next sum.
@@ -121,7 +126,9 @@ def decode_masked_reply(
     (data,) = decode_reply(content, 1)
     if len(data) != count_reply_bytes(shapes):
         raise ValueError(f"{count_reply_bytes(shapes)} bytes were expected, got {len(data)}")
-    if data[-CHECKSUM_BYTES:] != _compute_checksum(terms, memoryview(data)[:-CHECKSUM_BYTES]):
+    if data[-CHECKSUM_BYTES:] != _compute_checksum(
+        keys_and_weights, memoryview(data)[:-CHECKSUM_BYTES]
+    ):
         raise ValueError(f"{CHANGED_IN_TRANSIT}, or answers another request")
     parts = []
     offset = 0

@@ -79,7 +79,7 @@ def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> 
     left_out = f"round {plan.round_index + 1} leaves out a client, and every sum must cover all"
     if len(plan.members) < plan.available:
         raise build_unmaskable_error(left_out)
-    info = build_round_info(sim, state, plan, plan.members, lazy=True)
+    info = build_round_info(sim, state, plan, plan.members, lazy_models=True)
     ids = torch.as_tensor(plan.members, device=sim.start.device)
     weightings = list_sum_weights(sim.strategy, state.server._replace(buffers=()), ids, info)
     # A round with a learning rate of 0 may have weights that are all 0.
@@ -99,27 +99,31 @@ def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> 
 
 
 def build_summed_answers(
-    sim: Simulation, members: IntArray, means: Tree, weights: Tensor, failed: NDArray[np.bool_]
+    sim: Simulation,
+    client_ids: IntArray,
+    means: Tree,
+    weights: Tensor,
+    failed_mask: NDArray[np.bool_],
 ) -> Answers:
     """Wrap the means from secure aggregation so that the server can treat them as client replies.
 
     Args:
         sim: The run.
-        members: Ids of the round's S clients, [S].
+        client_ids: Ids of the round's S clients, [S].
         means: The weighted means over the clients of the model update, its squared norm, the drift
             correction's and local optimizer's tensors, the module buffers and the loss.
         weights: The clients' weights in these means, [2, S]. Row 1 is for the buffers and the loss,
             and row 0 for the rest.
-        failed: True for the clients of sites that could not encode and mask their values, [S].
+        failed_mask: True for the clients of sites that could not encode and mask their values, [S].
     """
     change, square, *reports, buffers, loss = means
-    count = len(members)
+    count = len(client_ids)
     change = OnlySum(change, weights[STRATEGY_WEIGHTS_ROW], square)
     correction, inner = tree_map(lambda t: OnlySum(t, weights[STRATEGY_WEIGHTS_ROW]), (*reports,))
     # `MaskedRounds` counts the bytes.
-    message = SummedMessages(change, np.zeros(count, np.int64), torch.from_numpy(~failed))
+    message = SummedMessages(change, np.zeros(count, np.int64), torch.from_numpy(~failed_mask))
     buffers = tree_map(lambda t: OnlySum(t, weights[ROUND_WEIGHTS_ROW]), buffers)
     # The sites have already weighted their gradients by their numbers of targets.
     targets = sim.start.new_ones(count) if sim.strategy.sends_gradients else ()
     uploads = Upload(message, inner, correction, loss.expand(count), buffers, targets=targets)
-    return Answers(members, members, uploads, sim.start.new_zeros(count, 0))
+    return Answers(client_ids, client_ids, uploads, sim.start.new_zeros(count, 0))

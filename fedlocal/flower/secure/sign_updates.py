@@ -48,16 +48,18 @@ def _create_cache(sim: Simulation) -> dict[int, bool]:
     return {}
 
 
-def _probe_optimizer(sim: Simulation, learning_rates: list[float], gradient: Tensor) -> Tensor:
+def _probe_optimizer(
+    sim: Simulation, learning_rates: list[float], first_gradient: Tensor
+) -> Tensor:
     """Run a new local optimizer on synthetic gradients, and return the parameter change [P].
 
     It starts from zero parameters and takes one step per learning rate. The first step uses
-    `gradient`, and later steps use gradients of 1.
+    `first_gradient`, and later steps use gradients of 1.
     """
     inner = sim.strategy.inner
     x = torch.zeros_like(sim.start)
     state = inner.begin(inner.init(x), inner.control(x))
     for lr in learning_rates:
-        x, state = inner.step(x, gradient, state, x.new_tensor(lr))
-        gradient = torch.ones_like(x)
+        x, state = inner.step(x, first_gradient, state, x.new_tensor(lr))
+        first_gradient = torch.ones_like(x)
     return x

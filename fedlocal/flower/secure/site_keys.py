@@ -19,7 +19,7 @@ from fedlocal.utils.atomic import write_atomically
 
 def load_masker(
     folder: str,
-    partition: int,
+    partition_id: int,
     num_partitions: int,
     run_id: str,
     remaining_sites: Sequence[str] = (),
@@ -29,7 +29,7 @@ def load_masker(
     Args:
         folder: The site's folder, with its private key and the roster: the names and public keys of
             all sites, as this site has approved them.
-        partition: The site's index in the run.
+        partition_id: The site's index in the run.
         num_partitions: The number of sites in the run.
         run_id: The run's unique id.
         remaining_sites: The names of the remaining sites if some have left the run for good; else
@@ -57,7 +57,7 @@ def load_masker(
             f"it has pinned the sites {', '.join(names)}; the run continues once it has pinned the"
             f" roster of {', '.join(remaining_sites)}"
         )
-    if not remaining_sites and (roster_index, len(names)) != (partition, num_partitions):
+    if not remaining_sites and (roster_index, len(names)) != (partition_id, num_partitions):
         raise ValueError(
             f"every sum must cover exactly the sites that it has pinned ({', '.join(names)}), and"
             f" the run's {num_partitions} sites differ. For a new run, pin the coordinator's"

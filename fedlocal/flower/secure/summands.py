@@ -141,16 +141,18 @@ def _needs_squared_norm(sim: Simulation) -> bool:
     return find_opted_in_class(sim.strategy.mixing, "mix", ReadsMeanSquare) is not None
 
 
-def _build_sum_layout(*fields: tuple[Tree, int, int]) -> MaskedSumLayout:
+def _build_sum_layout(*tensor_groups: tuple[Tree, int, int]) -> MaskedSumLayout:
     """Build the fixed-point layout for summing several groups of tensors by secure aggregation.
 
     Each field is a triple: a tree of tensors that gives the shapes, the number of 64-bit words per
     value, and the index of the set of client weights that applies to the group.
     """
     parts = [
-        TensorFormat(one.shape, words, row) for tree, words, row in fields for one in leaves(tree)
+        TensorFormat(one.shape, words, row)
+        for tree, words, row in tensor_groups
+        for one in leaves(tree)
     ]
-    return MaskedSumLayout(tuple(tree for tree, _, _ in fields), parts)
+    return MaskedSumLayout(tuple(tree for tree, _, _ in tensor_groups), parts)
 
 
 def _to_flat_float64(tensor: Tensor) -> FloatArray:

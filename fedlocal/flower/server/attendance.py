@@ -56,26 +56,26 @@ def summarize_sites(
     ]
 
 
-def format_attendance(entries: Sequence[dict[str, Any]], rounds: int) -> Iterator[str]:
+def format_attendance(site_summaries: Sequence[dict[str, Any]], num_rounds: int) -> Iterator[str]:
     """Yield lines such as "site north took part in 3 of 5 rounds (1-2, 4)".
 
     If no site has missed a round, one line says so.
 
     Args:
-        entries: For each site, its `name`, its number of `rounds`, and their `round_ranges`.
-        rounds: The run's total number of rounds.
+        site_summaries: For each site, its `name`, its number of `num_rounds`, and their `round_ranges`.
+        num_rounds: The run's total number of rounds.
     """
-    if all(entry["rounds"] == rounds for entry in entries):
-        all_rounds = f"all {rounds} rounds" if rounds > 1 else "the round"
+    if all(entry["rounds"] == num_rounds for entry in site_summaries):
+        all_rounds = f"all {num_rounds} rounds" if num_rounds > 1 else "the round"
         yield f"every site took part in {all_rounds}"
         return
-    for entry in entries:
+    for entry in site_summaries:
         ranges = [str(a) if a == b else f"{a}-{b}" for a, b in entry["round_ranges"]]
         listed = ", ".join(ranges[:MAX_LISTED_RANGES])
         if len(ranges) > MAX_LISTED_RANGES:
             listed += ", ..."
-        which = f" ({listed})" if 0 < entry["rounds"] < rounds else ""
-        yield f"site {entry['name']} took part in {entry['rounds']} of {rounds} rounds{which}"
+        which = f" ({listed})" if 0 < entry["rounds"] < num_rounds else ""
+        yield f"site {entry['name']} took part in {entry['rounds']} of {num_rounds} rounds{which}"
 
 
 def count_updates(records: Sequence[RoundRecord], num_clients: int, num_sites: int) -> list[int]:

@@ -43,8 +43,8 @@ class ExcludedNode:
 def match_to_sites(
     nodes: Iterable[ExcludedNode],
     sites: Sequence[Site],
-    missing: Collection[int],
-    names: Collection[str],
+    missing_partition_ids: Collection[int],
+    site_names: Collection[str],
 ) -> dict[int, ExcludedNode]:
     """Return the excluded node that belongs to each missing site, if any, by partition id.
 
@@ -54,8 +54,8 @@ def match_to_sites(
     Args:
         nodes: The nodes whose handshakes failed.
         sites: The run's sites, by partition id.
-        missing: The partition ids of the sites without an admitted node.
-        names: The sites' names in the deployment, if they are known.
+        missing_partition_ids: The partition ids of the sites without an admitted node.
+        site_names: The sites' names in the deployment, if they are known.
     """
     # A node without a name gives its partition id.
     partitions = {str(p): p for p in range(len(sites))}
@@ -64,23 +64,23 @@ def match_to_sites(
     unknown = list[ExcludedNode]()
     for node in nodes:
         name = node.objection.site
-        if partitions.get(name) in missing and not node.is_duplicate:
+        if partitions.get(name) in missing_partition_ids and not node.is_duplicate:
             matched[partitions[name]] = node
         elif name not in partitions and not name.isdecimal() and node.objection.is_permanent:
             unknown.append(node)
     for node in unknown:
-        free = [p for p in sorted(missing) if p not in matched]
+        free = [p for p in sorted(missing_partition_ids) if p not in matched]
         # Nodes of version 0.4 send no name, and so may belong to any site.
         if node.objection.site:
-            free = [p for p in free if not sites[p].last_answer and sites[p].name not in names]
+            free = [p for p in free if not sites[p].last_answer and sites[p].name not in site_names]
         if free:
             matched[free[0]] = node
     return matched
 
 
-def describe_node(node: int, objection: HandshakeFailure) -> str:
+def describe_node(node_id: int, failure: HandshakeFailure) -> str:
     """Return "site <name>" if the failed handshake names the node's site, or else "node <id>"."""
-    return f"site {objection.site}" if objection.site else f"node {node}"
+    return f"site {failure.site}" if failure.site else f"node {node_id}"
 
 
 def describe_refusals(nodes: Mapping[int, ExcludedNode]) -> str:

@@ -39,22 +39,22 @@ def should_sum_uploads(sim: Simulation, num_uploads: int) -> bool:
 
 
 def create_offloading_reader(
-    sim: Simulation, read: PayloadReader, folder: Path | None
+    sim: Simulation, decode: PayloadReader, folder: Path | None
 ) -> PayloadReader:
-    """Wrap the upload decoder `read` so that it moves each decoded upload to a temporary file.
+    """Wrap the upload decoder `decode` so that it moves each decoded upload to a temporary file.
 
-    This bounds the server's memory while it waits for other sites. `read` is returned unchanged if
+    This bounds the server's memory while it waits for other sites. `decode` is returned unchanged if
     the model is small, or if there is no `folder` for the files.
     """
     if folder is None or count_rows_per_block(len(sim.start)) > 1:
-        return read
+        return decode
 
     def read_and_spill(client: int, data: bytes) -> Upload:
         if len(data) > LARGEST_BLOCK_BYTES:
             # The chunks of the download are still in reference cycles.
             gc.collect()
             release_freed_memory()
-        upload = read(client, data)
+        upload = decode(client, data)
         try:
             return take(spill_rows(iter([expand(upload, 1)]), 1, folder), 0)
         except OSError:
@@ -65,13 +65,17 @@ def create_offloading_reader(
 
 
 def sum_uploads(
-    sim: Simulation, state: RunState, plan: RoundPlan, uploads: dict[int, Upload], reached: IntArray
+    sim: Simulation,
+    state: RunState,
+    plan: RoundPlan,
+    uploads: dict[int, Upload],
+    reached_clients: IntArray,
 ) -> Answers:
     """Add up the clients' uploads one at a time, and return the round's `Answers` with the sums.
 
     This replaces stacking the uploads when they are too large for that.
 
-    Each upload is removed from `uploads` to free its memory. `reached` lists the clients that
+    Each upload is removed from `uploads` to free its memory. `reached_clients` lists the clients that
     have received the broadcast.
     """
     members = plan.members[np.isin(plan.members, [*uploads])]
@@ -85,4 +89,4 @@ def sum_uploads(
             sim.strategy.uplink, Purpose.UPLINK, ids, plan.round_index, sim.seed, like
         )
         sums.put(positions, (upload, noise))
-    return Answers(members, reached, *sums.build_summed_upload())
+    return Answers(members, reached_clients, *sums.build_summed_upload())

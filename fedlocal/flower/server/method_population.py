@@ -150,7 +150,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
             )
             content = encode_train_request(
                 TrainRequest(remote.run, self.registry.run_spec, delivery),
-                positions=None if positions is None else positions[members],
+                batch_positions=None if positions is None else positions[members],
             )
             contents[partition] = add_expected_data(content, self.registry.sites[partition])
         return contents

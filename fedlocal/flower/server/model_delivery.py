@@ -40,7 +40,7 @@ def deliver_models(
     registry: SiteRegistry,
     state: State,
     folder: Path,
-    name: str,
+    model_folder_name: str,
     is_finished: bool,
 ) -> bool:
     """Have each connected site save the trained model; return whether no site still lacks it.
@@ -53,7 +53,7 @@ def deliver_models(
         registry: Its sites.
         state: Its state after the last round.
         folder: Its folder, with the model of that round.
-        name: Name of the model's folder at the sites.
+        model_folder_name: Name of the model's folder at the sites.
         is_finished: False if the run was stopped.
     """
     sites = registry.sites
@@ -68,7 +68,7 @@ def deliver_models(
         return True
     guarantee = None if sim.account is None else get_guarantee(sim.account.report(rounds_done))
     ids = np.concatenate([*clients.values()])
-    closing = encode_closing_records(name, is_finished, guarantee)
+    closing = encode_closing_records(model_folder_name, is_finished, guarantee)
     if isinstance(sim, MethodSimulation):
         is_personal = sim.keeps_models
         requests, write_requests = _prepare_method_requests(sim, state, ids.tolist())
@@ -86,7 +86,14 @@ def deliver_models(
         return {p: RecordDict({**one, **closing}) for p, one in write_requests(requests).items()}
 
     written, _ = gather_replies(
-        sim, registry, "evaluate", requests, write, lambda *_: True, least=0, may_reset=False
+        sim,
+        registry,
+        "evaluate",
+        requests,
+        write,
+        lambda *_: True,
+        min_replies=0,
+        may_reset_states=False,
     )
     served = [p for p, ids in clients.items() if {*ids.tolist()} <= written.keys()]
     for partition in served:
@@ -126,9 +133,9 @@ def _serialize_without_model(
 
 
 def _prepare_method_requests(
-    sim: MethodSimulation, state: MethodState, ids: list[int]
+    sim: MethodSimulation, state: MethodState, client_ids: list[int]
 ) -> tuple[dict[int, Request], RequestWriter]:
-    """Build the requests that make the clients `ids` of a `fedlocal.Method` save their model.
+    """Build the requests that make the clients `client_ids` of a `fedlocal.Method` save their model.
 
     No global model is sent if the clients keep personal models.
 
@@ -142,8 +149,8 @@ def _prepare_method_requests(
         server = ServerRunner(sim)
         server.load(state.server)
         model = server.pack_model()
-    write = partial(nodes.write_requests, state, dict.fromkeys(ids, model))
-    return nodes.create_requests(sim, state, ids), write
+    write = partial(nodes.write_requests, state, dict.fromkeys(client_ids, model))
+    return nodes.create_requests(sim, state, client_ids), write
 
 
 def is_personalized(sim: Simulation, state: RunState) -> bool:

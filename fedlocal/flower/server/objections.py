@@ -10,11 +10,11 @@ from fedlocal.flower.sites import Site
 
 
 def find_rejection_reason(
-    greeting: HandshakeReply,
+    handshake: HandshakeReply,
     sites: Sequence[Site],
-    greetings: Mapping[int, HandshakeReply],
-    outline: str,
-    has_begun: bool,
+    admitted_handshakes: Mapping[int, HandshakeReply],
+    server_schema_json: str,
+    are_partitions_assigned: bool,
 ) -> HandshakeFailure | None:
     """Return why a node that has answered the handshake cannot join the run; None if it can.
 
@@ -22,66 +22,73 @@ def find_rejection_reason(
     and have a data schema that agrees with the server and the other sites.
 
     Args:
-        greeting: The node's handshake reply.
+        handshake: The node's handshake reply.
         sites: The run's sites, by partition id.
-        greetings: The handshake replies of the connected sites, by partition id.
-        outline: The server's data schema (columns, classes and scaling) as JSON.
-        has_begun: Whether the run has settled which site holds which partition.
+        admitted_handshakes: The handshake replies of the connected sites, by partition id.
+        server_schema_json: The server's data schema (columns, classes and scaling) as JSON.
+        are_partitions_assigned: Whether the run has settled which site holds which partition.
     """
-    machine = greeting.machine
+    machine = handshake.machine
     if machine.num_partitions != len(sites):
         counts = f"{machine.num_partitions}, and the run has {len(sites)} sites"
         return HandshakeFailure(f"it was started with num-partitions = {counts}", is_permanent=True)
-    if (holder := greetings.get(machine.partition)) is not None:
+    if (holder := admitted_handshakes.get(machine.partition)) is not None:
         return HandshakeFailure(
             f"partition {machine.partition} already belongs to site {holder.name} on node"
             f" {holder.machine.node}; give every SuperNode a partition-id of its own"
         )
     known_site = sites[machine.partition]
-    is_number = str(machine.partition) in (known_site.name, greeting.name)
-    if has_begun and known_site.last_answer and known_site.name != greeting.name and not is_number:
+    is_number = str(machine.partition) in (known_site.name, handshake.name)
+    if (
+        are_partitions_assigned
+        and known_site.last_answer
+        and known_site.name != handshake.name
+        and not is_number
+    ):
         return HandshakeFailure(
             f"its partition {machine.partition} belongs to site {known_site.name}"
         )
     if not machine.outline:
         return None
-    connected = {p: one.machine.outline for p, one in greetings.items()}
+    connected = {p: one.machine.outline for p, one in admitted_handshakes.items()}
     outlines = {
         f"site {site.name}{' before' * (p == machine.partition)}": connected.get(p, site.outline)
         for p, site in enumerate(sites)
     }
-    label = f"site {greeting.name}"
+    label = f"site {handshake.name}"
     if outlines.get(label):
         label += f" on node {machine.node}"
     # Sites without an outline have provisional names, and the new site must come last.
     outlines = {name: text for name, text in outlines.items() if text}
     try:
         decode_inferred_scoring(machine.outline)
-        check_machines_agree({"the server": outline} | outlines | {label: machine.outline})
+        check_machines_agree(
+            {"the server": server_schema_json} | outlines | {label: machine.outline}
+        )
     except ValueError as error:
         return HandshakeFailure(str(error), is_permanent=True)
     return None
 
 
-def sort_by_agreement(greetings: Sequence[HandshakeReply]) -> list[HandshakeReply]:
+def sort_by_agreement(handshakes: Sequence[HandshakeReply]) -> list[HandshakeReply]:
     """Sort handshakes so that sites with the most widely shared data schema come first.
 
     Sites are admitted in this order, so an outlier is the one that is excluded.
     """
-    counts = Counter(one.machine.outline for one in greetings)
+    counts = Counter(one.machine.outline for one in handshakes)
     votes = {
         outline: sum(
             count for other, count in counts.items() if _are_outlines_compatible(outline, other)
         )
         for outline in counts
     }
-    return sorted(greetings, key=lambda one: -votes[one.machine.outline])
+    return sorted(handshakes, key=lambda one: -votes[one.machine.outline])
 
 
-def _are_outlines_compatible(outline: str, other: str) -> bool:
+def _are_outlines_compatible(schema_json: str, other_schema_json: str) -> bool:
     """Return whether two data schemas (JSON of columns, classes and scaling) are compatible."""
     try:
-        check_machines_agree({"one": outline, "other": other})
+        check_machines_agree({"one": schema_json, "other": other_schema_json})
     except ValueError:
         return False
     return True

@@ -68,25 +68,25 @@ class _ReplyReader(NamedTuple):
 def gather_replies(
     sim: AnySimulation,
     registry: SiteRegistry,
-    kind: str,
+    message_type: str,
     requests: dict[int, Request],
-    write: RequestWriter,
-    read: PayloadReader,
-    least: int | None,
-    may_reset: bool = True,
+    serialize: RequestWriter,
+    decode: PayloadReader,
+    min_replies: int | None,
+    may_reset_states: bool = True,
 ) -> tuple[dict[int, Any], IntArray]:
     """Send requests to the sites, and retry until a quorum has given usable replies.
 
     Args:
         sim: The run.
         registry: The sites.
-        kind: Flower's message type, "train" or "evaluate".
+        message_type: Flower's message type, "train" or "evaluate".
         requests: The request to each site, by partition.
-        write: Serializes requests to Flower records.
-        read: Decodes (client id, payload bytes).
-        least: The quorum: how many sites must answer, capped at the number of sites with selected
+        serialize: Serializes requests to Flower records.
+        decode: Decodes (client id, payload bytes).
+        min_replies: The quorum: how many sites must answer, capped at the number of sites with selected
             clients. None requires a reply to every request, even one that only delivers the model.
-        may_reset: Whether a site that has lost its clients' states may restart from initial ones.
+        may_reset_states: Whether a site that has lost its clients' states may restart from initial ones.
 
     Returns:
         The decoded payloads by client, and the clients that have received the broadcast.
@@ -95,8 +95,10 @@ def gather_replies(
         NodesMissing: Too few sites answer within `patience_seconds`, or a site keeps failing.
         Stopped: The operator has asked the run to stop while it waits.
     """
-    quorum_sites = {p for p, one in requests.items() if least is None or len(one.plan.members)}
-    needed = len(quorum_sites) if least is None else min(least, len(quorum_sites))
+    quorum_sites = {
+        p for p, one in requests.items() if min_replies is None or len(one.plan.members)
+    }
+    needed = len(quorum_sites) if min_replies is None else min(min_replies, len(quorum_sites))
     values = dict[int, Any]()
     reached = np.array([], dtype=np.int64)
     pending = requests
@@ -110,10 +112,10 @@ def gather_replies(
         present = registry.poll_connected()
         registry.check_data_faults(watched, {}, len(quorum_sites) - needed)
         asked = {p: request for p, request in pending.items() if p in present}
-        reader = _ReplyReader(read, _count_parallel_downloads(sim), {})
-        replies = ask_sites(registry, kind, asked, write(asked), reader, tracing)
+        reader = _ReplyReader(decode, _count_parallel_downloads(sim), {})
+        replies = ask_sites(registry, message_type, asked, serialize(asked), reader, tracing)
         processed = process_replies(
-            sim, asked, replies, read, registry.sites, may_reset, reader.values
+            sim, asked, replies, decode, registry.sites, may_reset_states, reader.values
         )
         registry.check_data_faults(watched, replies, len(quorum_sites) - needed)
         refusals |= replies
@@ -137,7 +139,7 @@ def gather_replies(
                 quorum_sites & {*pending}, MAX_RETRY_SECONDS if is_failing else MAX_POLL_SECONDS
             )
     registry.mark_awaited(())
-    if kind == "train":
+    if message_type == "train":
         registry.faults.count_round(
             {registry.sites[p].name for p in answered & quorum_sites},
             {registry.sites[p].name: one for p, one in refusals.items()},
@@ -184,9 +186,9 @@ class QuorumBackoff:
 
 def ask_sites(
     registry: SiteRegistry,
-    kind: str,
+    message_type: str,
     requests: dict[int, Request],
-    contents: dict[int, RecordDict],
+    serialized_requests: dict[int, RecordDict],
     reader: _ReplyReader | None = None,
     tracing: TraceStatus | None = None,
 ) -> dict[int, RecordDict]:
@@ -196,9 +198,9 @@ def ask_sites(
 
     Args:
         registry: The sites.
-        kind: Flower's message type, "train" or "evaluate".
+        message_type: Flower's message type, "train" or "evaluate".
         requests: The request to each site, by partition id.
-        contents: The serialized requests, by partition id.
+        serialized_requests: The serialized requests, by partition id.
         reader: If given, successful replies are decoded into `reader.values`, and only error
             replies are returned.
         tracing: Records whether local steps are traced or run eagerly; updated from the replies.
@@ -209,8 +211,8 @@ def ask_sites(
     """
     if not requests:
         return {}
-    plans = {p: one.plan for p, one in requests.items() if NEW_OFFER not in contents[p]}
-    record = registry.step_record if kind == "train" and plans else None
+    plans = {p: one.plan for p, one in requests.items() if NEW_OFFER not in serialized_requests[p]}
+    record = registry.step_record if message_type == "train" and plans else None
     if (
         record is not None
         and len(requests) > 1
@@ -219,22 +221,32 @@ def ask_sites(
         # If this site refuses, the others do not pay for a round that cannot count.
         others = {p: one for p, one in requests.items() if p != exhausted}
         replies = ask_sites(
-            registry, kind, {exhausted: requests[exhausted]}, contents, reader, tracing
+            registry,
+            message_type,
+            {exhausted: requests[exhausted]},
+            serialized_requests,
+            reader,
+            tracing,
         )
         # Its budget has been raised, or its reply is lost.
         del record.steps_left[exhausted]
-        return replies | ask_sites(registry, kind, others, contents, reader, tracing)
+        return replies | ask_sites(
+            registry, message_type, others, serialized_requests, reader, tracing
+        )
     if record is not None:
         record.charge(plans)
     partitions = {registry.get_node_id(p): p for p in requests}
-    by_node = {node: finalize_request(registry, p, contents[p]) for node, p in partitions.items()}
+    by_node = {
+        node: finalize_request(registry, p, serialized_requests[p])
+        for node, p in partitions.items()
+    }
     names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
     group = str(next(iter(requests.values())).plan.round_index)
     replies = dict[int, RecordDict]()
     at_once = None if reader is None else reader.max_downloads
     for node, content in stream_replies(
         registry.grid,
-        kind,
+        message_type,
         by_node,
         group,
         registry.timeout_seconds,
@@ -272,14 +284,14 @@ def ask_sites(
     return replies
 
 
-def finalize_request(registry: SiteRegistry, partition: int, content: RecordDict) -> RecordDict:
-    """Finish a request to the site `partition` in place, just before sending, and return it.
+def finalize_request(registry: SiteRegistry, partition_id: int, content: RecordDict) -> RecordDict:
+    """Finish a request to the site `partition_id` in place, just before sending, and return it.
 
     Small payloads are embedded in the message instead of sent as separate arrays, if the site
     supports that. If any sites have left the run for good, their ids are added.
     """
     # Sites with an earlier version read only arrays.
-    if MARKER_VARIABLE in os.environ and registry.sites[partition].version == __version__:
+    if MARKER_VARIABLE in os.environ and registry.sites[partition_id].version == __version__:
         inline_payloads(content)
     return registry.add_lost_sites(content)
 

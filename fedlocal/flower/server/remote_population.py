@@ -233,7 +233,7 @@ class FlowerNodes(RemoteSites):
         def read(client: int, data: bytes) -> ClientScore:
             return decode_score(data, names, lambda name: is_optional_score(sim, name))
 
-        plan = plan_evaluation(state, ids, scores=True)
+        plan = plan_evaluation(state, ids, request_scores=True)
         scores = self._evaluate(sim, state, plan, read, self.min_nodes)
         return {int(client): scores[client] for client in ids if client in scores}
 
@@ -305,7 +305,7 @@ def commit_uploads(
     remote: RemoteClients,
     plan: RoundPlan,
     uploads: dict[int, Upload],
-    reached: IntArray,
+    reached_clients: IntArray,
 ) -> tuple[RemoteClients, Answers]:
     """Record the round as accepted for the clients whose uploads arrived, and stack the uploads.
 
@@ -314,7 +314,7 @@ def commit_uploads(
         remote: The server's record of the clients before this round.
         plan: The round's index and selected clients.
         uploads: The received training results, by client id.
-        reached: The ids of the clients that have received the server's broadcast.
+        reached_clients: The ids of the clients that have received the server's broadcast.
 
     Returns:
         The updated record of the clients, and the stacked uploads as `Answers` for aggregation.
@@ -326,11 +326,11 @@ def commit_uploads(
     noise = draw_link_noise(
         sim.strategy.uplink, Purpose.UPLINK, members, plan.round_index, sim.seed, sim.start
     )
-    return _commit_round(remote, plan, members), Answers(members, reached, stacked, noise)
+    return _commit_round(remote, plan, members), Answers(members, reached_clients, stacked, noise)
 
 
-def _commit_round(remote: RemoteClients, plan: RoundPlan, members: IntArray) -> RemoteClients:
-    """Return a copy of `remote` that records this round as accepted for the clients `members`."""
+def _commit_round(remote: RemoteClients, plan: RoundPlan, client_ids: IntArray) -> RemoteClients:
+    """Return a copy of `remote` that records this round as accepted for the clients `client_ids`."""
     counted = remote.counted.copy()
-    counted[members] = plan.round_index
+    counted[client_ids] = plan.round_index
     return remote._replace(counted=counted)

@@ -148,11 +148,11 @@ def serialize_requests(
     return contents
 
 
-def add_expected_data(content: RecordDict, site: Site) -> RecordDict:
-    """Add the expected row count and version of a site's local data to `content`; return it."""
+def add_expected_data(request_record: RecordDict, site: Site) -> RecordDict:
+    """Add the expected row count and version of a site's local data to `request_record`; return it."""
     if site.examples:
-        content[DATA] = encode_expected_data(site.examples, site.data_version)
-    return content
+        request_record[DATA] = encode_expected_data(site.examples, site.data_version)
+    return request_record
 
 
 def create_upload_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
@@ -199,23 +199,23 @@ class ProcessedReplies(NamedTuple):
 
 def process_replies(
     sim: AnySimulation,
-    pending: dict[int, Request],
+    sent_requests: dict[int, Request],
     replies: dict[int, RecordDict],
-    read: PayloadReader,
+    decode: PayloadReader,
     sites: Sequence[Site],
-    may_reset: bool = True,
-    already_read: Mapping[int, dict[int, Any]] | None = None,
+    may_reset_states: bool = True,
+    decoded_replies: Mapping[int, dict[int, Any]] | None = None,
 ) -> ProcessedReplies:
     """Decode the sites' replies, and build a retry request for each site without a usable one.
 
     Args:
         sim: The run.
-        pending: The requests that were sent, by partition id.
+        sent_requests: The requests that were sent, by partition id.
         replies: The undecoded replies, by partition id.
-        read: Decodes (client id, payload bytes).
+        decode: Decodes (client id, payload bytes).
         sites: The run's sites, by partition id.
-        may_reset: Whether a site that has lost its clients' states may restart from initial ones.
-        already_read: Replies that were decoded on arrival, by partition id and then by client.
+        may_reset_states: Whether a site that has lost its clients' states may restart from initial ones.
+        decoded_replies: Replies that were decoded on arrival, by partition id and then by client.
 
     Raises:
         RuntimeError: A node has lost a state that the strategy needs.
@@ -224,12 +224,14 @@ def process_replies(
     values: dict[int, Any] = {}
     reached = np.array([], dtype=np.int64)
     retries = {}
-    for partition, request in pending.items():
-        if already_read and partition in already_read:
-            outcome = _build_outcome(request, already_read[partition])
+    for partition, request in sent_requests.items():
+        if decoded_replies and partition in decoded_replies:
+            outcome = _build_outcome(request, decoded_replies[partition])
         else:
             name = sites[partition].name
-            outcome = _process_reply(sim, request, replies.get(partition), read, name, may_reset)
+            outcome = _process_reply(
+                sim, request, replies.get(partition), decode, name, may_reset_states
+            )
         values |= outcome.values
         if outcome.reached:
             reached = np.union1d(reached, request.plan.invited)
@@ -255,29 +257,29 @@ class ReplyOutcome(NamedTuple):
 def _process_reply(
     sim: AnySimulation,
     request: Request,
-    content: RecordDict | None,
-    read: PayloadReader,
+    reply: RecordDict | None,
+    decode: PayloadReader,
     site_name: str,
-    may_reset: bool,
+    may_reset_states: bool,
 ) -> ReplyOutcome:
     """Decode one site's reply to a request, and decide whether and how to retry.
 
     Args:
         sim: The run.
         request: The request that was sent.
-        content: The reply, which may report an error; None if none arrived.
-        read: Decodes (client id, payload bytes).
+        reply: The reply, which may report an error; None if none arrived.
+        decode: Decodes (client id, payload bytes).
         site_name: The site's name, for messages.
-        may_reset: Whether a site that has lost its clients' states may restart from initial ones.
+        may_reset_states: Whether a site that has lost its clients' states may restart from initial ones.
 
     Raises:
         RuntimeError: The site has lost a state that the strategy needs.
         MethodError: A hook of a `fedlocal.Method` has failed at the site.
     """
-    if content is None:
+    if reply is None:
         return ReplyOutcome({}, False, request)
     retry = request._replace(attempts=request.attempts + 1)
-    if (refused := decode_refusal(content)) is not None:
+    if (refused := decode_refusal(reply)) is not None:
         cause, text = refused
         if cause == HOOK_FAILED and not isinstance(sim, Simulation):
             # Asking again would fail again, and continuing without the site would hide a bug.
@@ -286,29 +288,33 @@ def _process_reply(
             log.warning("site %s cannot run %s: %s", site_name, _format_round(request.plan), text)
         if cause == STALE_MODEL and not request.whole:
             retry = request._replace(whole=True)
-        elif cause == LOST_STATE and may_reset and not request.resets_state:
+        elif cause == LOST_STATE and may_reset_states and not request.resets_state:
             retry = _build_reset_request(sim, request, text, site_name)
         return ReplyOutcome({}, False, retry)
-    return _build_outcome(request, decode_reply_values(request.plan, content, read, site_name))
+    return _build_outcome(request, decode_reply_values(request.plan, reply, decode, site_name))
 
 
-def _build_outcome(request: Request, values: dict[int, Any]) -> ReplyOutcome:
+def _build_outcome(request: Request, decoded_payloads: dict[int, Any]) -> ReplyOutcome:
     """Wrap a site's decoded payloads, by client id, in a `ReplyOutcome`.
 
     The outcome asks for a retry if the payload of any requested client is missing.
     """
     retry = request._replace(attempts=request.attempts + 1)
-    return ReplyOutcome(values, True, None if len(values) == len(request.plan.members) else retry)
+    return ReplyOutcome(
+        decoded_payloads,
+        True,
+        None if len(decoded_payloads) == len(request.plan.members) else retry,
+    )
 
 
 def decode_reply_values(
-    plan: RoundPlan, content: RecordDict, read: PayloadReader, site_name: str
+    plan: RoundPlan, reply: RecordDict, decode: PayloadReader, site_name: str
 ) -> dict[int, Any]:
     """Decode a site's reply into one value per client; skip invalid payloads with a warning."""
     values = {}
     members = plan.members.tolist()
     try:
-        payloads = decode_reply(content, len(members))
+        payloads = decode_reply(reply, len(members))
     except ValueError as error:
         log.warning(
             "the answer of site %s in %s is refused: %s", site_name, _format_round(plan), error
@@ -316,7 +322,7 @@ def decode_reply_values(
         return {}
     for client, payload in zip(members, payloads, strict=True):
         try:
-            values[client] = read(client, payload)
+            values[client] = decode(client, payload)
         except ValueError as error:
             log.warning(
                 "client %d of site %s is refused in %s: %s",

@@ -71,19 +71,19 @@ def create_registry(
     )
 
 
-def _check_strategy_run(sim: Simulation, is_secure: bool) -> None:
+def _check_strategy_run(sim: Simulation, uses_secure_aggregation: bool) -> None:
     """Raise if a strategy cannot run on Flower, and warn of metrics that will stay empty.
 
-    With `is_secure`, the strategy must also support secure aggregation.
+    With `uses_secure_aggregation`, the strategy must also support secure aggregation.
     """
-    if is_secure:
+    if uses_secure_aggregation:
         check_maskable(sim)
     check_flower_messages(sim)
-    check_columns_measured(sim, away=True)
+    check_columns_measured(sim, has_remote_clients=True)
     if sim.has_personal:
         log.warning(
             "the columns %s stay empty: personalized parts of the model never leave their machines",
-            ", ".join(list_empty_columns(sim, away=True)),
+            ", ".join(list_empty_columns(sim, has_remote_clients=True)),
         )
 
 

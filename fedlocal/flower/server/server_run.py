@@ -323,7 +323,7 @@ class _ServerRun:
         # Otherwise the warning about changed code would come twice.
         if has_begun and self.job.checkpoint.strict:
             origin, unread = self._create_origin(self.composed.cfg)
-            record = create_job_record(self.job, origin, reads_all=False)
+            record = create_job_record(self.job, origin, scans_weights_and_data=False)
             check_command(folder, origin, record, True, unread)
 
     def _create_origin(self, cfg: DictConfig) -> tuple[Origin, Collection[str]]:

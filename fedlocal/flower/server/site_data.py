@@ -230,7 +230,7 @@ def _has_per_client_state(sim: AnySimulation) -> bool:
     )
 
 
-def _describe_site_change(site: Site, greeting: HandshakeReply) -> str:
+def _describe_site_change(site: Site, handshake: HandshakeReply) -> str:
     """Return a message that a site's data have changed, given its latest handshake reply."""
-    change = describe_data_change(site.examples, greeting.machine.examples)
+    change = describe_data_change(site.examples, handshake.machine.examples)
     return f"the data of site {site.name} have changed: {change}"

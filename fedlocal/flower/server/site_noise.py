@@ -56,13 +56,13 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
 
 
 def check_site_budgets(
-    sim: Simulation, greetings: Mapping[int, HandshakeReply], rounds_done: int
+    sim: Simulation, handshakes: Mapping[int, HandshakeReply], rounds_done: int
 ) -> dict[int, float]:
     """Check that each site's privacy budget covers the remaining rounds, and warn if it does not.
 
     Args:
         sim: The run.
-        greetings: The sites' handshake replies, which report their budgets, by partition id.
+        handshakes: The sites' handshake replies, which report their budgets, by partition id.
         rounds_done: The number of completed rounds.
 
     Returns:
@@ -76,7 +76,7 @@ def check_site_budgets(
     past_steps = sim.account.planned.count_after(rounds_done)
     total_steps = sim.account.planned.count_after(sim.rounds)
     covered = dict[int, float]()
-    for client, greeting in sorted(greetings.items()):
+    for client, greeting in sorted(handshakes.items()):
         if (budget := read_noise_report(greeting.machine.outline)[1]) is None:
             continue
         site = sim.account.sites[client][1]
@@ -127,23 +127,25 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
     return noises
 
 
-def apply_noise_multipliers(account: SiteAccount, noises: Mapping[int, float]) -> SiteAccount:
+def apply_noise_multipliers(
+    account: SiteAccount, noise_multipliers: Mapping[int, float]
+) -> SiteAccount:
     """Return the privacy account with these noise multipliers, which are given by partition id."""
     sites = [
-        (name, one._replace(noise=noises.get(k, one.noise)))
+        (name, one._replace(noise=noise_multipliers.get(k, one.noise)))
         for k, (name, one) in enumerate(account.sites)
     ]
     return replace(account, sites=sites, noise=max(one.noise for _, one in sites))
 
 
-def _advise_on_noise(noise: float) -> str:
+def _advise_on_noise(min_noise_multiplier: float) -> str:
     """Return a hint for a message on which `privacy.noise` would fit a site's privacy budget.
 
-    `noise` is the smallest DP noise multiplier that fits, or infinity if none does.
+    `min_noise_multiplier` is the smallest DP noise multiplier that fits, or infinity if none does.
     """
-    if noise == inf:
+    if min_noise_multiplier == inf:
         return "it is too small for this run at any privacy.noise"
-    return f"a run with privacy.noise={noise:g} or more would fit it"
+    return f"a run with privacy.noise={min_noise_multiplier:g} or more would fit it"
 
 
 def print_epsilons(report: Mapping[str, Any]) -> None:

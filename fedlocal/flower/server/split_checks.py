@@ -29,19 +29,22 @@ _REASONS = {
 }
 
 
-def has_data_changed(site: Site, greeting: HandshakeReply) -> bool:
+def has_data_changed(site: Site, handshake: HandshakeReply) -> bool:
     """Return whether a site's handshake reports another row count or data version than stored."""
-    return (site.examples, site.data_version) != (greeting.machine.examples, greeting.data_version)
+    return (site.examples, site.data_version) != (
+        handshake.machine.examples,
+        handshake.data_version,
+    )
 
 
-def explain_unknown_split(site: Site, greeting: HandshakeReply) -> str:
+def explain_unknown_split(site: Site, handshake: HandshakeReply) -> str:
     """Return why a site's train/test split may have changed, with the remedy; "" if it is valid."""
-    status = read_split_status(greeting.machine.outline)
+    status = read_split_status(handshake.machine.outline)
     if not site.examples or status in ("", RECORDED):
         return ""
     if status in _REASONS:
         return _REASONS[status]
-    has_changed = has_data_changed(site, greeting)
+    has_changed = has_data_changed(site, handshake)
     if read_split_status(site.outline) != RECORDED:
         if not has_changed:
             return ""
@@ -59,11 +62,11 @@ def explain_unknown_split(site: Site, greeting: HandshakeReply) -> str:
     return ""
 
 
-def warn_of_legacy_split(site: Site, greeting: HandshakeReply) -> None:
+def warn_of_legacy_split(site: Site, handshake: HandshakeReply) -> None:
     """Warn if a run of version 0.7 or earlier may have trained on a site's held-out rows."""
-    status = read_split_status(greeting.machine.outline)
+    status = read_split_status(handshake.machine.outline)
     is_legacy = site.examples and status and read_split_status(site.outline) != RECORDED
-    if not is_legacy or explain_unknown_split(site, greeting):
+    if not is_legacy or explain_unknown_split(site, handshake):
         return
     if rounds := [one["after_round"] for one in site.data_changes if one["after_round"]]:
         log.warning(

@@ -122,18 +122,18 @@ class TrainingReport(NamedTuple):
 Record = TypeVar("Record", RoundInstructions, TrainingReport)
 
 
-def _decode_checked_record(kind: type[Record], values: Mapping[str, Any]) -> Record:
-    """Verify the checksum of the received `values`, and build the named tuple `kind` from them.
+def _decode_checked_record(record_class: type[Record], values: Mapping[str, Any]) -> Record:
+    """Verify the checksum of the received `values`, and build the named tuple `record_class` from them.
 
     Raises:
         ValueError: The checksum is wrong, or the other keys are not the tuple's fields.
     """
     if values.get(CHECKSUM) != compute_checksum(values) or values.keys() != {
-        *kind._fields,
+        *record_class._fields,
         CHECKSUM,
     }:
         raise ValueError(CHANGED_IN_TRANSIT)
-    return kind(**{key: values[key] for key in kind._fields})
+    return record_class(**{key: values[key] for key in record_class._fields})
 
 
 def digest_arrays(record: ArrayRecord | None) -> str:
@@ -162,7 +162,10 @@ def encode_tree(tree: Tree) -> ArrayRecord:
 
 
 def store_client_state(
-    context: Context, instructions: RoundInstructions, before: ClientState, after: ClientState
+    context: Context,
+    instructions: RoundInstructions,
+    state_before: ClientState,
+    state_after: ClientState,
 ) -> None:
     """Store a client's states from before and after a round in Flower's `context.state`.
 
@@ -170,7 +173,7 @@ def store_client_state(
     run id in `instructions`, since a ServerApp may run several strategies in turn.
     """
     key = f"{STATE}-{instructions.run}"
-    context.state[key] = encode_tree((before, after))
+    context.state[key] = encode_tree((state_before, state_after))
     context.state[f"{key}-round"] = ConfigRecord({"round": instructions.round_index})
 
 

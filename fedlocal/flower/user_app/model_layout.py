@@ -92,14 +92,14 @@ def _to_tensor(name: str, array: Array) -> Tensor:
         raise ValueError(f"{name} cannot be read ({type(error).__name__})") from error
 
 
-def _cast_like(array: Array, values: np.ndarray) -> Array:
-    """Return `values` as a Flower array with the dtype of `array`, which holds the old values.
+def _cast_like(old_array: Array, new_values: np.ndarray) -> Array:
+    """Return `new_values` as a Flower array with the dtype of `old_array`, which holds the old values.
 
     For an integer dtype the values are rounded. One that equals its old value up to floating-point
     error keeps the old value exactly.
     """
-    before = array.numpy()
+    before = old_array.numpy()
     if not np.issubdtype(before.dtype, np.integer):
-        return Array(values.astype(before.dtype))
-    same = np.isclose(values, before, rtol=1e-6, atol=0)
-    return Array(np.where(same, before, np.rint(values)).astype(before.dtype))
+        return Array(new_values.astype(before.dtype))
+    same = np.isclose(new_values, before, rtol=1e-6, atol=0)
+    return Array(np.where(same, before, np.rint(new_values)).astype(before.dtype))

@@ -123,21 +123,21 @@ def check_loop_strategy(strategy: Strategy) -> None:
         )
 
 
-def check_strategy_states(strategy: Strategy, x: Tensor) -> None:
+def check_strategy_states(strategy: Strategy, flat_parameters: Tensor) -> None:
     """Raise ValueError if a strategy needs per-client state that a user's Flower app lacks.
 
     Such an app cannot send each client a different control variate, or average models that only the
-    clients hold. `x` is a parameter vector [P] from which sample states are built for the check.
+    clients hold. `flat_parameters` is a parameter vector [P] from which sample states are built for the check.
     """
     correction = strategy.correction
-    if has_per_client_part(correction.control(x)):
+    if has_per_client_part(correction.control(flat_parameters)):
         raise ValueError(
             f"{correction} sends each client its own control variate, and your app sends the same"
             " one to all clients; use fedlocal's ServerApp and ClientApp"
             " (fedlocal.flower.server_app, .client_app)"
         )
     overrides_consensus = type(strategy.mixing).consensus is not Mixing.consensus
-    if is_present(strategy.mixing.memory(x)) and not overrides_consensus:
+    if is_present(strategy.mixing.memory(flat_parameters)) and not overrides_consensus:
         raise ValueError(
             f"with {strategy.mixing} the result is the mean of models that clients keep, and the"
             " server of your app does not have them; use fedlocal's ClientApp"
@@ -154,14 +154,14 @@ def digest_strategy(strategy: Strategy) -> str:
     return sha256(repr(agreed).encode()).hexdigest()
 
 
-def can_send_state_dict(strategy: Strategy, x: Tensor) -> bool:
+def can_send_state_dict(strategy: Strategy, flat_parameters: Tensor) -> bool:
     """Return whether clients can upload a plain `state_dict` instead of an encoded update.
 
     Flower's client middleware (mods) expects that form. It works if uploads are not compressed and
     the aggregation keeps no state on the clients, so that the server can compute each update
-    itself. `x` is a parameter vector [P] from which a sample of that state is built.
+    itself. `flat_parameters` is a parameter vector [P] from which a sample of that state is built.
     """
-    return type(strategy.uplink) is Identity and is_absent(strategy.mixing.memory(x))
+    return type(strategy.uplink) is Identity and is_absent(strategy.mixing.memory(flat_parameters))
 
 
 def needs_guarantee(strategy: Strategy, guarantee: Guarantee) -> bool:

@@ -29,7 +29,7 @@ from fedlocal.vectors.trees import is_present, leaves
 
 
 def check_accumulation(
-    objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
+    objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
 ) -> None:
     """Raise ValueError if gradient accumulation does not reproduce the whole batch's gradient.
 
@@ -40,21 +40,21 @@ def check_accumulation(
         objective: Model, loss and examples.
         x: The initial parameters that clients exchange, flattened, [P].
         local_parts: The initial personal parameters and buffers.
-        rows: Indices of the examples on which the gradients are compared, [B].
+        example_indices: Indices of the examples on which the gradients are compared, [B].
     """
     parts = objective.accumulate
-    if reason := find_accumulation_obstacle(objective, x, local_parts, rows):
+    if reason := find_accumulation_obstacle(objective, x, local_parts, example_indices):
         raise make_accumulation_error(parts, reason)
     if objective.task is not None:
         source = Source(objective.x, objective.y, objective.scale)
-        read = partial(source.read, rows.numpy(force=True))
+        read = partial(source.read, example_indices.numpy(force=True))
         check_micro_batches(objective.model, objective.task, objective.loss, read, parts)
     elif objective.random.in_train:
         warn_of_micro_batch_randomness(parts, is_mean_verified=not objective.random.in_eval)
 
 
 def find_accumulation_obstacle(
-    objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
+    objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
 ) -> str:
     """Return why gradient accumulation would differ from the whole batch's gradient, or "".
 
@@ -64,7 +64,7 @@ def find_accumulation_obstacle(
         objective: The model, the loss and the training examples.
         x: The initial parameters that clients exchange, flattened, [P].
         local_parts: The initial personal (never exchanged) parameters and the buffers.
-        rows: Indices of the examples on which the gradients are compared, [B].
+        example_indices: Indices of the examples on which the gradients are compared, [B].
     """
     if is_present(local_parts.buffers):
         return (
@@ -80,7 +80,7 @@ def find_accumulation_obstacle(
         return ""
     if not objective.rowwise:
         return f"an output depends on the other examples, as with BatchNorm{remedy}"
-    if not _is_accumulation_exact(objective, x, local_parts, rows):
+    if not _is_accumulation_exact(objective, x, local_parts, example_indices):
         return NOT_A_MEAN_REASON + remedy
     return ""
 

@@ -58,12 +58,16 @@ def set_parameters_to_align(model: nn.Module, names: Collection[str]) -> None:
     vars(model)[_ALIGNED_ATTRIBUTE] = tuple(sorted(names))
 
 
-def align_tensors(model: nn.Module, named: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return `named`, with clones of the parameters that are recorded as needing aligned memory.
+def align_tensors(model: nn.Module, named_tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return `named_tensors`, with clones of the parameters that are recorded as needing aligned memory.
 
-    `named` holds a model's tensors by name. They are views at arbitrary offsets of a flat vector,
+    `named_tensors` holds a model's tensors by name. They are views at arbitrary offsets of a flat vector,
     which kernels such as flash attention do not accept. `set_parameters_to_align` records the
     affected names on `model`.
     """
     names = vars(model).get(_ALIGNED_ATTRIBUTE)
-    return named | {name: named[name].clone() for name in names} if names else named
+    return (
+        named_tensors | {name: named_tensors[name].clone() for name in names}
+        if names
+        else named_tensors
+    )

@@ -49,9 +49,9 @@ def inspect_training(
     clients: Clients,
     batch_size: BatchSize,
     read_examples: Callable[[IntArray], tuple[Tensor, Tensor]],
-    buffers: Buffers,
+    buffer_mode: Buffers,
     task: Task | None,
-    sizes: TrialSizes,
+    trial_sizes: TrialSizes,
 ) -> tuple[ModelTraits, Writes, tuple[str, ...]]:
     """Run the model on training batches to detect its randomness and the state that it changes.
 
@@ -61,9 +61,9 @@ def inspect_training(
         clients: The clients, whose largest and smallest batches are tried.
         batch_size: The batch size of local steps.
         read_examples: Maps example indices to the model's inputs and the targets.
-        buffers: The run's setting; "frozen" keeps modules that change buffers in eval mode.
+        buffer_mode: The run's setting; "frozen" keeps modules that change buffers in eval mode.
         task: Calls the model on a batch of any structure; None calls `model(inputs)`.
-        sizes: The batch sizes for these test calls.
+        trial_sizes: The batch sizes for these test calls.
 
     Returns:
         The model's use of random numbers and its changing buffers; all buffers, parameters and
@@ -75,7 +75,7 @@ def inspect_training(
         rows = select_first_examples(clients, present[batch_sizes.argmax()], NUM_TRIAL_EXAMPLES)
     else:
         rows = np.zeros(NUM_TRIAL_EXAMPLES, int)
-    examples = read_examples(rows[: sizes.covered])
+    examples = read_examples(rows[: trial_sizes.covered])
     dry_run = DryRun(
         model, loss, *(examples if len(present) else draw_placeholder_examples(*examples)), task
     )
@@ -86,13 +86,13 @@ def inspect_training(
         return run_check(
             "of the model's state and random numbers; clients train eagerly, one at a time",
             partial(_find_traits_and_writes, dry_run),
-            sizes.gradient,
-            sizes.least,
+            trial_sizes.gradient,
+            trial_sizes.least,
             fallback=(_UNKNOWN_TRAITS._replace(changed=statistics), assume_writes(statistics)),
         )
 
     traits, writes = try_model()
-    if buffers == "frozen" and traits.changed:
+    if buffer_mode == "frozen" and traits.changed:
         eval_modules = tuple(dict.fromkeys(name.rpartition(".")[0] for name in traits.changed))
         traits, writes = try_model()
         if task is not None and traits.changed:
@@ -104,13 +104,16 @@ def inspect_training(
         smallest = present[batch_sizes.argmin()]
         rows = select_first_examples(clients, smallest, batch_sizes.min())
         small = DryRun(
-            set_train_mode(model, eval_modules), loss, *read_examples(rows[: sizes.gradient]), task
+            set_train_mode(model, eval_modules),
+            loss,
+            *read_examples(rows[: trial_sizes.gradient]),
+            task,
         )
         run_check(
             "of the smallest batch",
             lambda size: _check_smallest_batch(small.select(slice(size)), smallest),
             len(small.inputs),
-            sizes.least,
+            trial_sizes.least,
         )
     return traits, writes, eval_modules
 
@@ -169,10 +172,10 @@ def _inspect_batch(dry_run: DryRun) -> ModelTraits:
     return inspect_model(dry_run.model, dry_run.loss, dry_run.inputs, dry_run.targets, dry_run.task)
 
 
-def _check_smallest_batch(dry_run: DryRun, client: int) -> None:
+def _check_smallest_batch(dry_run: DryRun, client_id: int) -> None:
     """Raise ValueError if the model or the loss fails on the run's smallest batch.
 
-    `dry_run` holds that batch, and `client` is the id of its client, for the error message.
+    `dry_run` holds that batch, and `client_id` is the id of its client, for the error message.
     """
     try:
         replace(dry_run, model=deep_copy(dry_run.model)).run_model_and_loss()
@@ -183,7 +186,7 @@ def _check_smallest_batch(dry_run: DryRun, client: int) -> None:
         )
         advice = "" if "; " in str(error) else advice
         raise ValueError(
-            f"client {client} has batches of {len(dry_run.inputs)}: {error}{advice}"
+            f"client {client_id} has batches of {len(dry_run.inputs)}: {error}{advice}"
         ) from error
 
 
@@ -238,15 +241,18 @@ def inspect_context_loss(
     return replace(objective, random=random, unkeyed=unkeyed)
 
 
-def check_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str) -> None:
+def check_test_examples(objective: Objective, x: Tensor, y: Tensor, set_name: str) -> None:
     """Raise ValueError if the model or the loss does not accept an evaluation dataset.
 
-    All targets `y` are validated, and the loss is computed on the first few inputs of `x`. `name`,
+    All targets `y` are validated, and the loss is computed on the first few inputs of `x`. `set_name`,
     such as "test", identifies the dataset in messages.
     """
     count = choose_num_trial_examples(objective.accumulate, objective.evaluated)
     run_check(
-        f"of the set {name}", partial(_try_test_examples, objective, x, y, name), count, least=2
+        f"of the set {set_name}",
+        partial(_try_test_examples, objective, x, y, set_name),
+        count,
+        least=2,
     )
 
 

@@ -257,13 +257,15 @@ def _describe_shape_mismatch(output: Tensor, targets: Tensor) -> str:
 
 
 def deep_copy(
-    model: nn.Module, kept: Sequence[Tensor] = (), shared: Iterable[nn.Parameter] | None = None
+    model: nn.Module,
+    uncopied_tensors: Sequence[Tensor] = (),
+    shared: Iterable[nn.Parameter] | None = None,
 ) -> nn.Module:
     """Deep-copy a model; by default the copy shares the memory of the frozen parameters.
 
     Args:
         model: The model.
-        kept: Tensors that the copy references instead of copying them.
+        uncopied_tensors: Tensors that the copy references instead of copying them.
         shared: Parameters whose memory the copy shares; None for the frozen parameters.
 
     Raises:
@@ -271,7 +273,7 @@ def deep_copy(
     """
     memo = make_sharing_memo(find_frozen(model).values() if shared is None else shared)
     try:
-        return deepcopy(model, memo | {id(tensor): tensor for tensor in kept})
+        return deepcopy(model, memo | {id(tensor): tensor for tensor in uncopied_tensors})
     except (RuntimeError, TypeError) as error:
         name = _find_non_leaf_attribute(model)
         if name is None:
@@ -291,13 +293,13 @@ def _find_non_leaf_attribute(model: nn.Module) -> str | None:
 
 @contextmanager
 def explain_failure(
-    beginning: str, advice: Callable[[str], str] = lambda _: "", function: Any = None
+    message_prefix: str, get_advice: Callable[[str], str] = lambda _: "", function: Any = None
 ) -> Iterator[None]:
     """Convert an exception of the user's code to a one-line ValueError.
 
     Args:
-        beginning: First words of the message, which name the call that failed.
-        advice: Maps the original error's text to advice that starts with a semicolon, or to "".
+        message_prefix: First words of the message, which name the call that failed.
+        get_advice: Maps the original error's text to advice that starts with a semicolon, or to "".
         function: A function whose failing line the message names, or None.
     """
     try:
@@ -312,7 +314,7 @@ def explain_failure(
             if at.f_code is code
         ]
         reason = "".join(lines[:1]) + kind + _get_first_line(error)
-        raise ValueError(f"{beginning}: {reason}{advice(reason)}") from error
+        raise ValueError(f"{message_prefix}: {reason}{get_advice(reason)}") from error
 
 
 def _get_first_line(error: BaseException) -> str:

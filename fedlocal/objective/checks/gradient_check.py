@@ -31,7 +31,9 @@ PERTURBATIONS = (0.1, 0.01, 0.001)
 
 
 @use_full_precision()
-def check_gradient(objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor) -> None:
+def check_gradient(
+    objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
+) -> None:
     """Raise ValueError if fedlocal's gradient differs from a plain `backward()` on a model copy.
 
     fedlocal substitutes a client's parameters in the modules' attributes, which goes wrong if
@@ -42,7 +44,7 @@ def check_gradient(objective: Objective, x: Tensor, local_parts: LocalParts, row
         objective: Model, loss and examples.
         x: The initial parameters that clients exchange, flattened, [P].
         local_parts: The initial personal parameters and buffers.
-        rows: Indices of the examples on which the gradients are compared, [B].
+        example_indices: Indices of the examples on which the gradients are compared, [B].
     """
     objective = replace(objective, precision="full", l2=0.0)
     key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_train else ()
@@ -54,7 +56,7 @@ def check_gradient(objective: Objective, x: Tensor, local_parts: LocalParts, row
             personal = personal + noise_std * draw_noise(personal, generator)
         parts = LocalParts(personal, local_parts.buffers)
         with _explain_in_place_error():
-            gradient = objective.gradient(perturbed, parts, Batch(rows, key=key))
+            gradient = objective.gradient(perturbed, parts, Batch(example_indices, key=key))
         if is_present(parts.buffers) and gradient.buffers.shape != parts.buffers.shape:
             raise ValueError(
                 "forward changes the size of one of the buffers"
@@ -63,7 +65,7 @@ def check_gradient(objective: Objective, x: Tensor, local_parts: LocalParts, row
         model = _copy_model_with_values(objective, perturbed, parts)
         # Free memory early: a site's memory use peaks in this check.
         del perturbed
-        expected = _compute_reference_gradients(objective, model, rows, key)
+        expected = _compute_reference_gradients(objective, model, example_indices, key)
         del model
         actual = objective.layout.shared.named(gradient.shared)
         if is_present(personal):
@@ -82,7 +84,8 @@ def check_gradient(objective: Objective, x: Tensor, local_parts: LocalParts, row
     if max(errors.values(), default=0.0) > epsilon**0.5 * scale:
         del gradient, expected, actual, grads
         epsilon = max(
-            epsilon, _find_gradient_epsilon(objective, x, local_parts, Batch(rows, key=key))
+            epsilon,
+            _find_gradient_epsilon(objective, x, local_parts, Batch(example_indices, key=key)),
         )
     for name, error in errors.items():
         if error > epsilon**0.5 * scale:
@@ -145,19 +148,19 @@ def _copy_model_with_values(objective: Objective, x: Tensor, parts: LocalParts) 
 
 
 def _compute_reference_gradients(
-    objective: Objective, model: nn.Module, rows: Tensor, key: Tree
+    objective: Objective, model: nn.Module, example_indices: Tensor, rng_key: Tree
 ) -> dict[str, Tensor]:
     """Compute each trained parameter's gradient, by name, with a plain `loss.backward()`.
 
     Args:
         objective: Provides the loss and the training examples.
         model: A copy of the objective's model, whose `.grad` attributes are filled.
-        rows: Indices of the batch's examples, [B].
-        key: Seed of the model's random numbers, such as dropout masks; () if it draws none.
+        example_indices: Indices of the batch's examples, [B].
+        rng_key: Seed of the model's random numbers, such as dropout masks; () if it draws none.
     """
     layout = objective.layout
-    inputs, targets = objective.examples(Batch(rows))
-    with torch.enable_grad(), objective.drawn_from(key, inputs):
+    inputs, targets = objective.examples(Batch(example_indices))
+    with torch.enable_grad(), objective.drawn_from(rng_key, inputs):
         loss = call_widened(
             objective.loss, *call_model(objective.task, model, read_batch(inputs, targets))
         )

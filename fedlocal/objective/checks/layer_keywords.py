@@ -49,25 +49,27 @@ def check_layer_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> N
 
 def _check_layer_keyword(
     model: nn.Module,
-    key: str,
+    setting_name: str,
     patterns: Sequence[str],
-    word: str,
-    find_heads: Callable[[], list[str]],
+    keyword: str,
+    find_head_parameters: Callable[[], list[str]],
 ) -> None:
     """Warn if one keyword does not select the layers that its name describes.
 
     Args:
         model: The model.
-        key: Name of the setting, "frozen" or "personal".
+        setting_name: Name of the setting, "frozen" or "personal".
         patterns: All patterns of that setting.
-        word: The keyword to check, such as "last_layer".
-        find_heads: Returns the names of the parameters of the model's output layers.
+        keyword: The keyword to check, such as "last_layer".
+        find_head_parameters: Returns the names of the parameters of the model's output layers.
     """
-    selected = {*select_parameters(model, key, patterns)}
+    selected = {*select_parameters(model, setting_name, patterns)}
     # A frozen parameter is not exchanged, whether it is personal or not.
-    trained = {n for n, p in model.named_parameters() if p.requires_grad or key == "frozen"}
-    described = _find_norm_parameters(model) if word == "norm_layers" else find_heads()
-    should_select = word != "first_layers"
+    trained = {
+        n for n, p in model.named_parameters() if p.requires_grad or setting_name == "frozen"
+    }
+    described = _find_norm_parameters(model) if keyword == "norm_layers" else find_head_parameters()
+    should_select = keyword != "first_layers"
     wrong = [name for name in described if name in trained and (name in selected) != should_select]
     if not wrong:
         return
@@ -82,10 +84,10 @@ def _check_layer_keyword(
     }
     log.warning(
         "%s=[%s] %s; to choose other layers, list their names in model.%s",
-        key,
-        word,
-        problems[word],
-        key,
+        setting_name,
+        keyword,
+        problems[keyword],
+        setting_name,
     )
 
 
@@ -131,12 +133,12 @@ def _find_norm_parameters(model: nn.Module) -> list[str]:
     ]
 
 
-def _format_layer_names(parameters: Iterable[str]) -> str:
+def _format_layer_names(parameter_names: Iterable[str]) -> str:
     """Format the layers that own the named parameters as a short list for a warning.
 
     For example, "head.weight" and "head.bias" give "head". A parameter of the root module is listed
     by its own name. Layers after the fourth are only counted.
     """
-    names = [*dict.fromkeys(name.rpartition(".")[0] or name for name in parameters)]
+    names = [*dict.fromkeys(name.rpartition(".")[0] or name for name in parameter_names)]
     more = f" and {len(names) - _MAX_SHOWN_NAMES} more" if len(names) > _MAX_SHOWN_NAMES else ""
     return ", ".join(names[:_MAX_SHOWN_NAMES]) + more

@@ -35,7 +35,7 @@ _SEPARABLE_ATTRIBUTE = "_fedlocal_separable"
 @use_full_precision()
 @torch.no_grad()
 def is_rowwise(
-    model: nn.Module, inputs: Tensor, call: Callable[[Tensor], Tensor] | None = None
+    model: nn.Module, inputs: Tensor, forward_fn: Callable[[Tensor], Tensor] | None = None
 ) -> bool:
     """Return whether a model's output for an example is independent of the rest of its batch.
 
@@ -44,22 +44,22 @@ def is_rowwise(
     Args:
         model: The model in eval mode; random noise is added to its trained parameters in place.
         inputs: Examples, [n, ...]; only the first 128 are used.
-        call: Replaces `model(inputs)`. If it is given, only one small batch and its halves are
+        forward_fn: Replaces `model(inputs)`. If it is given, only one small batch and its halves are
             compared.
     """
     _perturb_parameters(model)
     small_batch = inputs[:SMALL_BATCH]
     widths = [w for w in PROBE_BATCH_SIZES if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
-    if call is None:
-        call = model
+    if forward_fn is None:
+        forward_fn = model
     else:
         widths = [SMALL_BATCH]
     try:
         halves = small_batch.split(max(1, len(small_batch) // 2))
-        split_outputs = torch.cat([call(part.clone()) for part in halves])
+        split_outputs = torch.cat([forward_fn(part.clone()) for part in halves])
         max_width = max(SMALL_BATCH, MAX_OUTPUT_BYTES // max(1, split_outputs[:1].nbytes))
         widths = [min(width, max_width) for width in widths]
-        batch_outputs = [call(inputs[:width].clone())[: len(small_batch)] for width in widths]
+        batch_outputs = [forward_fn(inputs[:width].clone())[: len(small_batch)] for width in widths]
     except (RuntimeError, ValueError, IndexError) as error:
         raise_if_out_of_memory(error)
         # A batch of another size fails, or its output has another number of dimensions.
@@ -69,11 +69,13 @@ def is_rowwise(
         return True
     if len(small_batch) < 2:
         return False
-    if not are_within_rounding(expected, batch_outputs, lambda: call(small_batch.clone())):
+    if not are_within_rounding(expected, batch_outputs, lambda: forward_fn(small_batch.clone())):
         return False
     # A coarse dtype's tolerance may hide a weak dependence, which batches of one size still show.
     with suppress_failure():
-        return not has_batch_dependence(model, inputs[: max(widths)], call, split_outputs.device)
+        return not has_batch_dependence(
+            model, inputs[: max(widths)], forward_fn, split_outputs.device
+        )
     return False
 
 
@@ -106,7 +108,7 @@ def can_evaluate_in_batches(model: nn.Module, inputs: Tensor) -> bool:
 @use_full_precision()
 @torch.no_grad()
 def has_batch_dependence(
-    model: nn.Module, inputs: Tensor, call: Callable[[Tensor], Tensor], device: torch.device
+    model: nn.Module, inputs: Tensor, forward_fn: Callable[[Tensor], Tensor], device: torch.device
 ) -> bool:
     """Return whether an example's output depends on the rest of its batch, at a fixed seed.
 
@@ -116,7 +118,7 @@ def has_batch_dependence(
     Args:
         model: The model in eval mode; random noise is added to its trained parameters in place.
         inputs: One batch, [B, ...].
-        call: Runs the model on a batch.
+        forward_fn: Runs the model on a batch.
         device: The device whose random generator is seeded.
     """
     _perturb_parameters(model)
@@ -127,7 +129,7 @@ def has_batch_dependence(
             seed_globals(ROWWISE_SEED),
             seed_generators(torch.tensor(ROWWISE_SEED, device="cpu"), device),
         ):
-            output = call(torch.cat(halves))
+            output = forward_fn(torch.cat(halves))
             of_torch = [float(torch.rand((), device=one)) for one in ("cpu", device)]
             return output, [*of_torch, random.random(), np.random.rand()]
 
@@ -147,14 +149,14 @@ def has_batch_dependence(
     return False
 
 
-def _find_rounding_epsilon(*calls: Callable[[], object]) -> float:
+def _find_rounding_epsilon(*computations: Callable[[], object]) -> float:
     """Run two computations, and return the machine epsilon to use in comparing their results.
 
     It is 0 if all their operations have equal shapes, since such kernels round identically. If the
     shapes differ, or a quantized layer may take its scales from the batch, it is the epsilon of the
     lowest precision that the first computation uses.
     """
-    first, second = map(observe_precision, calls)
+    first, second = map(observe_precision, computations)
     return first.epsilon if first.is_quantized or first.shapes != second.shapes else 0.0
 
 
@@ -163,12 +165,12 @@ def get_batched_evaluation_flag(model: nn.Module) -> bool:
     return vars(model).get(_SEPARABLE_ATTRIBUTE, False)
 
 
-def set_batched_evaluation_flag(model: nn.Module, separable: bool) -> None:
+def set_batched_evaluation_flag(model: nn.Module, is_safe: bool) -> None:
     """Mark whether a model is safe to evaluate batch by batch instead of on a whole dataset.
 
     The flag is an attribute of the model, since `Objective` cannot gain fields.
     """
-    vars(model)[_SEPARABLE_ATTRIBUTE] = separable
+    vars(model)[_SEPARABLE_ATTRIBUTE] = is_safe
 
 
 def restore_batch_axis(output: Tensor, inputs: Tensor) -> Tensor:

@@ -136,27 +136,27 @@ class _LogitCounter(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def select_batch_rows(source: Source, size: int, start: int = 0) -> IntArray:
-    """Return the indices of one batch of at most `size` examples, beginning at `start`."""
+def select_batch_rows(source: Source, batch_size: int, start: int = 0) -> IntArray:
+    """Return the indices of one batch of at most `batch_size` examples, beginning at `start`."""
     return split_evaluation_rows(
-        source.x, np.arange(start, min(len(source.x), start + size)), size
+        source.x, np.arange(start, min(len(source.x), start + batch_size)), batch_size
     )[0]
 
 
-def probe_outputs(task: Task, model: nn.Module, source: Source, start: int) -> Task:
+def probe_outputs(task: Task, model: nn.Module, source: Source, start_index: int) -> Task:
     """Test whether a model's outputs are random, or depend on the other examples in their batch.
 
     Args:
         task: Calls the model on a batch.
         model: The model in eval mode; random noise may be added to its parameters in place.
         source: The dataset.
-        start: The index of the first example of the test batch.
+        start_index: The index of the first example of the test batch.
 
     Returns:
         `task` with the findings in `is_random` and `is_rowwise` (independent of the batch), or
         unchanged if the test cannot be run.
     """
-    rows = select_batch_rows(source, SMALL_BATCH, start)
+    rows = select_batch_rows(source, SMALL_BATCH, start_index)
     probe = partial(_probe_rows, task, model, source)
     return run_check(ROWWISE_SUBJECT, lambda size: probe(rows[:size]), len(rows), 2, fallback=task)
 

@@ -116,13 +116,13 @@ def are_close(a: Tensor, b: Tensor, epsilon: float = 0.0) -> bool:
 
 
 def are_within_rounding(
-    actual: Iterable[Tensor], expected: Iterable[Tensor], call: Callable[[], object]
+    actual: Iterable[Tensor], expected: Iterable[Tensor], recompute: Callable[[], object]
 ) -> bool:
     """Return whether each tensor of `actual` equals its `expected` counterpart up to rounding.
 
-    `call` repeats the computation that produced the tensors. It runs only after a mismatch, to
+    `recompute` repeats the computation that produced the tensors. It runs only after a mismatch, to
     relax the tolerance to the lowest precision used internally, as under autocast.
     """
     mismatches = [pair for pair in zip(actual, expected, strict=True) if not are_close(*pair)]
-    epsilon = observe_precision(call).epsilon if mismatches else 0.0
+    epsilon = observe_precision(recompute).epsilon if mismatches else 0.0
     return all(are_close(*pair, epsilon) for pair in mismatches)

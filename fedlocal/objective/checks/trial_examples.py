@@ -48,7 +48,7 @@ class TrialSizes(NamedTuple):
 
 
 def choose_trial_sizes(
-    model: nn.Module, loss: Any, batch_size: int, accumulate: int, has_task: bool
+    model: nn.Module, loss: Any, batch_size: int, num_micro_batches: int, has_custom_forward: bool
 ) -> TrialSizes:
     """Choose the batch sizes for checking a model before the first round.
 
@@ -56,19 +56,19 @@ def choose_trial_sizes(
         model: The model.
         loss: The loss; None for the default loss.
         batch_size: The largest batch size of the run.
-        accumulate: Number of micro-batches per batch.
-        has_task: Whether the model is called on structured batches or by a user's forward function,
+        num_micro_batches: Number of micro-batches per batch.
+        has_custom_forward: Whether the model is called on structured batches or by a user's forward function,
             instead of as `model(inputs)`.
     """
     is_known = loss is None or not select_third_party([loss])
     count = choose_num_trial_examples(
-        accumulate, model, batch_size if is_known else NUM_TRIAL_EXAMPLES
+        num_micro_batches, model, batch_size if is_known else NUM_TRIAL_EXAMPLES
     )
-    if has_task:
-        count = min(choose_num_trial_examples(accumulate, model), batch_size)
+    if has_custom_forward:
+        count = min(choose_num_trial_examples(num_micro_batches, model), batch_size)
     size = min(count, compute_gradient_trial_limit(batch_size))
     covered = size if is_known and has_only_builtin_layers(model) else count
-    return TrialSizes(count, size, covered, 1 if batch_size <= accumulate else 2)
+    return TrialSizes(count, size, covered, 1 if batch_size <= num_micro_batches else 2)
 
 
 def trim_examples(
@@ -86,18 +86,18 @@ def trim_examples(
 
 
 def choose_num_trial_examples(
-    accumulate: int, model: nn.Module, batch_size: int = NUM_TRIAL_EXAMPLES
+    num_micro_batches: int, model: nn.Module, batch_size: int = NUM_TRIAL_EXAMPLES
 ) -> int:
     """Return how many examples, from 3 to 8, to test a model on before training starts.
 
     Large models, and runs that are configured to save memory, get fewer examples.
 
     Args:
-        accumulate: The number of micro-batches per batch in gradient accumulation.
+        num_micro_batches: The number of micro-batches per batch in gradient accumulation.
         model: The model.
         batch_size: The largest batch size of the run.
     """
-    if accumulate > 1 or describe_memory_options(model):
+    if num_micro_batches > 1 or describe_memory_options(model):
         return _FEWEST_TRIAL_EXAMPLES
     # A user's layer may branch on its examples, or on their number.
     if sum(map(Tensor.numel, model.parameters())) < _LARGE_MODEL or not has_only_builtin_layers(

@@ -23,39 +23,41 @@ def compute_gradient_trial_limit(batch_size: int) -> int:
     return max(3, batch_size + 1)
 
 
-def compute_forward_trial_limit(evaluation_size: int) -> int:
+def compute_forward_trial_limit(eval_batch_size: int) -> int:
     """Return the largest batch size for the forward-only model checks that precede training.
 
-    It is `evaluation_size`, the batch size of the run's evaluations, but at least 8.
+    It is `eval_batch_size`, the batch size of the run's evaluations, but at least 8.
     """
-    return max(8, evaluation_size)
+    return max(8, eval_batch_size)
 
 
-def cover_with_batches(count: int, size: int) -> list[slice]:
-    """Return slices of `size` examples that cover `count` examples; the last two may overlap.
+def cover_with_batches(num_examples: int, batch_size: int) -> list[slice]:
+    """Return slices of `batch_size` examples that cover `num_examples` examples; the last two may overlap.
 
     >>> ["abcdefgh"[rows] for rows in cover_with_batches(8, 3)]
     ['abc', 'def', 'fgh']
     """
-    last = max(0, count - size)
-    return [slice(start, start + size) for start in (*range(0, last, size), last)]
+    last = max(0, num_examples - batch_size)
+    return [slice(start, start + batch_size) for start in (*range(0, last, batch_size), last)]
 
 
 def retry_with_smaller_batches(
-    trial: Callable[[int], _Result], size: int, least: int = 1
+    run_with_batch_size: Callable[[int], _Result], initial_batch_size: int, min_batch_size: int = 1
 ) -> _Result:
-    """Call `trial` with a batch size and return its result; retry smaller when out of memory.
+    """Call `run_with_batch_size` with a batch size and return its result; retry smaller when out of memory.
 
-    The first batch size is `size`. The retries use decreasing powers of two, down to `least`.
+    The first batch size is `initial_batch_size`. The retries use decreasing powers of two, down to `min_batch_size`.
 
     Raises:
         MemoryError: The first call ran out of memory, and no smaller batch size succeeded.
     """
     shortage = ""
-    powers = (1 << exponent for exponent in reversed(range(int(size - 1).bit_length())))
-    for attempt in (size, *(power for power in powers if power >= least)):
+    powers = (
+        1 << exponent for exponent in reversed(range(int(initial_batch_size - 1).bit_length()))
+    )
+    for attempt in (initial_batch_size, *(power for power in powers if power >= min_batch_size)):
         try:
-            return trial(attempt)
+            return run_with_batch_size(attempt)
         except Exception as error:
             # A check's own error has no `__cause__`. Others may be due to the retry's small batch.
             is_verdict = isinstance(error, ValueError) and error.__cause__ is None

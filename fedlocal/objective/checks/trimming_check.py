@@ -74,7 +74,7 @@ def detect_trimming(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimmi
 @use_full_precision()
 @torch.no_grad()
 def is_sensitive_to_padding(
-    model: nn.Module, trimming: Trimming, sets: Iterable[tuple[Tensor, Tensor]]
+    model: nn.Module, trimming: Trimming, datasets: Iterable[tuple[Tensor, Tensor]]
 ) -> bool:
     """Return whether a model's outputs depend on the datasets' most frequent padding tokens.
 
@@ -84,9 +84,9 @@ def is_sensitive_to_padding(
     Args:
         model: The model; it is not changed.
         trimming: The lengths to which sequences would be cut, and the target that marks padding.
-        sets: Inputs and targets [n, context] of each set that the run trains on or evaluates.
+        datasets: Inputs and targets [n, context] of each set that the run trains on or evaluates.
     """
-    last_tokens = torch.cat([_find_padding_tokens(x, y, trimming.ignored) for x, y in sets])
+    last_tokens = torch.cat([_find_padding_tokens(x, y, trimming.ignored) for x, y in datasets])
     if not len(last_tokens):
         return False
     padding, counts = last_tokens.unique(return_counts=True)
@@ -98,16 +98,16 @@ def is_sensitive_to_padding(
     )
 
 
-def _is_sensitive_to_ending(model: nn.Module, tokens: Tensor, ending: Tensor) -> bool:
+def _is_sensitive_to_ending(model: nn.Module, tokens: Tensor, trailing_tokens: Tensor) -> bool:
     """Return whether padding at the end of sequences changes a model's outputs for earlier tokens.
 
-    `tokens` holds two test sequences, [2, length], and `ending` the padding tokens to put at their
+    `tokens` holds two test sequences, [2, length], and `trailing_tokens` the padding tokens to put at their
     end. A model that fails on these sequences counts as sensitive.
     """
     model = _copy_with_noise(model)
     # The run reports a model that fails on its own padding.
     with suppress_failure():
-        if all(_is_causal(model.train(mode), tokens, ending) for mode in (False, True)):
+        if all(_is_causal(model.train(mode), tokens, trailing_tokens) for mode in (False, True)):
             return False
     log.info(_NOT_TRIMMED)
     return True
@@ -208,29 +208,31 @@ def _is_gradient_sensitive_to_padding(model: nn.Module, tokens: Tensor) -> bool:
     return any(each.grad.to_dense().any() for each in model.parameters() if each.grad is not None)
 
 
-def _compute_seeded_output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:
+def _compute_seeded_output(
+    model: nn.Module, inputs: Tensor, untrimmed_length: int | None = None
+) -> Tensor:
     """Run a model on token sequences with a fixed random seed, and return its output.
 
-    If `inputs` were cut from longer sequences, `context` is their original length, so that dropout
+    If `inputs` were cut from longer sequences, `untrimmed_length` is their original length, so that dropout
     draws the same masks as it would for the uncut sequences.
     """
     key = torch.tensor(TRIAL_SEED, device=inputs.device)
-    lengths = None if context is None else (inputs.shape[1], context)
+    lengths = None if untrimmed_length is None else (inputs.shape[1], untrimmed_length)
     with seed_generators(key), KeyedRandomMode(key, lengths):
         return model(inputs.clone())
 
 
-def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -> bool:
+def _is_causal(model: nn.Module, tokens: Tensor, trailing_tokens: Tensor | None = None) -> bool:
     """Return whether a model's outputs for the first half of a sequence ignore the second half.
 
     The two sequences in `tokens` [2, length] swap their second halves, whose last tokens are then
-    overwritten by `ending` if it is given. The outputs for the first halves must stay exactly
+    overwritten by `trailing_tokens` if it is given. The outputs for the first halves must stay exactly
     equal, because even a tiny dependence may grow in training.
     """
     length = tokens.shape[1]
     other = torch.cat([tokens[:, : length // 2], tokens.flip(0)[:, length // 2 :]], 1)
-    if ending is not None:
-        other[:, -len(ending) :] = ending
+    if trailing_tokens is not None:
+        other[:, -len(trailing_tokens) :] = trailing_tokens
     changed = _compute_seeded_output(model, tokens) != _compute_seeded_output(model, other)
     # Classes are along the last axis or, as in torch, along the second.
     return not changed.narrow(1 if changed.shape[1] == length else 2, 0, length // 2).any()

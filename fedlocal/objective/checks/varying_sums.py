@@ -22,9 +22,9 @@ _Outcome = tuple[Tensor, ...]
 
 
 def has_only_rounding_noise(
-    initial: _Outcome,
-    call: Callable[[], _Outcome],
-    call_other: Callable[[], object],
+    first_outcome: _Outcome,
+    run_same_batch: Callable[[], _Outcome],
+    run_other_batch: Callable[[], object],
     dtypes: Iterable[torch.dtype],
 ) -> bool:
     """Return whether repeated calls differ only by the rounding of nondeterministic GPU kernels.
@@ -33,16 +33,16 @@ def has_only_rounding_noise(
     the previous call instead indicate hidden state in the model or the loss.
 
     Args:
-        initial: The outcome of the first call.
-        call: Computes tensors from a fixed batch.
-        call_other: Makes the same call on another batch.
+        first_outcome: The outcome of the first call.
+        run_same_batch: Computes tensors from a fixed batch.
+        run_other_batch: Makes the same call on another batch.
         dtypes: Dtypes of the model's parameters. The coarsest of these and of the dtypes in which
             the call computes sets the tolerance.
     """
 
     def call_pair() -> tuple[_Outcome, _Outcome]:
-        call_other()
-        return call(), call()
+        run_other_batch()
+        return run_same_batch(), run_same_batch()
 
     first = last = call_pair()
     noise = torch.zeros(len(first[0]))
@@ -55,9 +55,9 @@ def has_only_rounding_noise(
         gaps.append(_measure_distances(*last))
     drift = _measure_distances(first[0], last[0])
     all_gaps = torch.stack(gaps)
-    largest = torch.stack([noise, drift, *gaps, _measure_distances(initial, last[0])]).max()
-    tolerance = _find_tolerance([*dtypes, *(one.dtype for one in initial)])
-    is_small = largest <= tolerance or largest <= observe_precision(call).epsilon ** 0.5
+    largest = torch.stack([noise, drift, *gaps, _measure_distances(first_outcome, last[0])]).max()
+    tolerance = _find_tolerance([*dtypes, *(one.dtype for one in first_outcome)])
+    is_small = largest <= tolerance or largest <= observe_precision(run_same_batch).epsilon ** 0.5
     return bool(is_small and (drift.maximum(all_gaps.amin(0)) <= _MARGIN * noise).all())
 
 

@@ -111,17 +111,17 @@ def use_train_mode(model: nn.Module) -> Iterator[None]:
         layer.training = training
 
 
-def alias_to_vector(model: nn.Module, spec: ParamSpec, x: Tensor) -> None:
-    """Turn a model's parameters into views of the flat vector `x`, to save memory.
+def alias_to_vector(model: nn.Module, spec: ParamSpec, flat_parameters: Tensor) -> None:
+    """Turn a model's parameters into views of the flat vector `flat_parameters`, to save memory.
 
-    `x` [P] must hold the parameters' values in the layout `spec`. Nothing changes if `x` is not on
+    `flat_parameters` [P] must hold the parameters' values in the layout `spec`. Nothing changes if `flat_parameters` is not on
     the CPU, or if a layer overrides `train()`.
     """
     # A GPU's kernels may need aligned weights, and a custom `train()` may write to parameters.
-    if not x.is_cpu or _has_custom_train_method(model):
+    if not flat_parameters.is_cpu or _has_custom_train_method(model):
         return
     parameters = dict(model.named_parameters())
-    for name, view in spec.named(x).items():
+    for name, view in spec.named(flat_parameters).items():
         one = parameters[name]
         if type(one) is nn.Parameter and (one.dtype, one.stride()) == (view.dtype, view.stride()):
             one.data = view

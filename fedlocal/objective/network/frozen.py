@@ -41,12 +41,12 @@ def make_sharing_memo(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
     return plain | make_quantized_memo(shared)
 
 
-def copy_sharing_frozen(model: nn.Module, written: Collection[str] = ()) -> nn.Module:
+def copy_sharing_frozen(model: nn.Module, unshared_names: Collection[str] = ()) -> nn.Module:
     """Return a deep copy of a model that shares the memory of its frozen parameters.
 
-    `written` names frozen parameters that will be modified, and are therefore copied as well.
+    `unshared_names` names frozen parameters that will be modified, and are therefore copied as well.
     """
-    shared = (one for name, one in find_frozen(model).items() if name not in written)
+    shared = (one for name, one in find_frozen(model).items() if name not in unshared_names)
     return deepcopy(model, make_sharing_memo(shared))
 
 

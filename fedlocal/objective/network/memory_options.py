@@ -88,8 +88,8 @@ def enable_checkpointing(model: nn.Module) -> None:
         )
 
 
-def _cast_frozen_parameters(model: nn.Module, storage: torch.dtype) -> nn.Module:
-    """Return a copy of a model whose frozen parameters are stored in the 16-bit dtype `storage`.
+def _cast_frozen_parameters(model: nn.Module, storage_dtype: torch.dtype) -> nn.Module:
+    """Return a copy of a model whose frozen parameters are stored in the 16-bit dtype `storage_dtype`.
 
     The copy upcasts them whenever it uses them. If there is no such parameter to cast, a warning is
     logged and the model itself is returned.
@@ -103,21 +103,21 @@ def _cast_frozen_parameters(model: nn.Module, storage: torch.dtype) -> nn.Module
             " model.frozen (frozen= in simulate), or use LoRA adapters"
         )
         return model
-    stored = {id(one): _convert_parameter(one, storage) for one in frozen}
+    stored = {id(one): _convert_parameter(one, storage_dtype) for one in frozen}
     model = deepcopy(model, make_sharing_memo(model.parameters()) | stored)
-    enable_upcasting(model, storage)
+    enable_upcasting(model, storage_dtype)
     return model
 
 
-def _convert_parameter(parameter: nn.Parameter, storage: torch.dtype) -> nn.Parameter:
-    """Return a frozen parameter cast to the dtype `storage`.
+def _convert_parameter(parameter: nn.Parameter, storage_dtype: torch.dtype) -> nn.Parameter:
+    """Return a frozen parameter cast to the dtype `storage_dtype`.
 
     Raises:
-        ValueError: `storage` is float16, and a value is too large for it.
+        ValueError: `storage_dtype` is float16, and a value is too large for it.
     """
-    stored = parameter.detach().to(storage)
+    stored = parameter.detach().to(storage_dtype)
     blocks = zip(split_into_blocks(parameter), split_into_blocks(stored), strict=True)
-    if storage is torch.float16 and any((a.isfinite() & b.isinf()).any() for a, b in blocks):
+    if storage_dtype is torch.float16 and any((a.isfinite() & b.isinf()).any() for a, b in blocks):
         raise ValueError(
             "frozen_dtype=float16 holds magnitudes up to 65504, and a frozen parameter has larger"
             " ones; use frozen_dtype=bfloat16"

@@ -77,25 +77,25 @@ def check_model(model: Any) -> None:
             )
 
 
-def _check_wrapper(name: str, module: nn.Module) -> None:
+def _check_wrapper(module_description: str, module: nn.Module) -> None:
     """Raise ValueError if a module is wrapped in (Distributed)DataParallel or is TorchScript.
 
     Also warn if the module got a forward hook after `torch.compile`, since copies lose that hook.
-    `name` describes the module in the messages.
+    `module_description` describes the module in the messages.
     """
     if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
         raise ValueError(
-            f"{name} is wrapped in {type(module).__name__}, but a run places its clients on the"
+            f"{module_description} is wrapped in {type(module).__name__}, but a run places its clients on the"
             " device itself; pass the wrapped model: model.module"
         )
     if isinstance(module, torch.jit.ScriptModule):
         raise ValueError(
-            f"{name} is compiled by torch.jit, and cannot be called with a client's parameters;"
+            f"{module_description} is compiled by torch.jit, and cannot be called with a client's parameters;"
             " pass the eager module that was scripted or traced"
         )
     if is_compiled(module) and has_forward_hook(module):
         warn(
-            f"{name} got a hook after torch.compile, which a copy does not keep and the run does"
+            f"{module_description} got a hook after torch.compile, which a copy does not keep and the run does"
             " not call; register it before torch.compile",
             stacklevel=2,
         )
@@ -161,7 +161,7 @@ def place_model(
     model: nn.Module,
     device: torch.device,
     dtype: torch.dtype | None,
-    shared: Iterable[nn.Parameter] = (),
+    reused_parameters: Iterable[nn.Parameter] = (),
 ) -> nn.Module:
     """Return a copy of a model on a device and in a dtype, with `torch.compile` removed.
 
@@ -170,15 +170,15 @@ def place_model(
         device: The device of the copy.
         dtype: The dtype of the copy's floating-point tensors; None keeps their dtypes. Quantized
             parameters and those stored in `frozen_dtype` are never cast.
-        shared: Parameters whose memory the copy reuses, unless they must be moved or cast.
+        reused_parameters: Parameters whose memory the copy reuses, unless they must be moved or cast.
             Quantized parameters are always treated this way.
 
     Raises:
         ValueError: A tensor is in float64, which the device does not support.
     """
-    shared = {*shared, *filter(is_quantized, model.parameters())}
+    reused_parameters = {*reused_parameters, *filter(is_quantized, model.parameters())}
     copied = cast_model(
-        disable_hub_kernels(unwrap_compiled(deep_copy(model, shared=shared))), dtype
+        disable_hub_kernels(unwrap_compiled(deep_copy(model, shared=reused_parameters))), dtype
     )
     dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
     if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
@@ -254,33 +254,35 @@ def map_canonical_names(model: nn.Module) -> dict[str, str]:
     return {name: first[id(parameter)] for name, parameter in every}
 
 
-def split_parameters(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSpec, ParamSpec]:
+def split_parameters(
+    model: nn.Module, personal_patterns: Sequence[str]
+) -> tuple[ParamSpec, ParamSpec]:
     """Split a model's trained parameters into shared and personal ones.
 
     Args:
         model: The model.
-        personal: Name patterns of the parameters that each client keeps to itself.
+        personal_patterns: Name patterns of the parameters that each client keeps to itself.
 
     Returns:
         The flat-vector layouts of the shared parameters and of the personal parameters.
 
     Raises:
-        ValueError: No trained parameter is left to share, or `personal` matches only frozen
+        ValueError: No trained parameter is left to share, or `personal_patterns` matches only frozen
             parameters.
     """
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if not trained:
         raise ValueError(_describe_untrainable_model(model))
-    matched = select_parameters(model, "personal", personal)
+    matched = select_parameters(model, "personal", personal_patterns)
     personal_names = set(matched).intersection(trained)
     if matched and not personal_names:
         raise ValueError(
-            f"personal={list(personal)} matches frozen parameters only ({matched[0]}, ...);"
+            f"personal={list(personal_patterns)} matches frozen parameters only ({matched[0]}, ...);"
             " leave them out of personal, or out of frozen"
         )
     if personal_names == set(trained):
         raise ValueError(
-            f"personal={list(personal)} matches all trained parameters, and clients would have"
+            f"personal={list(personal_patterns)} matches all trained parameters, and clients would have"
             " nothing to exchange; leave some of them out"
         )
     shared_spec = ParamSpec.of(model, lambda name: name not in personal_names)

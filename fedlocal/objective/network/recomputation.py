@@ -74,7 +74,9 @@ def _find_checkpointable_layers(module: nn.Module) -> Iterator[nn.Module]:
         yield from _find_checkpointable_layers(child)
 
 
-def _is_transformers_instance(value: Any, name: str) -> bool:
-    """Return whether a value is an instance of the Transformers class `name`, without imports."""
+def _is_transformers_instance(value: Any, class_name: str) -> bool:
+    """Return whether a value is an instance of the Transformers class `class_name`, without imports."""
     bases = type(value).__mro__
-    return any(one.__name__ == name and one.__module__.startswith("transformers.") for one in bases)
+    return any(
+        one.__name__ == class_name and one.__module__.startswith("transformers.") for one in bases
+    )

@@ -81,8 +81,8 @@ class UpcastingForward(ForwardWrapper):
             return self.__wrapped__(*args, **kwargs)
 
 
-def enable_upcasting(model: nn.Module, storage: torch.dtype) -> None:
-    """Make a model upcast its frozen parameters of the dtype `storage` whenever it uses them.
+def enable_upcasting(model: nn.Module, storage_dtype: torch.dtype) -> None:
+    """Make a model upcast its frozen parameters of the dtype `storage_dtype` whenever it uses them.
 
     They are cast to the dtype of the trained parameters. The `forward` of every module that
     contains such a parameter is wrapped in place, since users call submodules too.
@@ -90,12 +90,12 @@ def enable_upcasting(model: nn.Module, storage: torch.dtype) -> None:
     trained = (one.dtype for one in model.parameters() if one.requires_grad)
     dtype = next(trained, torch.float32)
     for module in model.modules():
-        if any(one.dtype == storage and not one.requires_grad for one in module.parameters()):
+        if any(one.dtype == storage_dtype and not one.requires_grad for one in module.parameters()):
             if (wrapper := UpcastingForward.find(module)) is None:
                 # A layer that is recomputed in the backward pass must convert them again.
-                wrapper = UpcastingForward(module, storage)
+                wrapper = UpcastingForward(module, storage_dtype)
                 wrapper.install(innermost=True)
-            wrapper.storage = storage
+            wrapper.storage = storage_dtype
             wrapper.dtype = dtype
 
 
@@ -119,18 +119,18 @@ def list_computing_dtypes(model: nn.Module) -> list[torch.dtype]:
 
 
 @contextmanager
-def upcast_parameters(storage: torch.dtype, dtype: torch.dtype) -> Iterator[None]:
-    """Inside the context, cast parameters of the dtype `storage` to `dtype` on each use.
+def upcast_parameters(storage_dtype: torch.dtype, compute_dtype: torch.dtype) -> Iterator[None]:
+    """Inside the context, cast parameters of the dtype `storage_dtype` to `compute_dtype` on each use.
 
     The stored parameters do not change, and only the current thread is affected.
     """
     before = getattr(_thread, "dtypes", None)
-    if before == (storage, dtype):
+    if before == (storage_dtype, compute_dtype):
         yield
         return
     try:
-        _thread.dtypes = storage, dtype
-        with _UpcastingMode(storage, dtype):
+        _thread.dtypes = storage_dtype, compute_dtype
+        with _UpcastingMode(storage_dtype, compute_dtype):
             yield
     finally:
         _thread.dtypes = before

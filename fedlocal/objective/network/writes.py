@@ -163,16 +163,18 @@ def warn_of_stateful_attribute(path: str) -> None:
     )
 
 
-def copy_reassigned_parameters(views: Mapping[str, Tensor], current: Mapping[str, Tensor]) -> None:
+def copy_reassigned_parameters(
+    views: Mapping[str, Tensor], current_tensors: Mapping[str, Tensor]
+) -> None:
     """Copy parameters whose `.data` was reassigned back into the flat parameter vectors.
 
     Args:
         views: Views of the flat vectors, by parameter name.
-        current: The model's tensors after the call, by name.
+        current_tensors: The model's tensors after the call, by name.
     """
     for name, view in views.items():
-        if current[name].data_ptr() != view.data_ptr():
-            view.detach().copy_(current[name].detach())
+        if current_tensors[name].data_ptr() != view.data_ptr():
+            view.detach().copy_(current_tensors[name].detach())
 
 
 def are_identical(a: Tensor, b: Tensor) -> bool:

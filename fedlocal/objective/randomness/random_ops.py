@@ -48,13 +48,13 @@ def _get_channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
 
 
 def _apply_dropout(
-    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
+    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, mask_shape: Shape
 ) -> Tensor:
-    """Apply dropout with a mask of this `shape`, which is broadcast over `x`."""
+    """Apply dropout with a mask of this `mask_shape`, which is broadcast over `x`."""
     _check_probability(p)
     if not training or p == 0:
         return x
-    scaled = stream.draw_keep_mask(x, p, shape) * (0.0 if p == 1 else 1 / (1 - p))
+    scaled = stream.draw_keep_mask(x, p, mask_shape) * (0.0 if p == 1 else 1 / (1 - p))
     return x.mul_(scaled) if inplace else x * scaled
 
 
@@ -78,11 +78,11 @@ def _feature_alpha_dropout(
 
 
 def _apply_alpha_dropout(
-    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
+    stream: KeyedStream, x: Tensor, p: float, training: bool, inplace: bool, mask_shape: Shape
 ):
     """Apply alpha dropout, which keeps the mean and variance of SELU activations.
 
-    The mask is drawn from `stream` with the given `shape`, and is broadcast over `x`.
+    The mask is drawn from `stream` with the given `mask_shape`, and is broadcast over `x`.
 
     Reference: Klambauer et al. Self-Normalizing Neural Networks. 2017.
     https://arxiv.org/abs/1706.02515
@@ -90,7 +90,7 @@ def _apply_alpha_dropout(
     _check_probability(p)
     if not training or p == 0:
         return x
-    kept = stream.draw_keep_mask(x, p, shape)
+    kept = stream.draw_keep_mask(x, p, mask_shape)
     a = 0.0 if p == 1 else ((1 - p) * (1 + p * SELU_SATURATION**2)) ** -0.5
     result = a * (x * kept + SELU_SATURATION * (1 - kept)) - a * SELU_SATURATION * p
     return x.copy_(result) if inplace else result

@@ -24,7 +24,7 @@ class Randomness(NamedTuple):
 
 
 def select_random_source(
-    key: Tree, inputs: Tensor | None, unkeyed: str, trimming: Trimming | None
+    key: Tree, inputs: Tensor | None, global_rng_function: str, trimming: Trimming | None
 ) -> AbstractContextManager[object]:
     """Return a context manager in which a model's random numbers depend only on `key`.
 
@@ -32,7 +32,7 @@ def select_random_source(
         key: The seed, a scalar int64 tensor; with (), the context manager does nothing.
         inputs: The model's inputs if trailing padding may have been trimmed from them, else None.
             Trimmed inputs get the same random numbers as untrimmed ones.
-        unkeyed: Name of a random function in the model that needs torch's global generators, or "".
+        global_rng_function: Name of a random function in the model that needs torch's global generators, or "".
             If it is set, these generators are seeded; otherwise torch's random functions are
             replaced.
         trimming: Lengths to which padded sequences are trimmed; None for no trimming.
@@ -40,5 +40,5 @@ def select_random_source(
     if is_absent(key):
         return nullcontext()
     if trimming is None or inputs is None or inputs.shape[1] not in trimming.lengths:
-        return seed_generators(key) if unkeyed else KeyedRandomMode(key)
+        return seed_generators(key) if global_rng_function else KeyedRandomMode(key)
     return KeyedRandomMode(key, (inputs.shape[1], trimming.context))

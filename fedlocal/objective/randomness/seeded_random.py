@@ -21,16 +21,16 @@ _IS_REPEATING = ContextVar("is_repeating", default=False)
 
 
 @contextmanager
-def seed_generators(key: Tensor, target: torch.device | None = None) -> Iterator[None]:
+def seed_generators(key: Tensor, seeded_device: torch.device | None = None) -> Iterator[None]:
     """Seed torch's global random generators inside the context; restore their state on exit.
 
     Args:
         key: The seed, a scalar int64 tensor. Its value is read, which is impossible inside vmap or
             a trace.
-        target: The device whose generator is seeded in addition to the CPU's; by default the device
+        seeded_device: The device whose generator is seeded in addition to the CPU's; by default the device
             of `key`.
     """
-    devices = {torch.device("cpu"), target or key.device}
+    devices = {torch.device("cpu"), seeded_device or key.device}
     with _LOCK:
         before = {device: _get_rng_state(device) for device in devices}
         try:

@@ -114,7 +114,9 @@ def is_in_unit_range(values: Tensor) -> bool:
 
 
 @torch.no_grad()
-def compute_perturbed_outputs(model: nn.Module, compute: Callable[[], Tensor]) -> list[Tensor]:
+def compute_perturbed_outputs(
+    model: nn.Module, compute_output: Callable[[], Tensor]
+) -> list[Tensor]:
     """Return a model's outputs on one batch under several random changes of its parameters.
 
     They show whether the outputs are probabilities by construction: by chance, the logits of an
@@ -123,7 +125,7 @@ def compute_perturbed_outputs(model: nn.Module, compute: Callable[[], Tensor]) -
 
     Args:
         model: A copy of the model; its trained parameters are changed.
-        compute: Computes the model's output on the batch.
+        compute_output: Computes the model's output on the batch.
     """
     outputs = []
     position = 0.0
@@ -135,5 +137,5 @@ def compute_perturbed_outputs(model: nn.Module, compute: Callable[[], Tensor]) -
         position = step
         # A model may refuse such parameters in any way.
         with suppress_failure():
-            outputs.append(compute().clone())
+            outputs.append(compute_output().clone())
     return [output for output in outputs if not output.isnan().any()]

@@ -103,18 +103,18 @@ def _decline_unmatched_shapes(settings: Scoring, evidence: ScoringEvidence) -> D
     )
 
 
-def _is_class_count_allowed(settings: Scoring, count: int) -> bool:
-    """Return whether the user's `scoring.task` allows a class axis of `count` classes."""
-    return settings.task in (None, "multiclass") or (settings.task == "binary" and count == 2)
+def _is_class_count_allowed(settings: Scoring, class_count: int) -> bool:
+    """Return whether the user's `scoring.task` allows a class axis of `class_count` classes."""
+    return settings.task in (None, "multiclass") or (settings.task == "binary" and class_count == 2)
 
 
 def _infer_elementwise_scoring(
-    settings: Scoring, evidence: ScoringEvidence, axes: list[int]
+    settings: Scoring, evidence: ScoringEvidence, candidate_class_axes: list[int]
 ) -> Decision:
     """Infer the task type of a model that has exactly one output value for each target value.
 
     This may be a regression, a binary or multilabel classification, or a multiclass classification
-    with one-hot targets. `axes` lists the output axes that could be the class axis in the last
+    with one-hot targets. `candidate_class_axes` lists the output axes that could be the class axis in the last
     case.
     """
     if evidence.output.is_complex() or evidence.targets.is_complex():
@@ -130,7 +130,7 @@ def _infer_elementwise_scoring(
     for value in {*ignored, settings.ignore_index} - {None}:
         values = values[values != value]
     if settings.task == "multiclass" or is_in_unit_range(values):
-        if (decision := _try_one_hot_scoring(settings, evidence, axes)) is not None:
+        if (decision := _try_one_hot_scoring(settings, evidence, candidate_class_axes)) is not None:
             return decision
     lowest = -1 if values[:3].tolist() in ([-1], [-1, 1]) else 0
     are_labels = lowest < 0 or (is_in_unit_range(values) and has_integer_values(values))
@@ -142,7 +142,7 @@ def _infer_elementwise_scoring(
             f"the targets range from {values[0]:g} to {values[-1]:g}, and the metrics leave out"
             " those outside [0, 1]; give labels as 0 and 1, or name one with scoring.ignore_index"
         )
-    if settings.task is None and any(are_one_hot(evidence, axis) for axis in axes):
+    if settings.task is None and any(are_one_hot(evidence, axis) for axis in candidate_class_axes):
         return replace(decision, conflicts=()).add_conflict(
             "the targets are one-hot, but no softmax was found in the model or the loss, and the"
             f" run is scored as {decision.scoring.task}; give scoring.task=multiclass to predict"
@@ -152,24 +152,32 @@ def _infer_elementwise_scoring(
 
 
 def _try_one_hot_scoring(
-    settings: Scoring, evidence: ScoringEvidence, axes: list[int]
+    settings: Scoring, evidence: ScoringEvidence, candidate_class_axes: list[int]
 ) -> Decision | None:
     """Try to interpret targets of the outputs' shape as one-hot labels of a multiclass task.
 
-    `axes` lists the candidates for the class axis.
+    `candidate_class_axes` lists the candidates for the class axis.
 
     Returns:
         The scoring decision, which has no task if the targets turn out to be soft or multi-hot
         labels. None if another task should be tried, as when neither the model nor the loss applies
         a softmax.
     """
-    axes = [axis for axis in axes if _is_class_count_allowed(settings, evidence.output.shape[axis])]
+    candidate_class_axes = [
+        axis
+        for axis in candidate_class_axes
+        if _is_class_count_allowed(settings, evidence.output.shape[axis])
+    ]
     normalized = [
-        one for one in axes if evidence.is_normalized(one) or applies_softmax(evidence, one)
+        one
+        for one in candidate_class_axes
+        if evidence.is_normalized(one) or applies_softmax(evidence, one)
     ]
     if settings.task == "multiclass":
-        one_hot = [axis for axis in axes if are_one_hot(evidence, axis)]
-        return infer_one_hot_scoring(settings, evidence, (normalized + one_hot + axes)[0])
+        one_hot = [axis for axis in candidate_class_axes if are_one_hot(evidence, axis)]
+        return infer_one_hot_scoring(
+            settings, evidence, (normalized + one_hot + candidate_class_axes)[0]
+        )
     if not normalized:
         return None
     decision = infer_one_hot_scoring(settings, evidence, normalized[0])

@@ -141,6 +141,6 @@ def are_losses_equal(first: float, second: float) -> bool:
     return isfinite(first) and isclose(first, second, rel_tol=1e-5)
 
 
-def is_loss_lower(first: float, second: float) -> bool:
-    """Return whether `first` is below `second` by more than a rounding error."""
-    return first < second and not are_losses_equal(first, second)
+def is_loss_lower(loss: float, reference_loss: float) -> bool:
+    """Return whether `loss` is below `reference_loss` by more than a rounding error."""
+    return loss < reference_loss and not are_losses_equal(loss, reference_loss)

@@ -21,28 +21,30 @@ _CERTAINTY = 0.875
 
 
 def infer_class_index_scoring(
-    settings: Scoring, evidence: ScoringEvidence, axes: list[int]
+    settings: Scoring, evidence: ScoringEvidence, candidate_class_axes: list[int]
 ) -> Decision:
     """Infer how to score a classifier whose targets are class indices.
 
-    This determines the class axis among the candidates `axes`, whether the outputs are logits or
+    This determines the class axis among the candidates `candidate_class_axes`, whether the outputs are logits or
     probabilities, and the ignored target. The result has no task if the targets turn out not to be
     class indices.
     """
-    axes = rank_class_axes(evidence, axes)
+    candidate_class_axes = rank_class_axes(evidence, candidate_class_axes)
     declared = get_ignore_index(evidence.loss)
     if has_known_weights(evidence.loss) or isinstance(evidence.loss, Classes):
-        return _build_decision(settings, evidence, axes[0], declared)
+        return _build_decision(settings, evidence, candidate_class_axes[0], declared)
     if not has_integer_values(evidence.values):
         return _decline_scoring(settings, evidence)
-    costs = {axis: _probe_correct_outputs(evidence, axis) for axis in axes}
+    costs = {axis: _probe_correct_outputs(evidence, axis) for axis in candidate_class_axes}
     best_axis = min(
-        (axis for axis in axes if costs[axis] < inf), key=costs.__getitem__, default=None
+        (axis for axis in candidate_class_axes if costs[axis] < inf),
+        key=costs.__getitem__,
+        default=None,
     )
     is_classifier = settings.task or settings.outputs or not evidence.targets.is_floating_point()
     if best_axis is None and not is_classifier:
         return _decline_scoring(settings, evidence)
-    axis = best_axis or axes[0]
+    axis = best_axis or candidate_class_axes[0]
     ignored = _find_ignored_targets(evidence, axis)
     ignore_index = _choose_ignore_index(evidence, axis, ignored, declared)
     decision = _build_decision(settings, evidence, axis, ignore_index)
@@ -92,7 +94,7 @@ def applies_softmax(evidence: ScoringEvidence, axis: int) -> bool:
 
 
 def _build_decision(
-    settings: Scoring, evidence: ScoringEvidence, axis: int, ignored: int | None
+    settings: Scoring, evidence: ScoringEvidence, axis: int, inferred_ignore_index: int | None
 ) -> Decision:
     """Build a classifier's scoring decision, inferring whether it outputs logits or probabilities.
 
@@ -102,11 +104,13 @@ def _build_decision(
         settings: The user's settings, which take precedence over inferred values.
         evidence: The loss, with a sample of the model's outputs and the targets.
         axis: The output's class axis.
-        ignored: The inferred `ignore_index`, or None.
+        inferred_ignore_index: The inferred `ignore_index`, or None.
     """
     if settings.ignore_index is not None:
-        ignored = settings.ignore_index
-    scoring = Scoring(settings.task or "multiclass", settings.outputs or "logits", ignored)
+        inferred_ignore_index = settings.ignore_index
+    scoring = Scoring(
+        settings.task or "multiclass", settings.outputs or "logits", inferred_ignore_index
+    )
     if settings.outputs is not None or not evidence.is_bounded:
         return Decision(scoring, axis)
     decision = Decision(replace(scoring, outputs="probabilities"), axis)
@@ -134,32 +138,33 @@ def _decline_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     )
 
 
-def _list_classes(evidence: ScoringEvidence, axis: int) -> Tensor:
+def _list_classes(evidence: ScoringEvidence, class_axis: int) -> Tensor:
     """Return the distinct target values that are valid class indices; [0] if there are none.
 
-    The number of classes is the size of the model's output along `axis`.
+    The number of classes is the size of the model's output along `class_axis`.
     """
     values = evidence.values
-    classes = values[(values >= 0) & (values < evidence.output.shape[axis])]
+    classes = values[(values >= 0) & (values < evidence.output.shape[class_axis])]
     return classes if len(classes) else values.new_zeros(1)
 
 
-def _probe_correct_outputs(evidence: ScoringEvidence, axis: int) -> float:
-    """Return the loss of synthetic correct predictions, assuming that `axis` is the class axis.
+def _probe_correct_outputs(evidence: ScoringEvidence, class_axis: int) -> float:
+    """Return the loss of synthetic correct predictions, assuming that `class_axis` is the class axis.
 
     The result is inf if some wrong predictions, such as labels shifted by one, do not have a higher
     loss. The loss then does not act like a classification loss along this axis.
     """
     probe = evidence.probe
-    labels = probe.draw_labels(_list_classes(evidence, axis), axis)
-    count = probe.output_shape[axis]
+    labels = probe.draw_labels(_list_classes(evidence, class_axis), class_axis)
+    count = probe.output_shape[class_axis]
     mistakes = [(labels + 1) % count, (labels - 1) % count]
     if labels.dim() > 1:
         mistakes += [labels.roll(-1, 1), labels.transpose(1, -1).reshape(labels.shape)]
-    correct_loss = probe.compute(probe.encode_labels(labels, axis, _CERTAINTY), labels)
+    correct_loss = probe.compute(probe.encode_labels(labels, class_axis, _CERTAINTY), labels)
     is_best = all(
         is_loss_lower(
-            correct_loss, probe.compute(probe.encode_labels(mistake, axis, _CERTAINTY), labels)
+            correct_loss,
+            probe.compute(probe.encode_labels(mistake, class_axis, _CERTAINTY), labels),
         )
         for mistake in mistakes
         if not mistake.equal(labels)
@@ -196,7 +201,7 @@ def _find_ignored_targets(evidence: ScoringEvidence, axis: int) -> list[int]:
 
 
 def _choose_ignore_index(
-    evidence: ScoringEvidence, axis: int, ignored: list[int], declared: int | None
+    evidence: ScoringEvidence, axis: int, ignored_targets: list[int], loss_ignore_index: int | None
 ) -> int | None:
     """Choose the one target value that metrics leave out; None if the loss ignores none.
 
@@ -205,24 +210,24 @@ def _choose_ignore_index(
     Args:
         evidence: Holds a sample output, which gives the number of classes.
         axis: The output's class axis.
-        ignored: The target values that the loss was observed to ignore.
-        declared: The loss's attribute `ignore_index`, or None.
+        ignored_targets: The target values that the loss was observed to ignore.
+        loss_ignore_index: The loss's attribute `ignore_index`, or None.
     """
-    values = ignored if declared is None else [declared, *ignored]
+    values = ignored_targets if loss_ignore_index is None else [loss_ignore_index, *ignored_targets]
     classes = [value for value in values if 0 <= value < evidence.output.shape[axis]]
-    return next(iter(classes + ignored + values), None)
+    return next(iter(classes + ignored_targets + values), None)
 
 
 def _add_ignore_index_conflict(
-    decision: Decision, settings: Scoring, evidence: ScoringEvidence, ignored: list[int]
+    decision: Decision, settings: Scoring, evidence: ScoringEvidence, ignored_targets: list[int]
 ) -> Decision:
     """Return `decision` with a warning if the loss and the metrics may ignore different targets.
 
-    `ignored` lists the target values that the loss was observed to ignore.
+    `ignored_targets` lists the target values that the loss was observed to ignore.
     """
     assert decision.axis is not None
     classes = range(evidence.output.shape[decision.axis])
-    known = {*ignored, decision.scoring.ignore_index}
+    known = {*ignored_targets, decision.scoring.ignore_index}
     if stray := [
         one for one in evidence.ignore_index_candidates if one not in classes and one not in known
     ]:
@@ -231,7 +236,9 @@ def _add_ignore_index_conflict(
             f" {classes[-1]}, although the loss reads it; number the classes from 0, or confirm"
             f" this with scoring.ignore_index={stray[0]}"
         )
-    unread = [one for one in ignored if one in classes and one != get_ignore_index(evidence.loss)]
+    unread = [
+        one for one in ignored_targets if one in classes and one != get_ignore_index(evidence.loss)
+    ]
     # One ignored class among tokens is padding. Elsewhere it may only have a weight of 0.
     is_padding = unread == [decision.scoring.ignore_index] and evidence.output.dim() == 3
     if not unread or is_padding or settings.ignore_index is not None:

@@ -20,31 +20,31 @@ _SMALL = 1e-3
 
 
 def infer_regression_scoring(
-    settings: Scoring, evidence: ScoringEvidence, values: Tensor
+    settings: Scoring, evidence: ScoringEvidence, distinct_targets: Tensor
 ) -> Decision:
     """Return the decision to score a model as a regression, after checking that this is plausible.
 
     The decision carries a warning if, for example, the loss favors outputs other than the targets.
-    It has no task if the targets turn out to be a classifier's soft labels. `values` holds the
+    It has no task if the targets turn out to be a classifier's soft labels. `distinct_targets` holds the
     distinct target values in ascending order.
     """
     regression = Decision(replace(settings, task="regression"))
     probe = evidence.probe
     count = prod(probe.target_shape)
-    places = torch.linspace(0, len(values) - 1, count, dtype=torch.float64, device="cpu")
-    targets = values[places.round().long()].view(probe.target_shape)
-    if evidence.is_bounded and not is_in_unit_range(values):
+    places = torch.linspace(0, len(distinct_targets) - 1, count, dtype=torch.float64, device="cpu")
+    targets = distinct_targets[places.round().long()].view(probe.target_shape)
+    if evidence.is_bounded and not is_in_unit_range(distinct_targets):
         return regression.add_conflict(
-            f"the targets range from {values[0]:g} to {values[-1]:g}, but the model's outputs stay"
+            f"the targets range from {distinct_targets[0]:g} to {distinct_targets[-1]:g}, but the model's outputs stay"
             " between 0 and 1; give labels as 0 and 1, or confirm an R2 with"
             " scoring.task=regression"
         )
     exact = probe.compute(targets, targets)
     if exact == 0:
         return regression
-    if len(values) == 2 and has_integer_values(values):
+    if len(distinct_targets) == 2 and has_integer_values(distinct_targets):
         return regression.add_conflict(
-            f"the targets are only {values[0]:g} and {values[1]:g}, and get no accuracy; give"
+            f"the targets are only {distinct_targets[0]:g} and {distinct_targets[1]:g}, and get no accuracy; give"
             " labels as 0 and 1, or confirm an R2 with scoring.task=regression"
         )
 
@@ -52,7 +52,7 @@ def infer_regression_scoring(
         output = output.clamp(_SMALL, 1 - _SMALL) if evidence.is_bounded else output
         return is_loss_lower(probe.compute(output, targets), exact)
 
-    if is_in_unit_range(values) and is_better(targets.logit(_SMALL)):
+    if is_in_unit_range(distinct_targets) and is_better(targets.logit(_SMALL)):
         return decline_soft_labels(settings)
     centered = targets - targets.mean()
     spread = centered.abs().mean()

@@ -5,7 +5,7 @@ from math import prod
 Shape = tuple[int, ...]
 
 
-def is_elementwise(output: Shape, targets: Shape) -> bool:
+def is_elementwise(output_shape: Shape, target_shape: Shape) -> bool:
     """Return whether two shapes give exactly one output value for each target value.
 
     The shapes may differ by axes of size 1, and either may be flattened to [batch, values].
@@ -13,28 +13,29 @@ def is_elementwise(output: Shape, targets: Shape) -> bool:
     >>> is_elementwise((8, 1, 4, 5), (8, 4, 5)), is_elementwise((8, 5, 4), (8, 4, 5))
     (True, False)
     """
-    if output[:1] != targets[:1] or prod(output) != prod(targets):
+    if output_shape[:1] != target_shape[:1] or prod(output_shape) != prod(target_shape):
         return False
-    return 2 in (len(output), len(targets)) or _squeeze_example_shape(
-        output
-    ) == _squeeze_example_shape(targets)
+    return 2 in (len(output_shape), len(target_shape)) or _squeeze_example_shape(
+        output_shape
+    ) == _squeeze_example_shape(target_shape)
 
 
-def find_class_axes(output: Shape, targets: Shape) -> list[int]:
+def find_class_axes(output_shape: Shape, target_shape: Shape) -> list[int]:
     """Return the axes of the output that may hold the classes, for labels or one-hot targets.
 
     >>> find_class_axes((8, 5, 90), (8, 5)), find_class_axes((8, 3, 3), (8, 3))
     ([2], [1, 2])
     """
-    if len(output) < 2 or output[:1] != targets[:1]:
+    if len(output_shape) < 2 or output_shape[:1] != target_shape[:1]:
         return []
-    axes = [axis for axis in sorted({1, len(output) - 1}) if output[axis] > 1]
-    if output == targets:
+    axes = [axis for axis in sorted({1, len(output_shape) - 1}) if output_shape[axis] > 1]
+    if output_shape == target_shape:
         return axes
     return [
         axis
         for axis in axes
-        if _squeeze_example_shape(remove_axis(output, axis)) == _squeeze_example_shape(targets)
+        if _squeeze_example_shape(remove_axis(output_shape, axis))
+        == _squeeze_example_shape(target_shape)
     ]
 
 

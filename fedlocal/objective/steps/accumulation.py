@@ -40,16 +40,18 @@ def needs_micro_batches(batch_size: int, micro_batch_size: int | None) -> bool:
     return micro_batch_size is not None and batch_size > _MAX_UNSPLIT_FACTOR * micro_batch_size
 
 
-def count_micro_batches(batch_size: int, accumulate: int, micro_batch_size: int | None) -> int:
+def count_micro_batches(
+    batch_size: int, accumulation_steps: int, micro_batch_size: int | None
+) -> int:
     """Return the number of micro-batches into which a batch is split for gradient accumulation.
 
-    This is normally the user's setting `accumulate`. A batch of more than 16 times
+    This is normally the user's setting `accumulation_steps`. A batch of more than 16 times
     `micro_batch_size` examples gets enough parts that none exceeds `micro_batch_size`, unless that
     is None.
     """
     if micro_batch_size is None or not needs_micro_batches(batch_size, micro_batch_size):
-        return accumulate
-    return max(accumulate, -(-batch_size // micro_batch_size))
+        return accumulation_steps
+    return max(accumulation_steps, -(-batch_size // micro_batch_size))
 
 
 def has_many_tokens(sequence_count: int, sequence_length: int) -> bool:
@@ -70,39 +72,39 @@ def iterate_token_blocks(
 
 
 def accumulate_gradients(
-    gradient: Callable[[Tensor, Tensor, Batch], StepGradient],
+    gradient_fn: Callable[[Tensor, Tensor, Batch], StepGradient],
     examples: MicroBatchSource,
     batch: Batch,
-    parts: int,
+    micro_batch_count: int,
 ) -> StepGradient:
     """Compute a batch's gradient and loss as a weighted mean over its micro-batches.
 
     Each micro-batch is weighted by the total weight of its non-ignored targets.
 
     Args:
-        gradient: Computes the gradient of a micro-batch from its inputs, targets and `Batch`. It
+        gradient_fn: Computes the gradient of a micro-batch from its inputs, targets and `Batch`. It
             must not change the model's buffers.
         examples: The examples of the batch.
         batch: The batch, with its padding mask and random key.
-        parts: Number of micro-batches; capped at the number of examples.
+        micro_batch_count: Number of micro-batches; capped at the number of examples.
     """
-    parts = min(parts, examples.size)
+    micro_batch_count = min(micro_batch_count, examples.size)
     # With a single key, dropout would drop the same units in every micro-batch.
-    keys = () if is_absent(batch.key) else KeyedStream(batch.key).draw_bits((parts,))
+    keys = () if is_absent(batch.key) else KeyedStream(batch.key).draw_bits((micro_batch_count,))
 
     total_count = examples.weight(slice(None))
     dtypes = list[torch.dtype]()
 
     def compute_weighted(index: int, rows: slice) -> StepGradient:
         indices, mask = take((batch.indices, batch.mask), rows)
-        grad = gradient(*examples.read(rows), Batch(indices, mask, key=take(keys, index)))
+        grad = gradient_fn(*examples.read(rows), Batch(indices, mask, key=take(keys, index)))
         dtypes[:] = [one.dtype for one in leaves(grad)]
         grad = tree_map(widen_to_float32, grad)
         weight = examples.weight(rows).to(grad.shared.dtype) / total_count
         # A mean over no target may be NaN.
         return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), grad)
 
-    first, *others = enumerate(split_evenly(examples.size, parts))
+    first, *others = enumerate(split_evenly(examples.size, micro_batch_count))
     total = compute_weighted(*first)
     for part in others:
         total = tree_map(torch.add, total, compute_weighted(*part))

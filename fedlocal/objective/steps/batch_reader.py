@@ -139,20 +139,26 @@ class BatchReader:
 
 
 def augment_batch(
-    augment: Augment, dense: DenseTargets | None, inputs: Tensor, targets: Tensor, draws: Tensor
+    augment: Augment,
+    dense_targets: DenseTargets | None,
+    inputs: Tensor,
+    targets: Tensor,
+    random_parameters: Tensor,
 ) -> tuple[Tensor, Tensor]:
     """Apply data augmentation to a batch of images, and return (inputs, targets).
 
     Args:
         augment: The augmentation.
-        dense: How per-pixel targets, such as segmentation masks, are transformed with their images;
+        dense_targets: How per-pixel targets, such as segmentation masks, are transformed with their images;
             None leaves the targets unchanged.
         inputs: The images, [B, C, H, W].
         targets: Their targets, [B, ...].
-        draws: The random augmentation parameters of each image, such as crop offsets, [B, n].
+        random_parameters: The random augmentation parameters of each image, such as crop offsets, [B, n].
     """
-    if dense is None:
-        return augment.apply(inputs, draws), targets
+    if dense_targets is None:
+        return augment.apply(inputs, random_parameters), targets
     planes = targets.reshape(len(targets), -1, *targets.shape[-2:])
-    inputs, planes = cast(MovesTargets, augment).apply_with_targets(inputs, planes, draws, dense)
+    inputs, planes = cast(MovesTargets, augment).apply_with_targets(
+        inputs, planes, random_parameters, dense_targets
+    )
     return inputs, planes.reshape(targets.shape)

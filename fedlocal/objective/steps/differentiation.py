@@ -91,16 +91,16 @@ def add_l2_gradient(grad: StepGradient, l2: float, point: Point) -> StepGradient
     return grad._replace(shared=shared, personal=personal)
 
 
-def clip_joint_norm(grad: StepGradient, norm: float) -> dict[str, Tree]:
-    """Clip the shared and the personal gradient so that their joint norm is at most `norm`.
+def clip_joint_norm(grad: StepGradient, max_norm: float) -> dict[str, Tree]:
+    """Clip the shared and the personal gradient so that their joint norm is at most `max_norm`.
 
     Returns:
         The clipped gradients under the keys "shared" and, if there are personal parameters,
         "personal".
     """
     if is_absent(grad.personal):
-        return {"shared": clip_to_norm(grad.shared, norm)}
-    whole = clip_to_norm(torch.cat([grad.shared, grad.personal]), norm)
+        return {"shared": clip_to_norm(grad.shared, max_norm)}
+    whole = clip_to_norm(torch.cat([grad.shared, grad.personal]), max_norm)
     shared, personal = whole.split([len(grad.shared), len(grad.personal)])
     return {"shared": shared, "personal": personal}
 

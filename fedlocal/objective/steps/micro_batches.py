@@ -27,15 +27,18 @@ _SCALAR_TYPES = str | bytes | int | float | None
 
 
 def backward_in_micro_batches(
-    compute_loss: Callable[[Any], Tensor], batch: Any, parts: int, trained: Iterable[Tensor]
+    compute_loss: Callable[[Any], Tensor],
+    batch: Any,
+    micro_batch_count: int,
+    trained_parameters: Iterable[Tensor],
 ) -> Tensor:
     """Accumulate a batch's gradients in `.grad` over micro-batches; return its scalar loss.
 
     Args:
         compute_loss: Returns the mean loss of a micro-batch.
         batch: The collated batch.
-        parts: Number of micro-batches; capped at the number of examples.
-        trained: The trained tensors, which must have no gradients yet.
+        micro_batch_count: Number of micro-batches; capped at the number of examples.
+        trained_parameters: The trained tensors, which must have no gradients yet.
 
     Raises:
         HookError: The batch cannot be split, or its loss is not a weighted mean of the
@@ -47,7 +50,7 @@ def backward_in_micro_batches(
     losses = list[Tensor]()
     loss = torch.zeros(())
     unit = total = 0.0
-    for rows in split_evenly(size, min(parts, size)):
+    for rows in split_evenly(size, min(micro_batch_count, size)):
         part = _map_columns(lambda column, rows=rows: column[rows], batch)
         with MeanTracker() as tracker:
             loss = compute_loss(part)
@@ -57,7 +60,7 @@ def backward_in_micro_batches(
         # A mean over no target may be NaN.
         if weight:
             # The total is not known yet. An estimate keeps gradients of 16 bits in their range.
-            unit = unit or weight * parts
+            unit = unit or weight * micro_batch_count
             total += weight / unit
             loss = loss * (weight / unit)
             losses.append(loss.detach())
@@ -68,7 +71,7 @@ def backward_in_micro_batches(
     _check_divisors(means)
     _check_sums(sums)
     _warn_of_empty_micro_batch([part[0] for part in means if part], size)
-    for tensor in trained:
+    for tensor in trained_parameters:
         if tensor.grad is not None:
             tensor.grad.div_(total)
     return torch.stack(losses).sum() / total if losses else loss

@@ -117,20 +117,20 @@ def join_vectors(parts: Tree) -> Tensor:
     return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
 
 
-def build_sampled_mask(rows: Tensor, batch_sizes: Tensor) -> Tensor:
+def build_sampled_mask(rows: Tensor, actual_and_expected_size: Tensor) -> Tensor:
     """Return a mask [B] that is True for the sampled examples of a padded DP-SGD batch.
 
     Args:
         rows: Any tensor with one row per example, [B, ...]; the padding rows come last.
-        batch_sizes: The actual and the expected size of the randomly sized batch, [2].
+        actual_and_expected_size: The actual and the expected size of the randomly sized batch, [2].
     """
-    return torch.arange(len(rows), device=rows.device) < batch_sizes[0]
+    return torch.arange(len(rows), device=rows.device) < actual_and_expected_size[0]
 
 
-def get_expected_batch_size(batch_sizes: Tensor) -> Tensor:
+def get_expected_batch_size(actual_and_expected_size: Tensor) -> Tensor:
     """Return the expected batch size, by which DP-SGD divides the noisy sum of gradients.
 
-    `batch_sizes` is the pair (actual size, expected size). The result is at least 1, so that a
+    `actual_and_expected_size` is the pair (actual size, expected size). The result is at least 1, so that a
     dummy step without examples does not divide by zero.
     """
-    return batch_sizes[1].clamp(min=1)
+    return actual_and_expected_size[1].clamp(min=1)

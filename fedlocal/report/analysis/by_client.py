@@ -112,21 +112,26 @@ def _split_group(group: Group, include_local_models: bool) -> Iterator[Group]:
                 yield Group(f"{group.label} {label}", method | {CLIENT: label}, runs)
 
 
-def _restrict_run_to_client(run: FinishedRun, owner: str, client: str | None) -> FinishedRun:
+def _restrict_run_to_client(
+    run: FinishedRun, model_owner: str, test_client: str | None
+) -> FinishedRun:
     """Return a copy of a run that selects one model's predictions on one client's test examples.
 
     The copy has no history, evaluation metrics or costs, since those describe the whole run.
 
     Args:
         run: A run with stored predictions.
-        owner: The client whose local-only model is scored; "" for the run's main model.
-        client: The client whose test examples are scored; None for all clients.
+        model_owner: The client whose local-only model is scored; "" for the run's main model.
+        test_client: The client whose test examples are scored; None for all clients.
     """
     costs = COSTS | REGION_COSTS
     summary = {
         k: v for k, v in run.summary.items() if not is_evaluation_metric(k) and k not in costs
     }
-    summary |= {PREDICTION_SELECTOR: (owner, client), "divergence": "diverged" * run.diverged}
+    summary |= {
+        PREDICTION_SELECTOR: (model_owner, test_client),
+        "divergence": "diverged" * run.diverged,
+    }
     return run._replace(history=[], summary=summary)
 
 

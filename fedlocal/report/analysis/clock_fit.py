@@ -221,11 +221,11 @@ def _create_clock(run: RunTiming, compressors: list[str], coefficients: FloatArr
 
 
 def _suggest_missing_runs(
-    design: FloatArray, compressors: list[str], runs: list[RunTiming]
+    design_matrix: FloatArray, compressors: list[str], runs: list[RunTiming]
 ) -> Iterator[str]:
     """Yield advice on which run to add for each timing coefficient that cannot be fitted yet.
 
-    A coefficient is undetermined if its column of `design`, [runs, terms], is nearly a
+    A coefficient is undetermined if its column of `design_matrix`, [runs, terms], is nearly a
     linear combination of the earlier columns.
     """
     period = max(_average_steps(run) / ceil(run.workload.clients / run.processes) for run in runs)
@@ -240,8 +240,11 @@ def _suggest_missing_runs(
     ]
     determined: list[int] = []
     for index, remedy in enumerate(remedies):
-        earlier = design[:, determined]
-        residual = design[:, index] - earlier @ np.linalg.lstsq(earlier, design[:, index], None)[0]
+        earlier = design_matrix[:, determined]
+        residual = (
+            design_matrix[:, index]
+            - earlier @ np.linalg.lstsq(earlier, design_matrix[:, index], None)[0]
+        )
         if np.abs(residual).max() < MIN_VARIATION:
             yield f"a run with {remedy}"
         else:

@@ -79,16 +79,18 @@ class ComparisonKeys(NamedTuple):
         return [by_condition[values] for values in order]
 
 
-def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()) -> ComparisonKeys:
+def split_comparison_keys(
+    rows: Sequence[Settings], compared_keys: Sequence[str] = ()
+) -> ComparisonKeys:
     """Split a sweep's varying config keys into method keys and experimental conditions.
 
-    Method keys say what is compared. They are the keys in `compared`, their subkeys, and keys whose
+    Method keys say what is compared. They are the keys in `compared_keys`, their subkeys, and keys whose
     values they determine, except for schedules and for standard conditions such as the dataset. A
     learning rate is also a method key, unless it was swept as a grid across the methods.
 
     Args:
         rows: The settings of each group of runs.
-        compared: The keys given by `--compare`. The default is the first of these that varies: the
+        compared_keys: The keys given by `--compare`. The default is the first of these that varies: the
             run name, the strategy, any key that is not a standard condition, and `H` (local steps
             per round).
 
@@ -100,13 +102,13 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
     """
     varied_unnamed = list_varied_keys([{k: v for k, v in row.items() if k != NAME} for row in rows])
     varied_named = list_varied_keys([*rows])
-    for key in compared:
+    for key in compared_keys:
         if key not in (varied := [*dict.fromkeys(varied_named + varied_unnamed)]):
             raise ValueError(
                 f"--compare must be a setting that varies ({', '.join(varied) or 'none does'});"
                 f" got {key}"
             )
-    if not compared:
+    if not compared_keys:
         names = [NAME] if NAME in varied_named and all(row[NAME] for row in rows) else []
         non_conditions = [key for key in varied_unnamed if _get_root_key(key) not in CONDITIONS]
         candidates = [
@@ -115,8 +117,8 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
             *non_conditions,
             *_intersect_keys(["H"], varied_unnamed),
         ]
-        compared = candidates[:1]
-    if NAME in compared:
+        compared_keys = candidates[:1]
+    if NAME in compared_keys:
         # A run's name replaces every key that it determines, except for fixed conditions.
         keys = [
             key
@@ -127,18 +129,20 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
         keys = [*_intersect_keys([NAME], varied_named), *varied_unnamed]
 
     def is_method_key(key: str) -> bool:
-        if key == NAME or any(key == one or key.startswith(f"{one}.") for one in compared):
+        if key == NAME or any(key == one or key.startswith(f"{one}.") for one in compared_keys):
             return True
-        if {"strategy", NAME} & {*compared} and _is_per_strategy(rows, key):
+        if {"strategy", NAME} & {*compared_keys} and _is_per_strategy(rows, key):
             return True
         if _get_root_key(key) in CONDITIONS or is_fixed_condition(key):
             return False
-        sources = compared
+        sources = compared_keys
         if is_schedule_key(rows, key):
-            sources = [one for one in compared if _get_root_key(one) == _get_root_key(key)]
+            sources = [one for one in compared_keys if _get_root_key(one) == _get_root_key(key)]
         return any(is_determined_by_key([*rows], key, one) for one in sources)
 
-    method_keys = sorted(filter(is_method_key, keys), key=lambda key: key not in (NAME, *compared))
+    method_keys = sorted(
+        filter(is_method_key, keys), key=lambda key: key not in (NAME, *compared_keys)
+    )
     lr_keys = [key for key in keys if key not in method_keys and _is_learning_rate(key)]
     others = [key for key in keys if key not in (*method_keys, *lr_keys)]
     if lr_keys and not is_grid_with_methods(rows, ComparisonKeys(method_keys, others), lr_keys):
@@ -166,10 +170,12 @@ def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
     return per_method
 
 
-def is_determined_by_keys(rows: Sequence[Settings], key: str, others: Sequence[str]) -> bool:
-    """Return whether rows with equal values of `others` always have the same value of `key`."""
-    without_key = {get_row_values(row, others) for row in rows}
-    with_key = {get_row_values(row, [*others, key]) for row in rows}
+def is_determined_by_keys(
+    rows: Sequence[Settings], key: str, determining_keys: Sequence[str]
+) -> bool:
+    """Return whether rows with equal values of `determining_keys` always have the same value of `key`."""
+    without_key = {get_row_values(row, determining_keys) for row in rows}
+    with_key = {get_row_values(row, [*determining_keys, key]) for row in rows}
     return len(with_key) == len(without_key)
 
 

@@ -123,16 +123,16 @@ def get_aspect_keys(aspect: str) -> tuple[str, ...]:
     return ASPECTS.get(aspect, (aspect.split()[0],))
 
 
-def _describe_parameter_groups(protocol: dict[str, Any]) -> str:
+def _describe_parameter_groups(training_setup: dict[str, Any]) -> str:
     """Describe the optimizer settings that apply to only some of the model's parameters.
 
-    `protocol` is the training setup from a run's summary. The text lists up to three parameter
+    `training_setup` is the training setup from a run's summary. The text lists up to three parameter
     groups. It is "all alike" if there are none, and "unknown" or "" if they were not recorded.
     """
-    groups = protocol.get("parameter_groups", ...)
+    groups = training_setup.get("parameter_groups", ...)
     if not isinstance(groups, list):
         # Earlier versions did not record groups, and an unknown optimizer is named anyway.
-        return UNKNOWN if groups is None and "optimizer" in protocol else ""
+        return UNKNOWN if groups is None and "optimizer" in training_setup else ""
     more = [f"{len(groups) - _MAX_LISTED} more"] * (len(groups) > _MAX_LISTED)
     return " and ".join([*map(str, groups[:_MAX_LISTED]), *more]) or UNGROUPED
 

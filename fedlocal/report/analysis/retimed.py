@@ -39,7 +39,7 @@ class RetimedRuns(NamedTuple):
     skip_reasons: dict[str, str]
 
 
-def retime_runs(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns:
+def retime_runs(runs: list[FinishedRun], clock_overrides: dict[str, Any]) -> RetimedRuns:
     """Recompute the simulated time of finished runs under a changed timing model (clock).
 
     Nothing is trained again, and all other settings stay as each run had them. A run that cannot be
@@ -48,25 +48,28 @@ def retime_runs(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns
 
     Args:
         runs: Finished runs; their folders are only read.
-        changes: New clock settings by name, such as `bandwidth_bytes`. The key `path` names the
+        clock_overrides: New clock settings by name, such as `bandwidth_bytes`. The key `path` names the
             file of a clock fitted to measurements, which replaces the clock of each run.
 
     Raises:
         ValueError: The clock settings are invalid, or no run can be retimed.
     """
-    if "path" in changes:
-        _check_fitted_changes(changes)
-        read_clock(**changes)
+    if "path" in clock_overrides:
+        _check_fitted_changes(clock_overrides)
+        read_clock(**clock_overrides)
     else:
-        replace(RegionClock(), **changes)
-    reasons = {run.label: _find_retiming_obstacle(run, changes) for run in runs}
+        replace(RegionClock(), **clock_overrides)
+    reasons = {run.label: _find_retiming_obstacle(run, clock_overrides) for run in runs}
     left_out = {label: reason for label, reason in reasons.items() if reason}
     if len(left_out) == len(runs):
         raise ValueError(
             f"no run can be timed under another clock: {format_skip_reasons(left_out)}"
         )
     return RetimedRuns(
-        [_clear_seconds(run) if reasons[run.label] else _retime_run(run, changes) for run in runs],
+        [
+            _clear_seconds(run) if reasons[run.label] else _retime_run(run, clock_overrides)
+            for run in runs
+        ],
         left_out,
     )
 
@@ -103,21 +106,21 @@ def read_ledger(run: FinishedRun) -> Ledger:
     return load_ledger(path)
 
 
-def _check_fitted_changes(changes: dict[str, Any]) -> None:
-    """Raise ValueError if `changes` has keys other than `path` and `bandwidth_bytes`.
+def _check_fitted_changes(clock_overrides: dict[str, Any]) -> None:
+    """Raise ValueError if `clock_overrides` has keys other than `path` and `bandwidth_bytes`.
 
     Only these settings can be overridden for a timing model that was fitted to measurements.
     """
-    if others := sorted(changes.keys() - {"path", "bandwidth_bytes"}):
+    if others := sorted(clock_overrides.keys() - {"path", "bandwidth_bytes"}):
         raise ValueError(
             f"only the bandwidth of a fitted clock can be replaced, not {', '.join(others)}"
         )
 
 
-def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
+def _find_retiming_obstacle(run: FinishedRun, clock_overrides: dict[str, Any]) -> str:
     """Return why a run's simulated time cannot be recomputed; "" if it can.
 
-    `changes` holds the new settings of the timing model (clock).
+    `clock_overrides` holds the new settings of the timing model (clock).
     """
     reason = run.summary.get("clock_decided")
     if is_unfinished(run):
@@ -126,8 +129,8 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
         return "the folder has no ledger, because an older fedlocal wrote it"
     if reason:
         return reason
-    if "path" in changes:
-        return _find_fitted_clock_obstacle(run, changes)
+    if "path" in clock_overrides:
+        return _find_fitted_clock_obstacle(run, clock_overrides)
     try:
         replayed = _replay_ledger(run, _build_clock(run, {}))
     except Exception as error:
@@ -138,7 +141,10 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
         return (
             "the ledger and the clock of the folder do not reproduce the seconds in its metrics.csv"
         )
-    if "seconds_per_example" in changes and load_ledger(run.folder / LEDGER).examples is None:
+    if (
+        "seconds_per_example" in clock_overrides
+        and load_ledger(run.folder / LEDGER).examples is None
+    ):
         return "the ledger has no example counts, because an older fedlocal wrote it"
     return ""
 
@@ -155,17 +161,17 @@ def _find_fitted_clock_obstacle(run: FinishedRun, changes: dict[str, Any]) -> st
     return ""
 
 
-def _retime_run(run: FinishedRun, changes: dict[str, Any]) -> FinishedRun:
-    """Return a copy of a run with `sim_seconds` recomputed under the timing settings `changes`."""
-    times = _replay_ledger(run, _build_clock(run, changes)).tolist()
+def _retime_run(run: FinishedRun, clock_overrides: dict[str, Any]) -> FinishedRun:
+    """Return a copy of a run with `sim_seconds` recomputed under the timing settings `clock_overrides`."""
+    times = _replay_ledger(run, _build_clock(run, clock_overrides)).tolist()
     rows = [row | {"sim_seconds": s} for row, s in zip(run.history, times, strict=True)]
     config = run.summary["config"]
     summary = run.summary | {
         "sim_seconds": times[-1],
-        "config": config | {"clock": _build_clock_config(run, changes)},
-        "overrides": _merge_overrides(run, changes),
+        "config": config | {"clock": _build_clock_config(run, clock_overrides)},
+        "overrides": _merge_overrides(run, clock_overrides),
     }
-    if "path" in changes:
+    if "path" in clock_overrides:
         summary["choices"] = summary.get("choices", {}) | {"clock": "fitted"}
     return run._replace(history=rows, summary=summary)
 
@@ -176,24 +182,24 @@ def _clear_seconds(run: FinishedRun) -> FinishedRun:
     return run._replace(history=rows, summary=run.summary | {"sim_seconds": None})
 
 
-def _merge_overrides(run: FinishedRun, changes: dict[str, Any]) -> list[str]:
-    """Return a run's command-line overrides, with `changes` added as `clock.<key>=<value>`.
+def _merge_overrides(run: FinishedRun, clock_overrides: dict[str, Any]) -> list[str]:
+    """Return a run's command-line overrides, with `clock_overrides` added as `clock.<key>=<value>`.
 
     Overrides that the changes supersede are removed, so that tables show the new timing settings.
     """
     unchanged = [
         override
         for override in run.summary.get("overrides", [])
-        if override.lstrip("+").split("=")[0] not in {CLOCK_PREFIX + key for key in changes}
+        if override.lstrip("+").split("=")[0] not in {CLOCK_PREFIX + key for key in clock_overrides}
     ]
-    if "path" in changes:
+    if "path" in clock_overrides:
         unchanged = [
             override
             for override in unchanged
             if not override.lstrip("+").startswith((CLOCK_PREFIX, "clock="))
         ]
     return unchanged + [
-        f"{CLOCK_PREFIX}{key}={value}" for key, value in flatten_to_text(changes).items()
+        f"{CLOCK_PREFIX}{key}={value}" for key, value in flatten_to_text(clock_overrides).items()
     ]
 
 
@@ -205,27 +211,29 @@ def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[
     return replay(read_ledger(run), clock, run.summary["seed"])
 
 
-def _build_clock_config(run: FinishedRun, changes: dict[str, Any]) -> dict[str, Any]:
-    """Return the config of a run's timing model (clock), updated with `changes`.
+def _build_clock_config(run: FinishedRun, clock_overrides: dict[str, Any]) -> dict[str, Any]:
+    """Return the config of a run's timing model (clock), updated with `clock_overrides`.
 
-    If `changes` has the key `path`, the run's clock config is discarded, and the result loads the
+    If `clock_overrides` has the key `path`, the run's clock config is discarded, and the result loads the
     fitted clock from that file.
     """
     return (
-        {"_target_": FITTED_CLOCK_TARGET} if "path" in changes else run.summary["config"]["clock"]
-    ) | changes
+        {"_target_": FITTED_CLOCK_TARGET}
+        if "path" in clock_overrides
+        else run.summary["config"]["clock"]
+    ) | clock_overrides
 
 
-def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
-    """Instantiate a run's timing model (clock) from its stored config, updated with `changes`.
+def _build_clock(run: FinishedRun, clock_overrides: dict[str, Any]) -> Clock:
+    """Instantiate a run's timing model (clock) from its stored config, updated with `clock_overrides`.
 
     Raises:
         ValueError: The config names code other than fedlocal's clocks. A run folder may be
             untrusted, so that code is never run.
     """
-    clock = update_target_paths(_build_clock_config(run, changes))
+    clock = update_target_paths(_build_clock_config(run, clock_overrides))
     if clock.get("_target_") == FITTED_CLOCK_TARGET:
-        _check_fitted_changes(changes)
+        _check_fitted_changes(clock_overrides)
         fitted = read_clock(clock["path"], clock.get("bandwidth_bytes"))
         return fitted.bind(read_workload(run.summary))
     if clock.get("_target_") == f"{clocks.__name__}.Clock":

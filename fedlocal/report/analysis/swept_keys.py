@@ -140,15 +140,17 @@ def _fingerprint_models(run: FinishedRun) -> str:
 
 
 def _describe_equivalent_values(
-    runs: list[FinishedRun], key: str, varied: Sequence[str]
+    runs: list[FinishedRun], key: str, varied_keys: Sequence[str]
 ) -> Iterator[str]:
     """Yield a text "key=<values>" for each set of values that gave identical final model weights.
 
-    `key` is the swept config key to examine, and `varied` lists all keys that vary between the
+    `key` is the swept config key to examine, and `varied_keys` lists all keys that vary between the
     runs. Only runs that agree in their other settings are compared.
     """
-    rows = [{one: get_resolved_value(run, one) for one in varied} for run in runs]
-    others = [one for one in varied if one != "name" and not is_determined_by_key(rows, one, key)]
+    rows = [{one: get_resolved_value(run, one) for one in varied_keys} for run in runs]
+    others = [
+        one for one in varied_keys if one != "name" and not is_determined_by_key(rows, one, key)
+    ]
     rows_by_weights: dict[tuple[str, ...], list[Settings]] = {}
     for run, row in zip(runs, rows, strict=True):
         rows_by_weights.setdefault(
@@ -163,17 +165,26 @@ def _describe_equivalent_values(
         yield f"{key}={abridge_list([value or 'null' for value in values])}{scope}"
 
 
-def _describe_tied_settings(tied: list[Settings], rows: list[Settings], keys: Sequence[str]) -> str:
+def _describe_tied_settings(
+    tied_settings: list[Settings], all_settings: list[Settings], keys: Sequence[str]
+) -> str:
     """Return a suffix for a note, such as " with H=1", that says which runs had identical weights.
 
     Args:
-        tied: The settings of the runs whose final model weights were identical.
-        rows: The settings of all compared runs. The suffix is "" if all of them are in `tied`.
+        tied_settings: The settings of the runs whose final model weights were identical.
+        all_settings: The settings of all compared runs. The suffix is "" if all of them are in `tied_settings`.
         keys: The config keys that the suffix may mention.
     """
-    if len(tied) == len(rows):
+    if len(tied_settings) == len(all_settings):
         return ""
-    shared = [key for key in keys if tied[0][key] and len({row[key] for row in tied}) == 1]
-    count = sum(get_row_values(row, shared) == get_row_values(tied[0], shared) for row in rows)
-    settings = " ".join(f"{key}={tied[0][key]}" for key in shared)
-    return " in some runs" * (count > len(tied)) + f" with {settings}" * bool(settings)
+    shared = [
+        key
+        for key in keys
+        if tied_settings[0][key] and len({row[key] for row in tied_settings}) == 1
+    ]
+    count = sum(
+        get_row_values(row, shared) == get_row_values(tied_settings[0], shared)
+        for row in all_settings
+    )
+    settings = " ".join(f"{key}={tied_settings[0][key]}" for key in shared)
+    return " in some runs" * (count > len(tied_settings)) + f" with {settings}" * bool(settings)

@@ -53,10 +53,10 @@ def get_target_metric(target: float, groups: list[Group]) -> str:
     return target.metric if isinstance(target, MetricTarget) else choose_accuracy_metric(groups)
 
 
-def choose_target_accuracy(groups: list[Group], share: float = 0.5) -> float | None:
+def choose_target_accuracy(groups: list[Group], group_fraction: float = 0.5) -> float | None:
     """Choose a default target accuracy for time-to-accuracy comparisons.
 
-    It is the highest accuracy that at least the fraction `share` of the groups reach in all their
+    It is the highest accuracy that at least the fraction `group_fraction` of the groups reach in all their
     runs, rounded down to a whole percent unless that gives 0. Groups that diverged or have no
     accuracy do not count; the result is None if no group is left.
     """
@@ -65,7 +65,7 @@ def choose_target_accuracy(groups: list[Group], share: float = 0.5) -> float | N
     reached = sorted((best for best in best_by_group if best is not None), reverse=True)
     if not reached:
         return None
-    best = reached[ceil(len(reached) * share) - 1]
+    best = reached[ceil(len(reached) * group_fraction) - 1]
     return floor(best * 100) / 100 or best
 
 

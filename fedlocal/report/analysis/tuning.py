@@ -43,7 +43,7 @@ class TuningResult(NamedTuple):
 
 
 def select_best_values(
-    groups: list[Group], keys: Sequence[str], by: str | None = None
+    groups: list[Group], keys: Sequence[str], tuning_metric: str | None = None
 ) -> TuningResult:
     """Select the hyperparameter values with the best final metric, averaged over seeds.
 
@@ -54,7 +54,7 @@ def select_best_values(
     Args:
         groups: One group of runs for each configuration; unfinished runs are left out.
         keys: The config keys of the hyperparameters to tune.
-        by: The metric to optimize; by default the validation accuracy, or else the validation loss.
+        tuning_metric: The metric to optimize; by default the validation accuracy, or else the validation loss.
 
     Raises:
         ValueError: A key does not vary, a run lacks the metric, or none is finished.
@@ -69,19 +69,19 @@ def select_best_values(
         raise ValueError(
             f"--best must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
-    by = _choose_selection_metric(groups, by)
+    tuning_metric = _choose_selection_metric(groups, tuning_metric)
     others = [key for key in groups[0].settings if key not in keys]
     candidate_sets: dict[tuple[str, ...], list[Group]] = {}
     for group in groups:
         candidate_sets.setdefault(get_row_values(group.settings, others), []).append(group)
     rows = [dict(zip(others, values, strict=True)) for values in candidate_sets]
-    tuned = TuningResult([], [], by, notes)
+    tuned = TuningResult([], [], tuning_metric, notes)
     edges = list[str]()
     for label, row, candidates in zip(
         build_labels(rows), rows, candidate_sets.values(), strict=True
     ):
         folds = sorted({run.repeat.fold for group in candidates for run in group.runs})
-        best = {fold: _select_best_group(candidates, fold, by) for fold in folds}
+        best = {fold: _select_best_group(candidates, fold, tuning_metric) for fold in folds}
         runs = [run for fold, group in best.items() for run in _select_fold(group, fold)]
         tuned.groups.append(Group(label, row, (*sorted(runs, key=lambda run: run.repeat),)))
         values = {key: dict.fromkeys(one.settings[key] for one in best.values()) for key in keys}
@@ -99,14 +99,14 @@ def select_best_values(
         tuned.notes.append(
             f"the best value is at the edge of the searched range for {'; '.join(edges)}"
         )
-    if is_test_metric(by):
+    if is_test_metric(tuning_metric):
         tuned.notes.append(
-            f"--by {by} selects on test examples, so the test results are optimistically biased"
+            f"--by {tuning_metric} selects on test examples, so the test results are optimistically biased"
         )
     decays = [key for key in keys if key.rpartition(".")[2] in ("l2", "weight_decay")]
-    if decays and by.endswith(TRAIN_OBJECTIVE):
+    if decays and tuning_metric.endswith(TRAIN_OBJECTIVE):
         tuned.notes.append(
-            f"--by {by} includes the L2 term, so it favors a small {decays[0]}; select on a"
+            f"--by {tuning_metric} includes the L2 term, so it favors a small {decays[0]}; select on a"
             " validation set"
         )
     return tuned
@@ -117,34 +117,36 @@ def is_test_metric(metric: str) -> bool:
     return "test_" in metric or "client_" in metric
 
 
-def _choose_selection_metric(groups: list[Group], by: str | None) -> str:
-    """Return the metric to tune on: `by`, or by default a validation metric.
+def _choose_selection_metric(groups: list[Group], requested_metric: str | None) -> str:
+    """Return the metric to tune on: `requested_metric`, or by default a validation metric.
 
     Raises:
         ValueError: A run lacks the metric, or it is unknown whether larger values are better.
     """
     metrics = collect_final_value_names(groups)
-    by = by or next(
+    requested_metric = requested_metric or next(
         (key for key in DEFAULT_SELECTION_METRICS if key in metrics), DEFAULT_SELECTION_METRICS[0]
     )
     lacking = [
         run.label
         for group in groups
         for run in group.runs
-        if not run.diverged and not isfinite(_get_selection_value(run, by))
+        if not run.diverged and not isfinite(_get_selection_value(run, requested_metric))
     ]
-    if lacking and by.startswith("validation_"):
+    if lacking and requested_metric.startswith("validation_"):
         raise ValueError(
-            f"--by {by}: run {lacking[0]} has none; dataset.validation_fraction=0.1 gives runs a"
+            f"--by {requested_metric}: run {lacking[0]} has none; dataset.validation_fraction=0.1 gives runs a"
             " validation set"
         )
-    if lacking or not get_metric_direction(by, groups):
+    if lacking or not get_metric_direction(requested_metric, groups):
         usable = ", ".join(key for key in metrics if get_metric_direction(key, groups))
         raise ValueError(
             "--by must be a metric that all runs have and for which higher or lower is better,"
-            f" {usable}; got {by}" + f". {explain_unknown_direction(by)}" * (not lacking)
+            f" {usable}; got {requested_metric}"
+            + f". {explain_unknown_direction(requested_metric)}"
+            * (not lacking)
         )
-    return by
+    return requested_metric
 
 
 def _select_best_group(groups: list[Group], fold: int, metric: str) -> Group:
@@ -186,15 +188,17 @@ def _select_fold(group: Group, fold: int) -> list[FinishedRun]:
     return [run for run in group.runs if run.repeat.fold == fold]
 
 
-def _find_edge_value(groups: list[Group], key: str, chosen: list[str]) -> str:
+def _find_edge_value(groups: list[Group], key: str, best_values: list[str]) -> str:
     """Return a hyperparameter's best value if it is the smallest or largest one tried; else "".
 
     Args:
         groups: One group of runs for each configuration that was tried.
         key: The hyperparameter's config key. Its values must be numbers, or the result is "".
-        chosen: The distinct best values over the cross-validation folds; several give "".
+        best_values: The distinct best values over the cross-validation folds; several give "".
     """
     tried = {group.settings[key] for group in groups}
-    if len(tried) < 2 or len(chosen) > 1 or not all(map(is_number, tried)):
+    if len(tried) < 2 or len(best_values) > 1 or not all(map(is_number, tried)):
         return ""
-    return chosen[0] if chosen[0] in (min(tried, key=float), max(tried, key=float)) else ""
+    return (
+        best_values[0] if best_values[0] in (min(tried, key=float), max(tried, key=float)) else ""
+    )

@@ -98,14 +98,14 @@ def compare_paired(a: MetricSample, b: MetricSample) -> Difference:
     return Difference(count, mean, mean - half_width, mean + half_width)
 
 
-def _has_tied_differences(differences: FloatArray, scale: float) -> bool:
+def _has_tied_differences(differences: FloatArray, metric_magnitude: float) -> bool:
     """Return whether all paired differences have the same nonzero value, up to float32 rounding.
 
-    `scale` is the magnitude of the metric values that were subtracted, and sets the tolerance.
+    `metric_magnitude` is the magnitude of the metric values that were subtracted, and sets the tolerance.
     """
     return bool(
         np.isfinite(differences).all()
-        and np.ptp(differences) < min(_ROUNDING * scale, 0.01 * abs(differences[0]))
+        and np.ptp(differences) < min(_ROUNDING * metric_magnitude, 0.01 * abs(differences[0]))
     )
 
 
@@ -148,27 +148,27 @@ def compute_sign_flip_p_value(differences: FloatArray) -> float:
     return float(test.pvalue)
 
 
-def apply_holm_correction(values: Sequence[float]) -> list[float]:
+def apply_holm_correction(p_values: Sequence[float]) -> list[float]:
     """Return Holm-corrected p-values; values of nan count toward the number of tests.
 
     >>> apply_holm_correction([0.04, 0.01, 0.03])
     [0.06, 0.03, 0.06]
     """
-    p = np.array(values, dtype=float)
+    p = np.array(p_values, dtype=float)
     order = np.argsort(p)
     p[order] = np.minimum(np.maximum.accumulate(p[order] * np.arange(len(p), 0, -1)), 1)
     return p.tolist()
 
 
-def count_required_pairs(comparisons: int) -> int:
+def count_required_pairs(comparison_count: int) -> int:
     """Return the fewest pairs of runs with which a sign-flip test can reach p < 0.05.
 
-    `comparisons` is the number of tests over which the p-values are Holm-corrected.
+    `comparison_count` is the number of tests over which the p-values are Holm-corrected.
 
     >>> [count_required_pairs(count) for count in (1, 2, 4, 9)]
     [6, 7, 8, 9]
     """
-    return ceil(log2(2 * comparisons / SIGNIFICANCE_LEVEL))
+    return ceil(log2(2 * comparison_count / SIGNIFICANCE_LEVEL))
 
 
 def _compute_t_quantile(degrees_of_freedom: float) -> float:

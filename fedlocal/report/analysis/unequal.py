@@ -129,12 +129,12 @@ def _merge_protocols(group: Group) -> dict[str, str]:
     }
 
 
-def _list_protocol_keys(protocols: Iterable[dict[str, str]]) -> list[str]:
+def _list_protocol_keys(training_setups: Iterable[dict[str, str]]) -> list[str]:
     """Return the names of all training settings, such as "optimizer", in order of appearance.
 
-    Each of `protocols` describes how a run or group was trained, as {setting name: text}.
+    Each of `training_setups` describes how a run or group was trained, as {setting name: text}.
     """
-    return [*dict.fromkeys(aspect for protocol in protocols for aspect in protocol)]
+    return [*dict.fromkeys(aspect for protocol in training_setups for aspect in protocol)]
 
 
 def _format_range(values: set[str]) -> str:

@@ -53,22 +53,24 @@ def has_wide_range(values: list[float], min_ratio: float) -> bool:
     return bool(finite) and min(finite) > 0 and max(finite) >= min_ratio * min(finite)
 
 
-def set_scale(plot: Any, axis_name: str, values: list[float], wide: float, inches: float) -> None:
+def set_scale(
+    plot: Any, axis_name: str, values: list[float], min_log_ratio: float, axis_inches: float
+) -> None:
     """Choose a linear or logarithmic scale for an axis, and as many ticks as fit.
 
     Args:
         plot: Plot with its lines.
         axis_name: "x" or "y".
         values: Values that decide the scale; values above the view are ignored.
-        wide: Minimum ratio of the largest to the smallest value for a logarithmic scale.
-        inches: Length of the axis.
+        min_log_ratio: Minimum ratio of the largest to the smallest value for a logarithmic scale.
+        axis_inches: Length of the axis.
     """
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
     axis = getattr(plot, f"{axis_name}axis")
-    max_ticks = max(2, int(inches / TICK_INCHES[axis_name]))
+    max_ticks = max(2, int(axis_inches / TICK_INCHES[axis_name]))
     low, high = getattr(plot.dataLim, f"interval{axis_name}")
-    if not has_wide_range([value for value in values if value <= high], wide):
+    if not has_wide_range([value for value in values if value <= high], min_log_ratio):
         plot.set(**{f"{axis_name}scale": "linear"})
         axis.set_major_locator(MaxNLocator(min(max_ticks, 8), steps=[1, 2, 2.5, 5, 10]))
         return
@@ -87,11 +89,11 @@ def set_scale(plot: Any, axis_name: str, values: list[float], wide: float, inche
     axis.set_minor_formatter(format_tick if minor_ticks else NullFormatter())
 
 
-def set_value_ticks(plot: Any, values: Sequence[float], inches: float) -> None:
-    """Put the x ticks at the sorted `values`, if their labels fit on an axis `inches` long."""
+def set_value_ticks(plot: Any, values: Sequence[float], axis_inches: float) -> None:
+    """Put the x ticks at the sorted `values`, if their labels fit on an axis `axis_inches` long."""
     positions = [log10(value) if plot.get_xscale() == "log" else value for value in values]
     gaps = [after - before for before, after in pairwise(positions)]
-    if gaps and min(gaps) * inches >= TICK_INCHES["x"] * sum(gaps):
+    if gaps and min(gaps) * axis_inches >= TICK_INCHES["x"] * sum(gaps):
         plot.set_xticks(values, [format_tick(value) for value in values])
         plot.set_xticks([], minor=True)
 

@@ -73,10 +73,12 @@ def draw_client_distribution(
     save_png(figure, path)
 
 
-def compute_ecdf(values: FloatArray, losses: bool = False) -> tuple[FloatArray, FloatArray]:
+def compute_ecdf(
+    values: FloatArray, lower_is_better: bool = False
+) -> tuple[FloatArray, FloatArray]:
     """Compute the empirical distribution function of a per-client metric, from worst to best.
 
-    `losses` is True for a metric such as a loss, whose largest value is the worst.
+    `lower_is_better` is True for a metric such as a loss, whose largest value is the worst.
 
     Returns:
         The sorted values, and the cumulative fraction of clients at each value.
@@ -84,7 +86,7 @@ def compute_ecdf(values: FloatArray, losses: bool = False) -> tuple[FloatArray, 
     >>> compute_ecdf(np.array([0.9, 0.5]))
     (array([0.5, 0.9]), array([0.5, 1. ]))
     """
-    ordered = np.sort(values)[::-1] if losses else np.sort(values)
+    ordered = np.sort(values)[::-1] if lower_is_better else np.sort(values)
     return ordered, np.arange(1, len(values) + 1) / len(values)
 
 

@@ -222,18 +222,20 @@ def _sort_values(values: list[str]) -> list[str]:
         return distinct
 
 
-def choose_color_map(sign: int) -> str:
+def choose_color_map(metric_direction: int) -> str:
     """Return the name of the matplotlib color map in which better values are brighter.
 
-    `sign` is -1 if smaller values of the metric are better.
+    `metric_direction` is -1 if smaller values of the metric are better.
     """
-    return "viridis_r" if sign < 0 else "viridis"
+    return "viridis_r" if metric_direction < 0 else "viridis"
 
 
-def draw_heat_maps(maps: list[HeatMap], metric_label: str, path: Path, sign: int = 0) -> None:
+def draw_heat_maps(
+    maps: list[HeatMap], metric_label: str, path: Path, metric_direction: int = 0
+) -> None:
     """Save the heat maps as one PNG with a shared color scale; cells without a run stay empty.
 
-    `metric_label` is the text of the color bar. `sign` is -1 if smaller values are better.
+    `metric_label` is the text of the color bar. `metric_direction` is -1 if smaller values are better.
     """
     from matplotlib.figure import Figure
 
@@ -263,7 +265,8 @@ def draw_heat_maps(maps: list[HeatMap], metric_label: str, path: Path, sign: int
     for plot in grid.flat[len(maps) :]:
         plot.axis("off")
     images = [
-        _draw_map(plot, one, low, high, sign) for plot, one in zip(grid.flat, maps, strict=False)
+        _draw_map(plot, one, low, high, metric_direction)
+        for plot, one in zip(grid.flat, maps, strict=False)
     ]
     for plot, title in zip(grid.flat, titles, strict=False):
         plot.set_title(title, fontsize="small")
@@ -279,13 +282,15 @@ def _estimate_text_size(texts: list[str]) -> tuple[float, float]:
     )
 
 
-def _draw_map(plot: Any, heat_map: HeatMap, low: float, high: float, sign: int) -> Any:
+def _draw_map(plot: Any, heat_map: HeatMap, low: float, high: float, metric_direction: int) -> Any:
     """Draw one annotated heat map with colors from `low` to `high`, and return its image.
 
-    `sign` is -1 if smaller values are better.
+    `metric_direction` is -1 if smaller values are better.
     """
     values = [[cell.value if cell else float("nan") for cell in row] for row in heat_map.cells]
-    image = plot.imshow(values, cmap=choose_color_map(sign), vmin=low, vmax=high, aspect="auto")
+    image = plot.imshow(
+        values, cmap=choose_color_map(metric_direction), vmin=low, vmax=high, aspect="auto"
+    )
     plot.set_xticks(
         range(len(heat_map.columns)),
         [wrap_label(name, COLUMN_LABEL_CHARS) for name in heat_map.columns],
@@ -297,7 +302,7 @@ def _draw_map(plot: Any, heat_map: HeatMap, low: float, high: float, sign: int) 
     for i, row in enumerate(heat_map.cells):
         for j, cell in enumerate(row):
             if cell:
-                is_bright = (cell.value > (low + high) / 2) != (sign < 0)
+                is_bright = (cell.value > (low + high) / 2) != (metric_direction < 0)
                 needs_dark_text = is_bright or not isfinite(cell.value)
                 color = "black" if needs_dark_text else "white"
                 plot.text(j, i, cell.text, ha="center", va="center", color=color, fontsize="small")

@@ -137,14 +137,14 @@ def draw_paper_figure(
 
 
 def build_metric_plot(
-    groups: list[Group], metric: str, x: str, names: DisplayNames = DEFAULT_NAMES
+    groups: list[Group], metric: str, x_key: str, names: DisplayNames = DEFAULT_NAMES
 ) -> Plot:
-    """Build the curves and axis labels of a figure of `metric` against `x`.
+    """Build the curves and axis labels of a figure of `metric` against `x_key`.
 
     Args:
         groups: Groups of runs that differ only in seed and fold.
         metric: Name of the metric on the y axis.
-        x: A progress axis such as "rounds" or "bytes", or a swept numeric setting such as "lr".
+        x_key: A progress axis such as "rounds" or "bytes", or a swept numeric setting such as "lr".
             Over a setting, each point is the mean final value of one group's runs.
         names: Display names.
 
@@ -154,7 +154,7 @@ def build_metric_plot(
     axes = {axis.key: axis for axis in (*AXES, *OTHER_AXES)}
     metrics = (
         collect_metric_names(groups) | collect_cost_names(groups)
-        if x in axes
+        if x_key in axes
         else collect_final_value_names(groups)
     )
     if metric not in metrics:
@@ -163,26 +163,28 @@ def build_metric_plot(
     factor = names.get_display_factor(metric)
     note = describe_bands(groups)
     is_loss = "loss" in metric
-    if x in axes:
+    if x_key in axes:
         curves = [
-            Curve(group.settings, scale_series(compute_series(group, metric, axes[x]), factor))
+            Curve(group.settings, scale_series(compute_series(group, metric, axes[x_key]), factor))
             for group in groups
         ]
-        x_label = names.custom_labels.get(x, names.apply_time_kind(axes[x].label))
+        x_label = names.custom_labels.get(x_key, names.apply_time_kind(axes[x_key].label))
         return Plot(curves, x_label, y_label, False, note, is_loss=is_loss)
     varied = list_varied_keys([group.settings for group in groups])
     numeric_keys = [
         key for key in varied if all(_is_finite_number(group.settings[key]) for group in groups)
     ]
-    if x not in numeric_keys:
+    if x_key not in numeric_keys:
         hint = ""
-        if x in varied:
+        if x_key in varied:
             hint = (
                 ", some of whose values are not numbers; select the numeric values with --only"
-                f" {x}=VALUE"
+                f" {x_key}=VALUE"
             )
-        raise ValueError(f"--x must be one of {', '.join([*axes, *numeric_keys])}, got {x}{hint}")
-    tuned = _find_tuned_keys([group.settings for group in groups], x)
+        raise ValueError(
+            f"--x must be one of {', '.join([*axes, *numeric_keys])}, got {x_key}{hint}"
+        )
+    tuned = _find_tuned_keys([group.settings for group in groups], x_key)
     lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
     rows = []
     missed_note = ""
@@ -193,13 +195,13 @@ def build_metric_plot(
         if is_cost and _has_unsuccessful_run(group):
             moments = (nan, nan)
             missed_note = "no point where a run missed its target or diverged"
-        rows.append((settings, float(settings[x]), *moments))
+        rows.append((settings, float(settings[x_key]), *moments))
     tuned_note = f"each point with its own {', '.join(names.format_keys(tuned).values())}" * bool(
         tuned
     )
     note = "; ".join(filter(None, [note, tuned_note, missed_note]))
-    curves = [Curve(row, scale_series(points, factor)) for row, points in join_points(rows, x)]
-    return Plot(curves, names.format_keys([x])[x], y_label, True, note, is_loss=is_loss)
+    curves = [Curve(row, scale_series(points, factor)) for row, points in join_points(rows, x_key)]
+    return Plot(curves, names.format_keys([x_key])[x_key], y_label, True, note, is_loss=is_loss)
 
 
 def _has_unsuccessful_run(group: Group) -> bool:
@@ -210,14 +212,14 @@ def _has_unsuccessful_run(group: Group) -> bool:
     return any(run.diverged or has_missed_goal(run) for run in group.runs)
 
 
-def _find_tuned_keys(rows: list[dict[str, str]], x: str) -> list[str]:
+def _find_tuned_keys(rows: list[dict[str, str]], x_key: str) -> list[str]:
     """Return the settings that were tuned for each point of a curve, such as a learning rate.
 
-    `rows` has the settings of each point, and `x` is the swept key on the x axis. Points that
+    `rows` has the settings of each point, and `x_key` is the swept key on the x axis. Points that
     differ in the returned keys are still joined into one curve.
     """
-    per_method = [key for key in find_per_method_keys(rows) if key != x]
-    line_keys = [key for key in list_varied_keys(rows) if key not in (x, *per_method)]
+    per_method = [key for key in find_per_method_keys(rows) if key != x_key]
+    line_keys = [key for key in list_varied_keys(rows) if key not in (x_key, *per_method)]
     return [key for key in per_method if not is_determined_by_keys(rows, key, line_keys)]
 
 
@@ -253,16 +255,16 @@ def add_client_panels(plot: Plot, options: FigureOptions) -> FigureOptions:
     return options._replace(panels=[*dict.fromkeys([*options.panels, *[CLIENT] * several])])
 
 
-def join_points(rows: list[tuple[dict[str, str], float, float, float]], key: str) -> list[Curve]:
-    """Join points into curves; the points of a curve differ only in the setting `key`.
+def join_points(rows: list[tuple[dict[str, str], float, float, float]], x_key: str) -> list[Curve]:
+    """Join points into curves; the points of a curve differ only in the setting `x_key`.
 
     Args:
         rows: Settings, x, mean and deviation of each point.
-        key: The setting on the x axis.
+        x_key: The setting on the x axis.
     """
     points: dict[tuple[tuple[str, str], ...], list[tuple[float, float, float]]] = {}
     for settings, *point in rows:
-        rest = tuple((name, value) for name, value in settings.items() if name != key)
+        rest = tuple((name, value) for name, value in settings.items() if name != x_key)
         points.setdefault(rest, []).append((point[0], point[1], point[2]))
     return [
         Curve(dict(rest), Series(*map(list, zip(*sorted(curve_points), strict=True))))

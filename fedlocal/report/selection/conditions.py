@@ -30,7 +30,7 @@ _OPTIONAL_GROUPS = ("attack", "availability", "privacy")
 
 
 def add_condition_overrides(
-    runs: list[FinishedRun], compared: Sequence[str]
+    runs: list[FinishedRun], compared_keys: Sequence[str]
 ) -> tuple[list[FinishedRun], list[str]]:
     """Add the experimental conditions (data, attack etc.) in which runs differ to their overrides.
 
@@ -39,10 +39,10 @@ def add_condition_overrides(
 
     Args:
         runs: The runs of a report.
-        compared: The config keys given with `--compare`.
+        compared_keys: The config keys given with `--compare`.
 
     Returns:
-        The updated runs, and `compared` extended by the conditions that follow from its keys, such
+        The updated runs, and `compared_keys` extended by the conditions that follow from its keys, such
         as an attack selected by a compared `experiment`. Conditions that follow only from
         `strategy` are not added.
     """
@@ -50,7 +50,7 @@ def add_condition_overrides(
     # All settings of a run from Python are overrides.
     configured = [run for run in runs if "choices" in run.summary and "config" in run.summary]
     added = _find_implicit_condition_keys(configured, override_keys)
-    sources = [key for key in compared if key != "strategy"]
+    sources = [key for key in compared_keys if key != "strategy"]
     named = [key for key in override_keys if is_fixed_condition(key) and not is_data_key(key)]
     candidates = added + named * (NAME in sources)
     rows = [{key: get_resolved_value(run, key) for key in (*sources, *candidates)} for run in runs]
@@ -59,7 +59,9 @@ def add_condition_overrides(
         for key in candidates
         if is_determined_by_keys(rows, key, sources) and not is_determined_by_keys(rows, key, [])
     ]
-    return [_add_overrides(run, added) for run in runs], [*dict.fromkeys([*compared, *selected])]
+    return [_add_overrides(run, added) for run in runs], [
+        *dict.fromkeys([*compared_keys, *selected])
+    ]
 
 
 def _find_implicit_condition_keys(

@@ -321,23 +321,25 @@ def _list_group_settings(runs: list[FinishedRun], group_ids: pd.Series) -> list[
     return [row.to_dict() for _, row in settings.iterrows()]
 
 
-def _select_common_columns(values: pd.DataFrame, group_ids: pd.Series) -> pd.DataFrame:
+def _select_common_columns(run_settings: pd.DataFrame, group_ids: pd.Series) -> pd.DataFrame:
     """Reduce a row of settings per run to a row per group, dropping columns that vary in a group.
 
-    `group_ids` has the group index of each row of `values`.
+    `group_ids` has the group index of each row of `run_settings`.
     """
-    first = values[~group_ids.duplicated()].reset_index(drop=True)
-    agree = (values == first.loc[group_ids].set_index(values.index)).all()
+    first = run_settings[~group_ids.duplicated()].reset_index(drop=True)
+    agree = (run_settings == first.loc[group_ids].set_index(run_settings.index)).all()
     return first.loc[:, [key for key in first if agree[key]]]
 
 
-def _add_distinguishing_columns(rows: pd.DataFrame, others: pd.DataFrame) -> pd.DataFrame:
-    """Return `rows` extended by those columns of `others` that help to tell equal rows apart.
+def _add_distinguishing_columns(
+    rows: pd.DataFrame, candidate_columns: pd.DataFrame
+) -> pd.DataFrame:
+    """Return `rows` extended by those columns of `candidate_columns` that help to tell equal rows apart.
 
     Both frames have one row of settings per group of runs.
     """
-    for key in others.columns[others.nunique() > 1]:
-        joined = rows.assign(**{key: others[key]})
+    for key in candidate_columns.columns[candidate_columns.nunique() > 1]:
+        joined = rows.assign(**{key: candidate_columns[key]})
         if _count_distinct_rows(joined) > _count_distinct_rows(rows):
             rows = joined
     return rows

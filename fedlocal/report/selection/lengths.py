@@ -56,7 +56,7 @@ class OriginalSchedule(NamedTuple):
 
 
 def separate_by_schedule_length(
-    runs: list[FinishedRun], compared: Sequence[str]
+    runs: list[FinishedRun], compared_keys: Sequence[str]
 ) -> tuple[list[FinishedRun], list[str], list[str]]:
     """Tag runs that were resumed for more rounds, so that they are not grouped with fresh runs.
 
@@ -64,19 +64,19 @@ def separate_by_schedule_length(
     gets the setting `scheduled_for` with that length, unless all runs agree in it.
 
     Returns:
-        The tagged runs; the `--compare` keys `compared`, with `scheduled_for` in place of any key
+        The tagged runs; the `--compare` keys `compared_keys`, with `scheduled_for` in place of any key
         of such a schedule; and notes for the user.
     """
     schedules = [_find_original_schedule(run) for run in runs]
     kept_keys = {key for one in schedules for key in one.settings}
     # Comparing strategies does not imply comparing the schedules inside them.
-    prefixes = tuple(f"{key}." for key in compared if key != "strategy")
+    prefixes = tuple(f"{key}." for key in compared_keys if key != "strategy")
     lengths = [
         one.length if any(not key.startswith(prefixes) for key in one.settings) else ""
         for one in schedules
     ]
     if len({*lengths}) == 1:
-        return runs, [*compared], []
+        return runs, [*compared_keys], []
     first = next(at for at, length in enumerate(lengths) if length)
     settings = " ".join(f"{key}={value}" for key, value in schedules[first].settings.items())
     note = (
@@ -88,7 +88,7 @@ def separate_by_schedule_length(
     marked = [add_setting(run, SCHEDULED_FOR, one) for run, one in zip(runs, lengths, strict=True)]
     return (
         marked,
-        [*dict.fromkeys(SCHEDULED_FOR if k in kept_keys else k for k in compared)],
+        [*dict.fromkeys(SCHEDULED_FOR if k in kept_keys else k for k in compared_keys)],
         [note],
     )
 
@@ -223,12 +223,14 @@ def _has_stopped_at_goal(run: FinishedRun) -> bool:
     return is_early and bool(get_resolved_value(run, "goal.patience")) and not run.diverged
 
 
-def _has_ended_within_limit(run: FinishedRun, other: FinishedRun) -> bool:
-    """Return whether `run` ended within the limit on rounds or steps that was set for `other`."""
+def _has_ended_within_limit(run: FinishedRun, reference_run: FinishedRun) -> bool:
+    """Return whether `run` ended within the limit on rounds or steps that was set for `reference_run`."""
     key, column = (
-        ("rounds", "round") if "rounds" in parse_run_overrides(other) else ("steps", "local_steps")
+        ("rounds", "round")
+        if "rounds" in parse_run_overrides(reference_run)
+        else ("steps", "local_steps")
     )
-    cap = get_resolved_value(other, key)
+    cap = get_resolved_value(reference_run, key)
     return cap.isdecimal() and run.history[-1][column] <= int(cap)
 
 

@@ -68,14 +68,16 @@ def _find_pooled_mismatches(
     return pooled
 
 
-def _list_differences(first: FinishedRun, other: FinishedRun, records: _Records) -> tuple[str, ...]:
+def _list_differences(
+    reference_run: FinishedRun, other_run: FinishedRun, records: _Records
+) -> tuple[str, ...]:
     """Name the recorded code, layers and settings in which two runs differ, apart from seeds."""
-    first_record = records[first.folder]
-    other_record = records[other.folder]
+    first_record = records[reference_run.folder]
+    other_record = records[other_run.folder]
     entries = compare_code(first_record, other_record)
     entries += ["the code of fedlocal"] * (first_record.version != other_record.version)
     layers = compare_layers(first_record, other_record)
-    if (first.folder / ORIGIN).exists():
+    if (reference_run.folder / ORIGIN).exists():
         # Under one configuration, sizes and other values follow the seed or the fold.
         entries += [
             path for path in layers if path in first_record.layers or path in other_record.layers
@@ -89,13 +91,13 @@ def _list_differences(first: FinishedRun, other: FinishedRun, records: _Records)
 
 
 def _note_differing_files(
-    runs: list[FinishedRun], records: _Records, reported: set[str]
+    runs: list[FinishedRun], records: _Records, reported_files: set[str]
 ) -> Iterator[str]:
-    """Yield a note for each source file that differs between runs and is not in `reported`."""
+    """Yield a note for each source file that differs between runs and is not in `reported_files`."""
     versions_by_file = dict[str, dict[str, list[FinishedRun]]]()
     for run in runs:
         for name, digest in records[run.folder].code.items():
-            if name.endswith(".py") and name not in reported:
+            if name.endswith(".py") and name not in reported_files:
                 versions_by_file.setdefault(name, {}).setdefault(digest, []).append(run)
     for name, versions in versions_by_file.items():
         firsts, *later = versions.values()

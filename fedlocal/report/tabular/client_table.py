@@ -22,7 +22,7 @@ NOTES = (
 
 
 def write_client_table(
-    groups: list[Group], names: DisplayNames, into: Path, notes: list[str]
+    groups: list[Group], names: DisplayNames, output_folder: Path, notes: list[str]
 ) -> None:
     """Write each method's test scores per client and overall to by_client.csv, .md and .tex.
 
@@ -30,7 +30,7 @@ def write_client_table(
         groups: One group per table row: a configuration's runs, restricted to one client or
             covering all clients.
         names: Display names and units.
-        into: The output folder.
+        output_folder: The output folder.
         notes: Footnotes to add to the standard ones.
     """
     rows = [group.settings for group in groups]
@@ -41,7 +41,7 @@ def write_client_table(
     rows = [rows[at] for at in order]
     scores = [compute_group_scores(groups[at]) for at in order]
     frame = pd.DataFrame([row | one for row, one in zip(rows, scores, strict=True)], dtype=object)
-    write_csv(frame.where(frame.notna(), None), into / "by_client.csv")
+    write_csv(frame.where(frame.notna(), None), output_folder / "by_client.csv")
     no_bold = [False] * len(rows)
     columns = build_setting_columns(rows, keys, names)
     columns.append(Column("n", [str(one["examples"]) for one in scores], no_bold))
@@ -54,7 +54,7 @@ def write_client_table(
     breaks = [order.index(block[0]) for block in blocks[1:] if len(blocks) < len(rows)]
     table = assemble_table(columns, breaks)._replace(notes=[*NOTES, *notes])
     for kind in ("md", "tex"):
-        table.write(into / f"by_client.{kind}")
+        table.write(output_folder / f"by_client.{kind}")
 
 
 def _format_score(scores: dict[str, float], metric: str, factor: int) -> str:

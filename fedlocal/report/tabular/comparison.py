@@ -76,7 +76,10 @@ class Comparison(NamedTuple):
 
 
 def compare_methods(
-    finals: FinalResults, metrics: Sequence[str], keys: ComparisonKeys, against: str | None = None
+    final_results: FinalResults,
+    metrics: Sequence[str],
+    keys: ComparisonKeys,
+    baseline_name: str | None = None,
 ) -> list[Comparison]:
     """Compare the methods with a baseline or the best method, for each metric and condition.
 
@@ -84,28 +87,28 @@ def compare_methods(
     data partition.
 
     Args:
-        finals: Results of all groups.
+        final_results: Results of all groups.
         metrics: Names of the metrics to compare.
         keys: Keys of the methods and of the conditions.
-        against: Name of the baseline method, such as "fedavg"; None compares with the best method.
+        baseline_name: Name of the baseline method, such as "fedavg"; None compares with the best method.
 
     Raises:
         ValueError: No two methods share a condition, or a condition has no single baseline.
     """
-    rows = [group.settings for group in finals.groups]
+    rows = [group.settings for group in final_results.groups]
     blocks = [block for block in keys.group_by_condition(rows) if len(block) > 1]
     if not blocks:
         raise ValueError(_explain_no_pairs(rows, keys))
     comparisons: list[Comparison] = []
     for metric in metrics:
-        results = finals.summarize_metric(metric)
-        sign = get_metric_direction(metric, finals.groups)
+        results = final_results.summarize_metric(metric)
+        sign = get_metric_direction(metric, final_results.groups)
         for block in blocks:
-            if against is None:
+            if baseline_name is None:
                 best = block[find_best_index([results[at] for at in block], sign) or 0]
                 pairs = [(best, at) for at in block if at != best]
             else:
-                baseline = _find_baseline_row(against, block, rows, keys)
+                baseline = _find_baseline_row(baseline_name, block, rows, keys)
                 pairs = [(at, baseline) for at in block if at != baseline]
             comparisons += _compare_pairs(metric, pairs, rows, results)
     return comparisons
@@ -192,7 +195,7 @@ def _compare_pairs(
 
 def build_comparison_table(
     comparisons: Sequence[Comparison],
-    finals: FinalResults,
+    final_results: FinalResults,
     keys: ComparisonKeys,
     names: DisplayNames = DEFAULT_NAMES,
 ) -> PaperTable:
@@ -204,7 +207,7 @@ def build_comparison_table(
     cells = dict[int, tuple[str, str, str]]()
     metrics = [*dict.fromkeys(one.metric for one in comparisons)]
     for metric in metrics:
-        heading, divisor = choose_unit(finals, metric, metrics, names)
+        heading, divisor = choose_unit(final_results, metric, metrics, names)
         indices = [at for at, one in enumerate(comparisons) if one.metric == metric]
         numbers = [[value / divisor for value in comparisons[at].interval[1:]] for at in indices]
         texts = zip(*format_interval_columns(numbers), strict=True)
@@ -234,21 +237,23 @@ def build_comparison_table(
     if not all(isnan(one.p) for one in comparisons):
         columns.append(Column("p", [_format_p_value(one.p) for one in comparisons], no_bold))
         notes.append(P_VALUE_NOTE)
-    notes += _describe_limitations(comparisons) + describe_shared_groups(finals.groups, names)
+    notes += _describe_limitations(comparisons) + describe_shared_groups(
+        final_results.groups, names
+    )
     return assemble_table(columns)._replace(notes=notes)
 
 
 def write_comparison(
-    comparisons: Sequence[Comparison], keys: ComparisonKeys, table: PaperTable, into: Path
+    comparisons: Sequence[Comparison], keys: ComparisonKeys, table: PaperTable, output_folder: Path
 ) -> None:
-    """Write the differences between methods to comparison.csv, .md and .tex in the folder `into`.
+    """Write the differences between methods to comparison.csv, .md and .tex in the folder `output_folder`.
 
     The CSV file has `comparisons` at full precision; the other two have the formatted `table`.
     """
     rows = [_build_csv_row(one, keys) for one in comparisons]
-    write_csv(pd.DataFrame(rows, dtype=object), into / "comparison.csv")
+    write_csv(pd.DataFrame(rows, dtype=object), output_folder / "comparison.csv")
     for kind in ("md", "tex"):
-        table.write(into / f"comparison.{kind}")
+        table.write(output_folder / f"comparison.{kind}")
 
 
 def _format_method_name(row: Settings, keys: ComparisonKeys) -> str:

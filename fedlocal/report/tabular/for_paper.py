@@ -52,18 +52,18 @@ class PaperTables(NamedTuple):
 def build_paper_tables(
     report: Report,
     columns: Sequence[str] = (),
-    across: Sequence[str] = (),
-    against: str | None = None,
+    pivot_keys: Sequence[str] = (),
+    baseline_name: str | None = None,
 ) -> PaperTables:
     """Build the table of results and, with `--compare`, the table of pairwise differences.
 
     Args:
         report: The report, with the compared settings and the display names.
         columns: Metrics to show. The default is the accuracies (or else a loss), the bytes and the
-            simulated time. If `across` is given, the default is only the main metric.
-        across: Config keys whose values become columns instead of rows. The key `client` gives one
+            simulated time. If `pivot_keys` is given, the default is only the main metric.
+        pivot_keys: Config keys whose values become columns instead of rows. The key `client` gives one
             column per client.
-        against: The method that all others are compared with; None for the best one.
+        baseline_name: The method that all others are compared with; None for the best one.
 
     Raises:
         ValueError: An option does not fit the runs.
@@ -74,17 +74,17 @@ def build_paper_tables(
     scores = [
         *dict.fromkeys([*find_published_metrics(groups), *FinalResults(groups).default_metrics])
     ]
-    if CLIENT in across and CLIENT not in groups[0].settings:
+    if CLIENT in pivot_keys and CLIENT not in groups[0].settings:
         groups = _build_client_groups(groups, columns)
         scores = ["auc" if "auc" in list_prediction_metrics(groups) else "accuracy"]
     finals = FinalResults(groups, report.target)
     rows = [group.settings for group in groups]
     comparison_keys = split_comparison_keys(rows, design.compared)
     region_costs = [key for key in REGION_COSTS if key in collect_cost_names(groups)]
-    metrics = columns or (scores[:1] if across else [*scores, *COSTS, *region_costs])
+    metrics = columns or (scores[:1] if pivot_keys else [*scores, *COSTS, *region_costs])
     table_finals = finals
     table_keys = comparison_keys
-    if tuned is not None and not across:
+    if tuned is not None and not pivot_keys:
         chosen = {
             id(one.runs): row for one, row in zip(tuned.groups, tuned.best_values, strict=True)
         }
@@ -94,7 +94,7 @@ def build_paper_tables(
         keys = [*comparison_keys.method_keys, *tuned.best_values[0]]
         table_finals = finals._replace(groups=tuned_groups)
         table_keys = comparison_keys._replace(method_keys=keys)
-    results = build_sweep_table(table_finals, metrics, table_keys, across, design.names)
+    results = build_sweep_table(table_finals, metrics, table_keys, pivot_keys, design.names)
     notes = list[str]()
     if SCHEDULED_FOR in comparison_keys.conditions:
         notes.append(f"{SCHEDULED_FOR}: the run keeps the schedule of the length it began with.")
@@ -113,7 +113,7 @@ def build_paper_tables(
     if not design.compared:
         return paper
     finals = finals._replace(groups=select_finished_groups(groups))
-    differences = compare_methods(finals, columns or scores[:1], comparison_keys, against)
+    differences = compare_methods(finals, columns or scores[:1], comparison_keys, baseline_name)
     table = build_comparison_table(differences, finals, comparison_keys, design.names)
     table = table._replace(notes=[*table.notes, *notes])
     return paper._replace(differences=differences, comparison=table)

@@ -133,40 +133,41 @@ def build_table_from_means(
 
 
 def build_sweep_table(
-    finals: FinalResults,
+    final_results: FinalResults,
     metrics: Sequence[str],
     keys: ComparisonKeys,
-    across: Sequence[str] = (),
+    pivot_keys: Sequence[str] = (),
     names: DisplayNames = DEFAULT_NAMES,
 ) -> PaperTable:
     """Build the table of a sweep's final results, with each condition's best in bold.
 
     Args:
-        finals: Final results of all groups.
+        final_results: Final results of all groups.
         metrics: Metrics to show.
         keys: Keys of the methods, and of the conditions within which they are ranked.
-        across: Settings with a column for each of their values.
+        pivot_keys: Settings with a column for each of their values.
         names: Display names.
 
     Raises:
         ValueError: A metric or a setting that the runs do not have.
     """
-    rows = [group.settings for group in finals.groups]
+    rows = [group.settings for group in final_results.groups]
     varied = [*keys.conditions, *keys.method_keys]
-    if unknown := [key for key in across if key not in varied]:
+    if unknown := [key for key in pivot_keys if key not in varied]:
         raise ValueError(
             f"--across must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
     blocks = keys.group_by_condition(rows)
-    row_keys = [key for key in varied if key not in across]
+    row_keys = [key for key in varied if key not in pivot_keys]
     order = [place for block in blocks for place in block]
     index_by_cell = {
-        (get_row_values(rows[at], row_keys), get_row_values(rows[at], across)): at for at in order
+        (get_row_values(rows[at], row_keys), get_row_values(rows[at], pivot_keys)): at
+        for at in order
     }
     lines = [*dict.fromkeys(line for line, _ in index_by_cell)]
     column_values = [
-        get_row_values(rows[block[0]], across)
-        for block in ComparisonKeys([], [*across]).group_by_condition(rows)
+        get_row_values(rows[block[0]], pivot_keys)
+        for block in ComparisonKeys([], [*pivot_keys]).group_by_condition(rows)
     ]
     prefix_length = len([key for key in keys.conditions if key in row_keys])
     conditions = [*dict.fromkeys(line[:prefix_length] for line in lines)]
@@ -176,14 +177,14 @@ def build_sweep_table(
     )
     notes = []
     for metric in metrics:
-        sign = get_metric_direction(metric, finals.groups)
-        unit = choose_unit(finals, metric, metrics, names)
-        is_cost = metric in UNITS or finals.is_cost_to_target(metric)
+        sign = get_metric_direction(metric, final_results.groups)
+        unit = choose_unit(final_results, metric, metrics, names)
+        is_cost = metric in UNITS or final_results.is_cost_to_target(metric)
         full_column = _build_result_column(
-            unit, sign, finals.summarize_metric(metric), blocks, is_cost
+            unit, sign, final_results.summarize_metric(metric), blocks, is_cost
         )
         for values in column_values:
-            title = names.format_settings(dict(zip(across, values, strict=True)), across)
+            title = names.format_settings(dict(zip(pivot_keys, values, strict=True)), pivot_keys)
             is_title_enough = title and len(metrics) == 1
             heading = (
                 title if is_title_enough else ", ".join(filter(None, [full_column.heading, title]))
@@ -200,7 +201,7 @@ def build_sweep_table(
         if lines[at][:prefix_length] != lines[at - 1][:prefix_length]
     ]
     table = assemble_table(columns, starts if len(conditions) < len(lines) else [])
-    notes += _list_table_notes(finals, metrics, keys, names, table)
+    notes += _list_table_notes(final_results, metrics, keys, names, table)
     return table._replace(notes=notes, result_column_count=len(metrics) * len(column_values))
 
 
@@ -219,54 +220,54 @@ def build_setting_columns(
     ]
 
 
-def assemble_table(columns: Sequence[Column], breaks: Sequence[int] = ()) -> PaperTable:
+def assemble_table(columns: Sequence[Column], section_start_rows: Sequence[int] = ()) -> PaperTable:
     """Combine formatted columns into a table; repeated headings get trailing spaces to be unique.
 
-    `breaks` has the indices of the rows that get extra space above them in LaTeX.
+    `section_start_rows` has the indices of the rows that get extra space above them in LaTeX.
     """
     headings = [one.heading for one in columns]
     headings = [one + " " * headings[:at].count(one) for at, one in enumerate(headings)]
     texts = pd.DataFrame(dict(zip(headings, (one.texts for one in columns), strict=True)))
     best = pd.DataFrame(dict(zip(headings, (one.is_bold for one in columns), strict=True)))
-    return PaperTable(texts, best, breaks=breaks)
+    return PaperTable(texts, best, breaks=section_start_rows)
 
 
 def choose_unit(
-    finals: FinalResults, metric: str, metrics: Sequence[str], names: DisplayNames
+    final_results: FinalResults, metric: str, table_metrics: Sequence[str], names: DisplayNames
 ) -> tuple[str, float]:
     """Choose the display unit of a metric's table column, such as MB, from the final results.
 
-    `metrics` lists all columns of the table, so that uplink and downlink bytes can share a unit.
+    `table_metrics` lists all columns of the table, so that uplink and downlink bytes can share a unit.
 
     Returns:
         The column heading with the unit, and the divisor that converts values to that unit.
     """
     same_unit = next(
-        (pair & {*metrics} for pair in SHARED_UNIT_COLUMNS if metric in pair), {metric}
+        (pair & {*table_metrics} for pair in SHARED_UNIT_COLUMNS if metric in pair), {metric}
     )
-    samples = [sample for key in same_unit for sample in finals.summarize_metric(key)]
-    if (target := finals.target) is None or not finals.is_cost_to_target(metric):
+    samples = [sample for key in same_unit for sample in final_results.summarize_metric(key)]
+    if (target := final_results.target) is None or not final_results.is_cost_to_target(metric):
         return choose_heading_and_unit(metric, samples, names)
     metric_prefix = (
         f"{names.format_metric(target.metric)} " if isinstance(target, MetricTarget) else ""
     )
-    level = names.format_metric_value(get_target_metric(target, finals.groups), target)
+    level = names.format_metric_value(get_target_metric(target, final_results.groups), target)
     return choose_heading_and_unit(metric, samples, names, metric_prefix + level)
 
 
 def choose_heading_and_unit(
-    metric: str, samples: Sequence[MetricSample], names: DisplayNames, target: str = ""
+    metric: str, samples: Sequence[MetricSample], names: DisplayNames, target_text: str = ""
 ) -> tuple[str, float]:
     """Choose a unit that suits the size of a column's values, such as MB or minutes.
 
-    If the column shows the cost of reaching a target accuracy, `target` is that accuracy as text.
+    If the column shows the cost of reaching a target accuracy, `target_text` is that accuracy as text.
 
     Returns:
         The heading, such as "MB to 90%", and the divisor that converts values to the unit.
     """
     heading = names.add_unit(metric, names.format_metric(metric))
     divisor = 1 / names.get_display_factor(metric)
-    template, units = (TARGET_COST_UNITS if target else UNITS).get(metric, ("", ()))
+    template, units = (TARGET_COST_UNITS if target_text else UNITS).get(metric, ("", ()))
     largest = max((one.mean for one in samples if isfinite(one.mean)), default=0.0)
     if units:
         unit, divisor, _ = next(one for one in units if largest >= one[1] * one[2])
@@ -276,36 +277,40 @@ def choose_heading_and_unit(
             if custom_label
             else names.apply_time_kind(template.format(unit))
         )
-    return heading + (f" to {target}" if target else ""), divisor
+    return heading + (f" to {target_text}" if target_text else ""), divisor
 
 
-def find_best_index(samples: Sequence[MetricSample], sign: int) -> int | None:
-    """Return the index of the sample with the best mean: largest if `sign` is 1, smallest if -1.
+def find_best_index(samples: Sequence[MetricSample], metric_direction: int) -> int | None:
+    """Return the index of the sample with the best mean: largest if `metric_direction` is 1, smallest if -1.
 
     Samples that are not finite or not rankable, such as diverged runs, are skipped. The result is
-    None if no sample remains, or if `sign` is 0 (direction unknown).
+    None if no sample remains, or if `metric_direction` is 0 (direction unknown).
     """
     eligible = [at for at, one in enumerate(samples) if one.is_rankable and isfinite(one.mean)]
-    return max(eligible, key=lambda at: sign * samples[at].mean) if eligible and sign else None
+    return (
+        max(eligible, key=lambda at: metric_direction * samples[at].mean)
+        if eligible and metric_direction
+        else None
+    )
 
 
 def _build_result_column(
-    unit: tuple[str, float],
-    sign: int,
+    heading_and_divisor: tuple[str, float],
+    metric_direction: int,
     samples: Sequence[MetricSample],
-    blocks: Sequence[Sequence[int]],
+    rows_by_condition: Sequence[Sequence[int]],
     is_cost: bool,
 ) -> Column:
     """Format a column of means and deviations, with the best of each condition in bold.
 
     Args:
-        unit: The heading, and the divisor for the values.
-        sign: 1 if larger values are better, -1 if smaller ones are, 0 for no ranking.
+        heading_and_divisor: The heading, and the divisor for the values.
+        metric_direction: 1 if larger values are better, -1 if smaller ones are, 0 for no ranking.
         samples: Statistics of each row.
-        blocks: Row indices of each condition.
+        rows_by_condition: Row indices of each condition.
         is_cost: Whether the column is a cost, in which a value of 0 is not ranked.
     """
-    heading, size = unit
+    heading, size = heading_and_divisor
     deviations = [one.deviation or (0.0 if one.size > 1 else nan) for one in samples]
     numbers = format_mean_column(
         [(one.mean / size, x / size) for one, x in zip(samples, deviations, strict=True)]
@@ -314,15 +319,15 @@ def _build_result_column(
         # A method that sends nothing does not compete for the lowest value.
         samples = [one if one.mean else one._replace(mean=nan) for one in samples]
     best = [False] * len(samples)
-    for block in blocks:
+    for block in rows_by_condition:
         printed = [numbers[at].partition(" ")[0] for at in block]
-        for at in _find_bold_rows([samples[at] for at in block], printed, sign):
+        for at in _find_bold_rows([samples[at] for at in block], printed, metric_direction):
             best[block[at]] = True
     return Column(heading, [one.text or n for one, n in zip(samples, numbers, strict=True)], best)
 
 
 def _find_bold_rows(
-    samples: Sequence[MetricSample], printed: Sequence[str], sign: int
+    samples: Sequence[MetricSample], formatted_means: Sequence[str], metric_direction: int
 ) -> list[int]:
     """Return the indices of the results to print in bold among methods that are compared.
 
@@ -331,22 +336,29 @@ def _find_bold_rows(
 
     Args:
         samples: Statistics of each method.
-        printed: Each mean as the table prints it; equal texts count as ties.
-        sign: 1 if larger values are better, -1 if smaller ones are, 0 for no ranking.
+        formatted_means: Each mean as the table prints it; equal texts count as ties.
+        metric_direction: 1 if larger values are better, -1 if smaller ones are, 0 for no ranking.
     """
-    if (best := find_best_index(samples, sign)) is None:
+    if (best := find_best_index(samples, metric_direction)) is None:
         return []
     eligible = [at for at, one in enumerate(samples) if one.is_rankable and isfinite(one.mean)]
-    if len({printed[at] for at in eligible}) == 1 and not any(one.text for one in samples):
+    if len({formatted_means[at] for at in eligible}) == 1 and not any(one.text for one in samples):
         return []
     tied = [
         at
         for at in eligible
-        if printed[at] == printed[best] or is_indistinguishable(samples[best], samples[at])
+        if formatted_means[at] == formatted_means[best]
+        or is_indistinguishable(samples[best], samples[at])
     ]
-    worst = min(tied, key=lambda at: sign * samples[at].mean)
-    reached = (at for at in eligible if sign * samples[at].mean >= sign * samples[worst].mean)
-    return sorted({*reached, *(at for at in eligible if printed[at] == printed[worst])})
+    worst = min(tied, key=lambda at: metric_direction * samples[at].mean)
+    reached = (
+        at
+        for at in eligible
+        if metric_direction * samples[at].mean >= metric_direction * samples[worst].mean
+    )
+    return sorted(
+        {*reached, *(at for at in eligible if formatted_means[at] == formatted_means[worst])}
+    )
 
 
 def _list_table_notes(

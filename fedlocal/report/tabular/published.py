@@ -88,31 +88,44 @@ def find_published_metrics(groups: list[Group]) -> list[str]:
     return [metric for metric in metrics if metric in collect_final_value_names(groups)]
 
 
-def compute_run_statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float:
+def compute_run_statistic(
+    run: FinishedRun, published_result: PublishedResult, metric_direction: int = 1
+) -> float:
     """Compute from a run's history the statistic that a paper reports, such as the best accuracy.
 
     The result is nan if the run lacks the metric, ended too early or missed the paper's target.
 
     Args:
         run: The run.
-        result: The published result, which specifies the metric, the statistic and the round.
-        sign: 1 if larger values of the metric are better, otherwise -1.
+        published_result: The published result, which specifies the metric, the statistic and the round.
+        metric_direction: 1 if larger values of the metric are better, otherwise -1.
     """
-    rows = [row for row in run.history if row.get(result.metric) is not None]
-    if result.statistic == "rounds_to_target":
-        assert result.target is not None
-        reached = (row for row in rows if sign * (row[result.metric] - result.target) >= 0)
+    rows = [row for row in run.history if row.get(published_result.metric) is not None]
+    if published_result.statistic == "rounds_to_target":
+        assert published_result.target is not None
+        reached = (
+            row
+            for row in rows
+            if metric_direction * (row[published_result.metric] - published_result.target) >= 0
+        )
         return next((float(row["round"]) for row in reached), nan)
-    if result.round is not None:
-        reaches = bool(run.history) and run.history[-1]["round"] >= result.round
-        rows = [row for row in rows if reaches and row["round"] <= result.round]
-    values = [row[result.metric] * (100 if _is_percent(result) else 1) for row in rows]
+    if published_result.round is not None:
+        reaches = bool(run.history) and run.history[-1]["round"] >= published_result.round
+        rows = [row for row in rows if reaches and row["round"] <= published_result.round]
+    values = [
+        row[published_result.metric] * (100 if _is_percent(published_result) else 1) for row in rows
+    ]
     if not values or any(map(isnan, values)):
         return nan
-    if result.statistic == "best":
-        return sign * max(sign * value for value in values)
-    if result.statistic == "smoothed":
-        return reduce(lambda mean, x: result.smoothing * mean + (1 - result.smoothing) * x, values)
+    if published_result.statistic == "best":
+        return metric_direction * max(metric_direction * value for value in values)
+    if published_result.statistic == "smoothed":
+        return reduce(
+            lambda mean, x: (
+                published_result.smoothing * mean + (1 - published_result.smoothing) * x
+            ),
+            values,
+        )
     return values[-1]
 
 
@@ -152,14 +165,14 @@ def build_published_table(
 
 
 def write_published(
-    comparisons: Sequence[PublishedComparison], names: DisplayNames, into: Path
+    comparisons: Sequence[PublishedComparison], names: DisplayNames, output_folder: Path
 ) -> None:
-    """Write the runs' results next to the papers' as published.md, .tex and .csv in `into`.
+    """Write the runs' results next to the papers' as published.md, .tex and .csv in `output_folder`.
 
     The CSV file has full precision.
     """
     for kind in ("md", "tex"):
-        build_published_table(comparisons, names).write(into / f"{PUBLISHED}.{kind}")
+        build_published_table(comparisons, names).write(output_folder / f"{PUBLISHED}.{kind}")
     rows = [
         row
         | {key: getattr(one.result, key) for key in ("source", "metric", "statistic", "round")}
@@ -171,7 +184,7 @@ def write_published(
         for row, one in zip(_list_row_settings(comparisons), comparisons, strict=True)
     ]
     defined = [{k: None if x is not None and x != x else x for k, x in r.items()} for r in rows]
-    write_csv(pd.DataFrame(defined, dtype=object), into / f"{PUBLISHED}.csv")
+    write_csv(pd.DataFrame(defined, dtype=object), output_folder / f"{PUBLISHED}.csv")
 
 
 def _find_legacy_deviations(run: FinishedRun) -> list[str]:
@@ -225,15 +238,15 @@ def _choose_published_decimals(results: Sequence[PublishedResult]) -> list[int]:
     return [max_decimals[kind] for kind in kinds]
 
 
-def _format_mean(mean: float, std: float | None, digits: int) -> str:
-    """Format "mean ± std" with `digits` decimals; only the mean if `std` is None or nan."""
-    return f"{mean:.{digits}f}" + ("" if std is None or isnan(std) else f" ± {std:.{digits}f}")
+def _format_mean(mean: float, std: float | None, decimals: int) -> str:
+    """Format "mean ± std" with `decimals` decimals; only the mean if `std` is None or nan."""
+    return f"{mean:.{decimals}f}" + ("" if std is None or isnan(std) else f" ± {std:.{decimals}f}")
 
 
-def _format_our_result(comparison: PublishedComparison, digits: int) -> str:
+def _format_our_result(comparison: PublishedComparison, decimals: int) -> str:
     """Format the runs' mean and deviation, or the reason why they have no value."""
     if not isnan(comparison.mean):
-        return _format_mean(comparison.mean, comparison.std, digits)
+        return _format_mean(comparison.mean, comparison.std, decimals)
     if any(run.diverged for run in comparison.group.runs):
         return "diverged"
     if comparison.result.statistic == "rounds_to_target":
@@ -242,13 +255,13 @@ def _format_our_result(comparison: PublishedComparison, digits: int) -> str:
     return "-"
 
 
-def _format_difference(comparison: PublishedComparison, digits: int) -> str:
+def _format_difference(comparison: PublishedComparison, decimals: int) -> str:
     """Format the runs' mean minus the published value, or why the two are not comparable."""
     if comparison.record["changed"]:
         return f"changed: {', '.join(comparison.record['changed'])}"
     if comparison.record["incomparable"]:
         return "not comparable"
-    return "-" if isnan(comparison.difference) else f"{comparison.difference:+z.{digits}f}"
+    return "-" if isnan(comparison.difference) else f"{comparison.difference:+z.{decimals}f}"
 
 
 def _list_table_notes(comparisons: Sequence[PublishedComparison]) -> list[str]:

@@ -162,10 +162,12 @@ def _build_chart(
     return Chart(_format_chart_name(label, axis), data, layout, caption)
 
 
-def _lay_out_panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> dict[str, Any]:
+def _lay_out_panels(
+    titles: list[str], x_axis: dict[str, Any], y_axis: dict[str, Any]
+) -> dict[str, Any]:
     """Return the plotly layout of subplots, one per title, that share their axes and zoom.
 
-    `x` and `y` hold the plotly settings of the two axes.
+    `x_axis` and `y_axis` hold the plotly settings of the two axes.
     """
     rows = ceil(len(titles) / PANELS_PER_ROW)
     grid = {
@@ -181,9 +183,9 @@ def _lay_out_panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> 
         is_left = index % PANELS_PER_ROW == 0
         is_bottom = index >= len(titles) - PANELS_PER_ROW
         layout[f"xaxis{n}"] = (
-            x | {"matches": "x", "nticks": 3} | ({} if is_bottom else {"title": {}})
+            x_axis | {"matches": "x", "nticks": 3} | ({} if is_bottom else {"title": {}})
         )
-        layout[f"yaxis{n}"] = y | {"matches": "y"} | ({} if is_left else {"title": {}})
+        layout[f"yaxis{n}"] = y_axis | {"matches": "y"} | ({} if is_left else {"title": {}})
         layout[f"yaxis{n}"]["showticklabels"] = is_left
         above = {"xref": f"x{n} domain", "yref": f"y{n} domain", "x": 0.5, "y": 1}
         text = {
@@ -200,10 +202,10 @@ def _format_axis_suffix(panel: int) -> str:
     return str(panel + 1) if panel else ""
 
 
-def _build_traces(curve: Series, line: CurveStyle, floor: float) -> list[dict[str, Any]]:
+def _build_traces(curve: Series, style: CurveStyle, band_minimum: float) -> list[dict[str, Any]]:
     """Return a curve's plotly traces: its standard deviation band, if any, and its mean line.
 
-    The band's lower edge is clipped at `floor`, so that it fits a logarithmic axis. Long curves are
+    The band's lower edge is clipped at `band_minimum`, so that it fits a logarithmic axis. Long curves are
     subsampled to `MAX_POINTS` points.
     """
     indices = np.linspace(0, len(curve.x) - 1, min(len(curve.x), MAX_POINTS)).round().astype(int)
@@ -213,10 +215,10 @@ def _build_traces(curve: Series, line: CurveStyle, floor: float) -> list[dict[st
         "type": "scatter",
         "x": pack_numbers(x),
         "y": pack_numbers(mean),
-        "name": "<br>".join(map(escape_html, wrap(escape_controls(line.name), 40))),
+        "name": "<br>".join(map(escape_html, wrap(escape_controls(style.name), 40))),
         # A line of one point would not be seen.
         "mode": "lines+markers" if len(x) < 20 else "lines",
-        "line": {"color": line.colour, "dash": line.dash, "width": 1.2 * line.width},
+        "line": {"color": style.colour, "dash": style.dash, "width": 1.2 * style.width},
         "marker": {"size": 5},
         "hovertemplate": "%{y:.4g}<extra>%{fullData.name}</extra>",
     }
@@ -229,7 +231,7 @@ def _build_traces(curve: Series, line: CurveStyle, floor: float) -> list[dict[st
     x = x[is_finite]
     mean = mean[is_finite]
     deviation = deviation[is_finite]
-    low = np.maximum(mean - deviation, floor)
+    low = np.maximum(mean - deviation, band_minimum)
     band = {
         "type": "scatter",
         "x": pack_numbers(np.concatenate([x, x[::-1]])),
@@ -237,7 +239,7 @@ def _build_traces(curve: Series, line: CurveStyle, floor: float) -> list[dict[st
         "mode": "lines",
         "line": {"width": 0},
         "fill": "toself",
-        "fillcolor": f"{line.colour}33",
+        "fillcolor": f"{style.colour}33",
         "hoverinfo": "skip",
     }
     return [band, mean_trace]

@@ -202,7 +202,10 @@ def _style_table(texts: pd.DataFrame, headings: list[str], table_id: str) -> "St
 
 
 def _render_cost_table(
-    key: str, labels: list[str], condition_ids: list[str], columns: dict[str, list[dict[str, Any]]]
+    cost_name: str,
+    labels: list[str],
+    condition_ids: list[str],
+    columns: dict[str, list[dict[str, Any]]],
 ) -> str:
     """Render an HTML table of one cost, such as bytes, of reaching each of several accuracies.
 
@@ -210,18 +213,19 @@ def _render_cost_table(
     accuracy. A condition with a single row has no bold cost.
 
     Args:
-        key: Name of the cost, such as "bytes".
+        cost_name: Name of the cost, such as "bytes".
         labels: Label of each row.
         condition_ids: Identifier of each row's condition.
         columns: For each formatted accuracy, a dict per row with the mean costs, their deviations,
             and the number of runs that reach it.
     """
     texts = pd.DataFrame(
-        {"setting": labels} | {level: _format_costs(rows, key) for level, rows in columns.items()}
+        {"setting": labels}
+        | {level: _format_costs(rows, cost_name) for level, rows in columns.items()}
     )
     costs = pd.DataFrame(
         {
-            place: [row[key] or nan for row in rows]
+            place: [row[cost_name] or nan for row in rows]
             for place, rows in enumerate(columns.values(), 1)
         },
         dtype=float,
@@ -229,32 +233,37 @@ def _render_cost_table(
     by_condition: Any = costs.groupby(pd.Series(condition_ids))
     is_lowest = (costs == by_condition.transform("min")) & (by_condition.transform("nunique") > 1)
     bold = is_lowest.map({True: "font-weight: bold", False: ""}.get)
-    style = _style_table(texts, list(texts), f"cost_{key}")
+    style = _style_table(texts, list(texts), f"cost_{cost_name}")
     return style.apply(lambda _: bold, axis=None, subset=list(bold)).to_html()
 
 
-def _format_costs(rows: list[dict[str, Any]], key: str) -> list[str]:
+def _format_costs(rows: list[dict[str, Any]], cost_name: str) -> list[str]:
     """Format each configuration's cost of reaching a target accuracy as "mean ± deviation".
 
-    `key` names the cost, such as "bytes" (shown in MB). If only some runs reach the target, the
+    `cost_name` names the cost, such as "bytes" (shown in MB). If only some runs reach the target, the
     text is a count such as "2 of 3". It is "-" if none do, and "" if the accuracy was not measured.
     """
-    unit = MEGA if key == "bytes" else 1.0
-    values = [[nan if row[k] is None else row[k] for k in (key, key + STD_SUFFIX)] for row in rows]
+    unit = MEGA if cost_name == "bytes" else 1.0
+    values = [
+        [nan if row[k] is None else row[k] for k in (cost_name, cost_name + STD_SUFFIX)]
+        for row in rows
+    ]
     numbers = format_mean_column([(mean / unit, deviation / unit) for mean, deviation in values])
 
     def format_cost(row: dict[str, Any], number: str) -> str:
         if row["reached"] == row["n"]:
-            return "unknown" if row[key] is None else number
+            return "unknown" if row[cost_name] is None else number
         return {None: "", 0: "-"}.get(row["reached"], f"{row['reached']} of {row['n']}")
 
     return [*map(format_cost, rows, numbers)]
 
 
-def _render_heat_maps(maps: list[HeatMap], metric: str, sign: int) -> list[tuple[str, str]]:
+def _render_heat_maps(
+    maps: list[HeatMap], metric: str, metric_direction: int
+) -> list[tuple[str, str]]:
     """Return (title, HTML table) for each heat map, all on one color scale.
 
-    `sign` is -1 if smaller values are better.
+    `metric_direction` is -1 if smaller values are better.
     """
     # Typed as Any, because pandas' annotations do not accept a frame here.
     values: list[Any] = [
@@ -274,7 +283,7 @@ def _render_heat_maps(maps: list[HeatMap], metric: str, sign: int) -> list[tuple
         empty_css = numbers.isna().map({True: "background: none; color: inherit", False: ""}.get)
         style = _style_table(texts, heads, f"heat_{metric}_{place}")
         style.background_gradient(
-            choose_color_map(sign), axis=None, subset=list(numbers), **gradient
+            choose_color_map(metric_direction), axis=None, subset=list(numbers), **gradient
         )
         style.apply(lambda _, css=empty_css: css, axis=None, subset=list(numbers))
         tables.append((one.title, style.to_html()))

@@ -114,13 +114,16 @@ def _summarize_partition(run: FinishedRun, label: str) -> PartitionSummary | Non
     return PartitionSummary(label, clients, counts[clients], shared, total, copies)
 
 
-def _list_valid_shapes(count: int) -> tuple[Any, ...]:
-    """Return the valid shapes of the statistics in a partition file with `count` clients.
+def _list_valid_shapes(client_count: int) -> tuple[Any, ...]:
+    """Return the valid shapes of the statistics in a partition file with `client_count` clients.
 
     Each entry is (shape of the sizes, first dimension of the label histogram, its number of
     dimensions, shape of the overlap matrix). An omitted overlap matrix has the shape (0, 0).
     """
-    return tuple(((count,), (count,), 2, overlap) for overlap in ((count, count), (0, 0)))
+    return tuple(
+        ((client_count,), (client_count,), 2, overlap)
+        for overlap in ((client_count, client_count), (0, 0))
+    )
 
 
 def subsample_indices(count: int, limit: int) -> NDArray[np.int64]:

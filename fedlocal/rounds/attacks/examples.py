@@ -73,10 +73,12 @@ def find_largest_label(y: Tensor, attack: DataAttack) -> int:
     return int(y.max())
 
 
-def check_class_exists(key: str, label: int, largest_label: int) -> None:
+def check_class_exists(setting_name: str, label: int, largest_label: int) -> None:
     """Raise ValueError if `label`, the value of the setting `attack.<key>`, is too large."""
     if label > largest_label:
-        raise ValueError(f"attack.{key} must be a class from 0 to {largest_label}, got {label}")
+        raise ValueError(
+            f"attack.{setting_name} must be a class from 0 to {largest_label}, got {label}"
+        )
 
 
 @dataclass(frozen=True)

@@ -172,18 +172,18 @@ def _parse_event(cells: dict[str, str]) -> Event:
     if kind not in list(EventKind):
         raise ValueError(f"event must be one of {', '.join(EventKind)}, got {cells['event']!r}")
     return Event(
-        _parse_number(cells, "seconds", least=0, is_whole=False),
+        _parse_number(cells, "seconds", minimum=0, must_be_integer=False),
         EventKind(kind),
-        int(_parse_number(cells, "client", least=0, is_whole=True)),
-        int(_parse_number(cells, "steps", least=1, is_whole=True)),
+        int(_parse_number(cells, "client", minimum=0, must_be_integer=True)),
+        int(_parse_number(cells, "steps", minimum=1, must_be_integer=True)),
     )
 
 
-def _parse_number(cells: dict[str, str], column: str, least: int, is_whole: bool) -> float:
-    """Parse a column's cell as a finite number >= `least`, and an integer if `is_whole`."""
+def _parse_number(cells: dict[str, str], column: str, minimum: int, must_be_integer: bool) -> float:
+    """Parse a column's cell as a finite number >= `minimum`, and an integer if `must_be_integer`."""
     with suppress(ValueError):
         value = float(cells[column])
-        if least <= value < inf and (value.is_integer() or not is_whole):
+        if minimum <= value < inf and (value.is_integer() or not must_be_integer):
             return value
-    kind = "whole number" if is_whole else "number"
-    raise ValueError(f"{column} must be a {kind} >= {least}, got {cells[column]!r}")
+    kind = "whole number" if must_be_integer else "number"
+    raise ValueError(f"{column} must be a {kind} >= {minimum}, got {cells[column]!r}")

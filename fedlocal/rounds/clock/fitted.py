@@ -165,6 +165,6 @@ def read_clock(path: str | Path, bandwidth_bytes: float | None = None) -> Fitted
     return clock if bandwidth_bytes is None else replace(clock, bandwidth_bytes=bandwidth_bytes)
 
 
-def _has_type(value: object, kind: Any) -> bool:
+def _has_type(value: object, expected_type: Any) -> bool:
     """Return `isinstance(value, kind)`, except that a bool never matches."""
-    return isinstance(value, kind) and not isinstance(value, bool)
+    return isinstance(value, expected_type) and not isinstance(value, bool)

@@ -94,28 +94,28 @@ def read_workload(summary: dict[str, Any]) -> Workload:
 
 
 def count_round_load(
-    workload: Workload, record: RoundRecord, runtime: str, processes: int
+    workload: Workload, record: RoundRecord, runtime_name: str, num_processes: int
 ) -> RoundLoad:
     """Count the local steps, compressions and transferred bytes that set a round's duration.
 
     Args:
         workload: The run's model and message sizes.
         record: Local steps and bytes of each client in the round.
-        runtime: "distributed" for ranks that communicate directly, or "deployed" for machines that
+        runtime_name: "distributed" for ranks that communicate directly, or "deployed" for machines that
             communicate through a server.
-        processes: Number of ranks or machines among which the clients are divided.
+        num_processes: Number of ranks or machines among which the clients are divided.
     """
     answered = record.steps > 0
     if not answered.any():
         return RoundLoad(exchanges=1, steps=0, encodings=Counter(), early_bytes=0, late_bytes=0)
     shortest, longest = workload.upload_range
     uploads = np.clip(record.uplink_bytes[answered] / workload.ledger_copies, shortest, longest)
-    if runtime == "distributed":
-        process_ids = (record.clients if workload.has_states else answered.cumsum()) % processes
-        early, late = _count_rank_bytes(workload, uploads, processes)
+    if runtime_name == "distributed":
+        process_ids = (record.clients if workload.has_states else answered.cumsum()) % num_processes
+        early, late = _count_rank_bytes(workload, uploads, num_processes)
         exchanges = 1
     else:
-        process_ids = _find_sites(record.clients, workload.clients, processes)
+        process_ids = _find_sites(record.clients, workload.clients, num_processes)
         early = 0.0
         late = _count_site_bytes(workload, uploads, record.downlink_bytes, process_ids)
         exchanges = 2 if workload.gradient_bytes else 1
@@ -149,7 +149,7 @@ def _count_rank_bytes(
 
 
 def _count_site_bytes(
-    workload: Workload, upload_bytes: FloatArray, downlink_bytes: IntArray, sites: IntArray
+    workload: Workload, upload_bytes: FloatArray, downlink_bytes: IntArray, client_sites: IntArray
 ) -> float:
     """Count the bytes that a deployed run's server sends and receives in one round.
 
@@ -159,13 +159,15 @@ def _count_site_bytes(
         workload: The run's model and message sizes.
         upload_bytes: Size of the upload of each client that replied.
         downlink_bytes: Bytes that each client of the round received.
-        sites: Index of the machine that hosts each client of the round. The clients of one machine
+        client_sites: Index of the machine that hosts each client of the round. The clients of one machine
             may share a broadcast.
     """
     shortest, longest = workload.broadcast_range
     broadcasts = np.clip(downlink_bytes - workload.gradient_bytes, shortest, longest)
     if workload.shares_broadcast:
-        broadcasts = np.array([broadcasts[sites == site].max() for site in np.unique(sites)])
+        broadcasts = np.array(
+            [broadcasts[client_sites == site].max() for site in np.unique(client_sites)]
+        )
     gradients = workload.gradient_bytes * (len(upload_bytes) + len(broadcasts))
     return float(upload_bytes.sum() + broadcasts.sum() + gradients)
 

@@ -208,8 +208,8 @@ def score_task(
     batch_size: int,
     seed: int,
     metrics: CustomMetrics = NO_METRICS,
-    place: str = "",
-    is_pooled: bool = False,
+    error_label: str = "",
+    return_metric_states: bool = False,
 ) -> ClientScore:
     """Evaluate a model that has a custom forward function or structured batches, such as dicts.
 
@@ -221,8 +221,8 @@ def score_task(
         batch_size: Maximum number of examples in a batch.
         seed: Seed of models and losses that draw random numbers in eval mode.
         metrics: Metrics besides loss and accuracy.
-        place: Label of the round and the evaluation set, for error messages.
-        is_pooled: Whether to return the metrics' states, for pooling over clients.
+        error_label: Label of the round and the evaluation set, for error messages.
+        return_metric_states: Whether to return the metrics' states, for pooling over clients.
     """
     assert objective.task is not None
     if not len(examples.x):
@@ -238,8 +238,8 @@ def score_task(
         loss=objective.loss,
         decision=objective.decision,
         metrics=metrics,
-        place=place,
-        is_pooled=is_pooled,
+        place=error_label,
+        is_pooled=return_metric_states,
     )
     with objective.drawn_from(torch.tensor(seed, device=x.device)), follow_torch_seed():
         score = scorer.score(model, batches, batches.sizes)

@@ -64,7 +64,7 @@ def choose_part_size(
     x: Tensor,
     parts: LocalParts,
     inputs: Tensor,
-    batch_size: int,
+    max_chunk_size: int,
     metrics: CustomMetrics,
 ) -> int | None:
     """Return how many examples to score at a time, so that their outputs fit in memory.
@@ -76,7 +76,7 @@ def choose_part_size(
         x: The shared parameters, [P].
         parts: Personal parameters and buffers of the model.
         inputs: Inputs of the set, [n, ...].
-        batch_size: Upper bound of the result.
+        max_chunk_size: Upper bound of the result.
         metrics: Metrics besides loss and accuracy.
 
     Returns:
@@ -93,7 +93,7 @@ def choose_part_size(
     if metrics.metrics and first_output.shape[-1] == 1:
         # Metrics treat targets with a single score each as labels, which have no per-class counts.
         return None
-    size = min(size, batch_size)
+    size = min(size, max_chunk_size)
     _, is_random_in_eval = objective.random
     if is_random_in_eval:
         return size

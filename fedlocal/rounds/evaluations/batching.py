@@ -39,15 +39,15 @@ def split_evaluation_batches(task: Task, examples: ExampleSet, batch_size: int) 
     return batches
 
 
-def warn_of_ignored_batch_size(owner: object, batch_size: int) -> None:
+def warn_of_ignored_batch_size(warn_once_key: object, batch_size: int) -> None:
     """Warn that `evaluate.batch_size` is ignored, as the model needs the whole set in one batch.
 
-    The default batch size causes no warning. `owner` is an object that identifies the run (its task
+    The default batch size causes no warning. `warn_once_key` is an object that identifies the run (its task
     or objective), so that the warning appears only once.
     """
-    if batch_size == DEFAULT_BATCH_SIZE or owner in _warned:
+    if batch_size == DEFAULT_BATCH_SIZE or warn_once_key in _warned:
         return
-    _warned.add(owner)
+    _warned.add(warn_once_key)
     log.warning(
         "evaluate.batch_size=%d does not apply: the model's output for an example depends on its"
         " batch, so each set is scored whole, as one batch. Usual causes are BatchNorm without"

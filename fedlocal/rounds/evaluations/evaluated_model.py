@@ -146,10 +146,10 @@ def _derive_models_from_table(
     )
 
 
-def plan_evaluation(state: RunState, ids: IntArray, scores: bool = False) -> RoundPlan:
+def plan_evaluation(state: RunState, ids: IntArray, request_scores: bool = False) -> RoundPlan:
     """Build a `RoundPlan` in which the clients `ids` receive the model but take no local steps.
 
-    Evaluations between rounds use it. With `scores`, the plan asks the clients to reply with their
+    Evaluations between rounds use it. With `request_scores`, the plan asks the clients to reply with their
     metrics on their own test sets.
     """
     return RoundPlan(
@@ -159,29 +159,31 @@ def plan_evaluation(state: RunState, ids: IntArray, scores: bool = False) -> Rou
         members=ids,
         steps=np.zeros_like(ids),
         current=np.zeros_like(ids, dtype=bool),
-        scores=scores,
+        scores=request_scores,
     )
 
 
-def derive_client_models(strategy: Strategy, states: ClientState, received: Tensor) -> Tensor:
+def derive_client_models(
+    strategy: Strategy, states: ClientState, received_models: Tensor
+) -> Tensor:
     """Compute the models to evaluate for S clients that have received the models [S, P].
 
-    A client combines its row of `received` with its state, as at the start of a round. A local
+    A client combines its row of `received_models` with its state, as at the start of a round. A local
     optimizer may substitute another model for evaluation, such as an average of its iterates.
     """
-    starts = torch.vmap(strategy.mixing.begin)(states.mixing, received)[0]
+    starts = torch.vmap(strategy.mixing.begin)(states.mixing, received_models)[0]
     return torch.vmap(strategy.inner.output)(states.inner, starts)
 
 
 def derive_personalized_models(
-    companion: Companion | None, states: ClientState, received: Tensor, parts: LocalParts
+    companion: Companion | None, states: ClientState, received_models: Tensor, parts: LocalParts
 ) -> tuple[Tensor, LocalParts] | None:
     """Compute the personalized model that each of S clients keeps besides the global model.
 
     Args:
         companion: The strategy's personalization component; None if it has none.
         states: States of the clients, every tensor [S, ...].
-        received: Shared model that each client would receive, [S, P].
+        received_models: Shared model that each client would receive, [S, P].
         parts: Personal parameters and buffers of the shared model, every tensor [S, ...].
 
     Returns:
@@ -190,7 +192,7 @@ def derive_personalized_models(
     """
     if companion is None:
         return None
-    models = torch.vmap(companion.model)(states.companion.state, received)
+    models = torch.vmap(companion.model)(states.companion.state, received_models)
     buffers = states.companion.buffers
     return models, parts if is_absent(buffers) else parts._replace(buffers=buffers)
 

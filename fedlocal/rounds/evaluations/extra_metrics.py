@@ -284,19 +284,21 @@ def _compute_metric_state(metric: Any, outputs: Tensor, targets: Tensor) -> dict
     return dict(getattr(metric, "metric_state", {}))
 
 
-def _is_state_additive(whole: dict[str, Any], halves: list[dict[str, Any]]) -> bool:
+def _is_state_additive(
+    full_set_state: dict[str, Any], half_set_states: list[dict[str, Any]]
+) -> bool:
     """Return whether a metric's statistics on two halves of a dataset sum to those on all of it.
 
     Only such a metric can be pooled over clients. Each dict holds a torchmetrics state by name. The
     result is False for an empty state, and unless corresponding values are tensors of one shape.
     """
-    for key, total in whole.items():
-        parts = [half[key] for half in halves]
+    for key, total in full_set_state.items():
+        parts = [half[key] for half in half_set_states]
         if not all(isinstance(t, Tensor) and t.shape == total.shape for t in (total, *parts)):
             return False
         if not torch.allclose(sum(map(to_float64, parts)), to_float64(total)):  # type: ignore[arg-type]
             return False
-    return bool(whole)
+    return bool(full_set_state)
 
 
 def _has_state(metric: Any) -> bool:

@@ -27,7 +27,7 @@ from fedlocal.rounds.simulation import Simulation
 
 @torch.no_grad()
 def score_model_copies(
-    sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples, place: str
+    sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples, error_label: str
 ) -> Scores:
     """Compute the user's metrics that take the model itself, each on a fresh copy of the model.
 
@@ -36,7 +36,7 @@ def score_model_copies(
         x: The shared parameters, [P].
         parts: Personal parameters and buffers of the model.
         examples: The evaluation set.
-        place: Label of the round and the evaluation set, for error messages.
+        error_label: Label of the round and the evaluation set, for error messages.
 
     Raises:
         ValueError: A metric has changed frozen parameters that were too large to copy.
@@ -52,11 +52,11 @@ def score_model_copies(
     load = partial(_copy_model, objective, x, parts)
     checksums = compute_checksums(objective.evaluated)
     scores = compute_model_metrics(
-        sim.metrics, load, batches, seed=sim.seed, device=x.device, place=place
+        sim.metrics, load, batches, seed=sim.seed, device=x.device, error_label=error_label
     )
     if changed := find_changed_parameter(objective.evaluated, checksums):
         raise ValueError(
-            f"{place}: a ModelMetric has changed the frozen parameter {changed}, and there is no"
+            f"{error_label}: a ModelMetric has changed the frozen parameter {changed}, and there is no"
             " memory for a copy; do not write to frozen weights, for example by merging adapters"
         )
     return scores

@@ -21,7 +21,7 @@ def compute_model_metrics(
     batches: Iterable[Any],
     seed: int,
     device: torch.device,
-    place: str,
+    error_label: str,
 ) -> Scores:
     """Compute the user's metrics of the form `metric(model, batches)` on one evaluation set.
 
@@ -31,7 +31,7 @@ def compute_model_metrics(
         batches: The batches of the set.
         seed: The run's seed. All methods and rounds are scored with the same random numbers.
         device: The model's device.
-        place: Label of the round and the evaluation set, for error messages.
+        error_label: Label of the round and the evaluation set, for error messages.
 
     Returns:
         The scores by name: None for a metric that fails, and NaN if the model has diverged.
@@ -42,7 +42,7 @@ def compute_model_metrics(
         used_names = {*metrics, *metrics.model_metrics, *scores}
         model = load_model()
         with torch.no_grad(), seed_globals(seed), seed_generators(torch.tensor(seed), device):
-            scores |= _run_model_metric(metrics, name, model, batches, used_names, place)
+            scores |= _run_model_metric(metrics, name, model, batches, used_names, error_label)
         # Two copies of a large model may not fit into memory.
         del model
     return scores
@@ -54,13 +54,13 @@ def _run_model_metric(
     model: nn.Module,
     batches: Iterable[Any],
     used_names: Collection[str],
-    place: str,
+    error_label: str,
 ) -> Scores:
     """Call the user's metric `name` as `metric(model, batches)`, and return its scores by name.
 
     The scores are NaN if the model's parameters are not finite, and None if the metric fails. A
     score name that clashes with `used_names`, the names of other metrics, counts as a failure.
-    `place` labels the evaluation in error messages.
+    `error_label` labels the evaluation in error messages.
     """
     score_names = metrics.score_names.get(name, [name])
     if not all(one.isfinite().all() for one in model.parameters() if one.requires_grad):
@@ -68,12 +68,12 @@ def _run_model_metric(
     try:
         scores = _name_scores(name, metrics.model_metrics[name](model, batches), used_names)
     except Exception as error:  # Functions of users may raise anything.
-        metrics.report_failure(name, error, place)
+        metrics.report_failure(name, error, error_label)
         return dict.fromkeys(score_names)
     metrics.score_names[name] = [*scores]
     for key, value in scores.items():
         if value is not None and isnan(value):
-            metrics.report_failure(key, Undefined("it returned nan"), place)
+            metrics.report_failure(key, Undefined("it returned nan"), error_label)
             scores[key] = None
     return scores
 

@@ -136,7 +136,7 @@ def _compute_in_batches(
     compute_batches: Callable[[Sequence[Tensor]], list[Tensor]],
     compute_reference: Callable[[Tensor], Tensor],
     inputs: Tensor,
-    size: int,
+    batch_size: int,
 ) -> Tensor | None:
     """Compute a model's outputs in batches, and verify that batching does not change them.
 
@@ -144,29 +144,29 @@ def _compute_in_batches(
         compute_batches: Returns the outputs of a list of batches.
         compute_reference: Returns the output of one batch, to check the first examples against.
         inputs: All inputs, [n, ...].
-        size: Batch size.
+        batch_size: Batch size.
 
     Returns:
         The concatenated outputs; None if one batch is enough, or if the check fails.
     """
-    if len(inputs) <= size:
+    if len(inputs) <= batch_size:
         return None
-    batch_outputs = compute_batches(inputs.split(size))
+    batch_outputs = compute_batches(inputs.split(batch_size))
     # A model may look at the number of its examples, and change during a run.
-    probe_size = min(SMALL_BATCH, size - 1) if size > 1 else 2
-    count = min(probe_size, size)
+    probe_size = min(SMALL_BATCH, batch_size - 1) if batch_size > 1 else 2
+    count = min(probe_size, batch_size)
     compute = partial(compute_reference, inputs[:probe_size])
     try:
         reference = compute()
     except Exception as error:
-        if probe_size <= size or not is_out_of_memory(error):
+        if probe_size <= batch_size or not is_out_of_memory(error):
             raise
         log_once(log, f"not enough memory: skipped the check {ROWWISE_SUBJECT}")
         return torch.cat(batch_outputs)
     if not are_close(reference[:count], batch_outputs[0][:count]):
         # A GPU may use TF32 for batches of one size and not for those of another.
         with use_full_precision():
-            first = compute_batches([inputs[:size]])[0]
+            first = compute_batches([inputs[:batch_size]])[0]
             if not are_within_rounding([compute()[:count]], [first[:count]], compute):
                 return None
     return torch.cat(batch_outputs)

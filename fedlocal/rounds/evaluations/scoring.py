@@ -96,15 +96,15 @@ class Evaluate:
         return Examples(select_subset(x, held), select_subset(y, held))
 
 
-def select_train_rows(evaluate: Evaluate, rows: IntArray, seed: int) -> IntArray:
-    """Choose the fixed random subset of the example indices `rows` that measures the train loss.
+def select_train_rows(evaluate: Evaluate, example_indices: IntArray, seed: int) -> IntArray:
+    """Choose the fixed random subset of the example indices `example_indices` that measures the train loss.
 
     The subset has at most `evaluate.train_examples` examples; 0 keeps all of them.
     """
-    if not 0 < evaluate.train_examples < len(rows):
-        return rows
+    if not 0 < evaluate.train_examples < len(example_indices):
+        return example_indices
     rng = create_generator(seed, Purpose.EVALUATION)
-    return np.sort(rng.choice(rows, evaluate.train_examples, replace=False))
+    return np.sort(rng.choice(example_indices, evaluate.train_examples, replace=False))
 
 
 class Examples(NamedTuple):
@@ -158,7 +158,7 @@ def score_model(
         place: Label of the round and the evaluation set, for error messages.
     """
     accumulated = score_in_parts(
-        objective, x, parts, examples, batch_size, seed=seed, metrics=metrics, place=place
+        objective, x, parts, examples, batch_size, seed=seed, metrics=metrics, error_label=place
     )
     if accumulated:
         scores, _ = accumulated
@@ -167,7 +167,7 @@ def score_model(
         objective, x, parts, examples.x, batch_size=batch_size, seed=seed
     )
     evaluated = interpret_model_outputs(objective, output, examples.y)
-    scores, _ = score_outputs(objective, evaluated, metrics, place=place, seed=seed)
+    scores, _ = score_outputs(objective, evaluated, metrics, error_label=place, seed=seed)
     return add_r2(scores, evaluated)
 
 
@@ -179,7 +179,7 @@ def score_in_parts(
     batch_size: int,
     seed: int,
     metrics: CustomMetrics = NO_METRICS,
-    place: str = "",
+    error_label: str = "",
 ) -> tuple[Scores, AccuracyCounts] | None:
     """Evaluate a model on one chunk of examples at a time, to bound memory and to skip padding.
 
@@ -191,7 +191,7 @@ def score_in_parts(
         batch_size: Number of examples that the model sees at once.
         seed: Seed of models and losses that draw random numbers in eval mode.
         metrics: Metrics besides loss and accuracy.
-        place: Label of the round and the evaluation set, for error messages.
+        error_label: Label of the round and the evaluation set, for error messages.
 
     Returns:
         The scores, and the counts of correct and of all predictions. None if the set need not be
@@ -217,7 +217,9 @@ def score_in_parts(
         evaluated = interpret_model_outputs(objective, output, group.y[rows])
         if metrics.metrics:
             counts.add(evaluated)
-        values, count = score_outputs(objective, evaluated, NO_METRICS, place="", seed=part_seed)
+        values, count = score_outputs(
+            objective, evaluated, NO_METRICS, error_label="", seed=part_seed
+        )
         return PartScores(values, count, sum_target_weights(objective.loss, evaluated.targets))
 
     values, count = combine_part_scores(
@@ -225,7 +227,7 @@ def score_in_parts(
         for group, size in zip(groups, sizes, strict=True)
         for rows in _slice_into_chunks(group.x, size)
     )
-    return values | metrics.compute_all_with(counts.compute, place), count
+    return values | metrics.compute_all_with(counts.compute, error_label), count
 
 
 class PartScores(NamedTuple):
@@ -265,7 +267,7 @@ def sum_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> float:
     return float(to_float64(compute_target_weights(loss, targets)).sum())
 
 
-def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, AccuracyCounts]:
+def combine_part_scores(chunks: Iterator[PartScores]) -> tuple[Scores, AccuracyCounts]:
     """Combine the scores of the chunks of an evaluation set into those of the whole set.
 
     Returns:
@@ -273,11 +275,11 @@ def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, AccuracyCo
         predictions.
     """
     # A set may have millions of parts, so one number of each is kept.
-    first = next(parts)
+    first = next(chunks)
     losses = array("d")
     total = AccuracyCounts(0, 0)
     weight = 0.0
-    for part in chain([first], parts):
+    for part in chain([first], chunks):
         total = AccuracyCounts(
             total.right + part.accuracy.right, total.counted + part.accuracy.counted
         )
@@ -344,11 +346,11 @@ def interpret_model_outputs(objective: Objective, output: Tensor, targets: Tenso
 
 
 def score_outputs(
-    objective: Objective, evaluated: Evaluated, metrics: CustomMetrics, place: str, seed: int
+    objective: Objective, evaluated: Evaluated, metrics: CustomMetrics, error_label: str, seed: int
 ) -> tuple[Scores, AccuracyCounts]:
     """Compute the objective's loss, the accuracy and `metrics` from a model's outputs.
 
-    Return the scores, and the counts of correct and of all predictions. `place` names the set in
+    Return the scores, and the counts of correct and of all predictions. `error_label` names the set in
     messages, and `seed` seeds a loss that draws random numbers.
     """
 
@@ -356,16 +358,16 @@ def score_outputs(
         with objective.drawn_from(create_evaluation_key(objective, seed, output)):
             return objective.loss(output, targets)
 
-    return score_predictions(compute_loss, evaluated, metrics, place)
+    return score_predictions(compute_loss, evaluated, metrics, error_label)
 
 
 def score_predictions(
-    criterion: Callable[..., Tensor], evaluated: Evaluated, metrics: CustomMetrics, place: str
+    criterion: Callable[..., Tensor], evaluated: Evaluated, metrics: CustomMetrics, error_label: str
 ) -> tuple[Scores, AccuracyCounts]:
     """Compute the loss `criterion`, the accuracy and `metrics` from outputs and targets.
 
     All scores are NaN if any output gives no prediction, as after divergence. The loss is None if
-    it ignores every target. `place` labels the evaluation in error messages.
+    it ignores every target. `error_label` labels the evaluation in error messages.
 
     Returns:
         The scores, and the counts of correct and of all predictions (0 without an accuracy).
@@ -378,6 +380,6 @@ def score_predictions(
     values = {
         "loss": None if ignores_all_targets else loss,
         "accuracy": count.right / count.counted if count.counted else None,
-        **metrics.compute(evaluated, place),
+        **metrics.compute(evaluated, error_label),
     }
     return values, count

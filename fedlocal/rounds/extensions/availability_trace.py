@@ -221,8 +221,8 @@ def _read_table_trace(file: Path) -> tuple[IntervalColumns, int | None]:
     return columns, count
 
 
-def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[IntervalColumns, int]:
-    """Convert `stored`, the loaded content of a FedScale trace file, to online intervals.
+def _parse_fedscale_trace(file: Path, file_content: Any) -> tuple[IntervalColumns, int]:
+    """Convert `file_content`, the loaded content of a FedScale trace file, to online intervals.
 
     `file` is only named in errors.
 
@@ -234,9 +234,9 @@ def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[IntervalColumns, int
     times: list[tuple[float, float, float]] = []
     advice = "it needs for each client the lists active and inactive, and finish_time"
     with explain_parse_errors(file, "a trace of availability", advice):
-        if not isinstance(stored, Mapping) or not stored:
+        if not isinstance(file_content, Mapping) or not file_content:
             raise ValueError("no clients")
-        for entry, device in enumerate(stored.values()):
+        for entry, device in enumerate(file_content.values()):
             arrivals = _parse_sorted_numbers(device["active"])
             departures = _parse_sorted_numbers(device["inactive"])
             period = _parse_sorted_numbers([device["finish_time"]])[0]
@@ -251,7 +251,7 @@ def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[IntervalColumns, int
                 arrivals.tolist(), end_times.tolist(), [float(period)] * len(arrivals), strict=True
             )
     starts, ends, periods = np.array(times, dtype=np.float64).reshape(-1, 3).T
-    return (np.array(entries, dtype=np.int64), starts, ends, periods), len(stored)
+    return (np.array(entries, dtype=np.int64), starts, ends, periods), len(file_content)
 
 
 def _parse_sorted_numbers(values: Any) -> FloatArray:

@@ -30,7 +30,8 @@ def carry_over_late_updates(sim: Simulation, outcome: Outcome) -> Outcome:
             last_arrival = float(seconds[np.isin(outcome.record.clients, plan.late)].max())
             _, deadline = plan.duration_bounds
             new_late = LateUpdates(
-                _select_updates(received, is_late, age=1), seconds=last_arrival - deadline
+                _select_updates(received, is_late, added_staleness=1),
+                seconds=last_arrival - deadline,
             )
         if not is_late.all():
             to_aggregate.append(_select_updates(received, ~is_late))
@@ -39,16 +40,18 @@ def carry_over_late_updates(sim: Simulation, outcome: Outcome) -> Outcome:
 
 
 def _select_updates(
-    received: ReceivedUpdates, mask: NDArray[np.bool_], age: int = 0
+    received: ReceivedUpdates, mask: NDArray[np.bool_], added_staleness: int = 0
 ) -> ReceivedUpdates:
-    """Return the client updates where `mask` is True, with `age` rounds added to the staleness.
+    """Return the client updates where `mask` is True, with `added_staleness` rounds added to the staleness.
 
     The aggregation weights are not adjusted, so the caller must recompute them.
     """
     ids = torch.from_numpy(mask).to(received.noise.device)
     uploads, noise, read, steps, sums = take(_get_client_tensors(received), ids)
     info = received.info._replace(read=read, steps=steps, step_sums=sums)
-    return ReceivedUpdates(received.members[mask], uploads, noise, info, received.ages[mask] + age)
+    return ReceivedUpdates(
+        received.members[mask], uploads, noise, info, received.ages[mask] + added_staleness
+    )
 
 
 def _concatenate_updates(

@@ -127,32 +127,38 @@ def _check_custom_extension(sim: Simulation, extension: Extension) -> None:
     _check_custom_guarantees(sim, extension, name)
 
 
-def _check_custom_hooks(sim: Simulation, extension: Extension, name: str) -> None:
+def _check_custom_hooks(sim: Simulation, extension: Extension, extension_name: str) -> None:
     """Raise ValueError if an extension's hooks are misspelled, missing or unusable in this run."""
     points = list_overridden_hooks(extension, *RoundHooks._fields)
     for method, value in vars(type(extension)).items():
         similar = get_close_matches(method, RoundHooks._fields, n=1, cutoff=0.85)
         if similar and similar[0] not in points and callable(value) and not method.startswith("_"):
             raise ValueError(
-                f"{name} has {method}, which is not called; did you mean {similar[0]}?"
+                f"{extension_name} has {method}, which is not called; did you mean {similar[0]}?"
             )
     if not points:
-        raise ValueError(f"{name} has none of the methods {', '.join(RoundHooks._fields)}")
+        raise ValueError(
+            f"{extension_name} has none of the methods {', '.join(RoundHooks._fields)}"
+        )
     if sim.find(EpsilonColumn) is not None and points != ["measure"]:
         raise ValueError(
-            f"{name} has {points[0]}, which privacy does not account for; in a private run an"
+            f"{extension_name} has {points[0]}, which privacy does not account for; in a private run an"
             " extension may only measure"
         )
     if not has_cohorts(sim) and (lacking := list_overridden_hooks(extension, *SYNCHRONOUS_HOOKS)):
-        raise ValueError(f"{name} has {lacking[0]}, which an asynchronous round does not call")
+        raise ValueError(
+            f"{extension_name} has {lacking[0]}, which an asynchronous round does not call"
+        )
 
 
-def _check_custom_columns(sim: Simulation, extension: Extension, name: str) -> None:
+def _check_custom_columns(sim: Simulation, extension: Extension, extension_name: str) -> None:
     """Raise ValueError if an extension's metric columns are malformed or already in use."""
     sim_without = replace(sim, extensions=tuple(e for e in sim.extensions if e is not extension))
     columns = extension.columns(sim)
     if not isinstance(columns, Mapping) or {*map(type, columns.values())} - {bool, type(None)}:
-        raise ValueError(f"columns of {name} must be like {{'x': True}}, if larger x are better")
+        raise ValueError(
+            f"columns of {extension_name} must be like {{'x': True}}, if larger x are better"
+        )
     link_columns = REGION_BYTES if sim.find(RegionLinks) else ()
     used_columns = {
         *NON_EVALUATION_COLUMNS,
@@ -165,20 +171,20 @@ def _check_custom_columns(sim: Simulation, extension: Extension, name: str) -> N
         used_columns.remove(TRAIN_OBJECTIVE)
     for column in sorted({*columns} & used_columns):
         raise ValueError(
-            f"{name} names the column {column}, which is taken; give the column another name"
+            f"{extension_name} names the column {column}, which is taken; give the column another name"
         )
 
 
-def _check_custom_guarantees(sim: Simulation, extension: Extension, name: str) -> None:
+def _check_custom_guarantees(sim: Simulation, extension: Extension, extension_name: str) -> None:
     """Raise ValueError if a user's extension may break an assumption of the strategy.
 
     Such assumptions (guarantees) are, for example, that all clients participate or take equally
-    many steps. `name` labels the extension in the message.
+    many steps. `extension_name` labels the extension in the message.
     """
     for slot, component in sim.strategy.components():
         for broken in sorted(component.requires & extension.breaks, key=str):
             raise ValueError(
-                f"{slot}={component} needs: {describe_guarantee(broken)}; {name} may break that."
+                f"{slot}={component} needs: {describe_guarantee(broken)}; {extension_name} may break that."
                 " Use another method, or, if the extension keeps this guarantee, set"
                 " breaks = frozenset() in its class"
             )

@@ -18,9 +18,9 @@ from fedlocal.vectors.trees import is_present, repeat
 
 
 def split_root_dataset(
-    count: int, validation_set: Examples | None, seed: int
+    num_trusted: int, validation_set: Examples | None, seed: int
 ) -> tuple[Examples, Examples | None]:
-    """Split `count` random validation examples off as the server's trusted data for FLTrust.
+    """Split `num_trusted` random validation examples off as the server's trusted data for FLTrust.
 
     Returns:
         The server's examples (the root dataset), and the remaining validation set, which is None if
@@ -30,18 +30,18 @@ def split_root_dataset(
         ValueError: The validation set has too few examples.
     """
     num_valid = 0 if validation_set is None else len(validation_set.x)
-    if validation_set is None or num_valid < count:
+    if validation_set is None or num_valid < num_trusted:
         raise ValueError(
-            f"mixing.root_examples={count} takes the server's clean examples from the validation"
+            f"mixing.root_examples={num_trusted} takes the server's clean examples from the validation"
             f" set, which has {num_valid}; give dataset.validation_fraction=0.1 or more, or fewer"
             " examples; from Python validation=(x, y), or FLTrust(root=(x, y))"
         )
     order = create_generator(seed, Purpose.MIXING, client=1).permutation(num_valid)
     root, rest = (
         Examples(*(t[torch.from_numpy(rows).to(t.device)] for t in validation_set))
-        for rows in (order[:count], np.sort(order[count:]))
+        for rows in (order[:num_trusted], np.sort(order[num_trusted:]))
     )
-    return root, rest if num_valid > count else None
+    return root, rest if num_valid > num_trusted else None
 
 
 @stored_as("ServerTrains")

@@ -139,34 +139,34 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
     return Header(*header_fields), tree
 
 
-def pack_rows(messages: Tree, layout: Tree, dtype: torch.dtype, count: int) -> bytes:
-    """Serialize `count` stacked messages into one byte string, without headers or checksums.
+def pack_rows(messages: Tree, layout: Tree, dtype: torch.dtype, num_messages: int) -> bytes:
+    """Serialize `num_messages` stacked messages into one byte string, without headers or checksums.
 
     Every tensor of `messages` is [count, ...]. For each field of the wire format `layout`, the
     values of all messages are written together.
     """
     if isinstance(layout, Field):
-        return bytes(_pack_field(messages, _repeat_field(layout, count), dtype))
+        return bytes(_pack_field(messages, _repeat_field(layout, num_messages), dtype))
     if isinstance(layout, OptionalField):
         flags, body = messages
-        is_sent = flags.reshape(count) != 0
+        is_sent = flags.reshape(num_messages) != 0
         packed_body = pack_rows(take(body, is_sent), layout.body, dtype, int(is_sent.sum()))
-        return pack_rows(flags, layout.flag, dtype, count) + packed_body
+        return pack_rows(flags, layout.flag, dtype, num_messages) + packed_body
     pairs = zip(messages, layout, strict=True)
-    return b"".join(pack_rows(part, fields, dtype, count) for part, fields in pairs)
+    return b"".join(pack_rows(part, fields, dtype, num_messages) for part, fields in pairs)
 
 
 def unpack_rows(
-    data: memoryview, layout: Tree, sample: Tree, dtype: torch.dtype, count: int
+    data: memoryview, layout: Tree, sample: Tree, dtype: torch.dtype, num_messages: int
 ) -> Tree:
-    """Deserialize `count` messages that were packed together, into CPU tensors [count, ...].
+    """Deserialize `num_messages` messages that were packed together, into CPU tensors [count, ...].
 
     Args:
         data: The bytes that `pack_rows` wrote. Omitted optional fields are read as zeros.
         layout: A `Field` (number of values and bit width) for each of a message's tensors.
         sample: One example message, which gives the result's structure, shapes and dtypes.
         dtype: Dtype of the floating-point fields.
-        count: Number of messages.
+        num_messages: Number of messages.
     """
     end = 0
 
@@ -185,7 +185,7 @@ def unpack_rows(
             return flags, tree_map(lambda rows: _insert_zero_rows(rows, is_sent), body)
         return tuple(read(*pair, count) for pair in zip(layout, sample, strict=True))
 
-    return unflatten_like(sample, leaves(read(layout, sample, count)))
+    return unflatten_like(sample, leaves(read(layout, sample, num_messages)))
 
 
 def _repeat_field(field: Field, count: int) -> Field:
@@ -193,9 +193,9 @@ def _repeat_field(field: Field, count: int) -> Field:
     return field._replace(length=count * field.length)
 
 
-def _insert_zero_rows(rows: Tensor, is_given: Tensor) -> Tensor:
-    """Place `rows` where the mask `is_given` is True, with rows of zeros elsewhere."""
-    return rows.new_zeros(len(is_given), *rows.shape[1:]).index_put_((is_given,), rows)
+def _insert_zero_rows(rows: Tensor, row_mask: Tensor) -> Tensor:
+    """Place `rows` where the mask `row_mask` is True, with rows of zeros elsewhere."""
+    return rows.new_zeros(len(row_mask), *rows.shape[1:]).index_put_((row_mask,), rows)
 
 
 def _compute_checksum(head: bytes, body: list[memoryview]) -> bytes:

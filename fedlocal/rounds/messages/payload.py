@@ -46,13 +46,15 @@ def check_flower_messages(sim: Simulation) -> None:
         )
 
 
-def pack_upload(form: MessageFormat, upload: Upload, header: Header, dtype: torch.dtype) -> bytes:
+def pack_upload(
+    message_format: MessageFormat, upload: Upload, header: Header, dtype: torch.dtype
+) -> bytes:
     """Serialize one client's upload to bytes, with its training loss written into the header.
 
-    `form` is the run's upload format, and `dtype` is the dtype of the model.
+    `message_format` is the run's upload format, and `dtype` is the dtype of the model.
     """
     header = header._replace(loss=float(upload.loss))
-    return pack(header, get_upload_body(upload), form.layout, dtype)
+    return pack(header, get_upload_body(upload), message_format.layout, dtype)
 
 
 def unpack_upload(
@@ -79,7 +81,9 @@ def unpack_upload(
     return Upload(message, inner, correction, loss, *others)
 
 
-def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> bytes:
+def pack_broadcast(
+    sim: Simulation, state: RunState, model_index: int, send_full_model: bool
+) -> bytes:
     """Serialize the server's message to the clients that start from one global model.
 
     The message also carries the server's other broadcast values, such as control variates.
@@ -87,77 +91,85 @@ def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> b
     Args:
         sim: The run.
         state: State of the run at the start of the round.
-        row: Index of the global model; 0 if all clients share one.
-        whole: Whether to send the full model, instead of its encoded change since the last round.
+        model_index: Index of the global model; 0 if all clients share one.
+        send_full_model: Whether to send the full model, instead of its encoded change since the last round.
     """
     server = state.server
     formats = sim.messages
-    controls = get_server_controls(server, row)
-    header = Header(row, state.round_index)
-    if whole:
-        model = select_global_models(server.anchor, torch.tensor([row], device=sim.start.device))[0]
+    controls = get_server_controls(server, model_index)
+    header = Header(model_index, state.round_index)
+    if send_full_model:
+        model = select_global_models(
+            server.anchor, torch.tensor([model_index], device=sim.start.device)
+        )[0]
         receiver_copy = build_receiver_copy(sim.strategy.downlink, model, take(server.downlink, 0))
         return pack(header, (receiver_copy, controls), formats.whole.layout, sim.start.dtype)
-    change = take(state.broadcast, row)
+    change = take(state.broadcast, model_index)
     return pack(header, (change, controls), formats.change.layout, sim.start.dtype)
 
 
 def unpack_broadcast(
-    sim: Simulation, data: bytes, row: int, round_index: int, previous: Tree | None
+    sim: Simulation, data: bytes, model_index: int, round_index: int, previous_model: Tree | None
 ) -> Broadcast:
     """Deserialize the server's message on a client, and reconstruct the global model from it.
 
     Args:
         sim: The run.
         data: The result of `pack_broadcast`.
-        row: Index of the global model that the message must be for; 0 if all clients share one.
+        model_index: Index of the global model that the message must be for; 0 if all clients share one.
         round_index: The round that begins.
-        previous: The client's copy of last round's model, [P], if the message holds only the
+        previous_model: The client's copy of last round's model, [P], if the message holds only the
             model's change; None if it holds the full model.
     """
     like = sim.start
     formats = sim.messages
-    if previous is None:
-        _, (model, controls) = unpack_checked_message(formats.whole, data, row, round_index, like)
+    if previous_model is None:
+        _, (model, controls) = unpack_checked_message(
+            formats.whole, data, model_index, round_index, like
+        )
         return Broadcast(model, *controls)
-    _, (message, controls) = unpack_checked_message(formats.change, data, row, round_index, like)
+    _, (message, controls) = unpack_checked_message(
+        formats.change, data, model_index, round_index, like
+    )
     downlink = sim.strategy.downlink
-    rows = np.array([row])
+    rows = np.array([model_index])
     noise = draw_link_noise(downlink, Purpose.DOWNLINK, rows, round_index - 1, sim.seed, like)
-    return Broadcast(update_receiver_copy(downlink, previous, message, noise[0]), *controls)
+    return Broadcast(update_receiver_copy(downlink, previous_model, message, noise[0]), *controls)
 
 
-def pack_model(form: MessageFormat, model: Tensor, client: int, round_index: int) -> bytes:
+def pack_model(
+    message_format: MessageFormat, model: Tensor, client: int, round_index: int
+) -> bytes:
     """Serialize a client's flat parameters [P] without compression, for the server to evaluate."""
-    return pack(Header(client, round_index), model, form.layout, model.dtype)
+    return pack(Header(client, round_index), model, message_format.layout, model.dtype)
 
 
 def unpack_model(
-    form: MessageFormat, data: bytes, client: int, round_index: int, like: Tensor
+    message_format: MessageFormat, data: bytes, client: int, round_index: int, like: Tensor
 ) -> Tensor:
     """Deserialize a client's flat parameters [P] from the bytes that `pack_model` produced.
 
     `like` is a tensor with the model's dtype and device.
 
     Raises:
-        ValueError: The message does not match `form`, `client` or `round_index`.
+        ValueError: The message does not match `message_format`, `client` or `round_index`.
     """
-    _, model = unpack_checked_message(form, data, client, round_index, like)
+    _, model = unpack_checked_message(message_format, data, client, round_index, like)
     return model
 
 
 def unpack_checked_message(
-    form: MessageFormat, data: bytes, sender: int, round_index: int, like: Tensor
+    message_format: MessageFormat, data: bytes, sender: int, round_index: int, like: Tensor
 ) -> tuple[Header, Tree]:
     """Deserialize a message, check its sender and round, and return its header and tensors.
 
-    The tensors get the shapes and dtypes that the format `form` prescribes. `like` is a tensor with
+    The tensors get the shapes and dtypes that the format `message_format` prescribes. `like` is a tensor with
     the model's dtype and device.
 
     Raises:
-        ValueError: The message does not match `form`, `sender` or `round_index`.
+        ValueError: The message does not match `message_format`, `sender` or `round_index`.
     """
-    header, tree = unpack(data, form.layout, like.dtype)
+    header, tree = unpack(data, message_format.layout, like.dtype)
     if (header.client, header.round_index) != (sender, round_index):
         raise ValueError(
             f"a message of {sender} in round {round_index} was expected, got one of"
@@ -167,4 +179,4 @@ def unpack_checked_message(
     def match_sample(values: Tensor, sample: Tensor) -> Tensor:
         return values.reshape(sample.shape).to(sample.dtype).to(like.device)
 
-    return header, tree_map(match_sample, tree, form.sample)
+    return header, tree_map(match_sample, tree, message_format.sample)

@@ -31,16 +31,18 @@ class SummedMessages:
     finite: Tensor
 
 
-def decode_uploads(strategy: Strategy, uploads: Upload, noise: Tensor, size: int) -> Rows:
+def decode_uploads(
+    strategy: Strategy, uploads: Upload, compression_noise: Tensor, size: int
+) -> Rows:
     """Decompress the model updates in the uploads of S clients to a tensor [S, size].
 
-    `noise` [S, n] holds the uniform random numbers that the compressor used for encoding, and
+    `compression_noise` [S, n] holds the uniform random numbers that the compressor used for encoding, and
     `size` is the number of shared parameters. If the uploads were already summed to save memory,
     the result is their `RunningSums`.
     """
     if isinstance(uploads.message, SummedMessages):
         return uploads.message.changes
-    return strategy.uplink.decode_rows(uploads.message, noise, size)
+    return strategy.uplink.decode_rows(uploads.message, compression_noise, size)
 
 
 def count_upload_bytes(formats: MessageFormats, uploads: Upload) -> IntArray:

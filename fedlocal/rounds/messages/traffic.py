@@ -74,8 +74,8 @@ def count_round_traffic(sim: Simulation, plan: RoundPlan, upload_bytes: IntArray
         sim,
         plan,
         report_bytes,
-        up=cohort_links.sum(1) * bytes_per_link,
-        down=bytes_per_link @ cohort_links,
+        uplink_bytes=cohort_links.sum(1) * bytes_per_link,
+        downlink_bytes=bytes_per_link @ cohort_links,
     )
 
 
@@ -99,7 +99,11 @@ def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, upload_bytes: I
 
 
 def count_polled_traffic(
-    sim: Simulation, plan: RoundPlan, record: RoundRecord, before: Tree, after: Tree
+    sim: Simulation,
+    plan: RoundPlan,
+    record: RoundRecord,
+    rule_state_before: Tree,
+    rule_state_after: Tree,
 ) -> Traffic | None:
     """Count a round's bytes for an aggregation rule that requests models only when it needs them.
 
@@ -110,14 +114,14 @@ def count_polled_traffic(
         sim: The run.
         plan: Plan of the round.
         record: The round's sampled clients and their local steps.
-        before: State of the aggregation rule before the round.
-        after: State of the aggregation rule after the round.
+        rule_state_before: State of the aggregation rule before the round.
+        rule_state_after: State of the aggregation rule after the round.
 
     Returns:
         The bytes sent and the bytes received by each sampled client; None if the rule reports no
         message counts.
     """
-    counts = sim.strategy.mixing.message_counts(before, after)
+    counts = sim.strategy.mixing.message_counts(rule_state_before, rule_state_after)
     if counts is None:
         return None
     flag_bytes = sim.messages.flag.nbytes
@@ -206,7 +210,11 @@ def _count_encoded_bytes(sim: Simulation, upload_bytes: IntArray) -> IntArray:
 
 
 def _add_server_traffic(
-    sim: Simulation, plan: RoundPlan, report_bytes: IntArray, up: IntArray, down: IntArray
+    sim: Simulation,
+    plan: RoundPlan,
+    auxiliary_bytes: IntArray,
+    uplink_bytes: IntArray,
+    downlink_bytes: IntArray,
 ) -> Traffic:
     """Add the server's messages other than models to each sampled client's sent and received bytes.
 
@@ -216,30 +224,32 @@ def _add_server_traffic(
     Args:
         sim: The run.
         plan: Plan of the round.
-        report_bytes: Bytes that each client uploads in addition to its model, without the header.
-        up: Bytes sent by each client so far.
-        down: Bytes received by each client so far.
+        auxiliary_bytes: Bytes that each client uploads in addition to its model, without the header.
+        uplink_bytes: Bytes sent by each client so far.
+        downlink_bytes: Bytes received by each client so far.
     """
     server_bytes = sim.once(measure_server_bytes)
     if server_bytes.reports:
-        up = up + report_bytes + OVERHEAD * (report_bytes > 0)
+        uplink_bytes = uplink_bytes + auxiliary_bytes + OVERHEAD * (auxiliary_bytes > 0)
     if server_bytes.controls:
-        down = down + server_bytes.controls + OVERHEAD
+        downlink_bytes = downlink_bytes + server_bytes.controls + OVERHEAD
     return (
-        _add_gradient_traffic(sim, plan, up, down)
+        _add_gradient_traffic(sim, plan, uplink_bytes, downlink_bytes)
         if server_bytes.exchanges_gradients
-        else (up, down)
+        else (uplink_bytes, downlink_bytes)
     )
 
 
 def _add_gradient_traffic(
-    sim: Simulation, plan: RoundPlan, up: IntArray, down: IntArray
+    sim: Simulation, plan: RoundPlan, uplink_bytes: IntArray, downlink_bytes: IntArray
 ) -> Traffic:
     """Add the bytes of the gradient exchange that some strategies need before the local steps.
 
     Every sampled client receives one more model-sized vector, and every client that replies sends
-    one gradient. `up` and `down`, like the returned pair, are the bytes sent and received by each
+    one gradient. `uplink_bytes` and `downlink_bytes`, like the returned pair, are the bytes sent and received by each
     sampled client.
     """
     vector_bytes = sim.messages.model.nbytes
-    return up + vector_bytes * np.isin(plan.invited, plan.members), down + vector_bytes
+    return uplink_bytes + vector_bytes * np.isin(
+        plan.invited, plan.members
+    ), downlink_bytes + vector_bytes

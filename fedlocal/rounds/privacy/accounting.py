@@ -302,29 +302,29 @@ class Account:
 
 
 @lru_cache(maxsize=4096)
-def _compute_epsilon(cohorts: Cohorts, noise: float, delta: float, rounds: int) -> float:
-    """Return epsilon after `rounds` rounds with the noise multiplier `noise`, with caching."""
-    return float(compute_epsilon_curve(cohorts, noise, delta)(rounds))
+def _compute_epsilon(cohorts: Cohorts, noise_multiplier: float, delta: float, rounds: int) -> float:
+    """Return epsilon after `rounds` rounds with the noise multiplier `noise_multiplier`, with caching."""
+    return float(compute_epsilon_curve(cohorts, noise_multiplier, delta)(rounds))
 
 
 @lru_cache(maxsize=16)
-def compute_epsilon_curve(cohorts: Cohorts, noise: float, delta: float) -> EpsilonCurve:
-    """Return a function from the number of rounds to epsilon, for the noise multiplier `noise`.
+def compute_epsilon_curve(cohorts: Cohorts, noise_multiplier: float, delta: float) -> EpsilonCurve:
+    """Return a function from the number of rounds to epsilon, for the noise multiplier `noise_multiplier`.
 
     `cohorts` states how clients are sampled. The function is cached, since building it takes about
     a second, and calling it milliseconds.
     """
-    return cohorts.curve(noise, delta)
+    return cohorts.curve(noise_multiplier, delta)
 
 
-def _build_loss_composer(round_loss: Any) -> Callable[[int], Any]:
+def _build_loss_composer(round_distribution: Any) -> Callable[[int], Any]:
     """Return a function from a number of rounds to their composed privacy loss distribution.
 
-    `round_loss` is the dp-accounting distribution of one round. The function reuses the
+    `round_distribution` is the dp-accounting distribution of one round. The function reuses the
     compositions of 1, 2, 4, ... rounds, which is several times as fast as `self_compose` where a
     run asks for many numbers of rounds.
     """
-    powers = [round_loss]
+    powers = [round_distribution]
 
     def compose(rounds: int) -> Any:
         while len(powers) < rounds.bit_length():
@@ -335,23 +335,23 @@ def _build_loss_composer(round_loss: Any) -> Callable[[int], Any]:
     return compose
 
 
-def build_unamplified_curve(noise: float, delta: float) -> EpsilonCurve:
+def build_unamplified_curve(noise_multiplier: float, delta: float) -> EpsilonCurve:
     """Return a function from the number of rounds to epsilon, without amplification by sampling.
 
-    Each round counts as one Gaussian mechanism with the noise multiplier `noise`, so this epsilon
+    Each round counts as one Gaussian mechanism with the noise multiplier `noise_multiplier`, so this epsilon
     is an upper bound for any sampling.
     """
-    return lambda rounds: compute_gaussian_epsilon(noise, rounds, delta)
+    return lambda rounds: compute_gaussian_epsilon(noise_multiplier, rounds, delta)
 
 
-def compute_gaussian_epsilon(noise: float, releases: int, delta: float) -> float:
-    """Return the epsilon at `delta` of applying a Gaussian mechanism `releases` times.
+def compute_gaussian_epsilon(noise_std: float, num_releases: int, delta: float) -> float:
+    """Return the epsilon at `delta` of applying a Gaussian mechanism `num_releases` times.
 
-    The mechanism has sensitivity 1, and its noise has the standard deviation `noise`.
+    The mechanism has sensitivity 1, and its noise has the standard deviation `noise_std`.
     """
     from dp_accounting import get_epsilon_gaussian
 
-    return get_epsilon_gaussian(noise / sqrt(releases), delta)
+    return get_epsilon_gaussian(noise_std / sqrt(num_releases), delta)
 
 
 def check_accountant_installed() -> None:

@@ -349,7 +349,7 @@ def is_on_nodes(sim: "Simulation") -> bool:
 
 
 def find_resume_obstacle(
-    sim: "Simulation", old_version: str, new_version: str, restarts: bool = False
+    sim: "Simulation", old_version: str, new_version: str, can_redraw_noise: bool = False
 ) -> str:
     """Return why a private run cannot resume from a checkpoint; "" if it can.
 
@@ -360,9 +360,9 @@ def find_resume_obstacle(
         sim: The run.
         old_version: Version of fedlocal that began the run.
         new_version: Version that resumes the run.
-        restarts: Whether the privacy mechanism can be restarted.
+        can_redraw_noise: Whether the privacy mechanism can be restarted.
     """
-    if sim.account is None or restarts:
+    if sim.account is None or can_redraw_noise:
         return ""
     if old_version != new_version:
         why = (
@@ -386,7 +386,7 @@ def _has_leaves(tree: Tree) -> bool:
 
 
 def _reject_release(
-    setting: str, release: str, remedy: str, accounted: str = "the clipped sum"
+    setting: str, leaked_data: str, remedy: str, accounted_data: str = "the clipped sum"
 ) -> NoReturn:
     """Raise ValueError for a setting that reveals client data outside the privacy accounting.
 
@@ -394,11 +394,11 @@ def _reject_release(
 
     Args:
         setting: The offending setting.
-        release: The data that the setting reads.
+        leaked_data: The data that the setting reads.
         remedy: The setting to use instead.
-        accounted: The data that the privacy accounting does cover.
+        accounted_data: The data that the privacy accounting does cover.
     """
     raise ValueError(
-        f"{setting} reads {release} in addition to {accounted}, which privacy does not account"
+        f"{setting} reads {leaked_data} in addition to {accounted_data}, which privacy does not account"
         f" for; use {remedy}"
     )

@@ -97,20 +97,20 @@ class LocalBatches(Cohorts):
         return max(costs, default=0.0)
 
 
-def find_most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, int]]:
+def find_most_exposed(sampling_rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, int]]:
     """Yield (sampling rate, steps) of the clients that may have the largest DP-SGD epsilon.
 
     Epsilon grows with a client's example sampling rate and with its number of steps. So only the
-    clients on the Pareto front of `rates` and `steps` need to be evaluated.
+    clients on the Pareto front of `sampling_rates` and `steps` need to be evaluated.
 
     >>> list(find_most_exposed(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8])))
     [(0.5, 3), (0.1, 9)]
     """
     max_steps = 0
-    for client in np.lexsort((-steps, -rates)):
+    for client in np.lexsort((-steps, -sampling_rates)):
         if steps[client] > max_steps:
             max_steps = int(steps[client])
-            yield float(rates[client]), max_steps
+            yield float(sampling_rates[client]), max_steps
 
 
 def build_dp_sgd_sampling(sim: "Simulation") -> LocalBatches:
@@ -223,11 +223,11 @@ class ExamplePrivacy(GaussianNoise):
 
 
 def _create_site_account(
-    privacy: ExamplePrivacy, sim: "Simulation", facts: dict[str, Any]
+    privacy: ExamplePrivacy, sim: "Simulation", report_entries: dict[str, Any]
 ) -> SiteAccount:
     """Create the DP-SGD accountant of a deployment whose sites (remote clients) hold the data.
 
-    Each site reports its noise multiplier later, and epsilon is unknown until then. `facts` are
+    Each site reports its noise multiplier later, and epsilon is unknown until then. `report_entries` are
     additional entries of the privacy report.
 
     Raises:
@@ -243,7 +243,7 @@ def _create_site_account(
         )
     rounds = privacy.rounds or sim.rounds
     rounds = min(rounds, sim.strategy.rounds or rounds)
-    facts = facts | {
+    report_entries = report_entries | {
         "noise_added_by": "each site, in each local step, from a key that only the site knows",
         "released": "all training replies of every site, and the model after every round; row"
         " counts and the scores of evaluate.clients are not counted",
@@ -252,7 +252,7 @@ def _create_site_account(
         cohorts=batches,
         noise=noise if privacy.epsilon is None else inf,
         delta=privacy.delta,
-        facts=facts,
+        facts=report_entries,
         budget=privacy.epsilon,
         rates=batches.rates,
         planned=batches.taken,

@@ -31,13 +31,13 @@ _REMEDIES = {
 }
 
 
-def build_non_private_cost(names: Sequence[str]) -> PrivacyCost:
+def build_non_private_cost(statistic_names: Sequence[str]) -> PrivacyCost:
     """Return an infinite privacy cost for statistics of client data that were used without noise.
 
-    `names` describes these preprocessing statistics, such as feature means, for the privacy report.
+    `statistic_names` describes these preprocessing statistics, such as feature means, for the privacy report.
     """
     remedy = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
-    description = ", ".join(names)
+    description = ", ".join(statistic_names)
     return PrivacyCost(description, inf, _REMEDIES.get(description, remedy))
 
 
@@ -59,7 +59,7 @@ def list_preprocessing_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
 
 
 def list_selection_costs(
-    sim: "Simulation", set_aside: Sequence[str] | None
+    sim: "Simulation", sets_from_client_data: Sequence[str] | None
 ) -> Iterator[PrivacyCost]:
     """Yield a privacy cost for each decision that may depend on metrics of the clients' data.
 
@@ -68,7 +68,7 @@ def list_selection_costs(
 
     Args:
         sim: The run.
-        set_aside: Which of the sets `test` and `validation` were set aside from the clients'
+        sets_from_client_data: Which of the sets `test` and `validation` were set aside from the clients'
             examples; None if the origin of these sets is unknown.
     """
     goal = sim.goal
@@ -79,12 +79,12 @@ def list_selection_costs(
     yield from _list_period_costs(sim.strategy.period)
     for column, key in settings_by_column.items():
         examples = f"{column.partition('_')[0]} examples"
-        if set_aside is None:
+        if sets_from_client_data is None:
             remedy = "there is no privacy cost if none of these examples belongs to a client"
             yield PrivacyCost(
                 f"the choice of a round by {key}={column}, on the {examples}", None, remedy
             )
-        elif column.startswith(tuple(set_aside)):
+        elif column.startswith(tuple(sets_from_client_data)):
             remedy = "examples that no client holds have no privacy cost, such as dataset.test=FILE"
             yield PrivacyCost(
                 f"the choice of a round by {key}={column}, on {examples} of the clients",

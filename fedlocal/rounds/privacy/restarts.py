@@ -127,7 +127,7 @@ def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
         return replace(sim, account=replace(account, facts=facts))
     settings = {field.name: getattr(planned, field.name) for field in fields(Account)}
     attempt = sim
-    releases = _build_release_counter(sim, first=0, spent=0)
+    releases = _build_release_counter(sim, restart_round=0, earlier_releases=0)
     for count, restart in enumerate(restarts, 1):
         history = tuple(restarts[:count])
         attempt = _set_restart_seed(
@@ -162,7 +162,7 @@ def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulatio
 
 
 def _build_release_counter(
-    attempt: Simulation, first: int, spent: IntArray | int
+    restarted_sim: Simulation, restart_round: int, earlier_releases: IntArray | int
 ) -> Callable[[int], IntArray]:
     """Return a function that counts a restarted private run's noisy outputs up to a given round.
 
@@ -170,40 +170,41 @@ def _build_release_counter(
     before the restart, and is per client, [K], or one number for all, [1].
 
     Args:
-        attempt: The run with the seed that it uses since the restart.
-        first: Round after which the run restarted; 0 for its original start.
-        spent: Number of releases before the restart, per client or one number for all.
+        restarted_sim: The run with the seed that it uses since the restart.
+        restart_round: Round after which the run restarted; 0 for its original start.
+        earlier_releases: Number of releases before the restart, per client or one number for all.
     """
-    assert attempt.account is not None
-    cohorts = attempt.account.cohorts
+    assert restarted_sim.account is not None
+    cohorts = restarted_sim.account.cohorts
     if isinstance(cohorts, LocalBatches):
-        steps = build_dp_sgd_sampling(attempt).taken
-        offset = spent - steps.count_after(first)
+        steps = build_dp_sgd_sampling(restarted_sim).taken
+        offset = earlier_releases - steps.count_after(restart_round)
         return lambda last: offset + steps.count_after(last)
     if isinstance(cohorts, EpochsOfCohorts):
         # The tree begins anew, and the clients keep their turns.
         return lambda last: (
-            spent + np.roll(cohorts.sums.count_after(last - first), first * cohorts.size)
+            earlier_releases
+            + np.roll(cohorts.sums.count_after(last - restart_round), restart_round * cohorts.size)
         )
-    return lambda last: spent + np.array([last - first])
+    return lambda last: earlier_releases + np.array([last - restart_round])
 
 
 def _find_last_allowed_round(
-    planned: Account, charged: Account, completed_rounds: int, max_rounds: int
+    original_account: Account, restarted_account: Account, completed_rounds: int, max_rounds: int
 ) -> int:
     """Return the last round of a restarted run that its privacy budget allows.
 
     Args:
-        planned: The account without restarts.
-        charged: The account that includes the rounds which were computed twice.
+        original_account: The account without restarts.
+        restarted_account: The account that includes the rounds which were computed twice.
         completed_rounds: Number of finished rounds.
         max_rounds: Upper bound of the result.
     """
-    if planned.budget is None or max_rounds <= completed_rounds:
+    if original_account.budget is None or max_rounds <= completed_rounds:
         return max_rounds
     # A run that was made longer exceeds its budget by the user's choice.
-    budget = max(planned.budget, planned.of_rounds(max_rounds) or 0.0)
+    budget = max(original_account.budget, original_account.of_rounds(max_rounds) or 0.0)
     further = range(completed_rounds + 1, max_rounds + 1)
     return completed_rounds + bisect_left(
-        further, True, key=lambda n: (charged.of_rounds(n) or 0.0) > budget
+        further, True, key=lambda n: (restarted_account.of_rounds(n) or 0.0) > budget
     )

@@ -7,8 +7,8 @@ from fedlocal.slots.sampling import Sampling
 SELECTION_METHODS = "cohort", "select", "choose"
 
 
-def is_sampled_like(sampling: Sampling, *kinds: type[Sampling]) -> bool:
-    """Return whether a client sampler is an instance of one of `kinds`, and selects alike.
+def is_sampled_like(sampling: Sampling, *sampler_classes: type[Sampling]) -> bool:
+    """Return whether a client sampler is an instance of one of `sampler_classes`, and selects alike.
 
     It is false for a subclass that overrides a selection method. Privacy accounting cannot rely on
     such a sampler, which may favor some clients or reveal which clients take part.
@@ -19,5 +19,5 @@ def is_sampled_like(sampling: Sampling, *kinds: type[Sampling]) -> bool:
         and all(
             resolve_member(actual, part) is resolve_member(kind, part) for part in SELECTION_METHODS
         )
-        for kind in kinds
+        for kind in sampler_classes
     )

@@ -27,7 +27,7 @@ def encode_before_training(
     states: ClientTable,
     work: CohortWork,
     put_messages: Callable[[IntArray, Tree, Tensor], None],
-    spill: str | None,
+    offload_folder: str | None,
 ) -> ClientTable | None:
     """Encode the clients' messages before their local steps, so they can be sent during training.
 
@@ -40,7 +40,7 @@ def encode_before_training(
         work: Their local steps, learning rates and random numbers for compression.
         put_messages: Called for each block with its indices in `cohort`, its encoded messages and
             the compressor's random numbers.
-        spill: Folder to which the returned table is offloaded; None keeps it in memory.
+        offload_folder: Folder to which the returned table is offloaded; None keeps it in memory.
 
     Returns:
         A table with each client's `EarlyMessage`, by its index in `cohort`. None for a large cohort
@@ -68,7 +68,7 @@ def encode_before_training(
         put_messages(rows, early.message, noise)
         if stores_messages:
             table = table or ClientTable.of(take(early, 0), count)
-            table = table.put(rows, tree_map(Tensor.contiguous, early), spill)
+            table = table.put(rows, tree_map(Tensor.contiguous, early), offload_folder)
     return table
 
 

@@ -319,18 +319,18 @@ def _wait_for_transfers(transfers: list[Any]) -> None:
         transfer.wait()
 
 
-def _count_row_bytes(tensors: list[Tensor], count: int) -> list[int]:
-    """Return for each tensor the bytes that `count` of its rows take, padded for alignment."""
-    lengths = (count * tensor[0].nbytes for tensor in tensors)
+def _count_row_bytes(tensors: list[Tensor], num_rows: int) -> list[int]:
+    """Return for each tensor the bytes that `num_rows` of its rows take, padded for alignment."""
+    lengths = (num_rows * tensor[0].nbytes for tensor in tensors)
     return [length + -length % _ALIGNMENT for length in lengths]
 
 
-def _view_rows(payload: Tensor, tensors: list[Tensor], count: int) -> Iterator[Tensor]:
+def _view_rows(payload: Tensor, tensors: list[Tensor], num_rows: int) -> Iterator[Tensor]:
     """Split the flat byte buffer `payload` into one typed view for each of `tensors`.
 
-    Each view has `count` rows, with the dtype and row shape of its tensor.
+    Each view has `num_rows` rows, with the dtype and row shape of its tensor.
     """
-    parts = payload.split(_count_row_bytes(tensors, count))
+    parts = payload.split(_count_row_bytes(tensors, num_rows))
     for part, tensor in zip(parts, tensors, strict=True):
-        values = part.view(tensor.dtype)[: count * tensor[0].numel()]
-        yield values.view(count, *tensor.shape[1:])
+        values = part.view(tensor.dtype)[: num_rows * tensor[0].numel()]
+        yield values.view(num_rows, *tensor.shape[1:])

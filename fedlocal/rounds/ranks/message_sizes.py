@@ -56,8 +56,8 @@ def measure_message(sim: Simulation) -> MessageSize:
     return MessageSize(shortest, longest, is_packed=True)
 
 
-def pack_exactly(sim: Simulation, messages: Tree, count: int) -> tuple[bytes, Tree] | None:
-    """Bit-pack the compressed updates of `count` clients, and verify that no value is changed.
+def pack_exactly(sim: Simulation, messages: Tree, num_clients: int) -> tuple[bytes, Tree] | None:
+    """Bit-pack the compressed updates of `num_clients` clients, and verify that no value is changed.
 
     The codes of a diverged update may not fit their fields, and a user's compressor may declare
     fewer bits than its tensors need.
@@ -69,8 +69,8 @@ def pack_exactly(sim: Simulation, messages: Tree, count: int) -> tuple[bytes, Tr
     layout, _ = sim.messages.upload.layout
     messages = tree_map(lambda tensor: tensor.cpu(), messages)
     with suppress(ValueError, TypeError), np.errstate(invalid="ignore"):
-        packed = pack_rows(messages, layout, sim.start.dtype, count)
-        restored = unpack_messages(sim, memoryview(packed), count)
+        packed = pack_rows(messages, layout, sim.start.dtype, num_clients)
+        restored = unpack_messages(sim, memoryview(packed), num_clients)
         if all(leaves(tree_map(torch.equal, messages, restored))):
             return packed, restored
     return None

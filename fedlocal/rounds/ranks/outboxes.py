@@ -140,7 +140,7 @@ class PackedOutbox:
 
 
 def create_outbox(
-    sim: Simulation, ranks: Ranks, shares: list[IntArray], steps: IntArray
+    sim: Simulation, ranks: Ranks, indices_by_rank: list[IntArray], steps: IntArray
 ) -> TensorOutbox | PackedOutbox:
     """Create the object that collects this rank's encoded updates and sends them to all ranks.
 
@@ -149,9 +149,9 @@ def create_outbox(
     Args:
         sim: The run.
         ranks: The process group.
-        shares: For each rank, the indices in the cohort of the clients that it trains.
+        indices_by_rank: For each rank, the indices in the cohort of the clients that it trains.
         steps: Number of local steps of each client in the cohort, [S].
     """
     if sim.once(measure_message).is_packed:
-        return PackedOutbox(sim, ranks, shares, steps)
-    return TensorOutbox(ranks, shares)
+        return PackedOutbox(sim, ranks, indices_by_rank, steps)
+    return TensorOutbox(ranks, indices_by_rank)

@@ -79,9 +79,9 @@ def _append_tensor(file: IO[bytes], tensor: Tensor) -> _Place:
     return place
 
 
-def _map_tensor(mapping: mmap.mmap, place: _Place) -> Tensor:
+def _map_tensor(mapping: mmap.mmap, location: _Place) -> Tensor:
     """Return the tensor at a location of the memory-mapped file, without copying it."""
-    offset, shape, dtype = place
+    offset, shape, dtype = location
     if shape.numel() == 0:
         return torch.empty(shape, dtype=dtype)
     return torch.frombuffer(mapping, dtype=dtype, count=shape.numel(), offset=offset).view(shape)

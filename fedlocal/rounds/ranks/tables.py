@@ -41,7 +41,11 @@ def list_stored_clients(table: ClientTable) -> IntArray:
 
 
 def distribute_states(
-    table: ClientTable, stored_ids: IntArray, ranks: Ranks, divides: bool, spill: str | None
+    table: ClientTable,
+    stored_ids: IntArray,
+    ranks: Ranks,
+    shard_by_rank: bool,
+    offload_folder: str | None,
 ) -> ClientTable:
     """Send the client states from rank 0 to all ranks, and return this rank's new table of states.
 
@@ -49,26 +53,30 @@ def distribute_states(
         table: On rank 0 the complete table; on the other ranks only its initial state is read.
         stored_ids: Ids of the clients that have a state in rank 0's table.
         ranks: The process group.
-        divides: Whether each rank gets only the states of its own clients.
-        spill: Folder for the states; None keeps them in memory.
+        shard_by_rank: Whether each rank gets only the states of its own clients.
+        offload_folder: Folder for the states; None keeps them in memory.
     """
     empty = ClientTable.of(table.fresh, len(table))
     if table.is_empty:
         return empty
     targets: Iterable[tuple[int | None, IntArray]] = [(None, stored_ids)]
-    if divides:
+    if shard_by_rank:
         empty = PartialTable(empty.fresh, (), empty.block, empty.row, ranks)
         targets = enumerate(stored_ids[share] for share in ranks.partition_clients(stored_ids))
     pieces = (
         piece
         for target, ids in targets
-        for piece in _transfer_states(table, ids, ranks, source=0, target=target)
+        for piece in _transfer_states(table, ids, ranks, source_rank=0, target_rank=target)
     )
-    return _store_state_chunks(empty, pieces, spill, BufferPool())
+    return _store_state_chunks(empty, pieces, offload_folder, BufferPool())
 
 
 def replicate_states(
-    table: ClientTable, members: IntArray, ranks: Ranks, spill: str | None, pool: BufferPool
+    table: ClientTable,
+    members: IntArray,
+    ranks: Ranks,
+    offload_folder: str | None,
+    buffer_pool: BufferPool,
 ) -> ClientTable:
     """Exchange new client states after a round, so that every rank's full table is up to date.
 
@@ -76,27 +84,27 @@ def replicate_states(
         table: This rank's table of all clients, with the new states of those that it has trained.
         members: Ids of the clients that any rank has trained in the round.
         ranks: The process group.
-        spill: Folder to which states are offloaded; None keeps them in memory.
-        pool: Reusable memory for large states.
+        offload_folder: Folder to which states are offloaded; None keeps them in memory.
+        buffer_pool: Reusable memory for large states.
 
     Returns:
         The table with the states from the other ranks written to it.
     """
     shares = [members[share] for share in ranks.partition_clients(members)]
-    pieces = _exchange_states(table, shares, ranks, target=None)
-    return _store_state_chunks(table, pieces, spill, pool)
+    pieces = _exchange_states(table, shares, ranks, target_rank=None)
+    return _store_state_chunks(table, pieces, offload_folder, buffer_pool)
 
 
 def collect_states(
-    table: PartialTable, target: int | None, file: StateFile, stay_mapped: bool
+    table: PartialTable, target_rank: int | None, state_store: StateFile, stay_mapped: bool
 ) -> ClientTable:
     """Gather the client states of all ranks into one complete table, as for a checkpoint.
 
     Args:
         table: The states of this rank's clients.
-        target: The rank that receives the states; None for all.
-        file: Stores the received states, unless they are small or its disk is nearly full.
-        stay_mapped: Whether states in `file` are marked as offloaded, so that they stay on disk
+        target_rank: The rank that receives the states; None for all.
+        state_store: Stores the received states, unless they are small or its disk is nearly full.
+        stay_mapped: Whether states in `state_store` are marked as offloaded, so that they stay on disk
             when the table is copied. False is allowed only for a table that is just written to a
             checkpoint.
 
@@ -104,17 +112,19 @@ def collect_states(
         The complete table on a receiving rank, and `table` unchanged on the others.
     """
     shares = gather_values(list_stored_clients(table))
-    pieces = _exchange_states(table, shares, table.ranks, target)
-    if target not in (None, table.ranks.rank):
+    pieces = _exchange_states(table, shares, table.ranks, target_rank)
+    if target_rank not in (None, table.ranks.rank):
         # Consuming the generator sends this rank's states.
         for _ in pieces:
             pass
         return table
     count = sum(map(len, shares))
     # Other ranks, or the checkpoint, may write as much to the same disk.
-    has_room = file.has_free_space(table.ranks.size * count * table.state_nbytes)
+    has_room = state_store.has_free_space(table.ranks.size * count * table.state_nbytes)
     if has_room and is_too_large_to_stack(count, table.state_nbytes // 4):
-        received = [(ids, Block(rows, len(ids), stay_mapped)) for ids, rows in file.store(pieces)]
+        received = [
+            (ids, Block(rows, len(ids), stay_mapped)) for ids, rows in state_store.store(pieces)
+        ]
     else:
         received = [
             (ids, Block(_copy_to_table_device(rows, table), len(ids), False))
@@ -129,9 +139,9 @@ def collect_states(
 
 
 def _exchange_states(
-    table: ClientTable, ids_by_rank: list[IntArray], ranks: Ranks, target: int | None
+    table: ClientTable, ids_by_rank: list[IntArray], ranks: Ranks, target_rank: int | None
 ) -> Iterator[StateChunk]:
-    """Send every rank's client states to the rank `target`, or to all ranks if it is None.
+    """Send every rank's client states to the rank `target_rank`, or to all ranks if it is None.
 
     `ids_by_rank` holds, for each rank, the ids of the clients whose states it sends from its
     `table`. All ranks must exhaust this generator.
@@ -140,41 +150,46 @@ def _exchange_states(
         The chunks (client ids, states) that this rank receives from other ranks.
     """
     for source, ids in enumerate(ids_by_rank):
-        if source == target:
+        if source == target_rank:
             continue
-        for piece in _transfer_states(table, ids, ranks, source=source, target=target):
+        for piece in _transfer_states(
+            table, ids, ranks, source_rank=source, target_rank=target_rank
+        ):
             if source != ranks.rank:
                 yield piece
 
 
 def _transfer_states(
-    table: ClientTable, ids: IntArray, ranks: Ranks, source: int, target: int | None
+    table: ClientTable, ids: IntArray, ranks: Ranks, source_rank: int, target_rank: int | None
 ) -> Iterator[StateChunk]:
-    """Send the states of the clients `ids` from the rank `source` to `target` (None: all ranks).
+    """Send the states of the clients `ids` from the rank `source_rank` to `target_rank` (None: all ranks).
 
     A receiving rank yields chunks (client ids, states on the CPU). Other ranks yield nothing, but
     the sender must still exhaust the generator.
     """
-    if target is not None and ranks.rank not in (source, target):
+    if target_rank is not None and ranks.rank not in (source_rank, target_rank):
         return
     chunk_size = 1 if table.has_large_states else count_rows_per_block(table.state_nbytes // 4)
     for first in range(0, len(ids), chunk_size):
         chunk_ids = ids[first : first + chunk_size]
-        sent = [*leaves(table.take(chunk_ids))] if ranks.rank == source else []
-        tensors = ranks.transfer_tensors(sent, source, target)
-        if target in (None, ranks.rank):
+        sent = [*leaves(table.take(chunk_ids))] if ranks.rank == source_rank else []
+        tensors = ranks.transfer_tensors(sent, source_rank, target_rank)
+        if target_rank in (None, ranks.rank):
             yield chunk_ids, unflatten_like(table.fresh, tensors)
 
 
 def _store_state_chunks(
-    table: ClientTable, chunks: Iterable[StateChunk], spill: str | None, pool: BufferPool
+    table: ClientTable,
+    chunks: Iterable[StateChunk],
+    offload_folder: str | None,
+    buffer_pool: BufferPool,
 ) -> ClientTable:
     """Write chunks (client ids, states) to a table of client states, and return the new table.
 
-    The states are offloaded to disk if `spill` names a folder. Otherwise `pool` provides the memory
+    The states are offloaded to disk if `offload_folder` names a folder. Otherwise `buffer_pool` provides the memory
     for large states.
     """
-    writer = TableWriter(table, spill, pool)
+    writer = TableWriter(table, offload_folder, buffer_pool)
     for ids, states in chunks:
         writer.put(ids, _copy_to_table_device(states, table))
     return writer.flush()

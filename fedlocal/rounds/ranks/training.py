@@ -46,15 +46,17 @@ def train_share(
         sim, state._replace(clients=old_states), select_members(plan, places)
     )
     positions = read_positions(sim, state, cohort.plan.members)
-    work = build_cohort_work(sim, plan, lazy=True, places=places, positions=positions)
+    work = build_cohort_work(
+        sim, plan, lazy_noise=True, member_indices=places, consumed_batches=positions
+    )
 
     uploads = _create_upload_collector(
-        sim, population, state, plan, shares=shares, local_choices=cohort.choice
+        sim, population, state, plan, indices_by_rank=shares, chosen_model_indices=cohort.choice
     )
     early_messages = None
     if sim.once(choose_exchange).overlaps:
         early_messages = encode_before_training(
-            cohort, old_states, work, uploads.put_messages, spill=population.spill
+            cohort, old_states, work, uploads.put_messages, offload_folder=population.spill
         )
         uploads.send_messages()
     new_states = train_groups(cohort, old_states, work, uploads.put, early_messages)
@@ -71,8 +73,8 @@ def _create_upload_collector(
     population: RankPopulation,
     state: RunState,
     plan: RoundPlan,
-    shares: list[IntArray],
-    local_choices: Tree,
+    indices_by_rank: list[IntArray],
+    chosen_model_indices: Tree,
 ) -> RankUploads:
     """Create the object that collects a round's client uploads and exchanges them between ranks.
 
@@ -83,12 +85,12 @@ def _create_upload_collector(
         population: The clients, divided between the ranks.
         state: State of the run before the round.
         plan: Plan of the round.
-        shares: For each rank, the indices in `plan.members` of the clients that it trains.
-        local_choices: Index of the global model that each of this rank's clients has chosen; ()
+        indices_by_rank: For each rank, the indices in `plan.members` of the clients that it trains.
+        chosen_model_indices: Index of the global model that each of this rank's clients has chosen; ()
             unless clients choose among several models.
     """
     if sim.once(list_single_update_readers):
-        return EncodedMessages(sim, plan, sums=None, population=population, shares=shares)
+        return EncodedMessages(sim, plan, sums=None, population=population, shares=indices_by_rank)
     ranks = population.ranks
     exchange = sim.once(choose_exchange)
     sums = UploadSums(
@@ -96,10 +98,10 @@ def _create_upload_collector(
         state,
         plan,
         plan.members,
-        choice=ranks.gather_rows(local_choices, shares),
-        places=ranks.select_rows(shares),
+        choice=ranks.gather_rows(chosen_model_indices, indices_by_rank),
+        places=ranks.select_rows(indices_by_rank),
         separates_messages=exchange.overlaps or exchange.form == "messages",
     )
     if exchange.form == "messages":
-        return EncodedMessages(sim, plan, sums=sums, population=population, shares=shares)
-    return DenseSums(sums, ranks, shares)
+        return EncodedMessages(sim, plan, sums=sums, population=population, shares=indices_by_rank)
+    return DenseSums(sums, ranks, indices_by_rank)

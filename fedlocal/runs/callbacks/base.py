@@ -76,21 +76,21 @@ class Snapshot:
         return self.result.client_model(client)
 
 
-def get_stored_progress(run: Snapshot) -> Progress:
+def get_stored_progress(snapshot: Snapshot) -> Progress:
     """Return the run's state and history up to a snapshot's round, as the run stores them.
 
     Unlike `Snapshot.progress`, this does not expand deduplicated tensors (`SharedRows`) to one row
     per client, and so saves memory.
     """
-    progress = run._progress
+    progress = snapshot._progress
     return progress._replace(
-        history=progress.history[: run.round], records=progress.records[: run.round]
+        history=progress.history[: snapshot.round], records=progress.records[: snapshot.round]
     )
 
 
-def get_trainer(run: Snapshot) -> Trainer:
+def get_trainer(snapshot: Snapshot) -> Trainer:
     """Return the `Trainer` that computes the rounds of the run that this snapshot shows."""
-    return run._trainer
+    return snapshot._trainer
 
 
 class Callback:

@@ -181,14 +181,14 @@ def warn_of_missed_budget(budget: CostBudget, history: list[Row]) -> None:
         )
 
 
-def create_progress_checks(limit: float) -> list[Callback]:
+def create_progress_checks(max_loss_factor: float) -> list[Callback]:
     """Return all callbacks that warn about a run's progress.
 
-    `limit` is the factor by which a loss may grow without a warning (`Guard.loss`).
+    `max_loss_factor` is the factor by which a loss may grow without a warning (`Guard.loss`).
     """
     return [
-        LossCheck(limit),
-        PersonalLossCheck(limit),
+        LossCheck(max_loss_factor),
+        PersonalLossCheck(max_loss_factor),
         NoReplyCheck(),
         StepsCheck(),
         ArrivalOrderCheck(),

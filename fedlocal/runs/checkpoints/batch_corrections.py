@@ -9,7 +9,7 @@ _CORRECTED_IN = (0, 8)
 
 
 def describe_batch_correction(
-    sim: AnySimulation, version: str | None, completed_rounds: int
+    sim: AnySimulation, saved_version: str | None, completed_rounds: int
 ) -> list[str]:
     """Return warnings that a run saved before fedlocal 0.8 may score differently once resumed.
 
@@ -18,12 +18,12 @@ def describe_batch_correction(
 
     Args:
         sim: The run.
-        version: Version of fedlocal that wrote the checkpoint; None for a new run.
+        saved_version: Version of fedlocal that wrote the checkpoint; None for a new run.
         completed_rounds: Number of rounds that the checkpoint has completed.
     """
     if (
-        version is None
-        or parse_release(version) >= _CORRECTED_IN
+        saved_version is None
+        or parse_release(saved_version) >= _CORRECTED_IN
         or not 0 < completed_rounds < sim.rounds
     ):
         return []

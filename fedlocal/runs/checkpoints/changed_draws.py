@@ -7,7 +7,7 @@ from fedlocal.slots.sampling import PowerOfChoice
 from fedlocal.utils.formats import parse_release
 
 
-def describe_changed_sampling(saved: Identity, sim: AnySimulation) -> str:
+def describe_changed_sampling(saved_identity: Identity, sim: AnySimulation) -> str:
     """Describe how the sampling of mini-batches and clients changes when an old run resumes.
 
     Returns clauses to append to the resume warning; "" if all random draws stay the same.
@@ -20,7 +20,7 @@ def describe_changed_sampling(saved: Identity, sim: AnySimulation) -> str:
         return ""
     sizes = sim.clients.sizes
     affected = list[str]()
-    saved_release = parse_release(saved.version)
+    saved_release = parse_release(saved_identity.version)
     if saved_release < (0, 3) and sizes.max() >= LARGE_POOL_SIZE:
         affected.append(
             f"that hold {LARGE_POOL_SIZE:,} examples or more, and use few of them in a round,"

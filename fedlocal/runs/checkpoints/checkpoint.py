@@ -143,12 +143,12 @@ class _NotifyingFile(BufferedWriter):
 
 
 def load_checkpoint(
-    folder: Path, device: torch.device, maps_clients: bool = False
+    folder: Path, device: torch.device, mmap_client_states: bool = False
 ) -> Checkpoint | None:
     """Load the folder's checkpoint onto `device`; return None if the folder has none.
 
     Loading never executes code from the file. Client states that the run had offloaded to disk stay
-    memory-mapped instead of being copied. If `maps_clients` is true, all client states stay
+    memory-mapped instead of being copied. If `mmap_client_states` is true, all client states stay
     memory-mapped.
 
     Raises:
@@ -163,7 +163,9 @@ def load_checkpoint(
                 raise ValueError(f"the checksum of {member} is wrong")
         saved = _read_pickled_checkpoint(path) if is_pickled(path) else _read_checkpoint(path)
     progress = (
-        map_client_tables(saved.progress, _mark_table_offloaded) if maps_clients else saved.progress
+        map_client_tables(saved.progress, _mark_table_offloaded)
+        if mmap_client_states
+        else saved.progress
     )
     return saved._replace(progress=copy_progress(progress, device))
 

@@ -17,26 +17,28 @@ from fedlocal.runs.checkpoints.model_corrections import CORRECTED_IN
 from fedlocal.utils.formats import parse_release
 
 
-def is_saved_before_0_7(saved: Identity | None) -> bool:
-    """Return whether the checkpoint with the identity `saved` was written before fedlocal 0.7.
+def is_saved_before_0_7(saved_identity: Identity | None) -> bool:
+    """Return whether the checkpoint with the identity `saved_identity` was written before fedlocal 0.7.
 
-    The result is False if `saved` is None, which means that there is no checkpoint.
+    The result is False if `saved_identity` is None, which means that there is no checkpoint.
     """
-    return saved is not None and parse_release(saved.version) < CORRECTED_IN
+    return saved_identity is not None and parse_release(saved_identity.version) < CORRECTED_IN
 
 
-def list_fixed_seeding_bugs(sim: AnySimulation, saved: Identity, current: Identity) -> list[str]:
+def list_fixed_seeding_bugs(
+    sim: AnySimulation, saved_identity: Identity, current_identity: Identity
+) -> list[str]:
     """Describe the seeding bugs before version 0.7 that affect a resumed run's data transforms.
 
-    `saved` identifies the run in the checkpoint, and `current` the run that resumes it. The fixes
+    `saved_identity` identifies the run in the checkpoint, and `current_identity` the run that resumes it. The fixes
     change the examples, and so may explain why their data digests differ. The list is empty for a
     checkpoint of 0.7 or later.
     """
-    if not is_saved_before_0_7(saved):
+    if not is_saved_before_0_7(saved_identity):
         return []
     datasets = [dataset for lazy in sim.origin.lazy.values() for dataset in lazy.sets]
     bugs = list[str]()
-    if sim.origin.is_redrawn and saved.data != current.data:
+    if sim.origin.is_redrawn and saved_identity.data != current_identity.data:
         bugs.append("the seed did not fix the transforms of each loaded Dataset by itself")
     if any(dataset.generators.has_duplicate_states for dataset in datasets):
         bugs.append("equal generators of a Dataset got different seeds")

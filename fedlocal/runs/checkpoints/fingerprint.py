@@ -83,18 +83,18 @@ def _can_compare_run_digests(saved_version: str, current_version: str) -> bool:
 
 
 def digest_with_partition(
-    arrays: Sequence[Tensor | NDArray[Any]], clients: Clients, by_scans: bool
+    arrays: Sequence[Tensor | NDArray[Any]], clients: Clients, use_file_fingerprints: bool
 ) -> str:
     """Return a SHA-256 digest of the data arrays and of the assignment of examples to clients.
 
     Args:
         arrays: The data, beginning with the clients' inputs and targets.
         clients: The partition of the examples.
-        by_scans: Whether inputs and targets that are read lazily from token files are represented
+        use_file_fingerprints: Whether inputs and targets that are read lazily from token files are represented
             by their fingerprints instead of their values. Hashing another partition then needs no
             further pass over the files.
     """
-    uses_scans = by_scans and clients.here is None
+    uses_scans = use_file_fingerprints and clients.here is None
     fingerprints = [*map(fingerprint_windows, arrays[:2])] if uses_scans else [None]
     if not all(fingerprints):
         return _sha256(chain(*map(_iter_array_bytes, arrays), _iter_partition_bytes(clients)))

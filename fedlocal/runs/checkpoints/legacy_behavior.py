@@ -154,7 +154,7 @@ def keep_legacy_behavior(
     legacy_sim = restore_legacy_behavior(sim, kept_keys)
     lost_behaviors = [_BEHAVIORS[key].description for key in affected_keys if key not in kept_keys]
     lost_behaviors += _find_unrepeatable_behavior(
-        legacy_sim, is_stacked=hasattr(sim.runtime, "alone")
+        legacy_sim, is_in_batched_sweep=hasattr(sim.runtime, "alone")
     )
     change = f"changes after round {state.round_index}" if state else "differs from earlier jobs"
     state = state or init_run_state(legacy_sim)
@@ -181,14 +181,14 @@ def _describe_kept_behaviors(state: RunState) -> list[str]:
     ]
 
 
-def restore_legacy_behavior(sim: Simulation, keys: Container[str]) -> Simulation:
+def restore_legacy_behavior(sim: Simulation, behavior_names: Container[str]) -> Simulation:
     """Return the simulation with some behaviors of versions before 0.6 restored in its components.
 
-    `keys` names the behaviors, such as "legacy decode"; keys that are not in `_BEHAVIORS` are
+    `behavior_names` names the behaviors, such as "legacy decode"; keys that are not in `_BEHAVIORS` are
     ignored. This lets an old run resume as it began.
     """
     for key, behavior in _BEHAVIORS.items():
-        if key in keys:
+        if key in behavior_names:
             sim = _map_components(sim, behavior.restore)
     return sim
 
@@ -231,11 +231,11 @@ def _map_components(sim: Simulation, function: Callable[[Any], Any]) -> Simulati
     return replace(sim, strategy=strategy, objective=objective, runtime=runtime)
 
 
-def _find_unrepeatable_behavior(sim: Simulation, is_stacked: bool) -> Iterator[str]:
+def _find_unrepeatable_behavior(sim: Simulation, is_in_batched_sweep: bool) -> Iterator[str]:
     """Yield a phrase for each bug of versions before 0.6 that this run cannot keep when it resumes.
 
     These bugs depended on values that no checkpoint stores, such as a model's caches, so the
-    results may change. `is_stacked` says whether the run trains in one batch with other runs of a
+    results may change. `is_in_batched_sweep` says whether the run trains in one batch with other runs of a
     sweep.
     """
     if isinstance(sim.objective, CopyingObjective):
@@ -251,7 +251,7 @@ def _find_unrepeatable_behavior(sim: Simulation, is_stacked: bool) -> Iterator[s
     _ = sim.messages
     if sim.watch.reason:
         yield f"{sim.watch.reason}, which traced or batched steps do not follow"
-    if is_stacked and any(map(_has_uncompared_values, custom)):
+    if is_in_batched_sweep and any(map(_has_uncompared_values, custom)):
         yield "stacked runs share a component even if its network or a plain attribute differs"
 
 

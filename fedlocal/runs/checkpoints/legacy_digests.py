@@ -103,17 +103,17 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
     }
 
 
-def _describe_part(name: str, part: Any) -> Any:
-    """Return the value whose repr old checkpoints hashed for the setting or tensor `part`.
+def _describe_part(name: str, value: Any) -> Any:
+    """Return the value whose repr old checkpoints hashed for the setting or tensor `value`.
 
     If `name` denotes one of the model's tensors, the value is a string with the tensor's SHA-256
     digest. Any other setting is returned unchanged.
     """
     if name == _INITIAL_WEIGHTS:
-        return params_sha256(part)
+        return params_sha256(value)
     if name.startswith(_FROZEN_PREFIX):
-        return f"{name.removeprefix(_FROZEN_PREFIX)} {describe_value(part)}"
-    return describe_value(part) if name in _LOCAL_PART_NAMES else part
+        return f"{name.removeprefix(_FROZEN_PREFIX)} {describe_value(value)}"
+    return describe_value(value) if name in _LOCAL_PART_NAMES else value
 
 
 def _describe_method_settings(sim: MethodSimulation) -> dict[str, str]:

@@ -16,33 +16,39 @@ from fedlocal.utils.formats import parse_release
 
 
 def describe_method_corrections(
-    sim: MethodSimulation, version: str | None, completed_rounds: int
+    sim: MethodSimulation, saved_version: str | None, completed_rounds: int
 ) -> list[str]:
     """Return a list with one warning if the bug fixes of 0.7 may change a resumed `Method` run.
 
-    `version` is the fedlocal version that saved the run after `completed_rounds`, or None for a new
+    `saved_version` is the fedlocal version that saved the run after `completed_rounds`, or None for a new
     run. The list is empty unless the run is from before 0.7, is unfinished, and uses a feature that
     was fixed.
     """
-    if version is None or parse_release(version) >= CORRECTED_IN or completed_rounds >= sim.rounds:
+    if (
+        saved_version is None
+        or parse_release(saved_version) >= CORRECTED_IN
+        or completed_rounds >= sim.rounds
+    ):
         return []
     return [describe_possible_change(completed_rounds)] if _is_affected_by_0_7_fixes(sim) else []
 
 
-def describe_wrong_best_round(sim: MethodSimulation, stored: Progress) -> list[str]:
+def describe_wrong_best_round(sim: MethodSimulation, saved_progress: Progress) -> list[str]:
     """Return a warning if a checkpoint's best round does not have the best value in its history.
 
     This happens if the metric was minimized and is now maximized, or the reverse.
     """
-    if sim.keep_best is None or stored.best is None:
+    if sim.keep_best is None or saved_progress.best is None:
         return []
     column, mode = sim.keep_best
-    values = [x for row in stored.history if (x := row.get(column)) is not None and isfinite(x)]
+    values = [
+        x for row in saved_progress.history if (x := row.get(column)) is not None and isfinite(x)
+    ]
     select_best = max if mode == "max" else min
-    if not values or stored.best.value == select_best(values):
+    if not values or saved_progress.best.value == select_best(values):
         return []
     return [
-        f"did not keep the round with the best {column} up to round {len(stored.history)}; only"
+        f"did not keep the round with the best {column} up to round {len(saved_progress.history)}; only"
         " later rounds can replace the kept one, so run it again in a new folder"
     ]
 

@@ -18,23 +18,23 @@ _MODEL_PACKAGES = ("fedlocal", "timm", "torch", "torchvision", "transformers")
 
 
 def migrate_progress(
-    sim: Simulation, progress: Progress, version: str | None
+    sim: Simulation, progress: Progress, saved_version: str | None
 ) -> tuple[Progress, list[str]]:
     """Upgrade progress saved before fedlocal 0.7 by adding the model buffers that it did not store.
 
     Args:
         sim: The run.
         progress: The progress from the run's checkpoint, or the initial progress of a new run.
-        version: Version that wrote the checkpoint or began the run's sweep, or None.
+        saved_version: Version that wrote the checkpoint or began the run's sweep, or None.
 
     Returns:
         The progress, which is unchanged for later versions, and a list that has one warning if the
         bug fixes of 0.7 may change the run's results.
     """
-    if version is None or parse_release(version) >= CORRECTED_IN:
+    if saved_version is None or parse_release(saved_version) >= CORRECTED_IN:
         return progress, []
     state = progress.state
-    keeps_fields = parse_release(version) == (0, 5) or "legacy fields" in state.extensions
+    keeps_fields = parse_release(saved_version) == (0, 5) or "legacy fields" in state.extensions
     components = (sim.strategy, sim.objective.augment)
     may_change = not keeps_fields and bool(list_fields_ignored_in_0_6(components))
     if not sim.objective.task and isinstance(state.server, ServerState):

@@ -8,7 +8,7 @@ _CORRECTED_IN = (0, 8)
 
 
 def list_8_bit_bug_warnings(
-    sim: Simulation, version: str | None, completed_rounds: int
+    sim: Simulation, checkpoint_version: str | None, completed_rounds: int
 ) -> list[str]:
     """Return a warning if a resumed run may be affected by a fixed bug in 8-bit layers, or [].
 
@@ -16,10 +16,12 @@ def list_8_bit_bug_warnings(
 
     Args:
         sim: The run that is resumed.
-        version: The fedlocal version that wrote the checkpoint, if there is one.
+        checkpoint_version: The fedlocal version that wrote the checkpoint, if there is one.
         completed_rounds: Number of rounds in the checkpoint.
     """
-    is_earlier = version is not None and parse_release(version) < _CORRECTED_IN
+    is_earlier = (
+        checkpoint_version is not None and parse_release(checkpoint_version) < _CORRECTED_IN
+    )
     if not (is_earlier and completed_rounds and find_8_bit_states(sim.objective.model)):
         return []
     wrong = "scores" if sim.objective.task else "scores and trained weights"

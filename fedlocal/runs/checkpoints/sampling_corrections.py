@@ -11,7 +11,7 @@ _CORRECTED_IN = (0, 8)
 
 
 def describe_sampling_correction(
-    sim: Simulation, version: str | None, state: RunState
+    sim: Simulation, checkpoint_version: str | None, state: RunState
 ) -> list[str]:
     """Return a warning if a resumed run with importance sampling may now select other clients.
 
@@ -20,10 +20,12 @@ def describe_sampling_correction(
 
     Args:
         sim: The run.
-        version: Version that wrote the checkpoint, or None for a new run.
+        checkpoint_version: Version that wrote the checkpoint, or None for a new run.
         state: The checkpoint's state, which has the norm of each client's last update.
     """
-    is_earlier = version is not None and parse_release(version) < _CORRECTED_IN
+    is_earlier = (
+        checkpoint_version is not None and parse_release(checkpoint_version) < _CORRECTED_IN
+    )
     if not (is_earlier and isinstance(sim.strategy.sampling, Importance)):
         return []
     if not np.any(state.sampling == 0):

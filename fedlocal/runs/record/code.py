@@ -29,7 +29,7 @@ from fedlocal.utils.user_code import SCRIPT_NAMES, is_user_module
 
 
 def digest_code(
-    definitions: Iterable[Any], paths: Iterable[str], packages: Collection[str]
+    definitions: Iterable[Any], import_paths: Iterable[str], user_packages: Collection[str]
 ) -> dict[str, str]:
     """Return digests of the user's code that a run depends on, so that a resume detects edits.
 
@@ -38,17 +38,17 @@ def digest_code(
 
     Args:
         definitions: Classes and functions that the run uses.
-        paths: Dotted import paths in the run's configuration.
-        packages: Top-level packages that count as the user's code even if they are installed.
+        import_paths: Dotted import paths in the run's configuration.
+        user_packages: Top-level packages that count as the user's code even if they are installed.
     """
-    reader = _CodeReader(packages)
+    reader = _CodeReader(user_packages)
     for definition in definitions:
         reader.collect_code(definition)
         if isinstance(definition, partial | MethodType):
             function = definition.func if isinstance(definition, partial) else definition
             reader.variables.append((getattr(function, "__name__", "partial"), definition))
     reader.read_variables()
-    digests = digest_modules({*paths, *reader.modules}, packages)
+    digests = digest_modules({*import_paths, *reader.modules}, user_packages)
     for name, texts in reader.texts.items():
         digests[name] = (
             UNKNOWN_DIGEST if texts == {UNKNOWN_DIGEST} else digest_text(repr(sorted(texts)))

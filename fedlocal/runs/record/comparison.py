@@ -66,13 +66,15 @@ def join_differences(lines: Collection[str]) -> str:
     return "; ".join([*lines][:_MAX_DIFFERENCES] + more)
 
 
-def explain_resume_refusal(stored: RunRecord, current: RunRecord, computes: bool = True) -> str:
+def explain_resume_refusal(
+    stored: RunRecord, current: RunRecord, has_rounds_left: bool = True
+) -> str:
     """Return why changed layers or user code forbid resuming a stored run; "" if they do not.
 
     Args:
         stored: Record of the stored run.
         current: Record of the run that would resume it.
-        computes: Whether further rounds would be trained. A differentially private run then allows
+        has_rounds_left: Whether further rounds would be trained. A differentially private run then allows
             no code change at all.
     """
     if (layers := compare_layers(stored, current)) and _has_same_libraries(stored, current):
@@ -89,7 +91,11 @@ def explain_resume_refusal(stored: RunRecord, current: RunRecord, computes: bool
             f"holds another run: {format_changes(settings)}, after a change of"
             f" {join_differences(edited)}; undo that change, or use another folder"
         )
-    if computes and stored.is_private and (changes := [*compare_code(stored, current), *layers]):
+    if (
+        has_rounds_left
+        and stored.is_private
+        and (changes := [*compare_code(stored, current), *layers])
+    ):
         return (
             f"holds a private run of other code: {join_differences(changes)}. Repeating a round"
             " with the same noise would reveal the clients' data; undo the change, or run again"

@@ -32,35 +32,41 @@ def digest_run_data(sim: AnySimulation) -> str:
         if isinstance(sim, MethodSimulation):
             _digests[sim] = _digest_method_data(sim, known_digests={})
         else:
-            _digests[sim] = _digest_strategy_data(sim, by_scans=True)
+            _digests[sim] = _digest_strategy_data(sim, use_token_fingerprints=True)
     return _digests[sim]
 
 
-def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
+def digest_comparable_data(sim: AnySimulation, checkpoint_identity: Identity | None) -> str:
     """Return a run's data digest in a form that can be compared with a checkpoint's digest.
 
-    `saved` holds the checkpoint's digests and fedlocal version, or is None without a checkpoint.
+    `checkpoint_identity` holds the checkpoint's digests and fedlocal version, or is None without a checkpoint.
     Older versions hashed some data differently, and their scheme is then used.
     """
     data = digest_run_data(sim)
-    if saved is None or saved.data == data:
+    if checkpoint_identity is None or checkpoint_identity.data == data:
         return data
     if not isinstance(sim, MethodSimulation):
         # Version 0.4 digested all windows of token files.
-        has_windows = data.startswith(SCANNED_PREFIX) and not saved.data.startswith(SCANNED_PREFIX)
-        return _digest_strategy_data(sim, by_scans=False) if has_windows else data
-    if not is_saved_before_0_7(saved):
+        has_windows = data.startswith(SCANNED_PREFIX) and not checkpoint_identity.data.startswith(
+            SCANNED_PREFIX
+        )
+        return _digest_strategy_data(sim, use_token_fingerprints=False) if has_windows else data
+    if not is_saved_before_0_7(checkpoint_identity):
         return data
     legacy_digests = {
         role: digest_first_examples(examples) for role, examples in sim.origin.lazy.items()
     }
-    return saved.data if _digest_method_data(sim, legacy_digests) == saved.data else data
+    return (
+        checkpoint_identity.data
+        if _digest_method_data(sim, legacy_digests) == checkpoint_identity.data
+        else data
+    )
 
 
-def _digest_strategy_data(sim: Simulation, by_scans: bool) -> str:
+def _digest_strategy_data(sim: Simulation, use_token_fingerprints: bool) -> str:
     """Return the digest of all datasets and of the client partition of a `Strategy`'s run.
 
-    With `by_scans`, token files enter through their known fingerprints, instead of by hashing every
+    With `use_token_fingerprints`, token files enter through their known fingerprints, instead of by hashing every
     training sequence in them.
     """
     clients = sim.clients
@@ -73,7 +79,9 @@ def _digest_strategy_data(sim: Simulation, by_scans: bool) -> str:
         x, y, rows = sim.client_test
         arrays += [x, y, *rows]
     sizes = [len(examples.y) for examples in sets if examples is not None]
-    return digest_with_partition(arrays, clients, by_scans) + _digest_split(clients, sizes)
+    return digest_with_partition(arrays, clients, use_token_fingerprints) + _digest_split(
+        clients, sizes
+    )
 
 
 def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) -> str:
@@ -112,18 +120,18 @@ def _digest_training_data(sim: MethodSimulation, known_digest: str | None = None
     is_local = sim.clients.here is None
     source = sim.data.source
     examples = known_digest or (digest_examples(source.x, source.y) if is_local else "")
-    return f"{examples} {digest_with_partition([], sim.clients, by_scans=False)}"
+    return f"{examples} {digest_with_partition([], sim.clients, use_file_fingerprints=False)}"
 
 
-def _digest_split(clients: Clients, set_sizes: Sequence[int]) -> str:
+def _digest_split(clients: Clients, other_dataset_sizes: Sequence[int]) -> str:
     """Return a suffix for the digest of streamed data: a hash of targets, sizes and partition.
 
     It does not cover the inputs, so it stays the same when a damaged input file is repaired.
 
     Args:
         clients: The clients; the result is "" unless their inputs are streamed.
-        set_sizes: Number of examples in each of the run's other datasets, such as the test set.
+        other_dataset_sizes: Number of examples in each of the run's other datasets, such as the test set.
     """
     if not isinstance(clients.x, StreamedInputs):
         return ""
-    return f" {digest_with_partition([clients.y, np.array(set_sizes)], clients, by_scans=False)}"
+    return f" {digest_with_partition([clients.y, np.array(other_dataset_sizes)], clients, use_file_fingerprints=False)}"

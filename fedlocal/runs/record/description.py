@@ -24,38 +24,40 @@ _model_digests = WeakKeyDictionary[AnySimulation, str]()
 
 def create_record(
     sim: AnySimulation,
-    network: NetworkDescription,
-    targets: Collection[str] = (),
-    strategy: str = "",
-    reads_all: bool = True,
+    model_description: NetworkDescription,
+    import_paths: Collection[str] = (),
+    strategy_import_path: str = "",
+    include_costly_digests: bool = True,
 ) -> RunRecord:
     """Return the record of a run's settings, data, layers and code, before its first round.
 
     Args:
         sim: The run.
-        network: Description of the model as the user passed it.
-        targets: The dotted import paths that the run's configuration names.
-        strategy: The path among `targets` that creates the strategy.
-        reads_all: Whether to include the expensive digests of weights, arrays and examples.
+        model_description: Description of the model as the user passed it.
+        import_paths: The dotted import paths that the run's configuration names.
+        strategy_import_path: The path among `import_paths` that creates the strategy.
+        include_costly_digests: Whether to include the expensive digests of weights, arrays and examples.
     """
     # The code must not depend on `reads_all`, since reports compare both kinds of record.
     reader = SettingsReader(reads_all=False)
     settings = reader.read(list_settings(sim))
-    if reads_all:
+    if include_costly_digests:
         settings = SettingsReader().read(list_settings(sim)) | {INITIAL_MODEL: _digest_model(sim)}
-    packages = _list_algorithm_packages(reader.definitions) | {get_package(strategy)}
-    code = digest_code([*reader.definitions, *network.definitions], targets, packages)
+    packages = _list_algorithm_packages(reader.definitions) | {get_package(strategy_import_path)}
+    code = digest_code(
+        [*reader.definitions, *model_description.definitions], import_paths, packages
+    )
     code |= {
         f"{VARIABLE_PREFIX} {name}": digest_text(text)
-        for name, text in network.private_attributes.items()
+        for name, text in model_description.private_attributes.items()
     }
     return RunRecord(
         version=identify_code(),
         is_private=sim.account is not None,
         settings=settings,
-        data=digest_run_data(sim) if reads_all else "",
-        layers=network.layers,
-        libraries=network.read_library_versions(),
+        data=digest_run_data(sim) if include_costly_digests else "",
+        layers=model_description.layers,
+        libraries=model_description.read_library_versions(),
         code=code,
     )
 

@@ -76,13 +76,13 @@ def describe_network(model: Any) -> NetworkDescription:
 
 
 def _list_attributes(
-    layer: nn.Module, mentions: set[str], seen_ids: set[int]
+    layer: nn.Module, names_in_source: set[str], seen_ids: set[int]
 ) -> Iterator[tuple[str, Any]]:
     """Yield a layer's attributes and their nested settings, as dotted names and values.
 
     Args:
         layer: The layer.
-        mentions: Names in the source of a user-defined layer, which select its nested settings.
+        names_in_source: Names in the source of a user-defined layer, which select its nested settings.
         seen_ids: Ids of the values seen so far; updated in place, so that a `config` that many
             layers share is expanded only once.
     """
@@ -91,7 +91,7 @@ def _list_attributes(
         if name in IGNORED_ATTRIBUTES:
             continue
         if is_user_layer:
-            yield from walk_variable(name, value, mentions)
+            yield from walk_variable(name, value, names_in_source)
         elif not name.startswith("_") and not isinstance(value, Tensor | np.ndarray):
             # Many layers of a library's model share one configuration.
             is_new_config = name == "config" and id(value) not in seen_ids

@@ -39,16 +39,18 @@ def find_mentioned_names(*definitions: Any) -> set[str]:
     return mentions
 
 
-def _expand_user_module(value: Any, mentions: set[str], depth: int = 3) -> list[Any]:
-    """Return the members of a user's Python module whose names are in `mentions`.
+def _expand_user_module(value: Any, names_in_source: set[str], depth: int = 3) -> list[Any]:
+    """Return the members of a user's Python module whose names are in `names_in_source`.
 
     Members that are user modules too are expanded in turn, down to `depth` levels. Any value other
     than a user's module is returned as `[value]`.
     """
     if not (depth and isinstance(value, ModuleType) and is_user_module(value.__name__)):
         return [value]
-    members = [vars(value)[name] for name in mentions & vars(value).keys()]
-    return [one for member in members for one in _expand_user_module(member, mentions, depth - 1)]
+    members = [vars(value)[name] for name in names_in_source & vars(value).keys()]
+    return [
+        one for member in members for one in _expand_user_module(member, names_in_source, depth - 1)
+    ]
 
 
 def list_wrapped_definitions(value: Any) -> list[Any]:

@@ -27,22 +27,24 @@ log = get_logger(__name__)
 _digests_at_import = dict[Path, tuple[object, str]]()
 
 
-def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str, str]:
+def digest_modules(import_paths: Iterable[str], user_packages: Collection[str]) -> dict[str, str]:
     """Return the digest of each of the user's files that importing these dotted paths may run.
 
     Args:
-        paths: Dotted import paths of modules, or of objects in modules.
-        packages: Top-level packages that count as the user's code even if they are installed.
+        import_paths: Dotted import paths of modules, or of objects in modules.
+        user_packages: Top-level packages that count as the user's code even if they are installed.
     """
     digests = dict[str, str]()
-    pending = {*paths}
+    pending = {*import_paths}
     seen = set[str]()
     while pending:
         path = pending.pop()
         seen.add(path)
         if path.endswith(WILDCARD_SUFFIX):
-            pending |= {*_list_package_modules(path.removesuffix(WILDCARD_SUFFIX), packages)} - seen
-        for module, file in _locate_modules(path, packages):
+            pending |= {
+                *_list_package_modules(path.removesuffix(WILDCARD_SUFFIX), user_packages)
+            } - seen
+        for module, file in _locate_modules(path, user_packages):
             is_package = file.stem == "__init__"
             name = module.replace(".", "/") + ("/__init__.py" if is_package else ".py")
             if name in digests:
@@ -87,12 +89,12 @@ def _find_package(name: str) -> ModuleSpec | None:
         return None
 
 
-def _locate_modules(path: str, user_packages: Collection[str]) -> Iterator[tuple[str, Path]]:
+def _locate_modules(import_path: str, user_packages: Collection[str]) -> Iterator[tuple[str, Path]]:
     """Yield (module name, file) for each prefix of a dotted path that is a module of the user.
 
     `user_packages` names top-level packages that count as user code even if they are installed.
     """
-    module, *inner = path.split(".")
+    module, *inner = import_path.split(".")
     spec = _find_package(module)
     if spec is None:
         return
@@ -144,14 +146,14 @@ def _analyze_source(source: bytes) -> tuple[str, tuple[str, ...]]:
     return digest_trees(statements), tuple(list_imports(statements))
 
 
-def _combine_with_imported_digest(module: str, file: Path, digest: str) -> str:
+def _combine_with_imported_digest(module_name: str, file: Path, digest: str) -> str:
     """Return a file's current `digest`, combined with its earlier one if edited since its import.
 
     After such an edit, which causes a warning, a run may execute both versions: this process keeps
     the old code, while workers import the new code. The earlier digest is remembered from the first
-    call after `module` was imported.
+    call after `module_name` was imported.
     """
-    spec = getattr(sys.modules.get(module), "__spec__", None)
+    spec = getattr(sys.modules.get(module_name), "__spec__", None)
     known_spec, imported_digest = _digests_at_import.get(file, (None, digest))
     if spec is None or spec is not known_spec:
         imported_digest = digest

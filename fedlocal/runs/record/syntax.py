@@ -136,12 +136,12 @@ def list_imports(trees: list[ast.AST]) -> Iterator[str]:
                 yield _read_module_name(name)
 
 
-def _read_module_name(name: ast.expr) -> str:
+def _read_module_name(argument: ast.expr) -> str:
     """Return the module name from the syntax of an `import_module` call's argument.
 
     A name that is computed at run time gives a wildcard: `f"models.{x}"` gives "models.**".
     """
-    match name:
+    match argument:
         case ast.Constant(str(text)):
             return text
         case ast.JoinedStr([ast.Constant(str(text)), *_]) | ast.BinOp(ast.Constant(str(text))):

@@ -32,11 +32,11 @@ _MAX_ITEMS = 32
 
 
 def walk_variable(
-    name: str, value: Any, mentioned: Collection[str], depth: int = 4
+    name: str, value: Any, names_in_source: Collection[str], depth: int = 4
 ) -> Iterator[tuple[str, Any]]:
     """Yield (dotted name, value) for a variable and the nested members that user code may read.
 
-    `mentioned` holds the attribute names and strings in that code, and `depth` limits the nesting.
+    `names_in_source` holds the attribute names and strings in that code, and `depth` limits the nesting.
     Unread members are skipped because a resume may change them, such as the number of rounds in a
     configuration.
 
@@ -47,22 +47,24 @@ def walk_variable(
     yield name, value
     if not depth:
         return
-    is_unpacked = f"**{name.rpartition('.')[2]}" in mentioned
-    for key, member in _list_members(value, mentioned, is_unpacked).items():
+    is_unpacked = f"**{name.rpartition('.')[2]}" in names_in_source
+    for key, member in _list_members(value, names_in_source, is_unpacked).items():
         if key not in IGNORED_ATTRIBUTES and not str(key).startswith("_"):
-            yield from walk_variable(f"{name}.{key}", member, mentioned, depth - 1)
+            yield from walk_variable(f"{name}.{key}", member, names_in_source, depth - 1)
 
 
-def _list_members(value: Any, mentioned: Collection[str], is_unpacked: bool) -> Mapping[Any, Any]:
+def _list_members(
+    value: Any, names_in_source: Collection[str], is_unpacked: bool
+) -> Mapping[Any, Any]:
     """Return the members of a value that the user's code may read, by name or index.
 
-    `mentioned` holds the names in that code. With `is_unpacked`, the code passes the value as
+    `names_in_source` holds the names in that code. With `is_unpacked`, the code passes the value as
     `**value`, so all members count.
     """
     if isinstance(value, partial):
         return {"func": value.func, **dict(enumerate(value.args)), **value.keywords}
     if isinstance(value, MethodType):
-        return _list_members(value.__self__, mentioned, is_unpacked=False)
+        return _list_members(value.__self__, names_in_source, is_unpacked=False)
     if isinstance(value, Tensor | ModuleType) or is_class_or_function(value):
         return {}
     if isinstance(value, nn.Module):
@@ -80,7 +82,7 @@ def _list_members(value: Any, mentioned: Collection[str], is_unpacked: bool) -> 
         key: member
         for key, member in members.items()
         if isinstance(key, str | int)
-        and (is_unpacked or key in mentioned or (is_small and is_class_or_function(member)))
+        and (is_unpacked or key in names_in_source or (is_small and is_class_or_function(member)))
     }
 
 

@@ -26,7 +26,7 @@ def request_adapter_only(model: nn.Module) -> None:
 
 
 def should_save_adapter_only(
-    model: nn.Module, trained: Collection[str], is_requested: bool = False
+    model: nn.Module, trained_names: Collection[str], is_requested: bool = False
 ) -> bool:
     """Return whether to save only a model's peft adapters instead of all its weights.
 
@@ -35,7 +35,7 @@ def should_save_adapter_only(
 
     Args:
         model: The model.
-        trained: Names of the tensors that the run has changed.
+        trained_names: Names of the tensors that the run has changed.
         is_requested: The argument `adapter_only` of `Result.save`.
     """
     if has_stored_base(model):
@@ -45,7 +45,7 @@ def should_save_adapter_only(
     if _find_peft_model(model) is None:
         log.warning(_NO_EFFECT, _NO_PEFT)
         return False
-    if unsaved := list_unsaved_tensors(model, trained):
+    if unsaved := list_unsaved_tensors(model, trained_names):
         reason = f"the adapter lacks the trained {unsaved[0]}; list its layer in modules_to_save"
         log.warning(_NO_EFFECT, reason)
     return not unsaved

@@ -20,8 +20,8 @@ def write_client_names(folder: Path, names: Sequence[str] | None) -> None:
         write_atomically(path, json.dumps({"format": FORMAT, "names": [*names]}) + "\n")
 
 
-def read_client_names(folder: Path, count: int) -> list[str] | None:
-    """Read the clients' names from a run folder, expecting `count`; None if none are stored.
+def read_client_names(folder: Path, expected_count: int) -> list[str] | None:
+    """Read the clients' names from a run folder, expecting `expected_count`; None if none are stored.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.
@@ -34,6 +34,6 @@ def read_client_names(folder: Path, count: int) -> list[str] | None:
         content = read_json(path)
         check_format(path, content["format"])
         names = content["names"]
-        if not isinstance(names, list) or [*map(type, names)] != [str] * count:
-            raise ValueError(f"it does not list {count} names")
+        if not isinstance(names, list) or [*map(type, names)] != [str] * expected_count:
+            raise ValueError(f"it does not list {expected_count} names")
         return names

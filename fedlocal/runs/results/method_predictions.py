@@ -17,13 +17,15 @@ from fedlocal.vectors.global_rng import seed_globals
 
 
 @torch.no_grad()
-def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Predictions | None:
+def predict_with_method(
+    sim: MethodSimulation, result: Result, test_client_name: str
+) -> Predictions | None:
     """Return the class predictions of a `Method`'s final models for each test example.
 
     Args:
         sim: The run.
         result: The run's result, with the models.
-        site: Name of a client whose examples form the global test set, which is then used. With "",
+        test_client_name: Name of a client whose examples form the global test set, which is then used. With "",
             the clients' own test sets are preferred.
 
     Returns:
@@ -42,15 +44,17 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
     classes = count_classes(sim.decision, source.y)
     if not classes or is_remote or result.divergence:
         return None
-    if sim.client_test is not None and not site:
+    if sim.client_test is not None and not test_client_name:
         ids = sim.client_ids.tolist()
         names = list_client_names(sim.clients)
         sets = [ExampleSet(sim.client_test_source, sim.client_test.rows[k]) for k in ids]
         set_names = [names[k] for k in ids]
         models = (result.client_model(k) if sim.keeps_models else result.model for k in ids)
-    elif sim.test is not None and (site or classes <= 2) and result.own_models != "parts":
+    elif (
+        sim.test is not None and (test_client_name or classes <= 2) and result.own_models != "parts"
+    ):
         sets = [sim.test]
-        set_names = [site or "test set"]
+        set_names = [test_client_name or "test set"]
         models = [result.model]
     else:
         return None

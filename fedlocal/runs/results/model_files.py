@@ -35,7 +35,9 @@ def save_models(
         adapter_only: Whether the user asks for only the peft adapters of the global model.
     """
     if should_save_adapter_only(models.model, _list_trained_names(models), adapter_only):
-        export_pretrained(models, folder / f"{ADAPTER}{suffix}", guarantee, omits_base=True)
+        export_pretrained(
+            models, folder / f"{ADAPTER}{suffix}", guarantee, omit_frozen_embeddings=True
+        )
         (folder / insert_suffix(MODEL, suffix)).unlink(missing_ok=True)
     else:
         path = folder / insert_suffix(MODEL, suffix)
@@ -54,7 +56,7 @@ def export_pretrained(
     models: TrainedModels,
     folder: Path,
     guarantee: Guarantee | None = None,
-    omits_base: bool = False,
+    omit_frozen_embeddings: bool = False,
 ) -> Path:
     """Export the trained models in peft or Transformers format, and return `folder`.
 
@@ -62,7 +64,7 @@ def export_pretrained(
         models: The run's trained models.
         folder: Receives the global model, and any personalized adapters under `clients/ID`.
         guarantee: Epsilon and delta of a private run, for the global model's metadata.
-        omits_base: Whether to leave out frozen embeddings that peft would add to the adapters.
+        omit_frozen_embeddings: Whether to leave out frozen embeddings that peft would add to the adapters.
     """
     save_pretrained(
         models.model,
@@ -70,7 +72,7 @@ def export_pretrained(
         changes=models.merged,
         folder=folder,
         guarantee=guarantee,
-        omits_base=omits_base,
+        omits_base=omit_frozen_embeddings,
     )
     if has_adapters(models.model):
         shutil.rmtree(folder / CLIENTS_FOLDER, ignore_errors=True)
@@ -81,7 +83,7 @@ def export_pretrained(
                 changes=models.merged,
                 folder=folder / CLIENTS_FOLDER / str(client),
                 guarantee=guarantee and UNPROTECTED,
-                omits_base=omits_base,
+                omits_base=omit_frozen_embeddings,
             )
     if models.client_model_kind in ("parts", "instead"):
         where = (

@@ -27,24 +27,26 @@ class Guarantee(NamedTuple):
 UNPROTECTED = Guarantee(inf, 0.0)
 
 
-def get_guarantee(report: Mapping[str, Any]) -> Guarantee | None:
+def get_guarantee(privacy_report: Mapping[str, Any]) -> Guarantee | None:
     """Return the (epsilon, delta) of a `Result.privacy` report; None if the run is not private."""
-    if not report:
+    if not privacy_report:
         return None
-    epsilon = report.get(EPSILON_OF_RUN, report.get("epsilon"))
-    return Guarantee(inf if epsilon is None else float(epsilon), float(report.get("delta", 0.0)))
+    epsilon = privacy_report.get(EPSILON_OF_RUN, privacy_report.get("epsilon"))
+    return Guarantee(
+        inf if epsilon is None else float(epsilon), float(privacy_report.get("delta", 0.0))
+    )
 
 
-def write_guarantee(draft: Path, guarantee: Guarantee | None) -> None:
-    """Add epsilon and delta, if given, to the metadata of the temporary safetensors file `draft`.
+def write_guarantee(model_file: Path, guarantee: Guarantee | None) -> None:
+    """Add epsilon and delta, if given, to the metadata of the temporary safetensors file `model_file`.
 
     The header is rewritten with sorted metadata to keep the file reproducible, because the
     safetensors library orders metadata at random.
     """
     if guarantee is None:
         return
-    marked = draft.with_suffix(".marked")
-    with draft.open("rb") as source, marked.open("wb") as file:
+    marked = model_file.with_suffix(".marked")
+    with model_file.open("rb") as source, marked.open("wb") as file:
         header_length = int.from_bytes(source.read(8), "little")
         tensors = json.loads(source.read(header_length))
         # Transformers refuses metadata without a format.
@@ -54,7 +56,7 @@ def write_guarantee(draft: Path, guarantee: Guarantee | None) -> None:
         header += b" " * (-len(header) % 8)
         file.write(len(header).to_bytes(8, "little") + header)
         shutil.copyfileobj(source, file)
-    marked.replace(draft)
+    marked.replace(model_file)
 
 
 def read_guarantee(path: Path) -> Guarantee | None:

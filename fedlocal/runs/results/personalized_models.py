@@ -58,7 +58,7 @@ def compute_personalized_models(
     sim: Simulation | None,
     ids: IntArray,
     states: ClientState,
-    received: Tensor,
+    received_params: Tensor,
     parts: LocalParts,
     run_length: RoundsAndSteps,
 ) -> tuple[Tensor, LocalParts]:
@@ -69,8 +69,8 @@ def compute_personalized_models(
         sim: The run, with the clients' examples; None if the result was pickled or copied.
         ids: Client ids, [S].
         states: Their states, every tensor [S, ...].
-        received: Shared parameters that each client would receive, [S, P].
-        parts: The personal parameters and buffers that complete `received`, every tensor [S, ...].
+        received_params: Shared parameters that each client would receive, [S, P].
+        parts: The personal parameters and buffers that complete `received_params`, every tensor [S, ...].
         run_length: Numbers of rounds and of local steps at the end of the run.
 
     Returns:
@@ -86,14 +86,14 @@ def compute_personalized_models(
         plan = RoundPlan(
             completed_rounds, completed_steps, invited=ids, members=ids, steps=steps, current=nobody
         )
-        states = train_companions(sim, plan, states, received, parts)
+        states = train_companions(sim, plan, states, received_params, parts)
     elif isinstance(companion, LearnsOnReceipt):
         warn(
             "a pickled or copied result has no examples, so its personalized models are not adapted"
             " to the last global model; extract the models before pickling or copying",
             stacklevel=2,
         )
-    personalized = derive_personalized_models(companion, states, received, parts)
+    personalized = derive_personalized_models(companion, states, received_params, parts)
     assert personalized is not None
     if companion.tuning_steps == 0:
         return personalized
@@ -207,7 +207,7 @@ def zip_parts_with_specs(
             yield spec, values
 
 
-def add_tied_names(named: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
+def add_tied_names(named_tensors: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
     """Return named tensors with an added entry for every alias of a tied weight in the model.
 
     `load_state_dict` writes a tied tensor once for each of its names, so an outdated value under
@@ -215,5 +215,9 @@ def add_tied_names(named: dict[str, Tensor], model: nn.Module) -> dict[str, Tens
     """
     tensors = dict(model.named_parameters(remove_duplicate=False))
     tensors |= dict(model.named_buffers(remove_duplicate=False))
-    values = {id(tensor): named[name] for name, tensor in tensors.items() if name in named}
-    return named | {name: values[id(one)] for name, one in tensors.items() if id(one) in values}
+    values = {
+        id(tensor): named_tensors[name] for name, tensor in tensors.items() if name in named_tensors
+    }
+    return named_tensors | {
+        name: values[id(one)] for name, one in tensors.items() if id(one) in values
+    }

@@ -28,7 +28,9 @@ MAX_LOGIT = 1e4
 Models = tuple[Tensor, LocalParts] | LazyRows
 
 
-def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Predictions | None:
+def compute_predictions(
+    sim: Simulation, result: Result, test_client_name: str = ""
+) -> Predictions | None:
     """Return the class predictions of a run's final models for each test example.
 
     The clients' own test sets are used if there are any, and otherwise the global test set.
@@ -36,18 +38,18 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
     Args:
         sim: The run.
         result: Its result.
-        site: Name of a client whose examples form the global test set. If it is given, that set is
+        test_client_name: Name of a client whose examples form the global test set. If it is given, that set is
             used even if the clients have their own test sets.
 
     Returns:
         The predictions. None if batches are not pairs of inputs and class labels, the run is
         private or has diverged, examples or models are remote, or the global test set is used
-        without `site` and has more than two classes.
+        without `test_client_name` and has more than two classes.
     """
     if sim.objective.task is not None:
         return None
     y = sim.objective.y
-    by_clients = sim.client_test is not None and not site
+    by_clients = sim.client_test is not None and not test_client_name
     is_remote = result.has_personal and not isinstance(result.clients, ClientTable)
     is_remote = is_remote or sim.clients.here is not None
     classes = count_classes(sim.objective.decision, y)
@@ -59,9 +61,9 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
         set_names = [names[k] for k in sim.client_ids]
         main_models = LazyRows(sim.client_ids, result.evaluated_models)
         main_models = main_models if result.own_models else main_models[:]
-    elif sim.test is not None and (site or classes <= 2):
+    elif sim.test is not None and (test_client_name or classes <= 2):
         sets = [sim.test]
-        set_names = [site or "test set"]
+        set_names = [test_client_name or "test set"]
         shared = result.params[None], LocalParts((), expand(get_averaged_buffers(result), 1))
         main_models = shared if result.own_models in ("", "beside") else None
     else:
@@ -75,16 +77,16 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
     return _predict_sets(sim, sets, set_names, models)
 
 
-def count_classes(decision: Decision, y: Tensor) -> int:
+def count_classes(task_info: Decision, y: Tensor) -> int:
     """Return the number of classes in the targets `y`; 0 unless each example has one class label.
 
-    `decision` says whether the task is classification, and whether the targets are one-hot.
+    `task_info` says whether the task is classification, and whether the targets are one-hot.
     """
-    if not decision.has_classes:
+    if not task_info.has_classes:
         return 0
     if y.numel() == len(y):
         return max(2, int(y.nan_to_num().max()) + 1)
-    return y.shape[1] if decision.is_one_hot and y.ndim == 2 else 0
+    return y.shape[1] if task_info.is_one_hot and y.ndim == 2 else 0
 
 
 def list_client_names(clients: Clients) -> list[str]:
@@ -95,7 +97,7 @@ def list_client_names(clients: Clients) -> list[str]:
 @torch.no_grad()
 def _predict_sets(
     sim: Simulation,
-    sets: list[Examples],
+    test_sets: list[Examples],
     set_names: Sequence[str],
     models: dict[str, Models | None],
 ) -> Predictions | None:
@@ -103,39 +105,41 @@ def _predict_sets(
 
     Args:
         sim: The run.
-        sets: The test sets.
+        test_sets: The test sets.
         set_names: The name of each test set.
         models: Parameters with one row per test set, or None for a missing model. The key is "" for
             the run's main model, or the name of a client that trained its model alone.
     """
-    targets = torch.cat([examples.y for examples in sets])
+    targets = torch.cat([examples.y for examples in test_sets])
     evaluated = {
         owner: interpret_model_outputs(
-            sim.objective, _compute_outputs(sim, sets, owner_models), targets
+            sim.objective, _compute_outputs(sim, test_sets, owner_models), targets
         )
         for owner, owner_models in models.items()
         if owner_models is not None
     }
-    sizes = [len(examples.y) for examples in sets]
+    sizes = [len(examples.y) for examples in test_sets]
     return build_predictions(dict.fromkeys(models) | evaluated, targets, set_names, sizes)
 
 
 def build_predictions(
-    models: Mapping[str, Evaluated | None],
+    outputs_by_model: Mapping[str, Evaluated | None],
     targets: Tensor,
     set_names: Sequence[str],
-    sizes: Sequence[int],
+    set_sizes: Sequence[int],
 ) -> Predictions | None:
     """Convert model outputs to `Predictions`; None unless they give a class for every target.
 
     Args:
-        models: Each model's outputs on the concatenated test sets, or None for a missing model. The
+        outputs_by_model: Each model's outputs on the concatenated test sets, or None for a missing model. The
             key is "" for the run's main model, or the name of a client that trained alone.
         targets: The targets of the concatenated test sets, [n].
         set_names: The name of each set.
-        sizes: The number of examples in each set.
+        set_sizes: The number of examples in each set.
     """
-    evaluated = {owner: outputs for owner, outputs in models.items() if outputs is not None}
+    evaluated = {
+        owner: outputs for owner, outputs in outputs_by_model.items() if outputs is not None
+    }
     if not evaluated or any(
         outputs.rule is None or not outputs.is_defined for outputs in evaluated.values()
     ):
@@ -148,28 +152,28 @@ def build_predictions(
         # The loss leaves some targets out.
         return None
     placeholder = np.full_like(classes, NO_CLASS), np.zeros_like(logits)
-    per_model = [predictions.get(owner, placeholder) for owner in models]
+    per_model = [predictions.get(owner, placeholder) for owner in outputs_by_model]
     predicted, logit = map(np.stack, zip(*per_model, strict=True))
     return Predictions(
         names=np.array(set_names),
-        client=np.repeat(np.arange(len(sizes)), sizes),
+        client=np.repeat(np.arange(len(set_sizes)), set_sizes),
         target=next(iter(evaluated.values())).classes()[0].clip(0),
-        owners=np.array([*models]),
+        owners=np.array([*outputs_by_model]),
         predicted=predicted,
         logit=logit.reshape(-1, len(targets)),
     )
 
 
-def _compute_outputs(sim: Simulation, sets: list[Examples], models: Models) -> Tensor:
+def _compute_outputs(sim: Simulation, test_sets: list[Examples], models: Models) -> Tensor:
     """Apply model i to test set i, and return the outputs of all sets, concatenated.
 
     Models given as `LazyRows` are built a few at a time to limit memory.
     """
     if not isinstance(models, LazyRows):
-        return torch.cat(compute_client_outputs(sim, sets, *models))
-    blocks = split_row_indices(len(sets), len(sim.start))
+        return torch.cat(compute_client_outputs(sim, test_sets, *models))
+    blocks = split_row_indices(len(test_sets), len(sim.start))
     return torch.cat(
-        [_compute_outputs(sim, [sets[row] for row in rows], models[rows]) for rows in blocks]
+        [_compute_outputs(sim, [test_sets[row] for row in rows], models[rows]) for rows in blocks]
     )
 
 

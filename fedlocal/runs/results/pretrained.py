@@ -33,18 +33,20 @@ def has_adapters(model: nn.Module) -> bool:
     return any(hasattr(module, "peft_config") for module in model.modules())
 
 
-def compute_merged_deltas(spec: ParamSpec, start: Tensor, end: Tensor) -> dict[str, Tensor]:
+def compute_merged_deltas(
+    spec: ParamSpec, initial_params: Tensor, final_params: Tensor
+) -> dict[str, Tensor]:
     """Return the weight change of each layer into which training has merged LoRA updates.
 
     Args:
         spec: Names and shapes of the tensors in the flat parameter vectors.
-        start: Parameters before training, [P].
-        end: Parameters after training, [P].
+        initial_params: Parameters before training, [P].
+        final_params: Parameters after training, [P].
 
     Returns:
         The change of each base weight, [outputs, inputs], by layer name.
     """
-    changes = spec.named(end - start) if spec.held else {}
+    changes = spec.named(final_params - initial_params) if spec.held else {}
     merged = (adapter for adapter in spec.adapters if adapter.merged)
     return {a.layer: changes[a.base].T if a.transposed else changes[a.base] for a in merged}
 
@@ -117,7 +119,9 @@ def _find_pretrained_module(model: nn.Module) -> Any:
     return model.get_submodule(candidates[0])
 
 
-def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]) -> nn.Module:
+def _convert_changes_to_adapters(
+    model: nn.Module, weight_deltas: Mapping[str, Tensor]
+) -> nn.Module:
     """Return a copy of a model whose LoRA adapters express the weight changes at full rank.
 
     One factor of each adapter is the layer's weight change, and the other is an identity matrix.
@@ -125,7 +129,7 @@ def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]
     model = copy_sharing_tensors(model)
     peft = _find_pretrained_module(model)
     names = {module: name for name, module in peft.get_base_model().named_modules()}
-    for name, change in changes.items():
+    for name, change in weight_deltas.items():
         layer: Any = model.get_submodule(name)
         (key,) = layer.lora_A
         rank = min(change.shape)
@@ -147,17 +151,21 @@ def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]
     return model
 
 
-def _set_ranks_and_alphas(config: Any, layers: Mapping[str, tuple[int, float]]) -> None:
+def _set_ranks_and_alphas(
+    config: Any, rank_alpha_by_layer: Mapping[str, tuple[int, float]]
+) -> None:
     """Write each layer's LoRA (rank, alpha) into a peft configuration, in place.
 
     The largest pair becomes `r` and `lora_alpha`, and other pairs go into `rank_pattern` and
     `alpha_pattern`. This suits vLLM, which ignores the patterns, needs the largest rank as `r`, and
     scales all layers by `lora_alpha / r`.
     """
-    default = max(layers.values())
+    default = max(rank_alpha_by_layer.values())
     config.r, config.lora_alpha = default
     exceptions = {
-        f"(?:^{re.escape(name)})": pair for name, pair in layers.items() if pair != default
+        f"(?:^{re.escape(name)})": pair
+        for name, pair in rank_alpha_by_layer.items()
+        if pair != default
     }
     config.rank_pattern = {pattern: rank for pattern, (rank, _) in exceptions.items()}
     config.alpha_pattern = {pattern: alpha for pattern, (_, alpha) in exceptions.items()}
@@ -177,7 +185,7 @@ def _collect_adapter_tensors(model: Any) -> dict[str, Tensor]:
     }
 
 
-def list_unsaved_tensors(model: nn.Module, trained: Collection[str]) -> list[str]:
+def list_unsaved_tensors(model: nn.Module, trained_names: Collection[str]) -> list[str]:
     """Return the names of the trained tensors that `save_pretrained` leaves out."""
     inner = _find_pretrained_module(model)
     saved = _collect_adapter_tensors(inner) if hasattr(inner, "peft_config") else inner.state_dict()
@@ -185,14 +193,16 @@ def list_unsaved_tensors(model: nn.Module, trained: Collection[str]) -> list[str
     tensors = model.state_dict()
     return [
         name
-        for name in trained
+        for name in trained_names
         if name in tensors and tensors[name].data_ptr() not in saved_pointers
     ]
 
 
-def _warn_of_unsaved_tensors(model: nn.Module, trained: Collection[str], folder: Path) -> None:
+def _warn_of_unsaved_tensors(
+    model: nn.Module, trained_names: Collection[str], folder: Path
+) -> None:
     """Warn if the model that was exported to `folder` lacks any of the trained tensors."""
-    if unsaved := list_unsaved_tensors(model, trained):
+    if unsaved := list_unsaved_tensors(model, trained_names):
         log.warning(
             "%s lacks %d tensors that the run has changed (first: %s), and so is not the trained"
             " model; result.save(FOLDER) writes all tensors, and peft also saves the modules listed"

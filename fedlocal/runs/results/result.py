@@ -316,7 +316,7 @@ class Result:
         prepare_result_folder(folder, _get_module(self))
         with collect_warnings(WarningLog(vars(self).get("stored_warnings"))) as collected:
             self.save_files(folder, adapter_only)
-        write_warnings(folder, collected.messages, is_private=bool(self.privacy))
+        write_warnings(folder, collected.messages, owner_only=bool(self.privacy))
         if record := vars(self).get("record"):
             save_record(folder, RunRecord(**record))
         summary = self.summary() | {"protocol": vars(self).get("training_protocol", {})}

@@ -63,18 +63,18 @@ def save_tables(ledger: Ledger, client_scores: Sequence[Row], folder: Path) -> N
 
 
 def save_metrics_and_summary(
-    history: Sequence[Row], summary: dict[str, Any], settings: Mapping[str, Any], folder: Path
+    history: Sequence[Row], summary: dict[str, Any], run_labels: Mapping[str, Any], folder: Path
 ) -> None:
     """Write `metrics.csv` for `Result.save`, and then the summary file that marks a finished run.
 
-    `settings` holds the user's labels for the run, which the summary stores as its name and config.
+    `run_labels` holds the user's labels for the run, which the summary stores as its name and config.
     """
     write_atomically(folder / METRICS_CSV, format_csv(history))
-    overrides = [f"{key}={value}" for key, value in settings.items()]
+    overrides = [f"{key}={value}" for key, value in run_labels.items()]
     metadata = {
         "name": ",".join(overrides) or folder.name,
         "overrides": overrides,
-        "config": settings,
+        "config": run_labels,
         "clock_decided": "it was saved from Python, without the settings of its clock",
     }
     write_summary(folder, replace_non_finite(summary) | metadata)

@@ -140,15 +140,15 @@ def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) 
 
 
 def _list_client_scores(
-    sim: Simulation, state: RunState, models: Tensor | LazyRows, evaluate: bool
+    sim: Simulation, state: RunState, client_params: Tensor | LazyRows, evaluate_if_missing: bool
 ) -> tuple[dict[str, Any], ...]:
     """Return a dict for each evaluated client, with its id, example counts and test metrics.
 
-    With `evaluate`, the metrics are computed if `state` has none. `models` holds each client's
+    With `evaluate_if_missing`, the metrics are computed if `state` has none. `client_params` holds each client's
     parameters, [K, P], from which a clustered run finds the client's cluster.
     """
     scores = state.client_scores
-    if sim.client_test is None or (scores is None and not evaluate):
+    if sim.client_test is None or (scores is None and not evaluate_if_missing):
         return ()
     if scores is None:
         scores = sim.population.compute_scores(sim, state, sim.client_ids)
@@ -166,7 +166,7 @@ def _list_client_scores(
         row["train_examples"] = len(sim.clients.examples(client))
         row["test_examples"] = len(sim.client_test.rows[client])
         if has_clusters:
-            row["cluster"] = find_model_index(state.server.anchor, models[client])
+            row["cluster"] = find_model_index(state.server.anchor, client_params[client])
         row |= {name.replace(GLOBAL_PREFIX, "global_"): score.values.get(name) for name in metrics}
         rows.append(row)
     return tuple(rows)

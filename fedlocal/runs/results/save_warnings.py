@@ -27,13 +27,13 @@ def warn_of_stale_scores(history: Sequence[Row]) -> None:
         )
 
 
-def warn_of_unsaved_broadcast_model(received: Tensor, saved: Tensor) -> None:
+def warn_of_unsaved_broadcast_model(broadcast_params: Tensor, saved_params: Tensor) -> None:
     """Warn if the model that clients were evaluated with differs from the saved model.
 
-    `received` and `saved` are the flat parameters of these two models. They differ in algorithms
+    `broadcast_params` and `saved_params` are the flat parameters of these two models. They differ in algorithms
     such as FedACG, which broadcasts a look-ahead model.
     """
-    if saved.isfinite().all() and not torch.equal(received, saved):
+    if saved_params.isfinite().all() and not torch.equal(broadcast_params, saved_params):
         log.warning(
             "client_* and clients.csv are scores of the model that clients receive; the method"
             " outputs another model, which is saved and gives train_* and test_*"
@@ -52,12 +52,14 @@ def warn_of_unsaved_personal_parts() -> None:
     )
 
 
-def warn_of_lost_buffers(trained: Sequence[str], saved: Collection[str], path: Path) -> None:
+def warn_of_lost_buffers(
+    changed_buffer_names: Sequence[str], saved_names: Collection[str], path: Path
+) -> None:
     """Warn if the model file at `path` lacks non-persistent buffers that training has changed.
 
-    `trained` names the changed buffers, and `saved` the tensors in the file.
+    `changed_buffer_names` names the changed buffers, and `saved_names` the tensors in the file.
     """
-    if lost := [name for name in trained if name not in saved]:
+    if lost := [name for name in changed_buffer_names if name not in saved_names]:
         log.warning(
             "%s lacks buffers that training changes (%s), and so is not the evaluated model;"
             " register them with persistent=True",

@@ -45,10 +45,10 @@ class SiteModelInfo:
 def write_site_model(
     folder: Path,
     model: nn.Module,
-    trained: Sequence[str],
-    merged: Mapping[str, Tensor],
-    inputs: Mapping[str, str],
-    description: SiteModelInfo,
+    trained_names: Sequence[str],
+    merged_deltas: Mapping[str, Tensor],
+    preprocessing_files: Mapping[str, str],
+    model_info: SiteModelInfo,
     guarantee: Guarantee | None = None,
 ) -> None:
     """Save a trained model or its adapters at a deployment site, with all that prediction needs.
@@ -56,18 +56,18 @@ def write_site_model(
     Args:
         folder: The folder, which is created if needed.
         model: The model.
-        trained: Names of its trained tensors.
-        merged: LoRA weight changes that training has merged into the base model, by layer name.
-        inputs: The text of each file that describes the input preprocessing, by file name.
-        description: Metadata of the model, which is written as JSON.
+        trained_names: Names of its trained tensors.
+        merged_deltas: LoRA weight changes that training has merged into the base model, by layer name.
+        preprocessing_files: The text of each file that describes the input preprocessing, by file name.
+        model_info: Metadata of the model, which is written as JSON.
         guarantee: Epsilon and delta of a private run's model.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    if should_save_adapter_only(model, trained):
+    if should_save_adapter_only(model, trained_names):
         save_pretrained(
             model,
-            trained,
-            changes=merged,
+            trained_names,
+            changes=merged_deltas,
             folder=folder / ADAPTER,
             guarantee=guarantee,
             omits_base=True,
@@ -76,9 +76,9 @@ def write_site_model(
         # `get_extra_state` adds other values.
         tensors = {k: one for k, one in model.state_dict().items() if isinstance(one, Tensor)}
         save_tensors(tensors, folder / MODEL, guarantee)
-    for name, content in inputs.items():
+    for name, content in preprocessing_files.items():
         write_atomically(folder / name, content)
-    text = json.dumps({"format": FORMAT} | asdict(description), indent=1) + "\n"
+    text = json.dumps({"format": FORMAT} | asdict(model_info), indent=1) + "\n"
     write_checksums(folder, {SITE_MODEL: text.encode()})
     write_atomically(folder / SITE_MODEL, text)
 

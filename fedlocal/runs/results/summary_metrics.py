@@ -43,17 +43,19 @@ def summarize_best_round(row: Row) -> dict[str, Any]:
     return {"best_round": row["round"]} | {f"best_{key}": row[key] for key in columns}
 
 
-def summarize_scoring(scoring: dict[str, Any] | None, history: list[Row]) -> dict[str, Any]:
+def summarize_scoring(
+    scoring_settings: dict[str, Any] | None, history: list[Row]
+) -> dict[str, Any]:
     """Return the run summary's latest evaluation metrics, and their settings under "scoring".
 
-    `scoring` is `ScoringRecord.to_dict()`, which says how metrics interpret the model's outputs;
+    `scoring_settings` is `ScoringRecord.to_dict()`, which says how metrics interpret the model's outputs;
     None gives {}. If a resume changed these settings, the rounds before the change are ignored.
     """
-    if scoring is None:
+    if scoring_settings is None:
         return {}
-    rows = history[scoring["first_round"] - 1 :] or history
+    rows = history[scoring_settings["first_round"] - 1 :] or history
     columns = [key for key in rows[-1] if key.startswith(_SCORE_PREFIXES)]
-    return {key: find_last_defined(rows, key) for key in columns} | {"scoring": scoring}
+    return {key: find_last_defined(rows, key) for key in columns} | {"scoring": scoring_settings}
 
 
 def format_last_metrics(history: list[Row]) -> str:

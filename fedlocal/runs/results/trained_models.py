@@ -145,7 +145,7 @@ class TrainedModels:
             self.sim,
             ids=clients,
             states=states,
-            received=received,
+            received_params=received,
             parts=parts,
             run_length=self.rounds_and_steps,
         )

@@ -65,22 +65,28 @@ def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
     )
 
 
-def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:
+def _describe_optimizer(client_optimizer: InnerOptimiser) -> dict[str, Any]:
     """Return a client optimizer's name and, if it is built in, hyperparameters such as momentum."""
-    if not is_builtin(type(inner)):
-        return {"optimizer": type(inner).__name__}
-    if isinstance(inner, OptimizerWrapper):
-        return _describe_optimizer(inner.inner)
-    name = "SGD" if isinstance(inner, SGD) else type(inner).__name__.removeprefix("Layered")
-    is_grouped = getattr(inner, "decayed", "") == "matrices" and getattr(inner, "weight_decay", 0)
+    if not is_builtin(type(client_optimizer)):
+        return {"optimizer": type(client_optimizer).__name__}
+    if isinstance(client_optimizer, OptimizerWrapper):
+        return _describe_optimizer(client_optimizer.inner)
+    name = (
+        "SGD"
+        if isinstance(client_optimizer, SGD)
+        else type(client_optimizer).__name__.removeprefix("Layered")
+    )
+    is_grouped = getattr(client_optimizer, "decayed", "") == "matrices" and getattr(
+        client_optimizer, "weight_decay", 0
+    )
     return {
         "optimizer": name,
         "parameter_groups": ["weight_decay=0"] if is_grouped else [],
-        "momentum": float(getattr(inner, "momentum", 0)),
-        "nesterov": bool(getattr(inner, "nesterov", False)),
-        "betas": [*map(float, getattr(inner, "betas", ()))],
-        "weight_decay": float(getattr(inner, "weight_decay", 0)),
-        "buffers": getattr(inner, "buffers", None),
+        "momentum": float(getattr(client_optimizer, "momentum", 0)),
+        "nesterov": bool(getattr(client_optimizer, "nesterov", False)),
+        "betas": [*map(float, getattr(client_optimizer, "betas", ()))],
+        "weight_decay": float(getattr(client_optimizer, "weight_decay", 0)),
+        "buffers": getattr(client_optimizer, "buffers", None),
     }
 
 

@@ -226,29 +226,31 @@ class SweepBatcher:
 
 
 def _create_stacked_runner(
-    members: Sequence[BatchedRunner], paths: tuple[FieldPath, ...]
+    run_runners: Sequence[BatchedRunner], hyperparameter_paths: tuple[FieldPath, ...]
 ) -> VmappedRunner:
     """Create a runner that trains the clients of several runs in one vmap batch.
 
-    `members` has each run's own runner. `paths` are the attribute paths of the strategy's
+    `run_runners` has each run's own runner. `hyperparameter_paths` are the attribute paths of the strategy's
     hyperparameters that differ between the runs.
     """
-    longest = max((member.run_size for member in members), key=lambda ahead: ahead.steps)
-    ahead = longest._replace(clients=sum(member.run_size.clients for member in members))
-    runner = members[0].runtime.alone.runner(StackedClient(members[0].client, paths), ahead)
-    runner.set_trace_status(TraceStatus(members[0].runtime.objective))
+    longest = max((member.run_size for member in run_runners), key=lambda ahead: ahead.steps)
+    ahead = longest._replace(clients=sum(member.run_size.clients for member in run_runners))
+    runner = run_runners[0].runtime.alone.runner(
+        StackedClient(run_runners[0].client, hyperparameter_paths), ahead
+    )
+    runner.set_trace_status(TraceStatus(run_runners[0].runtime.objective))
     return runner
 
 
-def build_group_key(training: CohortTrainingRequest) -> GroupKey:
+def build_group_key(request: CohortTrainingRequest) -> GroupKey:
     """Return the (name, value) pairs that must match for runs of a sweep to train in one batch."""
-    one = take((training.states, training.broadcast, training.work.noise), 0)
+    one = take((request.states, request.broadcast, request.work.noise), 0)
     return (
-        *training.runner.group_key.items(),
+        *request.runner.group_key.items(),
         ("the layout of client states", build_shape_key(one)),
-        ("correction.reads_all_data", bool(training.work.full_batch)),
-        ("the tracing of steps", training.runner.status.reason),
-        ("augment", bool(training.work.draws)),
+        ("correction.reads_all_data", bool(request.work.full_batch)),
+        ("the tracing of steps", request.runner.status.reason),
+        ("augment", bool(request.work.draws)),
     )
 
 
@@ -271,19 +273,19 @@ def _has_same_data(a: Objective, b: Objective) -> bool:
 
 
 def _train_stacked_cohorts(
-    runner: Runner, trainings: list[CohortTrainingRequest], values: list[list[float]]
+    runner: Runner, requests: list[CohortTrainingRequest], values: list[list[float]]
 ) -> list[TrainingResult]:
     """Train several runs' clients as one batch, and return each run's (client states, uploads).
 
     `values` lists, for each request, the hyperparameters that differ by run.
     """
-    counts = [len(training.work.clients) for training in trainings]
-    like = trainings[0].broadcast.model
+    counts = [len(training.work.clients) for training in requests]
+    like = requests[0].broadcast.model
     rows = torch.tensor(values, dtype=like.dtype).to(like.device)
     rows = rows.repeat_interleave(torch.tensor(counts, device=like.device), 0)
-    states: Tree = (tuple(rows.unbind(1)), concatenate([each.states for each in trainings]))
-    broadcast = concatenate([each.broadcast for each in trainings])
-    outcome = runner.run(states, broadcast, _concatenate_work([each.work for each in trainings]))
+    states: Tree = (tuple(rows.unbind(1)), concatenate([each.states for each in requests]))
+    broadcast = concatenate([each.broadcast for each in requests])
+    outcome = runner.run(states, broadcast, _concatenate_work([each.work for each in requests]))
     ends = np.cumsum(counts)
     return [
         take(outcome, slice(int(end) - count, int(end)))
@@ -291,23 +293,23 @@ def _train_stacked_cohorts(
     ]
 
 
-def _concatenate_work(plans: list[CohortWork]) -> CohortWork:
+def _concatenate_work(work_per_run: list[CohortWork]) -> CohortWork:
     """Concatenate several runs' round inputs, such as mini-batches, along the client axis."""
-    longest = max(plan.rates.shape[1] for plan in plans)
+    longest = max(plan.rates.shape[1] for plan in work_per_run)
     return CohortWork(
-        clients=np.concatenate([plan.clients for plan in plans]),
-        steps=np.concatenate([plan.steps for plan in plans]),
-        rates=np.concatenate([_pad_to_length(plan.rates, longest) for plan in plans]),
-        indices=[batches for plan in plans for batches in plan.indices],
-        noise=torch.cat([plan.noise for plan in plans]),
-        full_batch=[batches for plan in plans for batches in plan.full_batch],
-        draws=[batches for plan in plans for batches in plan.draws],
-        keys=np.concatenate([_pad_to_length(plan.keys, longest) for plan in plans]),
-        full_keys=np.concatenate([plan.full_keys for plan in plans]),
-        drawn=[batches for plan in plans for batches in plan.drawn],
-        personal_steps=plans[0].personal_steps,
-        is_last=any(plan.is_last for plan in plans),
-        label_counts=concatenate([plan.label_counts for plan in plans]),
+        clients=np.concatenate([plan.clients for plan in work_per_run]),
+        steps=np.concatenate([plan.steps for plan in work_per_run]),
+        rates=np.concatenate([_pad_to_length(plan.rates, longest) for plan in work_per_run]),
+        indices=[batches for plan in work_per_run for batches in plan.indices],
+        noise=torch.cat([plan.noise for plan in work_per_run]),
+        full_batch=[batches for plan in work_per_run for batches in plan.full_batch],
+        draws=[batches for plan in work_per_run for batches in plan.draws],
+        keys=np.concatenate([_pad_to_length(plan.keys, longest) for plan in work_per_run]),
+        full_keys=np.concatenate([plan.full_keys for plan in work_per_run]),
+        drawn=[batches for plan in work_per_run for batches in plan.drawn],
+        personal_steps=work_per_run[0].personal_steps,
+        is_last=any(plan.is_last for plan in work_per_run),
+        label_counts=concatenate([plan.label_counts for plan in work_per_run]),
     )
 
 

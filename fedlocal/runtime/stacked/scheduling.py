@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 def run_in_lockstep(
-    runs: Sequence[Callable[[], T]], answer: Callable[[list[Any]], list[Any]]
+    runs: Sequence[Callable[[], T]], answer_requests: Callable[[list[Any]], list[Any]]
 ) -> list[T]:
     """Run functions as coroutines whose requests are served together, and return their results.
 
@@ -23,7 +23,7 @@ def run_in_lockstep(
 
     Args:
         runs: The functions to run.
-        answer: Maps the list of pending requests to their answers. An answer that is an exception
+        answer_requests: Maps the list of pending requests to their answers. An answer that is an exception
             is raised in the waiting function.
 
     Raises:
@@ -41,7 +41,7 @@ def run_in_lockstep(
                     results[index] = outcome
                 else:
                     requests[index] = outcome
-            answers = dict(zip(requests, answer([*requests.values()]), strict=True))
+            answers = dict(zip(requests, answer_requests([*requests.values()]), strict=True))
     finally:
         for stack in stacks:
             if not stack.dead:

@@ -60,11 +60,11 @@ def fold_constants(graph: GraphModule) -> None:
     remove_dead_code(graph)
 
 
-def _is_constant(node: Node, values: dict[Node, Tensor]) -> bool:
+def _is_constant(node: Node, folded_values: dict[Node, Tensor]) -> bool:
     """Return whether a graph node's result is a small tensor that can be precomputed.
 
     The node must be a factory such as `zeros`, or a deterministic view or elementwise operation on
-    the already precomputed nodes in `values`.
+    the already precomputed nodes in `folded_values`.
     """
     value = node.meta.get("val")
     if not isinstance(value, Tensor) or value.nbytes > MAX_CONSTANT_BYTES:
@@ -74,7 +74,7 @@ def _is_constant(node: Node, values: dict[Node, Tensor]) -> bool:
     if node.target not in VIEW_OPS and torch.Tag.pointwise not in getattr(node.target, "tags", ()):
         return False
     inputs = node.all_input_nodes
-    return not is_random_op(node) and bool(inputs) and all(used in values for used in inputs)
+    return not is_random_op(node) and bool(inputs) and all(used in folded_values for used in inputs)
 
 
 def _replace_with_constant(graph: GraphModule, node: Node, value: Tensor) -> None:

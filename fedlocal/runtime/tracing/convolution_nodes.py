@@ -39,8 +39,8 @@ class Geometry(NamedTuple):
 def replace_convolutions(
     graph: GraphModule,
     is_faster: Callable[[Geometry], bool],
-    convolve: Callable[..., Tensor],
-    differentiate: Callable[..., ConvolutionGradients],
+    forward_fn: Callable[..., Tensor],
+    backward_fn: Callable[..., ConvolutionGradients],
 ) -> None:
     """Replace a graph's 2D convolutions and their backward operations by another implementation.
 
@@ -50,8 +50,8 @@ def replace_convolutions(
     Args:
         graph: The graph to rewrite; unchanged if it has in-place operations or depends on strides.
         is_faster: Returns whether the replacement is faster for a convolution of these shapes.
-        convolve: The new forward function of (x, weight, bias, layout, stride, padding).
-        differentiate: The new backward function of (grad, x, weight, wanted, layout, stride,
+        forward_fn: The new forward function of (x, weight, bias, layout, stride, padding).
+        backward_fn: The new backward function of (grad, x, weight, wanted, layout, stride,
             padding), where `wanted` selects among the gradients of x, weight and bias. Both
             functions return images in the memory format `layout`.
     """
@@ -64,13 +64,13 @@ def replace_convolutions(
         if node.target is aten.convolution.default:
             x, weight, bias, *options = arguments
             if (geometry := _read_geometry(node, weight, *options[:4])) and is_faster(geometry):
-                node.target = convolve
+                node.target = forward_fn
                 node.args = x, weight, bias, _choose_layout(x, node), *options[:2]
         else:
             grad, x, weight, _, *options, wanted = arguments
             if (geometry := _read_geometry(grad, weight, *options[:4])) and is_faster(geometry):
                 grad_x = next((user for user in node.users if user.args[1] == 0), x)
-                node.target = differentiate
+                node.target = backward_fn
                 node.args = grad, x, weight, wanted, _choose_layout(x, grad_x), *options[:2]
     graph.recompile()
 

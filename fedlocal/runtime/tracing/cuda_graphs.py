@@ -175,27 +175,31 @@ def _is_replay_close(replayed: Tensor, expected: Tensor, before: Tensor) -> bool
 
 
 def _replay_steps(
-    graph: _CapturedStep, reads: Sequence[bool], state: Tree, per_step: Tree, shared: Tree
+    graph: _CapturedStep,
+    argument_is_read: Sequence[bool],
+    state: Tree,
+    per_step: Tree,
+    constant_inputs: Tree,
 ) -> list[Tensor]:
     """Replay a CUDA graph once per local step, and return the tensors of the final state.
 
     Args:
         graph: The captured step.
-        reads: Whether the step reads each argument; the other arguments are not copied.
+        argument_is_read: Whether the step reads each argument; the other arguments are not copied.
         state: State before the first step.
         per_step: Inputs with one row per step.
-        shared: Inputs that all steps share.
+        constant_inputs: Inputs that all steps share.
     """
     state_end = len([*leaves(state)])
     shared_start = len([*leaves((state, per_step))])
 
     def load(places: slice, tensors: Sequence[Tensor]) -> None:
         pairs = zip(graph.buffers[places], tensors, strict=True)
-        for buffer, tensor in compress(pairs, reads[places]):
+        for buffer, tensor in compress(pairs, argument_is_read[places]):
             buffer.copy_(tensor)
 
     load(slice(state_end), [*leaves(state)])
-    load(slice(shared_start, None), [*leaves(shared)])
+    load(slice(shared_start, None), [*leaves(constant_inputs)])
     for row in iter_leaf_rows(per_step):
         load(slice(state_end, shared_start), row)
         graph.replay()

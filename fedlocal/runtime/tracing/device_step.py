@@ -131,16 +131,20 @@ def _rewrite_updates_in_place(graph: GraphModule) -> None:
     use_per_layer_updates(graph)
 
 
-def _can_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:
-    """Return whether the elementwise node `new` can safely write its result into the input `old`.
+def _can_overwrite(result_node: Node, input_node: Node, node_positions: dict[Node, int]) -> bool:
+    """Return whether the elementwise node `result_node` can safely write its result into the input `input_node`.
 
-    Their memory layouts must match, and no later node may read `old` or a view of it. `order` gives
+    Their memory layouts must match, and no later node may read `input_node` or a view of it. `node_positions` gives
     each node's position in the graph.
     """
-    views = find_aliases(old)
-    is_last = all(order[user] <= order[new] for view in views for user in view.users)
-    operands = views.intersection(new.all_input_nodes)
-    return is_last and all(_has_same_flat_layout(one, old) for one in (new, *operands))
+    views = find_aliases(input_node)
+    is_last = all(
+        node_positions[user] <= node_positions[result_node] for view in views for user in view.users
+    )
+    operands = views.intersection(result_node.all_input_nodes)
+    return is_last and all(
+        _has_same_flat_layout(one, input_node) for one in (result_node, *operands)
+    )
 
 
 def _has_same_flat_layout(node: Node, other: Node) -> bool:

@@ -38,20 +38,22 @@ def enable_in_place_updates(graph: GraphModule) -> bool:
     return True
 
 
-def _find_reusable_inputs(graph: GraphModule, call: Node, inputs: list[Node]) -> list[Node | None]:
+def _find_reusable_inputs(
+    graph: GraphModule, update_node: Node, inputs: list[Node]
+) -> list[Node | None]:
     """Return, for each result of an optimizer update, a graph input to overwrite, or None.
 
     Args:
         graph: A traced training step, whose output i is the next value of input i.
-        call: The node that calls the update, a `BlockwiseUpdate`.
+        update_node: The node that calls the update, a `BlockwiseUpdate`.
         inputs: The graph's placeholder nodes.
     """
-    blocks: Any = graph.get_submodule(str(call.target))
+    blocks: Any = graph.get_submodule(str(update_node.target))
     reusable: list[Node | None] = [None] * len(blocks.dtypes)
-    for result in call.users:
+    for result in update_node.users:
         index: Any = result.args[1]
         old = _find_state_input(result, inputs)
-        if old is not None and _can_overwrite(old, call, blocks, index):
+        if old is not None and _can_overwrite(old, update_node, blocks, index):
             reusable[index] = old
     return reusable
 
@@ -68,7 +70,7 @@ def _find_state_input(result: Node, inputs: list[Node]) -> Node | None:
 
 
 def _can_overwrite(
-    state_input: Node, call: Node, update: BlockwiseUpdate, result_index: int
+    state_input: Node, update_node: Node, update: BlockwiseUpdate, result_index: int
 ) -> bool:
     """Return whether a result of an optimizer update can safely be written into a graph input.
 
@@ -76,7 +78,7 @@ def _can_overwrite(
 
     Args:
         state_input: The graph input that would be overwritten, such as the old parameters.
-        call: The node that calls `update`.
+        update_node: The node that calls `update`.
         update: The module that computes the optimizer update.
         result_index: Position of the result among those of `update`.
     """
@@ -85,13 +87,13 @@ def _can_overwrite(
         or state_input.meta["val"].dtype != update.dtypes[result_index]
     ):
         return False
-    parts, vectors, numbers = call.args
+    parts, vectors, numbers = update_node.args
     views = find_aliases(state_input)
-    nodes = list(call.graph.nodes)
+    nodes = list(update_node.graph.nodes)
     # A factor of a gradient's product may be a parameter, and every block reads it.
     read: list[Node] = []
     map_arg((parts, numbers), read.append)
-    read += [one for node in nodes[nodes.index(call) + 1 :] for one in node.all_input_nodes]
+    read += [one for node in nodes[nodes.index(update_node) + 1 :] for one in node.all_input_nodes]
     return views.isdisjoint(read) and all(
         _is_contiguous_with_size(vector, update.size)
         and place not in update.read_after[result_index]

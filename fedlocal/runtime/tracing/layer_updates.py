@@ -76,10 +76,10 @@ def _find_update_nodes(gradient: Node) -> list[Node]:
     return update[1:] if is_closed else []
 
 
-def _split_update_by_layer(gradient: Node, update: list[Node]) -> None:
-    """Replace the nodes in `update` by copies that each work on a slice of the flat parameters.
+def _split_update_by_layer(gradient: Node, update_nodes: list[Node]) -> None:
+    """Replace the nodes in `update_nodes` by copies that each work on a slice of the flat parameters.
 
-    `gradient` concatenates the layers' gradients, and `update` lists the elementwise optimizer
+    `gradient` concatenates the layers' gradients, and `update_nodes` lists the elementwise optimizer
     operations on it. A slice is one large layer, or adjacent small layers. Without a large layer,
     nothing changes.
     """
@@ -90,7 +90,7 @@ def _split_update_by_layer(gradient: Node, update: list[Node]) -> None:
     input_views = {
         view for node in graph.find_nodes(op="placeholder") for view in find_aliases(node)
     }
-    min_size = LARGE_LAYER * len(update)
+    min_size = LARGE_LAYER * len(update_nodes)
     is_large = [part.meta["val"].numel() >= min_size and part not in input_views for part in parts]
     if not any(is_large):
         return
@@ -111,10 +111,10 @@ def _split_update_by_layer(gradient: Node, update: list[Node]) -> None:
         args, kwargs = map_arg((node.args, node.kwargs), lambda one: get_segment(one, index))
         return graph.call_function(node.target, args, kwargs)  # type: ignore[arg-type]
 
-    for node in update:
+    for node in update_nodes:
         with graph.inserting_before(node):
             pieces[node] = [apply_to_segment(node, index) for index in range(len(sizes))]
-    for node in reversed([gradient, *update]):
+    for node in reversed([gradient, *update_nodes]):
         if isinstance(out := node.kwargs.get("out"), Node):
             node.replace_all_uses_with(out)
         graph.erase_node(node)

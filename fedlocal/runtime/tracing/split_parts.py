@@ -72,10 +72,10 @@ def _group_parts_by_operation(split: Node) -> list[dict[Node, Node]]:
     return [*groups.values()]
 
 
-def _hoist_operation(split: Node, readers: dict[Node, Node]) -> Node:
+def _hoist_operation(split: Node, op_by_split_output: dict[Node, Node]) -> Node:
     """Rewrite `op(split(v)[i])` as `split(op(v))[i]`, and return the new split node.
 
-    `readers` maps outputs of `split` to the nodes that apply the same elementwise `op` to them.
+    `op_by_split_output` maps outputs of `split` to the nodes that apply the same elementwise `op` to them.
     """
 
     def call(target: Any, *args: Any, **kwargs: Any) -> Node:
@@ -83,11 +83,11 @@ def _hoist_operation(split: Node, readers: dict[Node, Node]) -> Node:
         node.meta["val"] = infer_result(target, node)
         return node
 
-    first = next(iter(readers.values()))
+    first = next(iter(op_by_split_output.values()))
     with split.graph.inserting_before(split):
         whole = call(first.target, split.args[0], *first.args[1:], **first.kwargs)
         parts = call(split.target, whole, *split.args[1:])
-        for part, reader in readers.items():
+        for part, reader in op_by_split_output.items():
             result = call(getitem, parts, part.args[1])
             reader.replace_all_uses_with(call(aten.view.default, result, reader.meta["val"].shape))
     return parts

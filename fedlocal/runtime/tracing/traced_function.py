@@ -245,23 +245,23 @@ class TracedFunction:
         return _Program(call, result)
 
 
-def _run_with_fixed_seed(program: _Program, trees: Tree) -> Tree:
-    """Run a trace on the arguments `trees` with a fixed seed, for comparison with the eager result.
+def _run_with_fixed_seed(runnable_trace: _Program, arguments: Tree) -> Tree:
+    """Run a trace on the arguments `arguments` with a fixed seed, for comparison with the eager result.
 
     If the trace has an in-place variant, that variant runs on a copy of the state, so that the
     comparison covers its additional graph optimizations.
     """
-    call = program.call
+    call = runnable_trace.call
     if isinstance(call, InPlaceStep):
         call = call.in_place
-        trees = (tree_map(Tensor.clone, trees[0]), trees[1:])
-    with _fix_random_seed(trees):
-        return unflatten_like(program.result_structure, call(*leaves(trees)))
+        arguments = (tree_map(Tensor.clone, arguments[0]), arguments[1:])
+    with _fix_random_seed(arguments):
+        return unflatten_like(runnable_trace.result_structure, call(*leaves(arguments)))
 
 
-def _fix_random_seed(trees: Tree) -> AbstractContextManager[None]:
-    """Return a context that seeds the random generators with 0; `trees` only supplies the device.
+def _fix_random_seed(device_source: Tree) -> AbstractContextManager[None]:
+    """Return a context that seeds the random generators with 0; `device_source` only supplies the device.
 
     User code then draws the same random numbers in a traced and in an eager call.
     """
-    return seed_generators(next(leaves(trees)).new_zeros((), dtype=torch.int64))
+    return seed_generators(next(leaves(device_source)).new_zeros((), dtype=torch.int64))

@@ -178,13 +178,13 @@ def _transform_tiles(images: Tensor) -> Tensor:
     return (_build_2d_transform(_TILE_TRANSFORM, images) @ tiles).view(16, -1, images.shape[1])
 
 
-def _write_tiles(images: Tensor, products: Tensor) -> None:
-    """Apply Winograd's output transform to `products`, and write the pixels into `images`.
+def _write_tiles(out_images: Tensor, products: Tensor) -> None:
+    """Apply Winograd's output transform to `products`, and write the pixels into `out_images`.
 
     `products` [16, T, C] are the products of transformed patches and kernels, for each of the T 2x2
     tiles of the output images [B, C, H, W].
     """
-    tiles = _view_tiles(images)
+    tiles = _view_tiles(out_images)
     tiles.copy_(
-        (_build_2d_transform(_TILE_TRANSFORM, images).T @ products.flatten(1)).view(tiles.shape)
+        (_build_2d_transform(_TILE_TRANSFORM, out_images).T @ products.flatten(1)).view(tiles.shape)
     )

@@ -215,18 +215,18 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
         return [(part, name in self.spec.held) for name, part in parts]
 
 
-def _locate_rank_slice(spec: ParamSpec, first: int, end: int) -> IntArray:
+def _locate_rank_slice(spec: ParamSpec, start_rank: int, end_rank: int) -> IntArray:
     """Return the indices, in the flat parameter vector, of a range of ranks of all LoRA adapters.
 
     For each adapter in turn, these are the entries of the rows of A, then of the columns of B,
-    from `first` up to but excluding `end`.
+    from `start_rank` up to but excluding `end_rank`.
     """
     shapes = dict(zip(spec.names, spec.shapes, strict=True))
     indices = list[IntArray]()
     for adapter in spec.adapters:
         a = _locate_parameters(spec, [adapter.a]).reshape(shapes[adapter.a])
         b = _locate_parameters(spec, [adapter.b]).reshape(shapes[adapter.b])
-        indices += [a[first:end].ravel(), b[:, first:end].ravel()]
+        indices += [a[start_rank:end_rank].ravel(), b[:, start_rank:end_rank].ravel()]
     return np.concatenate(indices)
 
 

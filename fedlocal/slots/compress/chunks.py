@@ -70,10 +70,10 @@ def compute_tilings(shapes: Shapes, max_side: int, size: int) -> list[Tiling]:
     ]
 
 
-def _divide_evenly(side: int, max_length: int) -> tuple[int, int]:
-    """Divide `side` into equal parts of at most `max_length`; return their count and length."""
-    part = next(n for n in range(min(side, max_length), 0, -1) if side % n == 0)
-    return side // part, part
+def _divide_evenly(total_length: int, max_length: int) -> tuple[int, int]:
+    """Divide `total_length` into equal parts of at most `max_length`; return their count and length."""
+    part = next(n for n in range(min(total_length, max_length), 0, -1) if total_length % n == 0)
+    return total_length // part, part
 
 
 def _split_layers(v: Tensor, shapes: Shapes) -> tuple[Tensor, ...]:

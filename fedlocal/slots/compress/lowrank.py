@@ -113,19 +113,19 @@ class PowerSGD(Compressor):
         return self.shapes
 
 
-def _factorize_matrix(matrix: Tensor, query: Tensor) -> tuple[Factors, Tensor]:
+def _factorize_matrix(matrix: Tensor, start_basis: Tensor) -> tuple[Factors, Tensor]:
     """Approximate a matrix [n, m] with rank r by one step of power iteration, as in PowerSGD.
 
-    `query` [m, r] is the orthonormal basis from which the iteration starts.
+    `start_basis` [m, r] is the orthonormal basis from which the iteration starts.
 
     Returns:
-        The two low-rank factors, and the `query` for the next message.
+        The two low-rank factors, and the `start_basis` for the next message.
     """
     # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
     largest = torch.maximum(matrix.amax(), -matrix.amin()).abs()
     scale = torch.where(largest > 0, largest, 1.0)
     unit = matrix / scale
-    left = _orthonormalize(unit @ query)
+    left = _orthonormalize(unit @ start_basis)
     right = unit.T @ left
     # The orthonormal basis spans the same space as M^T P, so the next P is the same.
     return Factors(left.reshape(-1), scale * right.reshape(-1)), _orthonormalize(right)

@@ -168,26 +168,28 @@ def build_receiver_layout(downlink: Compressor, size: int) -> Tree:
     return ReceiverState(Field(size), OptionalField(Field(1, bits=1), Field(size)))
 
 
-def update_receiver_copy(downlink: Compressor, copy: Tree, message: Tree, noise: Tensor) -> Tree:
+def update_receiver_copy(
+    downlink: Compressor, downlink_state: Tree, message: Tree, noise: Tensor
+) -> Tree:
     """Apply a compressed broadcast to a client's copy of the global model; return the new copy.
 
     Args:
         downlink: The compressor that encoded the message.
-        copy: The model [P], or a `ReceiverState` if `downlink` is a `ShiftedBroadcast`.
+        downlink_state: The model [P], or a `ReceiverState` if `downlink` is a `ShiftedBroadcast`.
         message: The encoded change.
         noise: The uniform random numbers with which the message was encoded.
     """
-    size = len(get_receiver_model(copy))
+    size = len(get_receiver_model(downlink_state))
     decoded = downlink.decode(message, noise, size)
     if not isinstance(downlink, ShiftedBroadcast):
-        return copy + decoded
-    shift = copy.shift.body + downlink.rate_of(size) * decoded
-    return _pack_model_and_shift(copy.model + message.step_sum * shift, shift)
+        return downlink_state + decoded
+    shift = downlink_state.shift.body + downlink.rate_of(size) * decoded
+    return _pack_model_and_shift(downlink_state.model + message.step_sum * shift, shift)
 
 
-def get_receiver_model(receiver_copy: Tree) -> Tensor:
+def get_receiver_model(downlink_state: Tree) -> Tensor:
     """Return the global model that a client holds, either as a tensor or in a `ReceiverState`."""
-    return receiver_copy.model if isinstance(receiver_copy, ReceiverState) else receiver_copy
+    return downlink_state.model if isinstance(downlink_state, ReceiverState) else downlink_state
 
 
 def _pack_model_and_shift(model: Tensor, shift: Tensor) -> ReceiverState:

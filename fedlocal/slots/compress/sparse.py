@@ -169,14 +169,14 @@ def keep_largest_in_order(v: Tensor, k: int) -> Sparse:
     float64, the selection runs on the CPU, so that all devices give the same result. Other dtypes
     are selected on their own device, since their rounding errors change the order anyway.
     """
-    ranked = break_ties(v, k, fixes_order=True)
+    ranked = break_ties(v, k, stabilize_order=True)
     if v.is_cpu or v.dtype != torch.float64:
         return keep_largest(v, ranked, k)
     indices = ranked.abs().cpu().topk(k, sorted=False).indices.to(v.device)
     return Sparse(v.gather(0, indices), indices)
 
 
-def break_ties(v: Tensor, k: int, fixes_order: bool = False) -> Tensor:
+def break_ties(v: Tensor, k: int, stabilize_order: bool = False) -> Tensor:
     """Return scores for top-k by magnitude: v, with near-ties adjusted to favor the lower index.
 
     Entries that are mathematically equal, such as the updates of weights with equal inputs, differ
@@ -184,7 +184,7 @@ def break_ties(v: Tensor, k: int, fixes_order: bool = False) -> Tensor:
     largest magnitude along the last axis are therefore ranked by position. Other dtypes cannot tell
     a tie from a small difference, and are returned unchanged.
 
-    `fixes_order` also breaks the ties that decide the order of `topk`, which takes longer.
+    `stabilize_order` also breaks the ties that decide the order of `topk`, which takes longer.
 
     >>> v = torch.tensor([0.3, 5.0, -0.1 - 0.2], dtype=torch.float64)
     >>> v.abs().topk(2).indices.tolist(), break_ties(v, 2).abs().topk(2).indices.tolist()
@@ -192,7 +192,7 @@ def break_ties(v: Tensor, k: int, fixes_order: bool = False) -> Tensor:
     """
     if v.dtype != torch.float64:
         return v
-    if fixes_order:
+    if stabilize_order:
         # Unless k is small, that order depends on all entries.
         k = k if 64 * k <= v.shape[-1] else v.shape[-1]
         top = v.abs().topk(k).values.flip(-1)

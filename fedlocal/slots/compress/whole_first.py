@@ -60,12 +60,12 @@ class WholeFirstBroadcast(ShiftedBroadcast):
         return not bool(state.shift.any())
 
 
-def is_first_uncompressed(first_message: str) -> bool:
+def is_first_uncompressed(first_message_mode: str) -> bool:
     """Return whether a strategy's option asks to send the first model update uncompressed.
 
     Raises:
         ValueError: The option is neither "whole" (uncompressed) nor "compressed".
     """
-    if first_message not in ("compressed", "whole"):
-        raise ValueError(f"first_message must be compressed or whole, got {first_message!r}")
-    return first_message == "whole"
+    if first_message_mode not in ("compressed", "whole"):
+        raise ValueError(f"first_message must be compressed or whole, got {first_message_mode!r}")
+    return first_message_mode == "whole"

@@ -164,17 +164,19 @@ def _check_decay_schedule(schedule: CosineRate | LinearRate, name: str) -> None:
 
 
 def _measure_progress(
-    schedule: CosineRate | LinearRate, round_index: int, first_step: int, steps: int
+    schedule: CosineRate | LinearRate, round_index: int, steps_before_round: int, num_steps: int
 ) -> NDArray[np.float64]:
     """Return the completed fraction of a learning rate decay, in [0, 1), at each step of a round.
 
-    The round has `steps` local steps, and `first_step` local steps were taken before it.
+    The round has `num_steps` local steps, and `steps_before_round` local steps were taken before it.
     """
-    rounds_per_step = 1 if schedule.by_round else 1 / steps
-    step_indices = _list_step_indices(steps, schedule.by_round)
+    rounds_per_step = 1 if schedule.by_round else 1 / num_steps
+    step_indices = _list_step_indices(num_steps, schedule.by_round)
     elapsed_rounds = round_index + rounds_per_step * step_indices
     # Estimate the rounds of the first `after` steps from the mean period; exact when they end.
-    delay_rounds = schedule.after * elapsed_rounds / np.maximum(first_step + step_indices, 1)
+    delay_rounds = (
+        schedule.after * elapsed_rounds / np.maximum(steps_before_round + step_indices, 1)
+    )
     # Stops before the end, where the learning rate may be zero.
     capped_rounds = np.minimum(elapsed_rounds, schedule.rounds - rounds_per_step)
     decay_rounds = np.maximum(capped_rounds - delay_rounds, 0)
@@ -264,9 +266,9 @@ class WarmupRate(Rate):
         return factor * self.rate.at(round_index, first_step, steps)
 
 
-def _list_step_indices(steps: int, by_round: bool) -> NDArray[np.float64]:
+def _list_step_indices(num_steps: int, constant_within_round: bool) -> NDArray[np.float64]:
     """Return the step offsets 0, ..., steps - 1 at which a schedule is evaluated within a round.
 
-    With `by_round` all offsets are 0, which keeps the learning rate constant during the round.
+    With `constant_within_round` all offsets are 0, which keeps the learning rate constant during the round.
     """
-    return np.zeros(steps) if by_round else np.arange(steps, dtype=np.float64)
+    return np.zeros(num_steps) if constant_within_round else np.arange(num_steps, dtype=np.float64)

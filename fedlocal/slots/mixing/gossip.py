@@ -155,14 +155,14 @@ class CompressedGossip(OwnModels, SendsStartModel):
 
 
 def resolve_gossip_step(
-    step: GossipStep, rule: type[SafeStep], compressor: Compressor
+    step_size: GossipStep, formula_class: type[SafeStep], compressor: Compressor
 ) -> float | SafeStep:
     """Turn the setting `gossip_step` into a step size, or into an object that computes one.
 
-    A number is returned unchanged. "theory" gives an instance of `rule`, which later
+    A number is returned unchanged. "theory" gives an instance of `formula_class`, which later
     derives a provably convergent step size from the graph and the compressor's error bound.
     """
-    return rule(compressor) if step == "theory" else step
+    return formula_class(compressor) if step_size == "theory" else step_size
 
 
 def build_gossip_compressor(compressor: Compressor) -> Contractive:

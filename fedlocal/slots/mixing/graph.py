@@ -304,9 +304,11 @@ def check_graph(
         )
 
 
-def _check_stochastic(graph: Graph, matrices: "list[csr_array]", rows: bool, columns: bool) -> None:
-    """Raise ValueError unless the rows (if `rows`) and columns (if `columns`) sum to 1."""
-    for name, wanted, axis in (("row", rows, 1), ("column", columns, 0)):
+def _check_stochastic(
+    graph: Graph, matrices: "list[csr_array]", check_rows: bool, check_columns: bool
+) -> None:
+    """Raise ValueError unless the rows (if `check_rows`) and columns (if `check_columns`) sum to 1."""
+    for name, wanted, axis in (("row", check_rows, 1), ("column", check_columns, 0)):
         sums = np.concatenate([matrix.sum(axis) for matrix in matrices])
         if wanted and np.abs(sums - 1).max() >= TOLERANCE:
             raise ValueError(
@@ -314,7 +316,7 @@ def _check_stochastic(graph: Graph, matrices: "list[csr_array]", rows: bool, col
                 f" {sums[np.abs(sums - 1).argmax()]:.6g}; "
                 + (
                     "use links that go both ways, or sgp, which needs only the columns to sum to 1"
-                    if rows and columns
+                    if check_rows and check_columns
                     else f"divide each {name} by its sum"
                 )
             )

@@ -7,13 +7,13 @@ from torch import Tensor, nn
 from fedlocal.utils.arrays import IntArray
 
 
-def cluster_by_direction(changes: Tensor, max_clusters: int) -> Tensor:
+def cluster_by_direction(updates: Tensor, max_clusters: int) -> Tensor:
     """Cluster S client updates by direction; return each update's cluster index from 0, [S].
 
     The clustering is agglomerative, and ignores the norms of the updates.
 
     Args:
-        changes: Changes of the clients' models, [S, P].
+        updates: Changes of the clients' models, [S, P].
         max_clusters: Maximum number of clusters.
 
     >>> cluster_by_direction(torch.tensor([[1.0, 0.0], [0.0, 2.0], [9.0, 1.0]]), 2).tolist()
@@ -21,12 +21,12 @@ def cluster_by_direction(changes: Tensor, max_clusters: int) -> Tensor:
     """
     from scipy.cluster.hierarchy import fcluster, linkage
 
-    if len(changes) < 2:
-        return torch.zeros(len(changes), dtype=torch.int64, device=changes.device)
-    directions = nn.functional.normalize(changes.cpu().double()).numpy()
+    if len(updates) < 2:
+        return torch.zeros(len(updates), dtype=torch.int64, device=updates.device)
+    directions = nn.functional.normalize(updates.cpu().double()).numpy()
     labels = fcluster(linkage(directions, "ward"), max_clusters, "maxclust")
     # Renumber by first occurrence, because SciPy's labels depend on its linkage tree.
-    return torch.from_numpy(_renumber_clusters(labels)).to(changes.device)
+    return torch.from_numpy(_renumber_clusters(labels)).to(updates.device)
 
 
 def _renumber_clusters(labels: IntArray) -> IntArray:

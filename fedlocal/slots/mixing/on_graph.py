@@ -96,12 +96,12 @@ def check_static_graph(graph: Graph, num_clients: int, strategy_name: str) -> No
         )
 
 
-def recover_gradient(change: Tensor, lr: Tensor) -> Tensor:
-    """Return -`change` / `lr`, the gradient for which an SGD step moves the model by `change`.
+def recover_gradient(update: Tensor, lr: Tensor) -> Tensor:
+    """Return -`update` / `lr`, the gradient for which an SGD step moves the model by `update`.
 
     `lr` is the learning rate, a scalar tensor. If it is 0, the result is all zeros.
     """
-    return torch.where(lr > 0, -change / lr, 0.0)
+    return torch.where(lr > 0, -update / lr, 0.0)
 
 
 def check_gossip_step(step_size: float) -> None:
@@ -113,16 +113,18 @@ def check_gossip_step(step_size: float) -> None:
         )
 
 
-def draw_shared_uniforms(shape: tuple[int, ...], info: Round, like: Tensor) -> Tensor:
+def draw_shared_uniforms(shape: tuple[int, ...], round_info: Round, like: Tensor) -> Tensor:
     """Draw uniform random numbers in [0, 1) that all gossip nodes can reproduce in this round.
 
     Randomized compression uses them, so that the numbers need not be sent.
 
     Args:
         shape: Shape of the result.
-        info: The current round, whose seed and index determine the numbers.
+        round_info: The current round, whose seed and index determine the numbers.
         like: A tensor with the dtype and device of the result.
     """
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
-    rng = create_generator(info.seed, Purpose.NEIGHBOUR, MESSAGE_STREAM, info.round_index)
+    rng = create_generator(
+        round_info.seed, Purpose.NEIGHBOUR, MESSAGE_STREAM, round_info.round_index
+    )
     return torch.from_numpy(rng.random(shape, dtype=dtype)).to(like)

@@ -33,46 +33,46 @@ def has_per_client_part(control: Tree) -> bool:
 
 
 def map_per_client_parts(
-    per_client: Callable[..., Tensor],
+    per_client_fn: Callable[..., Tensor],
     control: Tree,
     *rest: Tree,
-    common: Callable[[Tensor], Tensor] = lambda tensor: tensor,
+    shared_fn: Callable[[Tensor], Tensor] = lambda tensor: tensor,
 ) -> Tree:
     """Map one function over the client-specific control variates, and another over the rest.
 
     Args:
-        per_client: Function for the tensors that are wrapped in `PerClient`. It receives the tensor
+        per_client_fn: Function for the tensors that are wrapped in `PerClient`. It receives the tensor
             of `control` and the matching tensor of each tree in `rest`.
         control: The tree of tensors that the server sends for the clients' gradient correction.
         *rest: Further trees with the same structure.
-        common: Function for the other tensors of `control`, which all clients share.
+        shared_fn: Function for the other tensors of `control`, which all clients share.
 
     Returns:
         The functions' results, in a tree with the structure of `control`.
     """
     if isinstance(control, PerClient):
-        return tree_map(per_client, control, *rest)
+        return tree_map(per_client_fn, control, *rest)
     if not isinstance(control, tuple):
-        return common(control)
+        return shared_fn(control)
     parts = [
-        map_per_client_parts(per_client, *subtrees, common=common)
+        map_per_client_parts(per_client_fn, *subtrees, shared_fn=shared_fn)
         for subtrees in zip(control, *rest, strict=True)
     ]
     return type(control)(*parts) if hasattr(control, "_fields") else tuple(parts)
 
 
-def expand_per_client_parts(control: Tree, anchor: Tensor, num_clients: int) -> Tree:
+def expand_per_client_parts(control: Tree, server_models: Tensor, num_clients: int) -> Tree:
     """Return the control variates with each `PerClient` tensor repeated once for every client.
 
     Args:
         control: The tree of tensors that one client needs for its gradient correction.
-        anchor: The models that the server holds: one row in total, or one row per client.
+        server_models: The models that the server holds: one row in total, or one row per client.
         num_clients: Size of the new first dimension of each `PerClient` tensor.
 
     Raises:
         ValueError: There are `PerClient` tensors, but the server has no separate model per client.
     """
-    if has_per_client_part(control) and len(anchor) != num_clients:
+    if has_per_client_part(control) and len(server_models) != num_clients:
         raise ValueError(
             "the correction sends each client its own control variate, but all clients share one"
             " model; use a mixing on a graph, such as Cooperative"

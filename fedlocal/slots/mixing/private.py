@@ -220,8 +220,8 @@ class TreeMean(PrivateMean, ReadsClippedSum):
         return sum_noise(after - before) - sum_noise(before - after)
 
 
-def find_covering_nodes(rounds: int) -> frozenset[tuple[int, int]]:
-    """Return the nodes of DP-FTRL's binary tree whose ranges make up rounds 0 to `rounds` - 1.
+def find_covering_nodes(num_rounds: int) -> frozenset[tuple[int, int]]:
+    """Return the nodes of DP-FTRL's binary tree whose ranges make up rounds 0 to `num_rounds` - 1.
 
     A node (level, first round) stands for 2**level consecutive rounds. The noise of a running sum
     over the rounds is the sum of these nodes' noise.
@@ -229,8 +229,8 @@ def find_covering_nodes(rounds: int) -> frozenset[tuple[int, int]]:
     >>> sorted(find_covering_nodes(6))
     [(1, 4), (2, 0)]
     """
-    levels = [level for level in range(rounds.bit_length()) if rounds >> level & 1]
-    return frozenset((level, (rounds >> level + 1) << level + 1) for level in levels)
+    levels = [level for level in range(num_rounds.bit_length()) if num_rounds >> level & 1]
+    return frozenset((level, (num_rounds >> level + 1) << level + 1) for level in levels)
 
 
 def sum_clipped_rows(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:

@@ -43,7 +43,7 @@ def build_links(
     return links + links.T if both_ways else links
 
 
-def build_circulant(nodes: int, hops: list[int]) -> "csr_array":
+def build_circulant(num_nodes: int, hops: list[int]) -> "csr_array":
     """Return the adjacency matrix in which node i sends to node i + h for each h in `hops`.
 
     Node indices wrap around, modulo the number of nodes.
@@ -51,9 +51,9 @@ def build_circulant(nodes: int, hops: list[int]) -> "csr_array":
     >>> build_circulant(3, [1]).toarray().astype(int).tolist()
     [[0, 1, 0], [0, 0, 1], [1, 0, 0]]
     """
-    senders = np.repeat(np.arange(nodes), len(hops))
-    offsets = np.tile(np.array(hops, dtype=np.int64), nodes)
-    return build_links(nodes, senders, (senders + offsets) % nodes)
+    senders = np.repeat(np.arange(num_nodes), len(hops))
+    offsets = np.tile(np.array(hops, dtype=np.int64), num_nodes)
+    return build_links(num_nodes, senders, (senders + offsets) % num_nodes)
 
 
 def build_complete_graph(nodes: int) -> "csr_array":
@@ -68,19 +68,19 @@ def build_ring(nodes: int) -> "csr_array":
     return build_circulant(nodes, [1, -1])
 
 
-def choose_torus_shape(nodes: int) -> tuple[int, int]:
+def choose_torus_shape(num_nodes: int) -> tuple[int, int]:
     """Return the (height, width) of the most nearly square grid with exactly this many nodes.
 
     Raises:
         ValueError: The number of nodes is a prime above 3.
     """
-    height = next(h for h in range(isqrt(nodes), 0, -1) if nodes % h == 0)
-    if height == 1 and nodes > 3:
+    height = next(h for h in range(isqrt(num_nodes), 0, -1) if num_nodes % h == 0)
+    if height == 1 and num_nodes > 3:
         raise ValueError(
-            f"a torus needs a x b nodes with a, b >= 2, and {nodes} is prime; use another number of"
+            f"a torus needs a x b nodes with a, b >= 2, and {num_nodes} is prime; use another number of"
             " clients, or graph=ring"
         )
-    return height, nodes // height
+    return height, num_nodes // height
 
 
 def build_torus(nodes: int) -> "csr_array":
@@ -111,13 +111,13 @@ def build_binary_tree(nodes: int) -> "csr_array":
     return build_links(nodes, (others - 1) // 2, others, both_ways=True)
 
 
-def list_powers_of_two(nodes: int) -> list[int]:
+def list_powers_of_two(num_nodes: int) -> list[int]:
     """Return the powers of two below the number of nodes.
 
     >>> list_powers_of_two(9)
     [1, 2, 4, 8]
     """
-    return [2**k for k in range((nodes - 1).bit_length())]
+    return [2**k for k in range((num_nodes - 1).bit_length())]
 
 
 def build_exponential_graph(nodes: int) -> "csr_array":
@@ -144,7 +144,7 @@ def build_hypercube(nodes: int) -> "csr_array":
     return build_links(nodes, senders, senders ^ np.tile(bits, nodes))
 
 
-def draw_random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_array":
+def draw_random_links(num_nodes: int, p: float, seed: int, directed: bool) -> "csr_array":
     """Return the adjacency matrix of a connected Erdos-Renyi graph with edge probability `p`.
 
     A graph that is not connected is redrawn; after `MAX_DRAWS` attempts, ValueError is raised. With
@@ -154,38 +154,40 @@ def draw_random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_a
     rng = create_generator(seed, Purpose.SAMPLING)
     for _ in range(MAX_DRAWS):
         # Draw row by row, which needs less memory than the full matrix.
-        rows = [np.flatnonzero(rng.random(nodes) < p) for _ in range(nodes)]
+        rows = [np.flatnonzero(rng.random(num_nodes) < p) for _ in range(num_nodes)]
         if not directed:
             rows = [row[row > node] for node, row in enumerate(rows)]
-        senders = np.repeat(np.arange(nodes), [len(row) for row in rows])
-        links = build_links(nodes, senders, np.concatenate(rows), both_ways=not directed)
+        senders = np.repeat(np.arange(num_nodes), [len(row) for row in rows])
+        links = build_links(num_nodes, senders, np.concatenate(rows), both_ways=not directed)
         if find_unreachable_pair(links) is None:
             return links
     raise ValueError(
-        f"none of {MAX_DRAWS} random graphs with p={p} on {nodes} nodes was connected; a p above"
-        f" log(n) / n = {np.log(nodes) / nodes:.2g} usually is"
+        f"none of {MAX_DRAWS} random graphs with p={p} on {num_nodes} nodes was connected; a p above"
+        f" log(n) / n = {np.log(num_nodes) / num_nodes:.2g} usually is"
     )
 
 
-def find_unreachable_pair(links: "csr_array") -> tuple[int, int] | None:
+def find_unreachable_pair(adjacency: "csr_array") -> tuple[int, int] | None:
     """Return two nodes (source, target) such that no path leads from the source to the target.
 
-    `links` is the graph's adjacency matrix. The result is None if the graph is strongly connected.
+    `adjacency` is the graph's adjacency matrix. The result is None if the graph is strongly connected.
     """
     from scipy.sparse.csgraph import breadth_first_order
 
     # All pairs have a path if node 0 reaches all and all reach node 0.
-    node_ids = np.arange(links.diagonal().size)
-    for edges in (links, links.T):
+    node_ids = np.arange(adjacency.diagonal().size)
+    for edges in (adjacency, adjacency.T):
         reached = breadth_first_order(edges, 0, return_predecessors=False)
         if len(reached) < len(node_ids):
             other = int(np.setdiff1d(node_ids, reached)[0])
-            return (0, other) if edges is links else (other, 0)
+            return (0, other) if edges is adjacency else (other, 0)
     return None
 
 
-def compute_mixing_weights(links: "csr_array", scheme: WeightScheme = "metropolis") -> "csr_array":
-    """Return the gossip averaging weights W [n, n] for a graph with the adjacency matrix `links`.
+def compute_mixing_weights(
+    adjacency: "csr_array", scheme: WeightScheme = "metropolis"
+) -> "csr_array":
+    """Return the gossip averaging weights W [n, n] for a graph with the adjacency matrix `adjacency`.
 
     W[i, j] is the weight that node i gives to the model of node j. With "metropolis", an edge gets
     1 / (1 + the larger degree of its two nodes). With "uniform", it gets 1 / (1 + the largest
@@ -198,18 +200,18 @@ def compute_mixing_weights(links: "csr_array", scheme: WeightScheme = "metropoli
     """
     from scipy.sparse import csr_array
 
-    senders, receivers = links.nonzero()
-    degree = links.sum(1)
+    senders, receivers = adjacency.nonzero()
+    degree = adjacency.sum(1)
     if scheme == "uniform":
         degree = np.full_like(degree, degree.max())
     link_degrees = degree[senders]
-    if (links != links.T).nnz == 0:
+    if (adjacency != adjacency.T).nnz == 0:
         link_degrees = np.maximum(link_degrees, degree[receivers])
     link_weights = 1 / (1.0 + link_degrees)
     self_weights = 1 - np.bincount(senders, link_weights, len(degree))
     node_ids = np.arange(len(degree), dtype=senders.dtype)
     indices = np.concatenate([receivers, node_ids]), np.concatenate([senders, node_ids])
-    return csr_array((np.concatenate([link_weights, self_weights]), indices), shape=links.shape)
+    return csr_array((np.concatenate([link_weights, self_weights]), indices), shape=adjacency.shape)
 
 
 def read_networkx_links(graph: Any) -> "csr_array":

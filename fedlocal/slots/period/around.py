@@ -189,10 +189,10 @@ def walk_periods(period: Period) -> Iterator[Period]:
         yield from walk_periods(period.within)
 
 
-def find_period(period: Period, kind: type[Kind]) -> Kind | None:
-    """Return the outermost schedule of local steps that is an instance of `kind`, or None.
+def find_period(period: Period, period_class: type[Kind]) -> Kind | None:
+    """Return the outermost schedule of local steps that is an instance of `period_class`, or None.
 
     Schedules can be nested, as in `Quorum(BySpeed(10))`. The search covers `period` itself and
     every schedule that it wraps.
     """
-    return next((each for each in walk_periods(period) if isinstance(each, kind)), None)
+    return next((each for each in walk_periods(period) if isinstance(each, period_class)), None)

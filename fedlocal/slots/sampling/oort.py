@@ -139,22 +139,24 @@ class Oort(Choice):
         return OortState(utility, seconds, last, means, state.percentile + PACER_STEP * stalls)
 
 
-def compute_statistical_utility(examples: IntArray, losses: FloatArray) -> FloatArray:
+def compute_statistical_utility(example_counts: IntArray, mean_losses: FloatArray) -> FloatArray:
     """Return Oort's estimate of each client's value for training: example count times mean loss.
 
     The Oort paper uses the root mean square of the losses instead of their mean.
     """
-    return examples * losses
+    return example_counts * mean_losses
 
 
-def compute_speed_factor(seconds: FloatArray, preferred: float, penalty: float) -> FloatArray:
+def compute_speed_factor(
+    durations: FloatArray, preferred_duration: float, exponent: float
+) -> FloatArray:
     """Return the factor by which Oort lowers each client's selection score for being slow.
 
-    The factor is min(1, `preferred` / `seconds`) ** `penalty`.
-    `seconds` holds each client's round duration in seconds.
-    `preferred` is the longest duration that is not penalized.
+    The factor is min(1, `preferred_duration` / `durations`) ** `exponent`.
+    `durations` holds each client's round duration in seconds.
+    `preferred_duration` is the longest duration that is not penalized.
 
     >>> compute_speed_factor(np.array([5.0, 20.0]), 10.0, 2.0)
     array([1.  , 0.25])
     """
-    return np.minimum(preferred / np.maximum(seconds, 1e-12), 1.0) ** penalty
+    return np.minimum(preferred_duration / np.maximum(durations, 1e-12), 1.0) ** exponent

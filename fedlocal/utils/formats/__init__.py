@@ -83,8 +83,8 @@ LEGACY_SETTING_NAMES = frozenset(
 ) | {LEGACY_CLIENT_TESTS_KEY}
 
 
-def check_format(path: Path, file_format: int) -> None:
-    """Check that this version of fedlocal can read a file of format version `file_format`.
+def check_format(path: Path, format_version: int) -> None:
+    """Check that this version of fedlocal can read a file of format version `format_version`.
 
     Raises:
         FileRefused: Its format is newer than this program.
@@ -93,9 +93,9 @@ def check_format(path: Path, file_format: int) -> None:
     Traceback (most recent call last):
     fedlocal.utils.reading.FileRefused: origin.json was written by a later version of ...
     """
-    if file_format > FORMAT:
+    if format_version > FORMAT:
         raise FileRefused(
-            f"{path} was written by a later version of fedlocal (format {file_format}, this one"
+            f"{path} was written by a later version of fedlocal (format {format_version}, this one"
             f" reads up to {FORMAT}); update fedlocal"
         )
 
@@ -109,10 +109,10 @@ def parse_release(version: str) -> tuple[int, ...]:
     return tuple(map(int, version.split(".")[:2]))
 
 
-def infer_writer_version(stated_version: str, file_format: int) -> str:
+def infer_writer_version(stated_version: str, format_version: int) -> str:
     """Return the version of fedlocal that really wrote a file, correcting a wrongly recorded one.
 
-    `stated_version` is the fedlocal version recorded in the file, and `file_format` is its file
+    `stated_version` is the fedlocal version recorded in the file, and `format_version` is its file
     format version.
 
     Releases up to 0.4 stated the version of the installed metadata, which may be that of later
@@ -122,8 +122,8 @@ def infer_writer_version(stated_version: str, file_format: int) -> str:
     ('0.3.0', '0.2.0')
     """
     return (
-        f"0.{file_format}.0"
-        if file_format < 5 and parse_release(stated_version) >= (0, 5)
+        f"0.{format_version}.0"
+        if format_version < 5 and parse_release(stated_version) >= (0, 5)
         else stated_version
     )
 
@@ -200,32 +200,38 @@ def find_missing_legacy_settings(config: Any) -> dict[str, Any]:
 
 
 def _add_legacy_settings(
-    config: Any, tables: Sequence[Mapping[str, Mapping[str, Any]]], group: str = ""
+    config: Any,
+    settings_by_release: Sequence[Mapping[str, Mapping[str, Any]]],
+    parent_key: str = "",
 ) -> Any:
     """Return a saved configuration with options added that restore an older release's behavior.
 
     Args:
         config: A run's saved Hydra configuration, or a nested part of it.
-        tables: One table for each release after the one that began the run, oldest first. A table
+        settings_by_release: One table for each release after the one that began the run, oldest first. A table
             maps a component's `_target_` path to the option values that undo the release's changes.
-        group: The key of `config` in its parent, such as "loss". A user-defined component is looked
+        parent_key: The key of `config` in its parent, such as "loss". A user-defined component is looked
             up in the tables by this key instead of its `_target_`.
     """
     if isinstance(config, list):
-        return [_add_legacy_settings(each, tables) for each in config]
+        return [_add_legacy_settings(each, settings_by_release) for each in config]
     if not isinstance(config, dict):
         return config
     target = str(config.get("_target_"))
     name = find_current_name(target) or target
-    component = name if name.startswith(LIBRARY_TARGET_PREFIXES) else group
+    component = name if name.startswith(LIBRARY_TARGET_PREFIXES) else parent_key
     # The first change after the run began tells what was done then.
     legacy = {
-        key: value for each in reversed(tables) for key, value in each.get(component, {}).items()
+        key: value
+        for each in reversed(settings_by_release)
+        for key, value in each.get(component, {}).items()
     }
     if "reading" in legacy and config.get("reading") in range(1, legacy["reading"]):
         # A run that asked for a still earlier reading, or began with it, keeps that one.
         del legacy["reading"]
-    return {key: _add_legacy_settings(each, tables, key) for key, each in config.items()} | legacy
+    return {
+        key: _add_legacy_settings(each, settings_by_release, key) for key, each in config.items()
+    } | legacy
 
 
 def mask_diverged_metrics(row: dict[str, Any]) -> dict[str, Any]:

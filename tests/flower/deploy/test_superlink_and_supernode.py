@@ -48,7 +48,7 @@ def test_superlink_is_encrypted_and_asks_nodes(deployment):
 def test_less_only_if_asked_for(deployment):
     folder = deployment / "superlink"
     before, after = flags(
-        programs.build_superlink_program(folder, 1, "::", insecure=True, is_open=True)
+        programs.build_superlink_program(folder, 1, "::", insecure=True, allow_remote_control=True)
     )
     assert before[-2:] == ["--open-proxy", "[::]:1"]
     assert after[0] == "--insecure"

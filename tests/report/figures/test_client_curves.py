@@ -20,7 +20,7 @@ def run(folder, **columns) -> FinishedRun:
 def test_the_worst_come_first():
     values, shares = compute_ecdf(np.array([0.2, 0.1, 0.4]))
     assert values.tolist() == [0.1, 0.2, 0.4] and shares.tolist() == [1 / 3, 2 / 3, 1]
-    assert compute_ecdf(np.array([0.2, 0.1]), losses=True)[0].tolist() == [0.2, 0.1]
+    assert compute_ecdf(np.array([0.2, 0.1]), lower_is_better=True)[0].tolist() == [0.2, 0.1]
 
 
 def test_a_picture_of_accuracies_or_of_losses(tmp_path):

@@ -118,7 +118,7 @@ def test_a_goal_needs_an_l2_term():
 def test_a_goal_needs_the_training_examples():
     sim = replace(simulation(replace(PLAIN, inner=DECAYED)), train=None, goal=Goal(COLUMN, 1))
     with pytest.raises(ValueError, match="train_objective is empty in every row"):
-        check_columns_measured(sim, away=True)
+        check_columns_measured(sim, has_remote_clients=True)
 
 
 class Reward(Extension):

@@ -183,10 +183,12 @@ def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
     ).float(), squeeze_targets(y)
 
 
-def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDArray[np.str_]]:
+def _list_images(
+    folder: Path, class_names: list[str] | None
+) -> tuple[list[Path], NDArray[np.str_]]:
     """Return the image files in a folder's class subfolders, and the class name of each file.
 
-    `names` is the explicit class list. Without one, an ambiguous folder layout causes a warning.
+    `class_names` is the explicit class list. Without one, an ambiguous folder layout causes a warning.
     """
     subfolders = list_class_names(folder)
     images = list_class_images(folder)
@@ -195,7 +197,7 @@ def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDA
             f"{folder}: no images; it should hold one subfolder of images per class, and has the"
             f" subfolders {subfolders}"
         )
-    if names is None and (shared_subfolders := find_shared_subfolders(folder, images)):
+    if class_names is None and (shared_subfolders := find_shared_subfolders(folder, images)):
         log.warning(
             "%s: the folders %s are treated as the classes, but share the subfolders %s; if these"
             " subfolders are the classes, give the folder of this machine",

@@ -84,12 +84,12 @@ def list_stored_columns(data: Dataset) -> list[str]:
 
 
 def find_class_numberings(
-    result: Any, data: Dataset, num_classes: int | None
+    loader_result: Any, data: Dataset, num_classes: int | None
 ) -> list[ClassNumbering]:
     """Return the class numberings (class name to index) in the result of a site's data function.
 
     Args:
-        result: The function's return value.
+        loader_result: The function's return value.
         data: That value as a `Dataset`.
         num_classes: The run's number of classes, if it is known.
 
@@ -99,7 +99,7 @@ def find_class_numberings(
     if names := _list_stored_classes(data):
         return [ClassNumbering(_SPLIT_DISPLAY_NAMES[0], index_class_names(names), is_strict=True)]
     numberings = list[ClassNumbering]()
-    sets = result if isinstance(result, tuple) else (result,)
+    sets = loader_result if isinstance(loader_result, tuple) else (loader_result,)
     for name, dataset, y in zip(
         _SPLIT_DISPLAY_NAMES, sets, (data.y_train, data.y_test), strict=False
     ):
@@ -130,16 +130,16 @@ def _is_consistent_with_labels(
     return not is_too_long and all(label in numbers or label < 0 for label in labels)
 
 
-def find_column_names(result: Any, data: Dataset) -> tuple[list[str], list[str]]:
+def find_column_names(loader_result: Any, data: Dataset) -> tuple[list[str], list[str]]:
     """Return the input column names and target column names of a site's custom data.
 
-    `result` is what the site's data function has returned, such as DataFrames, and `data` is that
+    `loader_result` is what the site's data function has returned, such as DataFrames, and `data` is that
     value as a `Dataset`. A list is empty if the columns have no names.
 
     Raises:
         ValueError: The test set has the columns of the training set in another order.
     """
-    parts = result if isinstance(result, tuple | list) else (result,)
+    parts = loader_result if isinstance(loader_result, tuple | list) else (loader_result,)
     names = [one for part in parts for one in _list_column_names(part, data)]
     # A function may return no test set.
     names += [[] for _ in range(4 - len(names))]
@@ -149,30 +149,32 @@ def find_column_names(result: Any, data: Dataset) -> tuple[list[str], list[str]]
     return x_train or x_test or list_stored_columns(data), y_train or y_test
 
 
-def _list_column_names(element: Any, data: Dataset) -> list[list[str]]:
+def _list_column_names(returned_value: Any, data: Dataset) -> list[list[str]]:
     """Return the column names of each table in one value that a site's data function returned.
 
     Args:
-        element: A DataFrame or array, which gives one list; a dataset or an (x, y) pair, which
+        returned_value: A DataFrame or array, which gives one list; a dataset or an (x, y) pair, which
             gives two (inputs, targets); or an object with `x_train` to `y_test`, which gives four.
             A list is empty if the columns have no names or their order does not matter.
         data: The function's whole result as a `Dataset`.
     """
-    if is_hugging_face(element):
-        is_by_name = isinstance(data.x_train, CollatedInputs) or element.format["type"] == "custom"
+    if is_hugging_face(returned_value):
+        is_by_name = (
+            isinstance(data.x_train, CollatedInputs) or returned_value.format["type"] == "custom"
+        )
         return [
             []
             if is_by_name
-            else _to_column_names(infer_column_selection(element, data.name).inputs),
+            else _to_column_names(infer_column_selection(returned_value, data.name).inputs),
             [],
         ]
-    if is_dataset(element):
+    if is_dataset(returned_value):
         return [[], []]
-    arrays = [element]
-    if isinstance(element, tuple) and len(element) == 2:
-        arrays = element
-    elif all(hasattr(element, part) for part in ARRAY_FIELDS):
-        arrays = [getattr(element, part) for part in ARRAY_FIELDS]
+    arrays = [returned_value]
+    if isinstance(returned_value, tuple) and len(returned_value) == 2:
+        arrays = returned_value
+    elif all(hasattr(returned_value, part) for part in ARRAY_FIELDS):
+        arrays = [getattr(returned_value, part) for part in ARRAY_FIELDS]
     # The `columns` of an Arrow table are its values.
     columns = (getattr(one, "column_names", getattr(one, "columns", ())) for one in arrays)
     return [*map(_to_column_names, columns)]

@@ -45,70 +45,83 @@ _SHARED_PREPROCESSING_ADVICE = (
 
 
 def read_shared_preprocessing(
-    data: str | Path | None, columns: str | Path | Preparation | PublicKnowledge | None = None
+    table_path: str | Path | None,
+    preprocessing_or_file: str | Path | Preparation | PublicKnowledge | None = None,
 ) -> Preparation | PublicKnowledge | None:
     """Read the table preprocessing that all machines of a deployment share; None if there is none.
 
     Args:
-        data: The path of this machine's table, or None.
-        columns: The preprocessing file, or an already loaded preprocessing, which is returned
-            unchanged. None looks for columns.json next to `data`.
+        table_path: The path of this machine's table, or None.
+        preprocessing_or_file: The preprocessing file, or an already loaded preprocessing, which is returned
+            unchanged. None looks for columns.json next to `table_path`.
     """
-    if isinstance(columns, Preparation | PublicKnowledge):
-        return columns
-    if columns is None:
-        default_file = None if data is None else Path(data).expanduser().parent / COLUMNS_FILE
+    if isinstance(preprocessing_or_file, Preparation | PublicKnowledge):
+        return preprocessing_or_file
+    if preprocessing_or_file is None:
+        default_file = (
+            None if table_path is None else Path(table_path).expanduser().parent / COLUMNS_FILE
+        )
         return read_preparation(default_file) if default_file and default_file.is_file() else None
-    return read_preparation(Path(columns).expanduser())
+    return read_preparation(Path(preprocessing_or_file).expanduser())
 
 
 def apply_table_settings(
-    shared: Preparation | PublicKnowledge | None,
-    group: str | None,
+    shared_preprocessing: Preparation | PublicKnowledge | None,
+    group_column: str | None,
     notation: Notation,
-    positive: object,
-    indicators: bool,
-    reading: int,
+    positive_class: object,
+    adds_missing_flags: bool,
+    loader_version: int,
 ) -> Preparation | PublicKnowledge:
     """Return the shared table preprocessing, extended by the run's dataset settings.
 
     Args:
-        shared: The preprocessing that all machines share; None raises ValueError.
-        group: Column whose equal values keep rows in the same split, such as a patient id.
+        shared_preprocessing: The preprocessing that all machines share; None raises ValueError.
+        group_column: Column whose equal values keep rows in the same split, such as a patient id.
         notation: Missing-value codes and unit conversions.
-        positive: The positive class in binary classification.
-        indicators: Whether to add missing-value indicators for numeric columns.
-        reading: Loader version. Version 1 only warns of settings that invalidate fitted statistics,
+        positive_class: The positive class in binary classification.
+        adds_missing_flags: Whether to add missing-value indicators for numeric columns.
+        loader_version: Loader version. Version 1 only warns of settings that invalidate fitted statistics,
             and also adds indicators for columns that have no missing values.
     """
-    if shared is None:
+    if shared_preprocessing is None:
         raise ValueError(
             "dataset.group, missing, units, positive and indicators are for tables with"
             " dataset.columns or dataset.preparation; `fedlocal-deploy describe` writes the file"
             " for dataset.columns"
         )
-    target = shared.require_target() if isinstance(shared, PublicKnowledge) else shared.target
-    names = [column.name for column in shared.columns]
-    numeric_columns = [column.name for column in shared.columns if not isinstance(column, Category)]
+    target = (
+        shared_preprocessing.require_target()
+        if isinstance(shared_preprocessing, PublicKnowledge)
+        else shared_preprocessing.target
+    )
+    names = [column.name for column in shared_preprocessing.columns]
+    numeric_columns = [
+        column.name for column in shared_preprocessing.columns if not isinstance(column, Category)
+    ]
     if not any("*" in name for name in names):
         notation = notation.resolve_column_names([*names, target.name])
-    if isinstance(shared, Preparation) and shared.learnt:
-        _check_settings_match_statistics(shared, notation, group, reading)
-        if reading > 1:
+    if isinstance(shared_preprocessing, Preparation) and shared_preprocessing.learnt:
+        _check_settings_match_statistics(
+            shared_preprocessing, notation, group_column, loader_version
+        )
+        if loader_version > 1:
             numeric_columns = [
-                one.name for one in shared.columns if isinstance(one, Number) and one.missing
+                one.name
+                for one in shared_preprocessing.columns
+                if isinstance(one, Number) and one.missing
             ]
     return replace(
-        shared,
-        target=target.with_positive(positive),
-        notation=shared.notation | notation,
-        marked=(*numeric_columns,) if indicators else shared.marked,
-        group=shared.group if group is None else str(group),
+        shared_preprocessing,
+        target=target.with_positive(positive_class),
+        notation=shared_preprocessing.notation | notation,
+        marked=(*numeric_columns,) if adds_missing_flags else shared_preprocessing.marked,
+        group=shared_preprocessing.group if group_column is None else str(group_column),
     )
 
 
 def _check_settings_match_statistics(
-    preprocessing: Preparation, notation: Notation, group: str | None, loader_version: int
+    preprocessing: Preparation, notation: Notation, group_column: str | None, loader_version: int
 ) -> None:
     """Raise `SetupError` if a run's table settings may invalidate the shared column statistics.
 
@@ -118,14 +131,14 @@ def _check_settings_match_statistics(
     Args:
         preprocessing: The statistics, with the settings under which they were computed.
         notation: The run's missing-value codes and unit conversions; new ones are rejected.
-        group: The run's grouping column, such as a patient id; rejected if it is an input column.
+        group_column: The run's grouping column, such as a patient id; rejected if it is an input column.
         loader_version: Version 1 only warns, as earlier releases did.
     """
     inputs = {column.name.casefold() for column in preprocessing.columns}
     is_new = {
         "missing": {*notation.missing} - {*preprocessing.notation.missing},
         "units": {*notation.conversions} - {*preprocessing.notation.conversions},
-        "group": group is not None and str(group).casefold() in inputs,
+        "group": group_column is not None and str(group_column).casefold() in inputs,
     }
     for key in filter(is_new.get, is_new):
         reason = (
@@ -162,13 +175,19 @@ def build_raw_table_preprocessing(
     )
 
 
-def read_and_preprocess_table(path: Path, shared: Preparation | PublicKnowledge) -> Dataset:
+def read_and_preprocess_table(
+    path: Path, shared_preprocessing: Preparation | PublicKnowledge
+) -> Dataset:
     """Read a site's table file, and encode it with the preprocessing that all sites share.
 
-    `shared` holds either fitted column statistics or publicly known ranges and categories. Rows
+    `shared_preprocessing` holds either fitted column statistics or publicly known ranges and categories. Rows
     without a target are dropped with a warning. All other rows become training examples.
     """
-    preprocessing = shared.to_preparation() if isinstance(shared, PublicKnowledge) else shared
+    preprocessing = (
+        shared_preprocessing.to_preparation()
+        if isinstance(shared_preprocessing, PublicKnowledge)
+        else shared_preprocessing
+    )
     target = preprocessing.target.name
     group = preprocessing.group
     keep = (
@@ -183,9 +202,9 @@ def read_and_preprocess_table(path: Path, shared: Preparation | PublicKnowledge)
         sheet, [target, *filter(None, [group]), *(c.name for c in preprocessing.columns)]
     )
     check_columns([sheet], [target], "is the target")
-    if isinstance(shared, PublicKnowledge):
+    if isinstance(shared_preprocessing, PublicKnowledge):
         names = sheet.frame.columns.tolist()
-        preprocessing = shared.build_preparation(
+        preprocessing = shared_preprocessing.build_preparation(
             path, names, [name for name in names if name not in (target, group)]
         )
         if preprocessing.left_out:
@@ -311,9 +330,9 @@ def _check_numeric_column(path: Path, column: Column) -> None:
     raise ValueError(f"{path}: the column {column.name} {problem}; {_SHARED_PREPROCESSING_ADVICE}")
 
 
-def _check_identifiers(path: Path, frame: Frame, inputs: list[str]) -> None:
+def _check_identifiers(path: Path, frame: Frame, input_columns: list[str]) -> None:
     """Reject row-index columns, and warn about columns that may be record identifiers."""
-    reason_by_column = find_identifier_columns([frame], inputs)
+    reason_by_column = find_identifier_columns([frame], input_columns)
     for name, reason in reason_by_column.items():
         is_counter = name.lower() in _ROW_COUNTER_NAMES and bool(
             (frame[name].diff()[1:] == 1).all()

@@ -48,14 +48,14 @@ def read_class_names(path: Path, classes: str | Path | Sequence[str] | None) -> 
 
 
 def encode_targets(
-    path: Path, y: NDArray[Any], names: list[str] | None, num_classes: int | None
+    path: Path, y: NDArray[Any], class_names: list[str] | None, num_classes: int | None
 ) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
     """Encode a node's raw targets as class indices, or as regression targets if they are floats.
 
     Args:
         path: The data, for messages.
         y: The raw targets.
-        names: All class names in index order; None infers the classes from `y`.
+        class_names: All class names in index order; None infers the classes from `y`.
         num_classes: The number of classes over all machines, if it is known.
 
     Returns:
@@ -63,38 +63,42 @@ def encode_targets(
         two are None for regression.
     """
     if y.dtype.kind == "f":
-        return _encode_regression_targets(path, y, names), None, None
+        return _encode_regression_targets(path, y, class_names), None, None
     local_names = [normalize("NFC", str(name)) for name in np.unique(y)]
     # Reading 3 as an index or as a name must not depend on what else this machine holds.
-    if y.dtype.kind in "iub" and not (names and all(name.isdigit() for name in names)):
+    if y.dtype.kind in "iub" and not (class_names and all(name.isdigit() for name in class_names)):
         indices = as_targets(y, f"{path}: y")
-        count = len(names) if names else max(2, int(y.max(initial=0)) + 1)
-        return indices, count, tuple(names or ())
+        count = len(class_names) if class_names else max(2, int(y.max(initial=0)) + 1)
+        return indices, count, tuple(class_names or ())
     # Spellings stay apart only where the list or the number of classes says so.
     are_expected = (
-        len({*local_names}) == num_classes if names is None else {*local_names} <= {*names}
+        len({*local_names}) == num_classes
+        if class_names is None
+        else {*local_names} <= {*class_names}
     )
     if not are_expected:
-        canonical = unify_names([*(names or ()), *local_names], f"{path}: classes")
-        listed_spelling = {canonical[name]: name for name in names or ()}
+        canonical = unify_names([*(class_names or ()), *local_names], f"{path}: classes")
+        listed_spelling = {canonical[name]: name for name in class_names or ()}
         local_names = [
             listed_spelling.get(canonical[name], canonical[name]) for name in local_names
         ]
-    if names is None:
+    if class_names is None:
         _check_class_names(path, y, sorted(set(local_names)), num_classes)
-    names = sorted(set(local_names)) if names is None else names
-    unknown = [name for name in local_names if name not in names]
+    class_names = sorted(set(local_names)) if class_names is None else class_names
+    unknown = [name for name in local_names if name not in class_names]
     if unknown:
-        raise ValueError(f"{path}: there is no class {unknown[0]!r}; the classes are {names}")
-    index = np.array([names.index(name) for name in local_names], dtype=np.int64)
+        raise ValueError(f"{path}: there is no class {unknown[0]!r}; the classes are {class_names}")
+    index = np.array([class_names.index(name) for name in local_names], dtype=np.int64)
     indices = torch.from_numpy(index[np.unique(y, return_inverse=True)[1]])
-    return indices, max(2, len(names)), tuple(names)
+    return indices, max(2, len(class_names)), tuple(class_names)
 
 
-def _encode_regression_targets(path: Path, y: NDArray[Any], names: list[str] | None) -> Tensor:
+def _encode_regression_targets(
+    path: Path, y: NDArray[Any], class_names: list[str] | None
+) -> Tensor:
     """Return float targets as float32 [n, d]; raise ValueError if class names are given too."""
-    if names is not None:
-        raise ValueError(f"{path}: targets are fractions, but there are classes {names}")
+    if class_names is not None:
+        raise ValueError(f"{path}: targets are fractions, but there are classes {class_names}")
     if (y == np.round(y)).all():
         log.warning(
             "%s: the targets are %s and are read for regression, though all are whole numbers;"
@@ -128,14 +132,14 @@ def _check_class_names(
 
 
 def encode_folder_labels(
-    folder: Path, labels: NDArray[np.str_], names: list[str] | None, num_classes: int | None
+    folder: Path, labels: NDArray[np.str_], class_names: list[str] | None, num_classes: int | None
 ) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
     """Convert the subfolder names of a site's images to class indices that all sites agree on.
 
     Args:
         folder: The image folder, with one subfolder per class.
         labels: The subfolder name of each image.
-        names: All class names in index order. None uses the sorted subfolder names, or, if these
+        class_names: All class names in index order. None uses the sorted subfolder names, or, if these
             are invalid or incomplete, the sorted names in `classes.txt` next to the folder.
         num_classes: The number of classes over all sites, if it is known.
 
@@ -143,16 +147,16 @@ def encode_folder_labels(
         The class index of each image, the number of classes, and the class names.
     """
     try:
-        return encode_targets(folder, labels, names, num_classes)
+        return encode_targets(folder, labels, class_names, num_classes)
     except ValueError:
-        if names or not (names := read_class_names(folder.absolute().parent, None)):
+        if class_names or not (class_names := read_class_names(folder.absolute().parent, None)):
             raise
     # A machine that holds all classes does not read this file, and sorts their names.
-    if names != sorted(names):
+    if class_names != sorted(class_names):
         log.warning(
             "%s: the classes are numbered in sorted order; for the order of %s, move that file"
             " into the folder on every machine",
             folder,
             _CLASSES_FILE,
         )
-    return encode_targets(folder, labels, sorted(names), num_classes)
+    return encode_targets(folder, labels, sorted(class_names), num_classes)

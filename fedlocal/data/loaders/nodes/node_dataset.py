@@ -114,7 +114,9 @@ def create_placeholders(
     return x, target.expand(count, *target.shape[1:])
 
 
-def pad_with_placeholders(local_data: Dataset, rows: IntArray, count: int) -> tuple[Tensor, Tensor]:
+def pad_with_placeholders(
+    local_data: Dataset, local_rows: IntArray, total_rows: int
+) -> tuple[Tensor, Tensor]:
     """Embed a site's training examples in tensors that have a row for every site's examples.
 
     The rows of other sites are zeros. For streamed or structured examples, they repeat the nearest
@@ -122,11 +124,11 @@ def pad_with_placeholders(local_data: Dataset, rows: IntArray, count: int) -> tu
 
     Args:
         local_data: This site's dataset.
-        rows: The consecutive positions of this site's examples in the result.
-        count: The total number of rows.
+        local_rows: The consecutive positions of this site's examples in the result.
+        total_rows: The total number of rows.
 
     Returns:
-        The inputs and the targets, each with `count` rows.
+        The inputs and the targets, each with `total_rows` rows.
     """
     x = local_data.x_train
     y = local_data.y_train
@@ -135,13 +137,13 @@ def pad_with_placeholders(local_data: Dataset, rows: IntArray, count: int) -> tu
         y = x.stream.targets[x.rows].long().clamp(0)
 
     def pad(values: Tensor) -> Tensor:
-        nearest = (np.arange(count) - rows[0]).clip(0, len(rows) - 1)
+        nearest = (np.arange(total_rows) - local_rows[0]).clip(0, len(local_rows) - 1)
         if isinstance(values, StreamedInputs):
             return values.select_rows(nearest)
         if not has_plain_examples(local_data):
             # Zeros need not be valid examples.
             return values[torch.from_numpy(nearest)]
-        zeros = values.new_zeros(count, *values.shape[1:])
-        return zeros.index_copy_(0, torch.from_numpy(rows), values)
+        zeros = values.new_zeros(total_rows, *values.shape[1:])
+        return zeros.index_copy_(0, torch.from_numpy(local_rows), values)
 
     return pad(x), pad(y)

@@ -278,7 +278,10 @@ def on_nodes(
 
 
 def _build_split_constraints(
-    counts: Sequence[int], client: int, site_data: Dataset | None, test_counts: Sequence[int] | None
+    example_counts: Sequence[int],
+    client: int,
+    site_data: Dataset | None,
+    test_counts: Sequence[int] | None,
 ) -> Ties | None:
     """Return the groups of rows that a train/test split must keep together; None if there are none.
 
@@ -288,18 +291,18 @@ def _build_split_constraints(
     that the server's split has the sizes that the machine has reported.
 
     Args:
-        counts: The number of examples of each machine.
+        example_counts: The number of examples of each machine.
         client: This machine's client index.
         site_data: This machine's data; None on the server.
         test_counts: On the server, the number of test examples of each machine, if it is known.
     """
     if site_data is not None and site_data.ties is not None:
-        before = sum(counts[:client])
-        after = sum(counts[client + 1 :])
+        before = sum(example_counts[:client])
+        after = sum(example_counts[client + 1 :])
         placeholder_groups = site_data.ties.count + np.arange(before + after)
         return Ties(np.insert(placeholder_groups, before, site_data.ties.groups))
     if site_data is not None or test_counts is None:
         return None
-    sizes = np.column_stack([np.subtract(counts, test_counts), test_counts]).ravel()
+    sizes = np.column_stack([np.subtract(example_counts, test_counts), test_counts]).ravel()
     groups = np.repeat(np.arange(len(sizes)), sizes)
     return Ties(groups, (groups % 2).astype(np.float64)).take(np.arange(len(groups)))

@@ -72,7 +72,7 @@ def list_example_files(data: Dataset) -> Sequence[str]:
     return files if len({*files}) == len(files) and all(map(isfile, files)) else ()
 
 
-def _find_randomized_dataset(data: Dataset, index: int) -> Any:
+def _find_randomized_dataset(data: Dataset, split_index: int) -> Any:
     """Return the user's original dataset if random transforms were applied in loading `data`.
 
     The loaded tensors then depend on the order of reading, so examples must be reread from the
@@ -80,27 +80,27 @@ def _find_randomized_dataset(data: Dataset, index: int) -> Any:
 
     Args:
         data: A site's loaded data.
-        index: 0 for the training set, or 1 for the test set.
+        split_index: 0 for the training set, or 1 for the test set.
     """
     if isinstance(data, FunctionDataset) and data.sets:
         if data.origin.is_random or data.origin.is_redrawn:
-            return data.sets[index]
+            return data.sets[split_index]
     return None
 
 
-def _digest_inputs(x: Tensor, random_set: Any) -> Iterable[int]:
+def _digest_inputs(x: Tensor, dataset_to_reread: Any) -> Iterable[int]:
     """Return an integer hash of each example in the inputs `x`, independent of its position.
 
-    Examples with random transforms are therefore reread with one constant seed. `random_set` is the
+    Examples with random transforms are therefore reread with one constant seed. `dataset_to_reread` is the
     dataset to reread if an in-memory `x` was loaded with such transforms, and None otherwise.
     """
     if isinstance(x, StreamedInputs):
         requests = [*map(_InputDigestRequest, split_into_blocks(x.rows))]
         return np.concatenate([*x.stream.prefetcher.iterate(requests)])
-    if random_set is None:
+    if dataset_to_reread is None:
         return _digest_rows(x)
     rows = np.arange(len(x))
-    examples = LazyExamples([open_lazy_dataset(random_set, "the site's data")])
+    examples = LazyExamples([open_lazy_dataset(dataset_to_reread, "the site's data")])
     with examples.locate_examples(BatchRequest(rows, np.zeros_like(rows))) as places:
         return [_digest_example(source.read_item(row, seed)) for source, row, seed in places]
 

@@ -42,26 +42,29 @@ class UnknownSides(Exception):
     """
 
 
-def create_split_record(keys: NDArray[Any], assignments: IntArray) -> NDArray[Any]:
+def create_split_record(row_hashes: NDArray[Any], assignments: IntArray) -> NDArray[Any]:
     """Build the record from which a site restores its train/test split after its data change.
 
     Args:
-        keys: A structured array with the hashes that identify each row.
+        row_hashes: A structured array with the hashes that identify each row.
         assignments: `TRAIN`, `TEST` or `UNUSED` for each row.
 
     Returns:
-        A structured array with the fields of `keys`, the assignment ("side"), and a flag
+        A structured array with the fields of `row_hashes`, the assignment ("side"), and a flag
         "is_present" that is True for every row.
     """
-    record = np.ones(len(keys), RECORD_DTYPE)
+    record = np.ones(len(row_hashes), RECORD_DTYPE)
     for name, _ in ROW_KEY_FIELDS:
-        record[name] = keys[name]
+        record[name] = row_hashes[name]
     record["side"] = assignments
     return record
 
 
 def assign_row_splits(
-    record: NDArray[Any], keys: NDArray[Any], ties: Ties | None, is_function: bool
+    split_record: NDArray[Any],
+    row_hashes: NDArray[Any],
+    row_groups: Ties | None,
+    from_data_function: bool,
 ) -> tuple[IntArray, NDArray[Any]]:
     """Assign each row to `TRAIN`, `TEST` or `UNUSED`, consistently with the run's earlier split.
 
@@ -70,11 +73,11 @@ def assign_row_splits(
     their group is held out, and left unused if they might leak between the two sets.
 
     Args:
-        record: The digests and assignments of all rows that the run has seen.
-        keys: The hashes of each current row's inputs, target, group name and file path.
-        ties: The groups of related rows (such as one patient's) outside the site's explicit test
+        split_record: The digests and assignments of all rows that the run has seen.
+        row_hashes: The hashes of each current row's inputs, target, group name and file path.
+        row_groups: The groups of related rows (such as one patient's) outside the site's explicit test
             set, or None.
-        is_function: Whether the rows come from a site's custom data function, which may preprocess
+        from_data_function: Whether the rows come from a site's custom data function, which may preprocess
             and split them differently after any edit.
 
     Returns:
@@ -83,87 +86,93 @@ def assign_row_splits(
     Raises:
         UnknownSides: Too few rows are recognized, or a group has training and held-out rows.
     """
-    entries = _match_rows(record, keys)
+    entries = _match_rows(split_record, row_hashes)
     is_new = entries < 0
-    sides = np.where(is_new, TRAIN, record["side"][entries]).astype(np.int64)
-    has_moved = ~is_new & (sides == np.where(keys["in_test"], TRAIN, TEST))
-    if not (is_function and has_moved.any()):
+    sides = np.where(is_new, TRAIN, split_record["side"][entries]).astype(np.int64)
+    has_moved = ~is_new & (sides == np.where(row_hashes["in_test"], TRAIN, TEST))
+    if not (from_data_function and has_moved.any()):
         # The site means these rows for tests, but they may be edited training rows.
-        sides[is_new & keys["in_test"]] = UNUSED
-    was_trained = record["side"] == TRAIN
-    untrained = np.setdiff1d(record["inputs"][~was_trained], record["inputs"][was_trained])
-    sides[is_new & np.isin(keys["inputs"], untrained)] = UNUSED
-    if ties is not None:
-        rows = _find_held_out_group_rows(record, keys, ties, entries)
+        sides[is_new & row_hashes["in_test"]] = UNUSED
+    was_trained = split_record["side"] == TRAIN
+    untrained = np.setdiff1d(
+        split_record["inputs"][~was_trained], split_record["inputs"][was_trained]
+    )
+    sides[is_new & np.isin(row_hashes["inputs"], untrained)] = UNUSED
+    if row_groups is not None:
+        rows = _find_held_out_group_rows(split_record, row_hashes, row_groups, entries)
         sides[rows[is_new[rows]]] = TEST
     # The earlier content of a replaced file keeps an entry, since it may return under any name.
-    removed = np.delete(record, entries[~is_new & (record["inputs"][entries] == keys["inputs"])])
+    removed = np.delete(
+        split_record, entries[~is_new & (split_record["inputs"][entries] == row_hashes["inputs"])]
+    )
     if (sides[is_new] == TRAIN).any():
         # A new training row may be a held-out row after an edit, which the site may undo later.
         is_unnamed = (removed["group"] == 0) & (removed["file"] == 0)
         is_suspect = removed["is_present"] & (removed["side"] == TEST) & is_unnamed
-        if is_function and is_suspect.sum() > (sides == TEST).sum():
+        if from_data_function and is_suspect.sum() > (sides == TEST).sum():
             raise UnknownSides(UNRECOGNIZED)
         removed["side"][is_suspect] = UNUSED
-    if TRAIN not in sides or (TEST not in sides and TEST in record["side"]):
+    if TRAIN not in sides or (TEST not in sides and TEST in split_record["side"]):
         raise UnknownSides(UNRECOGNIZED)
     removed["is_present"] = False
-    present = create_split_record(keys, sides)[~is_new | (sides != UNUSED)]
+    present = create_split_record(row_hashes, sides)[~is_new | (sides != UNUSED)]
     return sides, np.concatenate([present, removed])
 
 
-def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
+def _match_rows(split_record: NDArray[Any], row_hashes: NDArray[Any]) -> IntArray:
     """Match a site's current rows to the rows that the run has seen before, by their hashes.
 
     Exact matches come first, then matches on fewer fields, such as only the inputs or the file
     path. Duplicate rows are matched one to one, in order.
 
     Args:
-        record: The hashes of the earlier rows, as a structured array.
-        keys: The hashes of the current rows.
+        split_record: The hashes of the earlier rows, as a structured array.
+        row_hashes: The hashes of the current rows.
 
     Returns:
-        For each current row, its index in `record`, or -1 if the row is new.
+        For each current row, its index in `split_record`, or -1 if the row is new.
     """
-    entries = np.full(len(keys), -1)
+    entries = np.full(len(row_hashes), -1)
     for names in _MATCH_FIELDS:
-        unmatched = np.setdiff1d(np.flatnonzero(record[names[0]]), entries)[::-1]
+        unmatched = np.setdiff1d(np.flatnonzero(split_record[names[0]]), entries)[::-1]
         queues = defaultdict[Any, list[int]](list)
-        for entry, key in zip(unmatched.tolist(), record[names][unmatched].tolist(), strict=True):
+        for entry, key in zip(
+            unmatched.tolist(), split_record[names][unmatched].tolist(), strict=True
+        ):
             queues[key].append(entry)
         rows = np.flatnonzero(entries < 0)
         if "inputs" not in names:
-            rows = rows[~np.isin(keys["inputs"][rows], record["inputs"])]
-        for row, key in zip(rows, keys[names][rows].tolist(), strict=True):
+            rows = rows[~np.isin(row_hashes["inputs"][rows], split_record["inputs"])]
+        for row, key in zip(rows, row_hashes[names][rows].tolist(), strict=True):
             if queue := queues.get(key):
                 entries[row] = queue.pop()
     return entries
 
 
 def _find_held_out_group_rows(
-    record: NDArray[Any], keys: NDArray[Any], ties: Ties, entries: IntArray
+    split_record: NDArray[Any], row_hashes: NDArray[Any], row_groups: Ties, record_indices: IntArray
 ) -> IntArray:
     """Return the indices of a site's current rows whose group was earlier kept out of training.
 
     A group, such as one patient's rows, is recognized by its name or by any of its rows.
 
     Args:
-        record: The hashes and train/test assignments of the rows that the run has seen before.
-        keys: The hashes of the current rows, including those of their group names.
-        ties: The group index of each current row.
-        entries: Each current row's index in `record`, or -1 for a new row.
+        split_record: The hashes and train/test assignments of the rows that the run has seen before.
+        row_hashes: The hashes of the current rows, including those of their group names.
+        row_groups: The group index of each current row.
+        record_indices: Each current row's index in `split_record`, or -1 for a new row.
 
     Raises:
         UnknownSides: A group has both training and held-out rows.
     """
-    names = keys["group"][: len(ties.groups)]
-    entries = entries[: len(ties.groups)]
+    names = row_hashes["group"][: len(row_groups.groups)]
+    record_indices = record_indices[: len(row_groups.groups)]
 
     def find_groups(is_chosen: NDArray[np.bool_]) -> IntArray:
-        has_name = (names != 0) & np.isin(names, record["group"][is_chosen])
-        return ties.groups[has_name | ((entries >= 0) & is_chosen[entries])]
+        has_name = (names != 0) & np.isin(names, split_record["group"][is_chosen])
+        return row_groups.groups[has_name | ((record_indices >= 0) & is_chosen[record_indices])]
 
-    held_out = find_groups(record["side"] != TRAIN)
-    if np.isin(held_out, find_groups(record["side"] == TRAIN)).any():
+    held_out = find_groups(split_record["side"] != TRAIN)
+    if np.isin(held_out, find_groups(split_record["side"] == TRAIN)).any():
         raise UnknownSides(MIXED_GROUP)
-    return np.flatnonzero(np.isin(ties.groups, held_out))
+    return np.flatnonzero(np.isin(row_groups.groups, held_out))

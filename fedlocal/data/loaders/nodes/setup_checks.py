@@ -45,22 +45,22 @@ def check_class_count(path: str, data: Dataset, num_classes: int | None) -> None
 
 
 def check_examples(
-    path: str, data: Dataset, shape: tuple[int, ...] | None, num_classes: int | None
+    path: str, data: Dataset, input_shape: tuple[int, ...] | None, num_classes: int | None
 ) -> None:
     """Raise `SetupError` if a machine's examples do not fit the run's input shape or task.
 
-    A `shape` of None allows examples of any structure. A `num_classes` of None means regression.
+    A `input_shape` of None allows examples of any structure. A `num_classes` of None means regression.
     """
     x = data.x_train
     y = data.y_train
-    if shape is not None and not has_plain_examples(data):
+    if input_shape is not None and not has_plain_examples(data):
         raise SetupError(
             f"{path}: the examples are not read as one tensor of floats with one class or number;"
             " give dataset.structured=true"
         )
-    if shape is not None and tuple(x.shape[1:]) != shape:
+    if input_shape is not None and tuple(x.shape[1:]) != input_shape:
         raise SetupError(
-            f"{path}: an input is {list(x.shape[1:])}, dataset.input_shape is {list(shape)}"
+            f"{path}: an input is {list(x.shape[1:])}, dataset.input_shape is {list(input_shape)}"
         )
     if (num_classes is None) != y.is_floating_point() and not isinstance(x, CollatedInputs):
         kind = "numbers" if y.is_floating_point() else "class indices"

@@ -41,10 +41,10 @@ TABLE_REQUIRED_MESSAGE = (
 _ROWS_PER_REQUEST = 32
 
 
-def parse_function_path(data: str) -> tuple[Path, str]:
+def parse_function_path(data_spec: str) -> tuple[Path, str]:
     """Split `FILE.py:NAME` into the path and the function name, which is "" for a plain path."""
-    match = re.fullmatch(r"(.+\.py):(\w+)", data)
-    path, name = match.groups() if match else (data, "")
+    match = re.fullmatch(r"(.+\.py):(\w+)", data_spec)
+    path, name = match.groups() if match else (data_spec, "")
     return Path(path).expanduser(), name
 
 
@@ -88,15 +88,15 @@ def load_from_function(
     )
 
 
-def _list_source_datasets(result: Any, dataset: Dataset) -> list[Any]:
+def _list_source_datasets(loader_result: Any, dataset: Dataset) -> list[Any]:
     """Return the torch or Hugging Face datasets (train, then any test) behind a site's data.
 
-    `result` is what the site's data function has returned, and `dataset` is its converted form. A
+    `loader_result` is what the site's data function has returned, and `dataset` is its converted form. A
     `DataLoader` is replaced by the examples that it selects. The list is empty if either set is of
     another kind, such as plain arrays or a `TensorDataset`.
     """
     lazy = get_origin(dataset).lazy
-    elements = result if isinstance(result, tuple) else (result,)
+    elements = loader_result if isinstance(loader_result, tuple) else (loader_result,)
     roles = zip(("clients", "test"), elements, strict=False)
     sets = [lazy[role].sets[0].items if role in lazy else one for role, one in roles]
     return sets if all(can_stream(one) and isinstance(one, Sized) for one in sets) else []

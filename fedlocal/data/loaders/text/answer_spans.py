@@ -147,7 +147,7 @@ def _find_all_spans(
     return [*spans.values()]
 
 
-def _measure_answer_prefix(before: str, before_bare: str) -> int:
+def _measure_answer_prefix(text_before_answer: str, text_before_plain_answer: str) -> int:
     """Return the length of the whitespace and <think> tag with which a rendered answer begins.
 
     An assistant's answer is located in a chat template's output by substituting a placeholder for
@@ -155,15 +155,15 @@ def _measure_answer_prefix(before: str, before_bare: str) -> int:
     renderings separates the prefix from the template's own text.
 
     Args:
-        before: The rendered text before the placeholder, which may end in a <think> tag.
-        before_bare: The same text when the answer has neither reasoning nor outer whitespace.
+        text_before_answer: The rendered text before the placeholder, which may end in a <think> tag.
+        text_before_plain_answer: The same text when the answer has neither reasoning nor outer whitespace.
     """
-    before = before.lstrip()
-    shared = commonprefix([before, before_bare.lstrip()])  # noqa: RUF071 (texts, not paths)
+    text_before_answer = text_before_answer.lstrip()
+    shared = commonprefix([text_before_answer, text_before_plain_answer.lstrip()])  # noqa: RUF071 (texts, not paths)
     # A template that gives a bare answer an empty block has the opening tag in both texts.
-    if shared.rstrip().endswith(_THINK_START_TAG) and shared != before_bare.lstrip():
+    if shared.rstrip().endswith(_THINK_START_TAG) and shared != text_before_plain_answer.lstrip():
         shared = shared.rstrip().removesuffix(_THINK_START_TAG)
-    return len(before) - len(shared)
+    return len(text_before_answer) - len(shared)
 
 
 def _find_single_span(

@@ -73,7 +73,7 @@ def memmap_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat)
     ):
         if header_dtype:
             _warn_of_length_mismatch(
-                path, dtype, announced=int.from_bytes(first_bytes[8:12], "little")
+                path, dtype, header_token_count=int.from_bytes(first_bytes[8:12], "little")
             )
         map_file = partial(_memmap_raw_tokens, path, dtype, offset, max_tokens)
         stream = open_mapped_stream(path, max_tokens, f"{dtype_name} from byte {offset}", map_file)
@@ -177,19 +177,19 @@ def _memmap_npy(path: Path) -> np.memmap[Any, Any]:
     return stream
 
 
-def _warn_of_length_mismatch(path: Path, dtype: np.dtype[Any], announced: int) -> None:
+def _warn_of_length_mismatch(path: Path, dtype: np.dtype[Any], header_token_count: int) -> None:
     """Warn if a token file in llm.c format has more or fewer tokens than its header states.
 
-    `announced` is the count in the header; 0 skips the check.
+    `header_token_count` is the count in the header; 0 skips the check.
     """
     count = (path.stat().st_size - _LLMC_HEADER_BYTES) // dtype.itemsize
-    if announced and count != announced:
+    if header_token_count and count != header_token_count:
         log.warning(
             "%s has %s tokens, and its header announces %s; it may be incomplete, or several files"
             " joined, whose headers are read as tokens",
             path,
             f"{count:,}",
-            f"{announced:,}",
+            f"{header_token_count:,}",
         )
 
 

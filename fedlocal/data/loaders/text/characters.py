@@ -130,7 +130,7 @@ def tiny_shakespeare(
     )
 
 
-def group_text_by_speaker(text: str, path: Path, reading: int = 3) -> dict[str, str]:
+def group_text_by_speaker(text: str, path: Path, loader_version: int = 3) -> dict[str, str]:
     r"""Return the text of each speaker, in the order in which they first speak.
 
     A speech begins after an empty line (or at the start) with a line that ends in a colon and
@@ -141,7 +141,7 @@ def group_text_by_speaker(text: str, path: Path, reading: int = 3) -> dict[str, 
     Args:
         text: The whole file, lines ended by one newline character.
         path: Path of the file, for the error message.
-        reading: Loader version. From version 2 on, a line of spaces counts as empty. From version 3
+        loader_version: Loader version. From version 2 on, a line of spaces counts as empty. From version 3
             on, names that differ only in whitespace or Unicode form are one speaker.
 
     Returns:
@@ -154,7 +154,7 @@ def group_text_by_speaker(text: str, path: Path, reading: int = 3) -> dict[str, 
     >>> group_text_by_speaker("A:\nYes.\n\nB:\nNo.\nNever.\n\nA:\nOh.\n", Path("play.txt"))
     {'A': 'Yes.\nOh.\n', 'B': 'No.\nNever.\n'}
     """
-    if reading > 1:
+    if loader_version > 1:
         # An empty line may hold spaces.
         text = re.sub(r"^[^\S\n]+$", "", text, flags=re.MULTILINE)
     paragraphs: list[tuple[str, str]] = []
@@ -169,7 +169,7 @@ def group_text_by_speaker(text: str, path: Path, reading: int = 3) -> dict[str, 
                 " without speakers needs dataset.speakers=false and, for example, partition=iid"
             )
         paragraphs.append((speaker, rest if heading else paragraph))
-    names = unify_names((name for name, _ in paragraphs), str(path)) if reading > 2 else {}
+    names = unify_names((name for name, _ in paragraphs), str(path)) if loader_version > 2 else {}
     parts_by_speaker: dict[str, list[str]] = {}
     for name, words in paragraphs:
         parts_by_speaker.setdefault(names.get(name, name), []).extend(
@@ -179,72 +179,81 @@ def group_text_by_speaker(text: str, path: Path, reading: int = 3) -> dict[str, 
 
 
 def _load_character_dataset(
-    name: str,
+    dataset_name: str,
     path: str | Path,
     sequence_length: int,
     stride: int,
     test_fraction: float,
-    speakers: bool,
+    split_by_speaker: bool,
     vocabulary: str | None,
-    reading: int = 2,
+    loader_version: int = 2,
 ) -> Dataset:
     """Validate the settings, and load a text file as a next-character prediction dataset.
 
     Running out of memory is reported with advice on how to need less.
 
     Args:
-        name: Name of the dataset, for messages.
+        dataset_name: Name of the dataset, for messages.
         path: The text file, plain or gzipped.
         sequence_length: Number of input characters per example.
         stride: Distance in characters between the starts of consecutive examples.
         test_fraction: Fraction at the end of each speaker's text to test on.
-        speakers: Whether the text is a play whose speakers become the clients.
+        split_by_speaker: Whether the text is a play whose speakers become the clients.
         vocabulary: All characters in index order; None uses those of the text.
-        reading: Loader version; lower numbers reproduce earlier releases.
+        loader_version: Loader version; lower numbers reproduce earlier releases.
     """
-    path = require_file(path, name, "a text file, plain or .gz,")
+    path = require_file(path, dataset_name, "a text file, plain or .gz,")
     warn_of_unused_splits(path, "dataset=tokens reads validation and test files")
     check_test_fraction(test_fraction)
     if sequence_length < 1 or stride < 1:
         raise ValueError(
-            f"dataset {name}: sequence_length and stride must be at least 1, got"
+            f"dataset {dataset_name}: sequence_length and stride must be at least 1, got"
             f" {sequence_length} and {stride}"
         )
-    advice = "a larger dataset.stride needs less memory" if speakers else ""
+    advice = "a larger dataset.stride needs less memory" if split_by_speaker else ""
     with explain_memory_errors(path, advice):
         return _build_character_dataset(
-            name, path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
+            dataset_name,
+            path,
+            sequence_length,
+            stride,
+            test_fraction,
+            split_by_speaker,
+            vocabulary,
+            loader_version,
         )
 
 
 def _build_character_dataset(
-    name: str,
+    dataset_name: str,
     path: Path,
     sequence_length: int,
     stride: int,
     test_fraction: float,
-    speakers: bool,
+    split_by_speaker: bool,
     vocabulary: str | None,
-    reading: int,
+    loader_version: int,
 ) -> Dataset:
     """Read a text file, and cut it into training and test windows for next-character prediction.
 
     Args:
-        name: Name of the dataset.
+        dataset_name: Name of the dataset.
         path: The text file, plain or gzipped.
         sequence_length: Number of input characters per window.
         stride: Distance in characters between the starts of consecutive windows.
         test_fraction: Fraction at the end of each speaker's text to test on.
-        speakers: Whether the text is a play whose speakers become the clients. A speaker with too
+        split_by_speaker: Whether the text is a play whose speakers become the clients. A speaker with too
             little text for a training window is dropped.
         vocabulary: All characters in index order; None uses those of the text.
-        reading: Loader version; lower numbers reproduce earlier releases.
+        loader_version: Loader version; lower numbers reproduce earlier releases.
     """
     content = read_text(path, zeros_are_text=True)
     if not content or content.isspace():
         raise ValueError(f"{path}: the text is empty")
     warn_if_not_plain_text(path, content)
-    text_by_speaker = group_text_by_speaker(content, path, reading) if speakers else {"": content}
+    text_by_speaker = (
+        group_text_by_speaker(content, path, loader_version) if split_by_speaker else {"": content}
+    )
     streams = list(text_by_speaker.values())
     alphabet = vocabulary or "".join(sorted(set().union(*streams)))
     train = []
@@ -259,25 +268,29 @@ def _build_character_dataset(
             speaker_ids.append(speaker_id)
     if not train:
         raise ValueError(
-            f"{path}: {'no speaker' if speakers else 'the text'} has {sequence_length + 1}"
+            f"{path}: {'no speaker' if split_by_speaker else 'the text'} has {sequence_length + 1}"
             " characters to train on; set a smaller dataset.sequence_length"
         )
     return DatasetWithVocabulary(
-        name,
+        dataset_name,
         *_split_contexts_and_targets(train),
         *_split_contexts_and_targets(test),
         num_classes=len(alphabet),
-        client_ids=np.repeat(speaker_ids, [len(part) for part in train]) if speakers else None,
-        test_client_ids=np.repeat(speaker_ids, [len(part) for part in test]) if speakers else None,
+        client_ids=np.repeat(speaker_ids, [len(part) for part in train])
+        if split_by_speaker
+        else None,
+        test_client_ids=np.repeat(speaker_ids, [len(part) for part in test])
+        if split_by_speaker
+        else None,
         num_tokens=len(alphabet),
-        client_names=list(text_by_speaker) if speakers else None,
+        client_names=list(text_by_speaker) if split_by_speaker else None,
         learnt=() if vocabulary else _FITTED_STATISTICS,
         set_aside=("test",),
         vocabulary=Vocabulary(characters=alphabet),
     )
 
 
-def _encode_characters(streams: list[str], alphabet: str, path: Path) -> Iterator[Tensor]:
+def _encode_characters(texts: list[str], alphabet: str, path: Path) -> Iterator[Tensor]:
     """Yield each text as a tensor of its characters' indices in `alphabet`.
 
     Raises:
@@ -285,7 +298,7 @@ def _encode_characters(streams: list[str], alphabet: str, path: Path) -> Iterato
     """
     if len(set(alphabet)) < len(alphabet):
         raise ValueError(f"vocabulary must list every character once, got {alphabet!r}")
-    unknown = sorted(set().union(*streams) - set(alphabet))
+    unknown = sorted(set().union(*texts) - set(alphabet))
     if unknown:
         raise ValueError(
             f"{path}: has {len(unknown)} characters that the vocabulary of {len(alphabet)} does"
@@ -294,7 +307,7 @@ def _encode_characters(streams: list[str], alphabet: str, path: Path) -> Iterato
     # One entry per Unicode code point.
     index = np.zeros(0x110000, dtype=np.int64)
     index[[ord(character) for character in alphabet]] = np.arange(len(alphabet))
-    for stream in streams:
+    for stream in texts:
         codes = np.empty(len(stream), dtype=np.int64)
         # A block at a time: a copy of a long text takes much memory.
         for first in range(0, len(stream), _CHARACTERS_PER_BLOCK):

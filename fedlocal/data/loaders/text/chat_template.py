@@ -205,36 +205,36 @@ def _silence_hub_retries() -> Iterator[None]:
         hub.setLevel(before)
 
 
-def _build_plain_template(name: str, tokenizer: Any) -> str:
+def _build_plain_template(tokenizer_name: str, tokenizer: Any) -> str:
     """Return the Jinja source of the built-in "### User: ... ### Assistant: ..." chat template.
 
     The template starts with a BOS token if the tokenizer adds one to every text. A warning shows
-    the format if the tokenizer, called `name` in messages, has no template of its own.
+    the format if the tokenizer, called `tokenizer_name` in messages, has no template of its own.
 
     Raises:
         ValueError: The tokenizer has no end-of-sequence token.
     """
     if tokenizer.eos_token is None:
         raise ValueError(
-            f"dataset.tokenizer={name} has no end-of-sequence token; use the tokenizer of a causal"
+            f"dataset.tokenizer={tokenizer_name} has no end-of-sequence token; use the tokenizer of a causal"
             " language model"
         )
     adds_bos = tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]
     preview = f"### User:\n...\n\n### Assistant:\n...{tokenizer.eos_token}"
     if not tokenizer.chat_template:
-        log.warning("%s has no chat template; the plain one is %r", name, preview)
+        log.warning("%s has no chat template; the plain one is %r", tokenizer_name, preview)
     return "{{ bos_token }}" * adds_bos + PLAIN
 
 
-def _check_roles(chat: ChatTokenizer) -> None:
+def _check_roles(chat_tokenizer: ChatTokenizer) -> None:
     """Raise ValueError if the template renders user and assistant messages identically."""
 
     def render_with_roles(*roles: str) -> str:
         """Render a question and an answer under these roles."""
         pairs = zip(roles, ("Question", "Answer"), strict=True)
-        return chat.render([{"role": role, "content": text} for role, text in pairs])
+        return chat_tokenizer.render([{"role": role, "content": text} for role, text in pairs])
 
-    with explain_parse_errors(Path(chat.template_name), "a template", _TEMPLATE_ADVICE):
+    with explain_parse_errors(Path(chat_tokenizer.template_name), "a template", _TEMPLATE_ADVICE):
         usual = render_with_roles("user", "assistant")
         swapped = None
     # A template that refuses this order knows roles.
@@ -242,6 +242,6 @@ def _check_roles(chat: ChatTokenizer) -> None:
         swapped = render_with_roles("assistant", "user")
     if usual == swapped:
         raise ValueError(
-            f"{chat.template_name} has no roles: it renders user and assistant messages in the"
+            f"{chat_tokenizer.template_name} has no roles: it renders user and assistant messages in the"
             f" same way, {usual!r:.80}; {_TEMPLATE_ADVICE}"
         )

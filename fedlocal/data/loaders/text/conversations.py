@@ -39,40 +39,42 @@ class Conversation(NamedTuple):
 
 def read_conversations(
     path: Path,
-    client: str | None,
-    required: bool = True,
-    fields: Mapping[str, str | None] | None = None,
-    reading: int = 2,
-    label: str | None = None,
+    client_key: str | None,
+    requires_client: bool = True,
+    key_by_field: Mapping[str, str | None] | None = None,
+    loader_version: int = 2,
+    category_key: str | None = None,
 ) -> list[Conversation]:
     """Read the conversations of a chat or instruction file, and warn about ignored JSON keys.
 
     Args:
         path: JSON lines, or an array.
-        client: Key that names the client of an example; None for none.
-        required: Whether every example must name its client.
-        fields: Custom JSON keys for the standard fields, such as {"instruction": "question"}.
-        reading: Loader version; lower numbers reproduce earlier releases.
-        label: Key of each example's category. It is read elsewhere, so is not reported as ignored.
+        client_key: Key that names the client of an example; None for none.
+        requires_client: Whether every example must name its client.
+        key_by_field: Custom JSON keys for the standard fields, such as {"instruction": "question"}.
+        loader_version: Loader version; lower numbers reproduce earlier releases.
+        category_key: Key of each example's category. It is read elsewhere, so is not reported as ignored.
 
     Raises:
         ValueError: No example, or a malformed one, named by its line.
     """
     conversations = list[Conversation]()
-    reader = ChatRecordParser(fields or {}, client, reading)
+    reader = ChatRecordParser(key_by_field or {}, client_key, loader_version)
     for location, record in read_records(path, _DECODER):
         turns = reader.parse_turns(location, record)
         if not any(turn.message["role"] == "assistant" for turn in turns):
             raise FileRefused(f"{location}: no answer; one message needs the role assistant")
         answers = [index for index, turn in enumerate(turns) if turn.is_target]
-        client_name = "" if client is None else _read_name(location, record, client, required)
+        client_name = (
+            "" if client_key is None else _read_name(location, record, client_key, requires_client)
+        )
         conversations.append(
             Conversation(location, [turn.message for turn in turns], answers, client_name)
         )
     if not conversations:
         raise FileRefused(f"{path} has no example; each line is one, in JSON")
     unread = {
-        "keys": reader.ignored_keys - {client, label},
+        "keys": reader.ignored_keys - {client_key, category_key},
         "keys of messages": reader.ignored_message_keys,
     }
     for what, keys in unread.items():
@@ -92,7 +94,7 @@ def read_labels(path: Path, key: str) -> list[str]:
 
 
 def _read_name(
-    location: str, record: dict[str, Any], key: str, required: bool, setting: str = "client"
+    location: str, record: dict[str, Any], key: str, required: bool, option_name: str = "client"
 ) -> str:
     """Return the client name or category label that a JSON record stores under `key`.
 
@@ -101,12 +103,12 @@ def _read_name(
         record: One example of a chat file.
         key: The JSON key to read.
         required: Whether a missing name raises FileRefused, instead of giving "".
-        setting: The dataset option that specified `key`, for error messages.
+        option_name: The dataset option that specified `key`, for error messages.
     """
     name = require_string(location, key, record.get(key)).strip()
     if required and not name:
         raise FileRefused(
-            f"{location}: dataset.{setting}={key} has no value here; the example"
+            f"{location}: dataset.{option_name}={key} has no value here; the example"
             f" {describe_json_value(record)}"
         )
     # A table writes 7.0 for 7 once its column has had an empty cell.

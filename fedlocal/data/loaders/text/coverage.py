@@ -14,18 +14,18 @@ _UNKNOWN_FRACTION_THRESHOLD = 0.2
 
 
 def warn_of_unknown_tokens(
-    source: object, tokens_by_name: Mapping[str, NDArray[Any]], unknown_id: int, advice: str
+    source: object, tokens_by_split: Mapping[str, NDArray[Any]], unknown_id: int, advice: str
 ) -> None:
     """Warn about the splits or files in which a large fraction of the tokens is unknown.
 
     Args:
         source: The dataset or the tokenizer, for the message.
-        tokens_by_name: The tokens of each set or file, without padding.
+        tokens_by_split: The tokens of each set or file, without padding.
         unknown_id: Index of the unknown token.
         advice: The likely fix.
     """
     shares = {
-        name: (part == unknown_id).mean() for name, part in tokens_by_name.items() if part.size
+        name: (part == unknown_id).mean() for name, part in tokens_by_split.items() if part.size
     }
     large = [
         f"{share:.0%} of {name}"

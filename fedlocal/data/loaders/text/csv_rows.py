@@ -60,15 +60,19 @@ class _CsvLayout(NamedTuple):
 
 
 def read_rows(
-    path: Path, target: str | None, first_class: int, reading: int, encoding: str | None
+    path: Path,
+    label_column: str | None,
+    min_class_number: int,
+    loader_version: int,
+    encoding: str | None,
 ) -> tuple[list[LabeledText], str]:
     """Read the labeled texts of a CSV or Excel file for text classification.
 
     Args:
         path: The file.
-        target: Name of the class column; None detects the column.
-        first_class: Lowest valid class number, if no header names the class column.
-        reading: Loader version; lower numbers reproduce earlier releases.
+        label_column: Name of the class column; None detects the column.
+        min_class_number: Lowest valid class number, if no header names the class column.
+        loader_version: Loader version; lower numbers reproduce earlier releases.
         encoding: Text encoding; None detects it.
 
     Returns:
@@ -77,15 +81,17 @@ def read_rows(
     Raises:
         ValueError: Another kind of file, an unknown encoding, or a malformed row.
     """
-    is_plain = reading < 3 and not encoding
+    is_plain = loader_version < 3 and not encoding
     content = read_text(path, zeros_are_text=True) if is_plain else _read_csv_text(path, encoding)
     limit = csv.field_size_limit(len(content) + 1)
     try:
         layout = (
-            _CsvLayout(",", 0) if reading == 1 else _detect_layout(path, content, target, reading)
+            _CsvLayout(",", 0)
+            if loader_version == 1
+            else _detect_layout(path, content, label_column, loader_version)
         )
         return [
-            *_parse_rows(path, content, layout, first_class, reading)
+            *_parse_rows(path, content, layout, min_class_number, loader_version)
         ], layout.target_name or "1"
     finally:
         csv.field_size_limit(limit)
@@ -116,11 +122,11 @@ def _read_csv_text(path: Path, encoding: str | None) -> str:
 
 
 def _iterate_csv_rows(
-    content: str, separator: str, reading: int, strict: bool = False
+    content: str, separator: str, loader_version: int, strict: bool = False
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield the starting line number and the cells of each non-blank row of a CSV text.
 
-    `reading` is the loader version. From version 3 on, rows of empty cells are skipped too.
+    `loader_version` is the loader version. From version 3 on, rows of empty cells are skipped too.
 
     Raises:
         csv.Error: With `strict`, a quote without its partner; the message begins with the line.
@@ -131,7 +137,7 @@ def _iterate_csv_rows(
     line = 1
     try:
         for row in rows:
-            if row and (reading < 3 or _count_filled_cells(row)):
+            if row and (loader_version < 3 or _count_filled_cells(row)):
                 yield line, row
             line = rows.line_num + 1
     except csv.Error as error:
@@ -143,26 +149,34 @@ def _count_filled_cells(row: list[str]) -> int:
     return sum(bool(cell.strip()) for cell in row)
 
 
-def _detect_layout(path: Path, content: str, target: str | None, reading: int) -> _CsvLayout:
+def _detect_layout(
+    path: Path, content: str, label_column: str | None, loader_version: int
+) -> _CsvLayout:
     """Detect the separator, the title rows and the class column of a CSV text.
 
-    The class column is the one named `target`. If `target` is None, it is a column with a name such
-    as "label", or else the first column. `reading` is the loader version; lower numbers reproduce
+    The class column is the one named `label_column`. If `label_column` is None, it is a column with a name such
+    as "label", or else the first column. `loader_version` is the loader version; lower numbers reproduce
     earlier releases.
     """
     for separator in ",;\t|":
         with suppress(csv.Error):
             rows = [
                 row
-                for _, row in islice(_iterate_csv_rows(content, separator, reading), _SAMPLE_ROWS)
+                for _, row in islice(
+                    _iterate_csv_rows(content, separator, loader_version), _SAMPLE_ROWS
+                )
             ]
-            for num_title_rows, names in enumerate(rows[: _count_title_rows(rows, reading) + 1]):
+            for num_title_rows, names in enumerate(
+                rows[: _count_title_rows(rows, loader_version) + 1]
+            ):
                 class_columns = [
-                    index for index, name in enumerate(names) if _is_class_column(name, target)
+                    index
+                    for index, name in enumerate(names)
+                    if _is_class_column(name, label_column)
                 ]
                 if len(names) > 1 and class_columns:
                     numeric_columns = _find_numeric_columns(
-                        path, names, class_columns[0], rows[num_title_rows + 1 :], reading
+                        path, names, class_columns[0], rows[num_title_rows + 1 :], loader_version
                     )
                     left_out = frozenset({class_columns[0], *numeric_columns})
                     return _CsvLayout(
@@ -172,22 +186,25 @@ def _detect_layout(path: Path, content: str, target: str | None, reading: int) -
                         left_out,
                         names[class_columns[0]].strip(),
                     )
-    if target is not None:
-        raise ValueError(f"{path}: the first line does not name a column {target}")
+    if label_column is not None:
+        raise ValueError(f"{path}: the first line does not name a column {label_column}")
     # The text after the class of the first example.
     match = re.search(r'^ *("?) *\d+(?:\.0+)? *\1 *([,;|\t])', content, re.MULTILINE)
     separator = match[2] if match else ","
-    rows = [row for _, row in islice(_iterate_csv_rows(content, separator, reading), _SAMPLE_ROWS)]
-    return _CsvLayout(separator, _count_title_rows(rows, reading))
+    rows = [
+        row
+        for _, row in islice(_iterate_csv_rows(content, separator, loader_version), _SAMPLE_ROWS)
+    ]
+    return _CsvLayout(separator, _count_title_rows(rows, loader_version))
 
 
-def _count_title_rows(rows: list[list[str]], reading: int) -> int:
+def _count_title_rows(rows: list[list[str]], loader_version: int) -> int:
     """Count the title and comment rows that precede the table in a CSV file.
 
-    Such a row starts with "# ", or has a single filled cell that is not a class number. `reading`
+    Such a row starts with "# ", or has a single filled cell that is not a class number. `loader_version`
     is the loader version; versions below 3 recognize no titles.
     """
-    for index, row in enumerate(rows[: _MAX_TITLE_ROWS + 1] if reading > 2 else ()):
+    for index, row in enumerate(rows[: _MAX_TITLE_ROWS + 1] if loader_version > 2 else ()):
         if normalize_integer(row[0]) or (
             _count_filled_cells(row) > 1 and not row[0].startswith("# ")
         ):
@@ -201,7 +218,7 @@ def _is_class_column(name: str, target: str | None) -> bool:
 
 
 def _find_numeric_columns(
-    path: Path, names: list[str], target_index: int, sample: list[list[str]], reading: int
+    path: Path, names: list[str], target_index: int, sample: list[list[str]], loader_version: int
 ) -> set[int]:
     """Return the indices of the numeric columns, which are excluded from the text to classify.
 
@@ -212,7 +229,7 @@ def _find_numeric_columns(
         names: The column names.
         target_index: Index of the class column.
         sample: The first data rows, from which the column types are inferred.
-        reading: Loader version. From version 3 on, missing values and repeated headers are ignored.
+        loader_version: Loader version. From version 3 on, missing values and repeated headers are ignored.
 
     Raises:
         ValueError: No text column remains.
@@ -220,7 +237,7 @@ def _find_numeric_columns(
     numeric_columns = set[int]()
     for index in range(len(names)):
         cells = [row[index] for row in sample if index < len(row)]
-        if reading > 2:
+        if loader_version > 2:
             cells = [cell for cell in cells if cell != names[index]]
             cells = [cell for cell in cells if not is_missing(cell)] or cells
         if sample and all(re.fullmatch(r"\s*[-+]?\d+([.,]\d+)?\s*", cell) for cell in cells):
@@ -255,7 +272,7 @@ def _find_numeric_columns(
 
 
 def _parse_rows(
-    path: Path, content: str, layout: _CsvLayout, first_class: int, reading: int
+    path: Path, content: str, layout: _CsvLayout, min_class_number: int, loader_version: int
 ) -> Iterator[LabeledText]:
     """Yield the class label and the joined text columns of each data row of a CSV text.
 
@@ -265,25 +282,27 @@ def _parse_rows(
         path: The file, for messages.
         content: The file's text.
         layout: The detected separator, title rows and class column.
-        first_class: Lowest valid class number, if no header names the class column.
-        reading: Loader version; lower numbers reproduce earlier releases.
+        min_class_number: Lowest valid class number, if no header names the class column.
+        loader_version: Loader version; lower numbers reproduce earlier releases.
     """
     # Strict: an open quote would swallow the rest of the file.
-    rows = _iterate_csv_rows(content, layout.separator, reading, strict=True)
+    rows = _iterate_csv_rows(content, layout.separator, loader_version, strict=True)
     first_row = list[str]()
     lines_by_warning = defaultdict[str, list[int]](list)
     try:
         for index, (line, row) in enumerate(rows):
             if index < layout.num_title_rows:
                 lines_by_warning["left out above the table"].append(line)
-            elif not first_row and (layout.target_name or not _parse_class_number(row[0], reading)):
+            elif not first_row and (
+                layout.target_name or not _parse_class_number(row[0], loader_version)
+            ):
                 first_row = row
                 if not layout.target_name:
                     lines_by_warning["treated as the header: column 1 has no class number"].append(
                         line
                     )
             elif (
-                reading > 2
+                loader_version > 2
                 and row == first_row
                 and (layout.target_name or not normalize_integer(row[0]))
             ):
@@ -291,7 +310,7 @@ def _parse_rows(
             else:
                 first_row = first_row or row
                 cell = _parse_row_class(
-                    f"{path}, line {line}", row, first_row, layout, first_class, reading
+                    f"{path}, line {line}", row, first_row, layout, min_class_number, loader_version
                 )
                 text = " ".join(
                     each for at, each in enumerate(row) if at not in layout.non_text_indices
@@ -310,12 +329,12 @@ def _parse_rows(
         warn_of_lines(path, lines, warning)
 
 
-def _parse_class_number(cell: str, reading: int) -> str:
+def _parse_class_number(cell: str, loader_version: int) -> str:
     """Return a cell's integer class label as a string of digits; "" if it is no such integer.
 
-    `reading` is the loader version. From version 3 on, forms such as "2.0" are accepted too.
+    `loader_version` is the loader version. From version 3 on, forms such as "2.0" are accepted too.
     """
-    if reading > 2:
+    if loader_version > 2:
         return normalize_integer(cell)
     return cell.strip() if is_digits(cell) else ""
 
@@ -325,8 +344,8 @@ def _parse_row_class(
     row: list[str],
     first_row: list[str],
     layout: _CsvLayout,
-    first_class: int,
-    reading: int,
+    min_class_number: int,
+    loader_version: int,
 ) -> str:
     """Return the class label of a CSV row; "" if the label is missing.
 
@@ -335,8 +354,8 @@ def _parse_row_class(
         row: The row's cells.
         first_row: The table's first row, which sets the expected number of columns.
         layout: The detected position and name of the class column.
-        first_class: Lowest valid class number, if no header names the class column.
-        reading: Loader version; lower numbers reproduce earlier releases.
+        min_class_number: Lowest valid class number, if no header names the class column.
+        loader_version: Loader version; lower numbers reproduce earlier releases.
 
     Raises:
         ValueError: The row has the wrong number of columns, or an invalid class number.
@@ -349,12 +368,12 @@ def _parse_row_class(
     cell = row[layout.target_index]
     if layout.target_name:
         return cell.strip()
-    number = _parse_class_number(cell, reading)
-    if (number and int(number) >= first_class) or (reading > 2 and is_missing(cell)):
+    number = _parse_class_number(cell, loader_version)
+    if (number and int(number) >= min_class_number) or (loader_version > 2 and is_missing(cell)):
         return number
     if any(_is_class_column(each, None) for each in row) and not number:
         raise ValueError(f"{location}: if this line names the columns, delete the lines above it")
     raise ValueError(
-        f"{location}: the class is {cell[:40]!r}; it must be a whole number from {first_class} on"
+        f"{location}: the class is {cell[:40]!r}; it must be a whole number from {min_class_number} on"
         " (dataset.first_class), or the first line must name the columns, such as text,label"
     )

@@ -145,52 +145,63 @@ def instructions(
 
 def _read_train_and_test(
     path: str | Path,
-    test: str | Path | None,
-    client: str | None,
-    fields: Mapping[str, str | None] | None,
-    reading: int,
-    label: str | None,
+    test_path: str | Path | None,
+    client_key: str | None,
+    key_by_field: Mapping[str, str | None] | None,
+    loader_version: int,
+    category_key: str | None,
 ) -> tuple[list[Conversation], list[Conversation]]:
     """Return the training conversations and the test conversations from their JSON files.
 
     Args:
         path: The training file.
-        test: The test file; None gives an empty test list.
-        client: JSON key that names each example's client, if any.
-        fields: Custom JSON keys for the standard fields, such as {"instruction": "question"}.
-        reading: Loader version; lower numbers reproduce earlier releases.
-        label: Key of each example's category. It is read elsewhere, so is not reported as ignored.
+        test_path: The test file; None gives an empty test list.
+        client_key: JSON key that names each example's client, if any.
+        key_by_field: Custom JSON keys for the standard fields, such as {"instruction": "question"}.
+        loader_version: Loader version; lower numbers reproduce earlier releases.
+        category_key: Key of each example's category. It is read elsewhere, so is not reported as ignored.
     """
     file = require_file(path, "instructions", _EXPECTED_CONTENT)
-    if test is None:
+    if test_path is None:
         warn_of_unused_splits(file, "dataset.test=FILE selects a test file")
-        return read_conversations(file, client, True, fields, reading, label), []
-    test_file = require_file(test, "instructions", _EXPECTED_CONTENT)
+        return read_conversations(
+            file, client_key, True, key_by_field, loader_version, category_key
+        ), []
+    test_file = require_file(test_path, "instructions", _EXPECTED_CONTENT)
     if file.samefile(test_file):
         raise ValueError(
-            f"{test} is both the test file and the training file; give another dataset.test"
+            f"{test_path} is both the test file and the training file; give another dataset.test"
         )
-    train = read_conversations(file, client, True, fields, reading, label)
-    return train, read_conversations(test_file, client, False, fields, reading, label)
+    train = read_conversations(file, client_key, True, key_by_field, loader_version, category_key)
+    return train, read_conversations(
+        test_file, client_key, False, key_by_field, loader_version, category_key
+    )
 
 
-def _read_categories(path: str | Path, label: str) -> IntArray:
-    """Read each conversation's category from the JSON key `label`, as an integer id, [n].
+def _read_categories(path: str | Path, category_key: str) -> IntArray:
+    """Read each conversation's category from the JSON key `category_key`, as an integer id, [n].
 
     The ids follow the sorted category names, and serve to partition the examples by label.
     """
-    labels = read_labels(require_file(path, "instructions", _EXPECTED_CONTENT), label)
-    return factorize_names(np.array(labels), f"{path}: {label}")[1]
+    labels = read_labels(require_file(path, "instructions", _EXPECTED_CONTENT), category_key)
+    return factorize_names(np.array(labels), f"{path}: {category_key}")[1]
 
 
-def _unify_client_names(where: str, *sets: Sequence[Conversation]) -> list[list[Conversation]]:
+def _unify_client_names(
+    location: str, *conversation_lists: Sequence[Conversation]
+) -> list[list[Conversation]]:
     """Return each list of conversations with one consistent spelling per client name.
 
-    Names that differ only in whitespace or Unicode form are merged across all lists. `where` names
+    Names that differ only in whitespace or Unicode form are merged across all lists. `location` names
     the file in warnings.
     """
-    names = unify_names((one.client for examples in sets for one in examples), where)
-    return [[one._replace(client=names[one.client]) for one in examples] for examples in sets]
+    names = unify_names(
+        (one.client for examples in conversation_lists for one in examples), location
+    )
+    return [
+        [one._replace(client=names[one.client]) for one in examples]
+        for examples in conversation_lists
+    ]
 
 
 def _make_sort_key(name: str) -> tuple[int, str]:
@@ -205,11 +216,14 @@ def _build_client_ids(examples: Sequence[Conversation], names: Sequence[str]) ->
 
 
 def _tokenize_conversations(
-    path: str | Path, examples: Sequence[Conversation], chat: ChatTokenizer, context: int
+    path: str | Path,
+    examples: Sequence[Conversation],
+    chat_tokenizer: ChatTokenizer,
+    context_length: int,
 ) -> tuple[Tensor, Tensor]:
-    """Tokenize conversations into inputs and next-token targets, both [n, `context`].
+    """Tokenize conversations into inputs and next-token targets, both [n, `context_length`].
 
-    Each row is padded or truncated to `context` tokens. Targets outside the assistant's answers are
+    Each row is padded or truncated to `context_length` tokens. Targets outside the assistant's answers are
     -100, which the loss ignores. A warning that cites `path` counts the conversations that are
     truncated or left without a target.
 
@@ -217,23 +231,27 @@ def _tokenize_conversations(
         ValueError: The tensors would not fit into memory.
     """
     # Two tensors of int64, and their copies when they are split.
-    needed = 32 * len(examples) * context
+    needed = 32 * len(examples) * context_length
     free = read_available_memory()
     if needed > free:
         raise ValueError(
             f"{path}: {len(examples):,} examples take {needed / 1e9:.3g} GB with dataset.context="
-            f"{context}, and {free / 1e9:.3g} GB are free; give a smaller context or file"
+            f"{context_length}, and {free / 1e9:.3g} GB are free; give a smaller context or file"
         )
     # No position with a target attends to the padding, so any token serves.
-    x = np.full((len(examples), context), chat.tokenizer.eos_token_id or 0, np.int64)
+    x = np.full(
+        (len(examples), context_length), chat_tokenizer.tokenizer.eos_token_id or 0, np.int64
+    )
     y = np.full_like(x, NO_TOKEN)
     lengths = np.zeros(len(x), np.int64)
     dropped_reasonings = np.zeros_like(lengths)
     for row, example in enumerate(examples):
-        ids, answer_positions, dropped_reasonings[row] = chat.encode(example)
+        ids, answer_positions, dropped_reasonings[row] = chat_tokenizer.encode(example)
         inputs = ids[:-1]
-        answer_positions = answer_positions[(answer_positions > 0) & (answer_positions <= context)]
-        x[row, : len(inputs)] = inputs[:context]
+        answer_positions = answer_positions[
+            (answer_positions > 0) & (answer_positions <= context_length)
+        ]
+        x[row, : len(inputs)] = inputs[:context_length]
         lengths[row] = len(inputs)
         y[row, answer_positions - 1] = ids[answer_positions]
     if dropped_reasonings.any():
@@ -241,15 +259,15 @@ def _tokenize_conversations(
             "%s: %s leaves out the reasoning (reasoning_content or <think>) of %s answers, so it is"
             " not trained on; dataset.template=plain keeps a <think> block in the content",
             path,
-            chat.template_name,
+            chat_tokenizer.template_name,
             f"{dropped_reasonings.sum():,}",
         )
-    _warn_of_truncation(path, lengths, (y != NO_TOKEN).any(1), context)
+    _warn_of_truncation(path, lengths, (y != NO_TOKEN).any(1), context_length)
     return torch.from_numpy(x), torch.from_numpy(y)
 
 
 def _warn_of_truncation(
-    path: str | Path, lengths: IntArray, has_target: np.ndarray, context: int
+    path: str | Path, lengths: IntArray, has_target: np.ndarray, context_length: int
 ) -> None:
     """Warn how many conversations are truncated, or dropped because no answer token remains.
 
@@ -257,9 +275,9 @@ def _warn_of_truncation(
         path: The file, for the message.
         lengths: Number of input tokens of each conversation before truncation, [n].
         has_target: Whether each conversation still has an answer token to train on, [n].
-        context: Maximum sequence length in tokens.
+        context_length: Maximum sequence length in tokens.
     """
-    is_too_long = lengths > context
+    is_too_long = lengths > context_length
     num_empty = int((lengths == 0).sum())
     if not is_too_long.any() and not num_empty:
         return
@@ -267,7 +285,7 @@ def _warn_of_truncation(
         f"; {num_empty:,} with only empty or masked answers are left out" if num_empty else ""
     )
     log.warning(
-        f"{path}: of {len(lengths):,} examples dataset.context={context} truncates"
+        f"{path}: of {len(lengths):,} examples dataset.context={context_length} truncates"
         f" {(is_too_long & has_target).sum():,}, and leaves out"
         f" {(is_too_long & ~has_target).sum():,} that lose their answer; the longest needs"
         f" {lengths.max():,}{empty_note}"
@@ -275,17 +293,17 @@ def _warn_of_truncation(
 
 
 def _check_examples_remain(
-    path: str | Path, client_ids: IntArray, names: Sequence[str], context: int
+    path: str | Path, client_ids: IntArray, client_names: Sequence[str], context_length: int
 ) -> None:
     """Raise ValueError if a client has no conversation left after truncation.
 
-    A conversation is dropped if its first `context` tokens contain no answer. `client_ids` gives
-    the client of each remaining conversation as an index into `names`. A file without clients
+    A conversation is dropped if its first `context_length` tokens contain no answer. `client_ids` gives
+    the client of each remaining conversation as an index into `client_names`. A file without clients
     counts as a single client.
     """
-    for client in np.setdiff1d(np.arange(len(names)), client_ids):
-        client_note = f" of client {names[client]}" if len(client_ids) else ""
+    for client in np.setdiff1d(np.arange(len(client_names)), client_ids):
+        client_note = f" of client {client_names[client]}" if len(client_ids) else ""
         raise ValueError(
-            f"{path}: no answer{client_note} is left within dataset.context={context}; give a"
+            f"{path}: no answer{client_note} is left within dataset.context={context_length}; give a"
             " larger context, and answers that are not empty"
         )

@@ -57,12 +57,12 @@ def is_missing(cell: str) -> bool:
     return _MISSING_VALUE_PATTERN.fullmatch(cell.strip()) is not None
 
 
-def warn_of_lines(path: Path, lines: Sequence[int], problem: str, column: str = "") -> None:
+def warn_of_lines(path: Path, line_numbers: Sequence[int], problem: str, column: str = "") -> None:
     """Log one warning about a problem in these lines of a file, if there are any."""
-    if lines:
-        more = f" and {len(lines) - 1} more" * (len(lines) > 1)
+    if line_numbers:
+        more = f" and {len(line_numbers) - 1} more" * (len(line_numbers) > 1)
         place = f", column {column}" * bool(column)
-        log.warning("%s, line %d%s%s: %s", path, lines[0], more, place, problem)
+        log.warning("%s, line %d%s%s: %s", path, line_numbers[0], more, place, problem)
 
 
 def drop_unlabeled_rows(path: Path, rows: list[LabeledText], column: str) -> list[LabeledText]:
@@ -139,21 +139,21 @@ def check_labels_repeat(path: Path, rows: list[LabeledText]) -> None:
 
 
 def encode_labels(
-    path: Path, cells: list[str], first_class: int, reading: int
+    path: Path, cells: list[str], min_class_number: int, loader_version: int
 ) -> tuple[IntArray, list[str]]:
     """Return the class index of each label cell, and the class names.
 
-    If all labels are integers, index 0 is the number `first_class`, or the smallest label if that
-    is lower. Other labels are indexed in sorted order. `reading` is the loader version; from
+    If all labels are integers, index 0 is the number `min_class_number`, or the smallest label if that
+    is lower. Other labels are indexed in sorted order. `loader_version` is the loader version; from
     version 3 on, equivalent spellings such as 1 and 1.0 are one class.
     """
-    if reading > 2:
+    if loader_version > 2:
         names = _unify_spellings(cells)
     else:
         names = {cell: normalize("NFC", cell) for cell in {*cells}}
     if all(map(is_digits, names.values())):
         # Only a file that names its columns has got here with a lower class than the first one.
-        first = min(first_class, *map(int, names.values()))
+        first = min(min_class_number, *map(int, names.values()))
         labels = np.array([int(names[cell]) - first for cell in cells])
         return labels, [str(first + label) for label in range(count_classes(labels, str(path)))]
     class_names = sorted(set(names.values()))

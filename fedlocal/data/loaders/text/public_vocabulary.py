@@ -11,7 +11,11 @@ from fedlocal.utils.reading import read_text
 
 
 def read_public_words(
-    path: str | Path, name: str, max_words: int, reading: int, splits_scripts: bool
+    path: str | Path,
+    dataset_name: str,
+    max_words: int,
+    loader_version: int,
+    splits_unspaced_text: bool,
 ) -> list[str]:
     """Build a word vocabulary from a public text, so that it reveals nothing about client data.
 
@@ -19,39 +23,41 @@ def read_public_words(
 
     Args:
         path: The text, plain or gzipped.
-        name: Name of the dataset, for messages.
+        dataset_name: Name of the dataset, for messages.
         max_words: Maximum number of words.
-        reading: Loader version; lower numbers reproduce earlier releases.
-        splits_scripts: Whether a text without spaces between its words is split into characters.
+        loader_version: Loader version; lower numbers reproduce earlier releases.
+        splits_unspaced_text: Whether a text without spaces between its words is split into characters.
 
     Raises:
         FileNotFoundError: No file at `path`.
         ValueError: No text, or one without words.
     """
-    path = _require_public_text(path, name)
+    path = _require_public_text(path, dataset_name)
     text = read_text(path, zeros_are_text=True)
-    texts = TokenizedTexts([text], reading, split=splits_scripts and is_unsegmented([text]))
+    texts = TokenizedTexts(
+        [text], loader_version, split=splits_unspaced_text and is_unsegmented([text])
+    )
     return texts.build_vocabulary(np.arange(1), 1, max_words, path)
 
 
-def read_public_characters(path: str | Path, name: str) -> str:
+def read_public_characters(path: str | Path, dataset_name: str) -> str:
     """Return the distinct characters of a public text file, sorted by code point.
 
-    They serve as a vocabulary that reveals nothing about the clients' private texts. `name` is the
+    They serve as a vocabulary that reveals nothing about the clients' private texts. `dataset_name` is the
     dataset's name, for error messages.
     """
-    path = _require_public_text(path, name)
+    path = _require_public_text(path, dataset_name)
     characters = "".join(sorted({*read_text(path, zeros_are_text=True)}))
     if not characters:
         raise ValueError(f"{path}: the text is empty")
     return characters
 
 
-def _require_public_text(path: str | Path, name: str) -> Path:
+def _require_public_text(path: str | Path, dataset_name: str) -> Path:
     """Return the expanded path of the non-private text from which a vocabulary is built.
 
-    A missing file raises FileNotFoundError. `name` is the dataset's name, for error messages.
+    A missing file raises FileNotFoundError. `dataset_name` is the dataset's name, for error messages.
     """
     return require_file(
-        path, name, "a public text with the words and characters of the vocabulary,"
+        path, dataset_name, "a public text with the words and characters of the vocabulary,"
     )

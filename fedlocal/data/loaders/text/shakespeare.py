@@ -63,7 +63,7 @@ def shakespeare(
     names, role_ids = split.read_client_ids("character_id")
     with explain_parse_errors(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
         # A source of windows ends with one more token, which no input contains.
-        text = _read_ascii_column(split, "x", _WINDOW_LENGTH, spare=1)
+        text = _read_ascii_column(split, "x", _WINDOW_LENGTH, num_trailing_zeros=1)
         targets = _read_ascii_column(split, "y", 1)
     order = np.argsort(role_ids, kind="stable")
     _check_windows_are_consecutive(
@@ -92,36 +92,40 @@ def shakespeare(
 
 
 def _read_ascii_column(
-    split: SingleSplit, column: str, length: int, spare: int = 0
+    split: SingleSplit, column: str, string_length: int, num_trailing_zeros: int = 0
 ) -> NDArray[np.uint8]:
     """Concatenate a table column of fixed-length strings into one flat array of ASCII codes.
 
-    The array ends with `spare` extra zeros.
+    The array ends with `num_trailing_zeros` extra zeros.
 
     Raises:
-        ValueError: A string is not ASCII, or does not have exactly `length` characters.
+        ValueError: A string is not ASCII, or does not have exactly `string_length` characters.
     """
     texts = split.table[column]
-    joined = np.zeros(len(texts) * length + spare, np.uint8)
+    joined = np.zeros(len(texts) * string_length + num_trailing_zeros, np.uint8)
     for first in range(0, len(texts), _WINDOWS_PER_BLOCK):
         block = texts.slice(first, _WINDOWS_PER_BLOCK).cast("large_string").combine_chunks()
         _, offsets, data = block.buffers()
         ends = np.frombuffer(offsets, np.int64)[block.offset :][: len(block) + 1]
         codes = np.frombuffer(data, np.uint8)[ends[0] : ends[-1]]
-        wrong = np.flatnonzero(np.diff(ends) != length)
+        wrong = np.flatnonzero(np.diff(ends) != string_length)
         if not len(wrong):
-            wrong = np.flatnonzero(codes > 127) // length
+            wrong = np.flatnonzero(codes > 127) // string_length
         if len(wrong):
             row = first + int(wrong[0])
             raise ValueError(
-                f"{column} in row {row} is {texts[row].as_py()!r}, not ASCII of length {length}"
+                f"{column} in row {row} is {texts[row].as_py()!r}, not ASCII of length {string_length}"
             )
-        joined[first * length :][: len(codes)] = codes
+        joined[first * string_length :][: len(codes)] = codes
     return joined
 
 
 def _check_windows_are_consecutive(
-    source: str, x: NDArray[np.uint8], y: NDArray[np.uint8], role_ids: IntArray, order: IntArray
+    source: str,
+    x: NDArray[np.uint8],
+    y: NDArray[np.uint8],
+    speaker_ids: IntArray,
+    speaker_order: IntArray,
 ) -> None:
     """Raise ValueError if the sliding windows over each speaker's text are not in text order.
 
@@ -132,12 +136,12 @@ def _check_windows_are_consecutive(
         source: Name of the data, for the error message.
         x: The characters of each window, [n, 80].
         y: The character that follows each window, [n].
-        role_ids: The speaker of each window, [n].
-        order: The stable argsort of `role_ids`.
+        speaker_ids: The speaker of each window, [n].
+        speaker_order: The stable argsort of `speaker_ids`.
     """
-    is_same_role = role_ids[order[:-1]] == role_ids[order[1:]]
-    before = order[:-1][is_same_role]
-    after = order[1:][is_same_role]
+    is_same_role = speaker_ids[speaker_order[:-1]] == speaker_ids[speaker_order[1:]]
+    before = speaker_order[:-1][is_same_role]
+    after = speaker_order[1:][is_same_role]
     breaks = 0
     for first in range(0, len(before), _WINDOWS_PER_BLOCK):
         previous_rows = before[first : first + _WINDOWS_PER_BLOCK]
@@ -154,19 +158,19 @@ def _check_windows_are_consecutive(
 
 
 def _split_train_test(
-    role_ids: IntArray, order: IntArray, test_fraction: float
+    speaker_ids: IntArray, speaker_order: IntArray, test_fraction: float
 ) -> tuple[IntArray, IntArray]:
     """Return training and test window indices, holding out the end of each speaker's text.
 
-    Held-out windows that overlap a training window are dropped. `role_ids` gives the speaker of
-    each window, and `order` is the stable argsort of `role_ids`.
+    Held-out windows that overlap a training window are dropped. `speaker_ids` gives the speaker of
+    each window, and `speaker_order` is the stable argsort of `speaker_ids`.
     """
-    sizes = np.bincount(role_ids)
+    sizes = np.bincount(speaker_ids)
     cuts = np.maximum(sizes - np.ceil(test_fraction * sizes).astype(np.int64), 1)
     cuts = np.repeat(np.where(cuts + _WINDOW_LENGTH < sizes, cuts, sizes), sizes)
-    positions = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+    positions = np.arange(len(speaker_order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     # The window i and its target are the characters i..i + 80.
-    return order[positions < cuts], order[positions >= cuts + _WINDOW_LENGTH]
+    return speaker_order[positions < cuts], speaker_order[positions >= cuts + _WINDOW_LENGTH]
 
 
 def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:

@@ -121,7 +121,7 @@ def text_csv(
         file = require_file(file, "text_csv", "rows of a class and texts, plain or .gz,")
         with explain_memory_errors(file):
             file_rows, column = read_rows(file, target, first_class, reading, encoding)
-        rows += _clean_rows(file, file_rows, column, reading, first=not sizes)
+        rows += _clean_rows(file, file_rows, column, reading, is_training_file=not sizes)
         sizes.append(len(rows))
     warn_of_unused_splits(files[0], "only a folder's train.csv and test.csv are read", files)
     contents = [row.text for row in rows]
@@ -176,43 +176,47 @@ def text_csv(
 
 
 def _renumber_labels(
-    y: IntArray, classes: Sequence[str], stored_classes: Sequence[str]
+    y: IntArray, classes: Sequence[str], earlier_classes: Sequence[str]
 ) -> tuple[IntArray, Sequence[str]]:
     """Renumber the labels `y` so that each class keeps the index that it had in an earlier run.
 
-    `classes` lists the current class names in index order, and `stored_classes` those of the
+    `classes` lists the current class names in index order, and `earlier_classes` those of the
     earlier run.
 
     Returns:
-        The new labels and `stored_classes`; or `y` and `classes` unchanged, if `y` has a class that
+        The new labels and `earlier_classes`; or `y` and `classes` unchanged, if `y` has a class that
         the earlier run lacked.
     """
-    index = {name: at for at, name in enumerate(stored_classes)}
+    index = {name: at for at, name in enumerate(earlier_classes)}
     labels = np.array([index.get(name, -1) for name in classes])[y]
-    return (y, classes) if (labels < 0).any() else (labels, stored_classes)
+    return (y, classes) if (labels < 0).any() else (labels, earlier_classes)
 
 
 def _clean_rows(
-    path: Path, rows: list[LabeledText], column: str, reading: int, first: bool
+    path: Path,
+    rows: list[LabeledText],
+    label_column: str,
+    loader_version: int,
+    is_training_file: bool,
 ) -> list[LabeledText]:
     """Drop a text classification file's unlabeled rows, and warn about likely label typos.
 
     Args:
         path: The file, for messages.
         rows: The file's examples.
-        column: Name of the label column, for messages.
-        reading: Loader version. Versions below 3 neither drop rows nor warn.
-        first: Whether this is the training file.
+        label_column: Name of the label column, for messages.
+        loader_version: Loader version. Versions below 3 neither drop rows nor warn.
+        is_training_file: Whether this is the training file.
 
     Raises:
         ValueError: No row remains, or every training row has a different label.
     """
-    if reading > 2:
-        rows = drop_unlabeled_rows(path, rows, column)
+    if loader_version > 2:
+        rows = drop_unlabeled_rows(path, rows, label_column)
     if not rows:
         raise ValueError(f"{path}: no examples in the file")
-    if reading > 1 and first:
+    if loader_version > 1 and is_training_file:
         check_labels_repeat(path, rows)
-    if reading > 2:
-        warn_of_label_typos(path, rows, column)
+    if loader_version > 2:
+        warn_of_label_typos(path, rows, label_column)
     return rows

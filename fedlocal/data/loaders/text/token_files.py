@@ -32,7 +32,7 @@ def read_token_streams(
     tokenizer: str | None,
     most: int | None,
     form: BinaryFormat,
-    reads_json: bool,
+    extracts_json_text: bool,
 ) -> tuple[list[TokenStream], int | None, Vocabulary]:
     """Return each file's token stream, the vocabulary size (None if unknown) and the vocabulary.
 
@@ -44,7 +44,7 @@ def read_token_streams(
             Face tokenizer's name or path, or the vocabulary.json of an earlier run.
         most: Number of tokens that are taken from the start of each file; None for all.
         form: Options for reading .bin files.
-        reads_json: Whether to extract the text field of each record from a JSON file, instead of
+        extracts_json_text: Whether to extract the text field of each record from a JSON file, instead of
             reading the raw file.
 
     Raises:
@@ -54,23 +54,26 @@ def read_token_streams(
     text_paths = [path for path in paths if path.suffix not in TOKEN_FILE_SUFFIXES]
     if tokenizer == "bytes":
         token_arrays = [
-            np.frombuffer(_read_corpus_bytes(path, reads_json), np.uint8) for path in text_paths
+            np.frombuffer(_read_corpus_bytes(path, extracts_json_text), np.uint8)
+            for path in text_paths
         ]
         size = 256
         vocabulary = Vocabulary.from_tokenizer(tokenizer, {})
     elif tokenizer is not None and is_vocabulary_file(tokenizer):
         token_arrays, size, vocabulary = _encode_characters(
-            text_paths, most, reads_json, Path(tokenizer)
+            text_paths, most, extracts_json_text, Path(tokenizer)
         )
     elif tokenizer not in (None, "characters"):
-        token_arrays, size, vocabulary = _encode_with_tokenizer(text_paths, tokenizer, reads_json)
+        token_arrays, size, vocabulary = _encode_with_tokenizer(
+            text_paths, tokenizer, extracts_json_text
+        )
     elif 0 < len(text_paths) < len(paths):
         raise ValueError(
             f"{text_paths[0]} is text and another file has numbers; name the dataset.tokenizer that"
             " produced these token ids, or give all files in one form"
         )
     elif text_paths:
-        token_arrays, size, vocabulary = _encode_characters(text_paths, most, reads_json)
+        token_arrays, size, vocabulary = _encode_characters(text_paths, most, extracts_json_text)
     else:
         token_arrays = []
         size = None
@@ -86,13 +89,13 @@ def read_token_streams(
     return streams, size, vocabulary
 
 
-def _read_corpus_bytes(path: Path, reads_json: bool) -> bytes:
+def _read_corpus_bytes(path: Path, extracts_json_text: bool) -> bytes:
     """Read a corpus file as bytes, for byte-level tokenization.
 
-    If `reads_json` is true and the file holds JSON records, only their text fields are returned,
+    If `extracts_json_text` is true and the file holds JSON records, only their text fields are returned,
     joined and encoded as UTF-8.
     """
-    if reads_json and (text := read_json_texts(path)) is not None:
+    if extracts_json_text and (text := read_json_texts(path)) is not None:
         return text.encode()
     content = read_bytes(path)
     warn_if_not_plain_text(path, content)
@@ -100,18 +103,21 @@ def _read_corpus_bytes(path: Path, reads_json: bool) -> bytes:
 
 
 def _read_corpus_text(
-    path: Path, reads_json: bool, bytes_per_character: int, max_characters: int | None = None
+    path: Path,
+    extracts_json_text: bool,
+    bytes_per_character: int,
+    max_characters: int | None = None,
 ) -> str:
     """Read a whole text; raise FileRefused if tokenizing it would exceed the free memory.
 
     Args:
         path: The file.
-        reads_json: Whether to extract the text field of each record from a JSON file, instead of
+        extracts_json_text: Whether to extract the text field of each record from a JSON file, instead of
             reading the raw file.
         bytes_per_character: Memory that tokenization needs per character.
         max_characters: Number of characters that will be tokenized; None for all.
     """
-    if not reads_json or (text := read_json_texts(path)) is None:
+    if not extracts_json_text or (text := read_json_texts(path)) is None:
         text = read_text(path, zeros_are_text=True)
         warn_if_not_plain_text(path, text)
     count = min(len(text), max_characters or len(text))
@@ -128,7 +134,7 @@ def _read_corpus_text(
 def _encode_characters(
     paths: Sequence[Path],
     max_tokens: int | None,
-    reads_json: bool,
+    extracts_json_text: bool,
     vocabulary_path: Path | None = None,
 ) -> tuple[list[Tokens], int, Vocabulary]:
     """Tokenize text files with one token per character.
@@ -136,7 +142,7 @@ def _encode_characters(
     Args:
         paths: The files.
         max_tokens: Number of characters to encode from the start of each file; None for all.
-        reads_json: Whether to extract the text field of each record from a JSON file, instead of
+        extracts_json_text: Whether to extract the text field of each record from a JSON file, instead of
             reading the raw file.
         vocabulary_path: An earlier run's vocabulary.json, which fixes the token ids. None numbers
             all characters of the whole files in code point order.
@@ -145,7 +151,7 @@ def _encode_characters(
         The tokens of each file, the vocabulary size, and the vocabulary.
     """
     texts = [
-        _read_corpus_text(path, reads_json, _BUILTIN_BYTES_PER_CHARACTER, max_tokens)
+        _read_corpus_text(path, extracts_json_text, _BUILTIN_BYTES_PER_CHARACTER, max_tokens)
         for path in paths
     ]
     if vocabulary_path is None:
@@ -165,24 +171,29 @@ def _encode_characters(
 
 
 def _encode_with_tokenizer(
-    paths: Sequence[Path], name: str, reads_json: bool
+    paths: Sequence[Path], tokenizer_name: str, extracts_json_text: bool
 ) -> tuple[list[Tokens], int, Vocabulary]:
-    """Tokenize text files with the Hugging Face tokenizer whose name or path is `name`.
+    """Tokenize text files with the Hugging Face tokenizer whose name or path is `tokenizer_name`.
 
-    If `reads_json` is true, only the text fields of a JSON file's records are tokenized.
+    If `extracts_json_text` is true, only the text fields of a JSON file's records are tokenized.
 
     Returns:
         The tokens of each file, the vocabulary size, and a record of the tokenizer.
     """
-    tokenizer = _load_tokenizer(name)
-    texts = (_read_corpus_text(path, reads_json, _TOKENIZER_BYTES_PER_CHARACTER) for path in paths)
+    tokenizer = _load_tokenizer(tokenizer_name)
+    texts = (
+        _read_corpus_text(path, extracts_json_text, _TOKENIZER_BYTES_PER_CHARACTER)
+        for path in paths
+    )
     encodings = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
     streams: list[Tokens] = [np.array(one.ids, np.int32) for one in encodings]
     indices = tokenizer.get_vocab()
     if (unknown := _find_unknown_token(tokenizer, indices)) is not None:
         parts = {str(path): stream for path, stream in zip(paths, streams, strict=True)}
-        warn_of_unknown_tokens(name, parts, unknown, "choose another dataset.tokenizer, or bytes")
-    return streams, max(indices.values()) + 1, Vocabulary.from_tokenizer(name, indices)
+        warn_of_unknown_tokens(
+            tokenizer_name, parts, unknown, "choose another dataset.tokenizer, or bytes"
+        )
+    return streams, max(indices.values()) + 1, Vocabulary.from_tokenizer(tokenizer_name, indices)
 
 
 def _find_unknown_token(tokenizer: Any, id_by_token: Mapping[str, int]) -> int | None:

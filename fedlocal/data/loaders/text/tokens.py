@@ -122,7 +122,7 @@ def tokens(
         tokenizer=tokenizer,
         most=token_limit,
         form=file_format,
-        reads_json=reading > 2,
+        extracts_json_text=reading > 2,
     )
     try:
         streams, tokenizer_size, token_vocabulary = read([*chain(*files)])
@@ -187,19 +187,19 @@ def tokens(
 
 
 def _drop_unreadable_files(
-    files: SplitFiles, needed: SplitFiles, read: Callable[[list[Path]], object]
+    files: SplitFiles, required_files: SplitFiles, read: Callable[[list[Path]], object]
 ) -> SplitFiles:
     """Return `files` without the optional validation and test files that cannot be read.
 
     Args:
         files: The detected training, validation and test files.
-        needed: Files that are kept without being tried.
+        required_files: Files that are kept without being tried.
         read: Loads a list of files. If it raises ValueError, the file is dropped with a warning.
     """
 
     def is_kept(file: Path) -> bool:
         try:
-            return file in chain(*needed) or bool(read([file]))
+            return file in chain(*required_files) or bool(read([file]))
         except ValueError as error:
             log.warning("not used: %s", error)
             return False
@@ -208,7 +208,7 @@ def _drop_unreadable_files(
 
 
 def _select_eval_files(
-    files: SplitFiles, spans: Mapping[Path, TokenSpan], context: int, is_test_given: bool
+    files: SplitFiles, spans: Mapping[Path, TokenSpan], context_length: int, is_test_given: bool
 ) -> SplitFiles:
     """Choose the validation and test files to evaluate on, and log the choice.
 
@@ -218,11 +218,11 @@ def _select_eval_files(
     Args:
         files: The training, validation and test files.
         spans: The tokens of each file.
-        context: Sequence length in tokens.
+        context_length: Sequence length in tokens.
         is_test_given: Whether the user specified the test file, which is then never dropped.
     """
     detected = [*files.validation, *([] if is_test_given else files.test)]
-    if short := [file for file in detected if len(spans[file].tokens) <= context]:
+    if short := [file for file in detected if len(spans[file].tokens) <= context_length]:
         log.warning("not used, as they are shorter than a window: %s", format_file_names(short))
     validation, test = ([file for file in split if file not in short] for split in files[1:])
     if not test:
@@ -235,21 +235,23 @@ def _select_eval_files(
     return SplitFiles(files.train, validation, test)
 
 
-def _assign_files_to_clients(files: Sequence[Path], reading: int) -> tuple[list[str], IntArray]:
+def _assign_files_to_clients(
+    files: Sequence[Path], loader_version: int
+) -> tuple[list[str], IntArray]:
     """Make each file a client, and return the client names and each file's client index.
 
-    A client is named after its file. `reading` is the loader version; from version 2 on, file names
+    A client is named after its file. `loader_version` is the loader version; from version 2 on, file names
     that differ only in whitespace or Unicode form are one client.
     """
     names = [file.name for file in files]
-    if reading > 1:
+    if loader_version > 1:
         names = [*unify_names(names, str(files[0].parent)).values()]
     index = {name: at for at, name in enumerate(dict.fromkeys(names))}
     return [*index], np.array([index[name] for name in names], np.int64)
 
 
 def _find_test_client_ids(
-    files: SplitFiles, client_of_file: IntArray, tests: WindowSource, max_windows: int | None
+    files: SplitFiles, client_of_file: IntArray, test_windows: WindowSource, max_windows: int | None
 ) -> IntArray | None:
     """Return the client index of each test sequence, for a corpus with one file per client.
 
@@ -257,7 +259,7 @@ def _find_test_client_ids(
         files: The training and test files. Without test files, the test sequences come from the
             ends of the training files.
         client_of_file: The client index of each training file.
-        tests: All test sequences.
+        test_windows: All test sequences.
         max_windows: Maximum number of evenly spaced test sequences that are used; None for all.
 
     Returns:
@@ -265,22 +267,22 @@ def _find_test_client_ids(
         training files by name.
     """
     train_file_indices = match_test_files(files) if files.test else slice(None)
-    if train_file_indices is None or not tests:
+    if train_file_indices is None or not test_windows:
         return None
     return client_of_file[train_file_indices][
-        tests.find_span_indices(_select_eval_windows(tests, max_windows))
+        test_windows.find_span_indices(_select_eval_windows(test_windows, max_windows))
     ]
 
 
-def _check_memory(path: str | Path, spans: Sequence[TokenSpan], context: int) -> None:
+def _check_memory(path: str | Path, spans: Sequence[TokenSpan], context_length: int) -> None:
     """Raise ValueError if a corpus has too many training sequences to index in free memory.
 
-    `spans` are cut into sequences of `context` tokens. Even if the tokens stay on disk, each
+    `spans` are cut into sequences of `context_length` tokens. Even if the tokens stay on disk, each
     sequence takes 32 bytes for its client id and its position in the partition.
     """
-    count = sum(len(span.tokens) // context for span in spans)
+    count = sum(len(span.tokens) // context_length for span in spans)
     if count * _INDEX_BYTES_PER_WINDOW > (free := read_available_memory()):
-        fitting = free // 2 // _INDEX_BYTES_PER_WINDOW * context // len(spans)
+        fitting = free // 2 // _INDEX_BYTES_PER_WINDOW * context_length // len(spans)
         raise ValueError(
             f"{path}: the indices of {count:,} windows take"
             f" {count * _INDEX_BYTES_PER_WINDOW / 1e9:.3g} GB,"
@@ -304,16 +306,16 @@ def _split_off_test_spans(
 
 
 def _build_window_source(
-    spans: Sequence[TokenSpan], context: int, vocabulary_size: int | None
+    spans: Sequence[TokenSpan], context_length: int, vocabulary_size: int | None
 ) -> WindowSource:
-    """Return a reader that cuts the token ranges `spans` into sequences of `context` tokens.
+    """Return a reader that cuts the token ranges `spans` into sequences of `context_length` tokens.
 
     Raises:
         ValueError: A range is too short for one sequence, or has a token outside the vocabulary.
     """
     for span in spans:
-        _validate_span(span, context, vocabulary_size)
-    return WindowSource(tuple(spans), context)
+        _validate_span(span, context_length, vocabulary_size)
+    return WindowSource(tuple(spans), context_length)
 
 
 def _select_eval_windows(source: WindowSource, max_windows: int | None) -> IntArray:
@@ -347,16 +349,16 @@ def select_evenly_spaced(count: int, limit: int | None) -> slice | list[int]:
     return [i * count // limit for i in range(limit)]
 
 
-def _validate_span(span: TokenSpan, context: int, vocabulary_size: int | None) -> None:
-    """Raise ValueError unless a token range has at least `context` + 1 tokens, all valid ids.
+def _validate_span(span: TokenSpan, context_length: int, vocabulary_size: int | None) -> None:
+    """Raise ValueError unless a token range has at least `context_length` + 1 tokens, all valid ids.
 
     Valid ids run from 0 to below `vocabulary_size`, or to below 2**21 if that is None.
     """
     name = span.name
     stream = span.tokens
-    if len(stream) <= context:
+    if len(stream) <= context_length:
         raise ValueError(
-            f"{name} has {len(stream)} tokens, and dataset.context={context} needs {context + 1};"
+            f"{name} has {len(stream)} tokens, and dataset.context={context_length} needs {context_length + 1};"
             " give a smaller context, or more text"
         )
     low, high = span.stream.find_token_range(span.start, span.stop)

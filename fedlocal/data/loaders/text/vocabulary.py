@@ -182,10 +182,10 @@ def _decode_escape(match: re.Match[str]) -> str:
     return code if code == "'" else " "
 
 
-def split_words(text: str, reading: int = 3) -> list[str]:
+def split_words(text: str, loader_version: int = 3) -> list[str]:
     r"""Split a text of any language into lowercase words with normalized Unicode.
 
-    `reading` is the loader version. From version 3 on, backslash escapes are decoded first. In
+    `loader_version` is the loader version. From version 3 on, backslash escapes are decoded first. In
     version 1, combining accents and typographic apostrophes end a word.
 
     >>> split_words("Wall St. doesn\u2019t <b>sleep</b>")
@@ -193,9 +193,9 @@ def split_words(text: str, reading: int = 3) -> list[str]:
     >>> split_words(r"Good\nfood, \"bad\" caf\u00e9")
     ['good', 'food', 'bad', 'café']
     """
-    if reading > 2:
+    if loader_version > 2:
         text = _ESCAPE_PATTERN.sub(_decode_escape, text)
-    if reading == 1 or text.isascii():
+    if loader_version == 1 or text.isascii():
         return re.findall(r"\w+(?:'\w+)*", text.lower())
     # Typographic apostrophes, and places where a word may be hyphenated.
     for typographic, plain in (("\u2019", "'"), ("\u02bc", "'"), ("\u00ad", "")):
@@ -254,7 +254,7 @@ def read_word_vectors(
         start = file.read(2)
     # A .npz is a zip archive.
     if start != b"PK" and path.suffix != ".npz":
-        return _read_text_vectors(path, limit, packed=start == b"\x1f\x8b")
+        return _read_text_vectors(path, limit, is_gzipped=start == b"\x1f\x8b")
     words, vectors = read_npz(path, "words", "vectors").values()
     if words.dtype.kind != "U" or vectors.dtype.kind != "f":
         raise ValueError(
@@ -288,16 +288,16 @@ def _open_nonblank_lines(path: Path, is_gzipped: bool) -> Iterator[Iterator[str]
 
 
 def _read_text_vectors(
-    path: Path, limit: int, packed: bool
+    path: Path, max_words: int, is_gzipped: bool
 ) -> tuple[list[str], NDArray[np.float32]]:
-    """Return the first `limit` words of a GloVe or word2vec text file, and their vectors [n, d].
+    """Return the first `max_words` words of a GloVe or word2vec text file, and their vectors [n, d].
 
-    `packed` says whether the file is gzipped.
+    `is_gzipped` says whether the file is gzipped.
     """
     vectors: dict[str, NDArray[np.float64]] = {}
     with (
         explain_parse_errors(path, "word vectors", "each line must be a word and its numbers"),
-        _open_nonblank_lines(path, packed) as file,
+        _open_nonblank_lines(path, is_gzipped) as file,
     ):
         first = next(file, "").split()
         # word2vec and fastText begin with the number of words and their width.
@@ -309,7 +309,7 @@ def _read_text_vectors(
             # Some words of GloVe have spaces in them.
             word, *numbers = line.rstrip().rsplit(" ", width)
             vectors.setdefault(word, np.array(numbers, np.float64))
-            if len(vectors) == limit:
+            if len(vectors) == max_words:
                 break
         return [*vectors], _to_finite_float32(path, np.stack([*vectors.values()]))
 

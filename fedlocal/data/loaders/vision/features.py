@@ -60,15 +60,15 @@ def extract_features(
 
 @torch.no_grad()
 def _compute_features(
-    backbone: nn.Module, x: Tensor, batch_size: int, pixels: Pixels | None
+    backbone: nn.Module, x: Tensor, batch_size: int, normalization: Pixels | None
 ) -> NDArray[np.floating]:
     """Run `backbone` over `x` in eval mode, and return its flattened outputs, [n, d].
 
-    `pixels` holds the mean and std with which uint8 images are normalized first. If it is None, the
+    `normalization` holds the mean and std with which uint8 images are normalized first. If it is None, the
     inputs are passed unchanged.
     """
     reference = next(backbone.parameters(), x if x.is_floating_point() else torch.zeros(1))
-    scale = None if pixels is None else pixels.scale(reference)
+    scale = None if normalization is None else normalization.scale(reference)
     was_training = backbone.training
     modes = [(layer, layer.training) for layer in backbone.modules()]
     backbone.eval()

@@ -106,11 +106,11 @@ def _decode_images(split: SingleSplit) -> NDArray[np.uint8]:
     return images
 
 
-def _decode_image(file: bytes) -> NDArray[Any]:
+def _decode_image(image_bytes: bytes) -> NDArray[Any]:
     """Decode a PNG or JPEG of 28 x 28 pixels to a grayscale array."""
     from PIL import Image
 
-    with Image.open(BytesIO(file), formats=("PNG", "JPEG")) as image:
+    with Image.open(BytesIO(image_bytes), formats=("PNG", "JPEG")) as image:
         if image.size != (_IMAGE_SIZE, _IMAGE_SIZE) or has_high_bit_depth(image):
             raise ValueError(
                 f"it has {image.width} x {image.height} pixels of mode {image.mode}, not"

@@ -118,45 +118,45 @@ def crop(image: "Image", size: int) -> "Image":
 
 
 def read_images(
-    name: str,
+    dataset_name: str,
     files: Sequence[Path],
     size: int | None,
-    fit: "Fit",
-    cache: str | Path | None = None,
+    resize: "Fit",
+    cache_folder: str | Path | None = None,
     background: Color | None = None,
 ) -> Tensor:
     """Return the images as RGB, uint8 [n, 3, size, size], decoded on all cores.
 
     Args:
-        name: The dataset's name, for messages.
+        dataset_name: The dataset's name, for messages.
         files: Paths of the images, in output order.
         size: Height and width in pixels; None keeps the size of the files, which must be equal.
-        fit: The function that resizes an image to a square: `stretch` or `crop`.
-        cache: Folder that caches the decoded images for the next run, in an .npy file keyed by the
-            files' paths, sizes and modification times, `size` and `fit`. The cache is
+        resize: The function that resizes an image to a square: `stretch` or `crop`.
+        cache_folder: Folder that caches the decoded images for the next run, in an .npy file keyed by the
+            files' paths, sizes and modification times, `size` and `resize`. The cache is
             memory-mapped, so that data larger than memory still run on the CPU. None disables the
             cache.
         background: RGB color behind transparent pixels; None rejects images that have any. It is
-            not supported together with `cache`.
+            not supported together with `cache_folder`.
 
     Raises:
         ValueError: An image cannot be read as 8-bit RGB, or the images do not fit into memory.
     """
     width, height = read_rgb(files[0], background)[0].size if size is None else (size, size)
     shape = (len(files), 3, height, width)
-    if cache is None:
-        check_data_fit(f"dataset {name} at size={height}", len(files), 3 * height * width)
+    if cache_folder is None:
+        check_data_fit(f"dataset {dataset_name} at size={height}", len(files), 3 * height * width)
         images = np.empty(shape, dtype=np.uint8)
-        _decode_images_into(name, files, size, fit, images, background)
+        _decode_images_into(dataset_name, files, size, resize, images, background)
         return torch.from_numpy(images)
-    folder = Path(cache).expanduser()
-    cache_file = folder / f"{name}-{size}-{_compute_cache_key(files, fit)}.npy"
+    folder = Path(cache_folder).expanduser()
+    cache_file = folder / f"{dataset_name}-{size}-{_compute_cache_key(files, resize)}.npy"
     if not cache_file.exists():
         folder.mkdir(parents=True, exist_ok=True)
 
         def write(draft: Path) -> None:
             images = np.lib.format.open_memmap(draft, "w+", np.uint8, shape)
-            _decode_images_into(name, files, size, fit, images)
+            _decode_images_into(dataset_name, files, size, resize, images)
             images.flush()
 
         write_atomically(cache_file, write)
@@ -166,20 +166,20 @@ def read_images(
 
 
 def _decode_images_into(
-    name: str,
+    dataset_name: str,
     files: Sequence[Path],
     size: int | None,
-    fit: "Fit",
+    resize: "Fit",
     images: NDArray[np.uint8],
     background: Color | None = None,
 ) -> None:
     """Decode and resize image files in parallel threads, writing them into `images`.
 
     Args:
-        name: Name of the dataset, for messages.
+        dataset_name: Name of the dataset, for messages.
         files: Paths of the images.
         size: Height and width in pixels; None keeps the size of the files, which must be equal.
-        fit: The function that resizes an image to a square.
+        resize: The function that resizes an image to a square.
         images: The preallocated output, [n, 3, height, width].
         background: RGB color behind transparent pixels; None rejects images that have any.
     """
@@ -189,8 +189,8 @@ def _decode_images_into(
         try:
             image, mode = read_rgb(files[row], background)
         except ValueError as error:
-            raise ValueError(f"dataset {name}: {error}") from error
-        image = image if size is None else fit(image, size)
+            raise ValueError(f"dataset {dataset_name}: {error}") from error
+        image = image if size is None else resize(image, size)
         if (image.height, image.width) != images.shape[2:]:
             raise UnequalSizes(
                 f"{files[row]} is {image.width} x {image.height} but {files[0]} is"
@@ -209,14 +209,14 @@ def _decode_images_into(
         log.warning(
             "dataset %s: %d images are CMYK, the first is %s; they became RGB without a color"
             " profile",
-            name,
+            dataset_name,
             modes.count("CMYK"),
             files[modes.index("CMYK")],
         )
 
 
-def _compute_cache_key(files: Sequence[Path], fit: "Fit") -> str:
+def _compute_cache_key(files: Sequence[Path], resize: "Fit") -> str:
     """Hash the files' paths, sizes and modification times, and the resize function's name."""
     stats = ((file.absolute(), file.stat()) for file in files)
     listing = "\n".join(f"{file} {stat.st_size} {stat.st_mtime_ns}" for file, stat in stats)
-    return sha256(f"{fit.__name__}\n{listing}".encode()).hexdigest()[:16]
+    return sha256(f"{resize.__name__}\n{listing}".encode()).hexdigest()[:16]

@@ -157,13 +157,13 @@ class _ImageListing(NamedTuple):
         return self._replace(files=files, y=self.y[rows], client_ids=self.client_ids[rows])
 
 
-def resolve_split_folders(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
+def resolve_split_folders(path: Path, loader_version: int = 2) -> tuple[Path, Path] | None:
     """Return the training and test subfolders of an image folder; None if it has neither.
 
     Having only one of the two raises ValueError, and further subfolders are reported as ignored.
-    `reading` is the loader version; lower numbers reproduce earlier releases.
+    `loader_version` is the loader version; lower numbers reproduce earlier releases.
     """
-    train, test = find_train_test_folders(path, reading)
+    train, test = find_train_test_folders(path, loader_version)
     if train and test:
         others = [name for name, part in list_subfolders(path) if part not in (train, test)]
         if others:
@@ -177,23 +177,25 @@ def resolve_split_folders(path: Path, reading: int = 2) -> tuple[Path, Path] | N
     return None
 
 
-def _list_images(folder: Path, clients: bool | None, reading: int) -> _ImageListing:
-    """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `clients` is set.
+def _list_images(
+    folder: Path, has_client_folders: bool | None, loader_version: int
+) -> _ImageListing:
+    """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `has_client_folders` is set.
 
-    If `clients` is None, a warning is logged when the class folders look like client folders.
-    `reading` is the loader version; lower numbers reproduce earlier releases.
+    If `has_client_folders` is None, a warning is logged when the class folders look like client folders.
+    `loader_version` is the loader version; lower numbers reproduce earlier releases.
     """
-    client_folders = list_subfolders(folder) if clients else [("", folder)]
+    client_folders = list_subfolders(folder) if has_client_folders else [("", folder)]
     class_folders = {
         name
         for _, client_folder in client_folders
-        for name in list_class_names(client_folder, reading)
+        for name in list_class_names(client_folder, loader_version)
     }
     check_case_collisions(sorted(class_folders), str(folder))
     client_of = _unify_folder_names(
-        {client for client, _ in client_folders}, f"{folder}: clients", reading
+        {client for client, _ in client_folders}, f"{folder}: clients", loader_version
     )
-    class_of = _unify_folder_names(class_folders, f"{folder}: classes", reading)
+    class_of = _unify_folder_names(class_folders, f"{folder}: classes", loader_version)
     client_names = sorted({*client_of.values()})
     classes = sorted({*class_of.values()})
     if not classes:
@@ -201,7 +203,7 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _ImageList
     entries = [
         (client_of[client], (file, class_of[name]))
         for client, client_folder in client_folders
-        for file, name in list_class_images(client_folder, reading)
+        for file, name in list_class_images(client_folder, loader_version)
     ]
     labeled = [entry for _, entry in entries]
     labels = [name for _, name in labeled]
@@ -212,7 +214,9 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _ImageList
             " in a format that is read, such as PNG; convert them, or move folders that are not"
             " classes elsewhere"
         )
-    shared_subfolders = find_shared_subfolders(folder, labeled) if clients is None else []
+    shared_subfolders = (
+        find_shared_subfolders(folder, labeled) if has_client_folders is None else []
+    )
     if shared_subfolders:
         log.warning(
             "dataset imagefolder: the folders %s are treated as the classes, but share the"
@@ -228,15 +232,15 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _ImageList
     )
 
 
-def _unify_folder_names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
+def _unify_folder_names(spellings: set[str], location: str, loader_version: int) -> dict[str, str]:
     """Map class or client folder names to canonical names, merging whitespace/Unicode variants.
 
-    `where` names the parent folder in warnings. `reading` is the loader version; versions below 3
+    `location` names the parent folder in warnings. `loader_version` is the loader version; versions below 3
     map each name to itself.
     """
-    if reading < 3:
+    if loader_version < 3:
         return {name: name for name in spellings}
-    return unify_names(sorted(spellings), where)
+    return unify_names(sorted(spellings), location)
 
 
 def _find_name_indices(names: list[str], all_names: list[str]) -> NDArray[np.int64]:
@@ -258,25 +262,27 @@ def _parse_background(background: Sequence[int] | None) -> Color | None:
     return cast(Color, levels)
 
 
-def list_subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
+def list_subfolders(folder: Path, loader_version: int = 2) -> list[tuple[str, Path]]:
     """Return (name, path) for each subfolder that is not hidden, sorted by name.
 
-    Names are normalized to Unicode NFC, unless the loader version `reading` is 1.
+    Names are normalized to Unicode NFC, unless the loader version `loader_version` is 1.
     """
     subfolders = (path for path in folder.iterdir() if path.is_dir() and not is_hidden(path))
-    if reading == 1:
+    if loader_version == 1:
         return sorted((path.name, path) for path in subfolders)
     return sorted((unicodedata.normalize("NFC", path.name), path) for path in subfolders)
 
 
-def find_train_test_folders(folder: Path, reading: int = 2) -> tuple[Path | None, Path | None]:
+def find_train_test_folders(
+    folder: Path, loader_version: int = 2
+) -> tuple[Path | None, Path | None]:
     """Return an image folder's training and test subfolders, with None for a missing one.
 
-    Synonyms such as "training" and "val" match in any letter case. If the loader version `reading`
+    Synonyms such as "training" and "val" match in any letter case. If the loader version `loader_version`
     is 1, only the exact names "train" and "test" match.
     """
-    if reading == 1:
-        exact = dict(list_subfolders(folder, reading))
+    if loader_version == 1:
+        exact = dict(list_subfolders(folder, loader_version))
         return exact.get("train"), exact.get("test")
     folder_by_name = {path.name.lower(): path for _, path in list_subfolders(folder)}
     train, test = (
@@ -286,20 +292,22 @@ def find_train_test_folders(folder: Path, reading: int = 2) -> tuple[Path | None
     return next(iter(train), None), next(iter(test), None)
 
 
-def list_class_names(folder: Path, reading: int = 2) -> list[str]:
+def list_class_names(folder: Path, loader_version: int = 2) -> list[str]:
     """Return the sorted names of a folder's class subfolders.
 
     Hidden folders (`.ipynb_checkpoints`, `__MACOSX`) are not classes. Since macOS encodes accents
     differently from other systems, names are normalized to Unicode NFC, unless the loader version
-    `reading` is 1.
+    `loader_version` is 1.
 
     Raises:
         ValueError: Names that differ in case only, train and test folders in place of classes, or
             images outside the subfolders.
     """
-    names = sorted({name for name, _ in list_subfolders(folder, reading)})
+    names = sorted({name for name, _ in list_subfolders(folder, loader_version)})
     check_case_collisions(names, str(folder))
-    parts = [part.name for part in find_train_test_folders(folder, reading) if part is not None]
+    parts = [
+        part.name for part in find_train_test_folders(folder, loader_version) if part is not None
+    ]
     if len(parts) == 2:
         raise ValueError(
             f"{folder} has the splits {parts[0]} and {parts[1]}, which are not classes; give the"
@@ -316,15 +324,15 @@ def list_class_names(folder: Path, reading: int = 2) -> list[str]:
     return names
 
 
-def list_class_images(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
+def list_class_images(folder: Path, loader_version: int = 2) -> list[tuple[Path, str]]:
     """Return (file, class name) for each image at any depth in a folder's class subfolders.
 
-    Hidden files are skipped silently, and files in unsupported formats with a warning. `reading` is
+    Hidden files are skipped silently, and files in unsupported formats with a warning. `loader_version` is
     the loader version; lower numbers reproduce earlier releases.
     """
     files = [
         (file, name)
-        for name, path in list_subfolders(folder, reading)
+        for name, path in list_subfolders(folder, loader_version)
         for file in _walk_visible_files(path)
     ]
     skipped = [file for file, _ in files if not _is_image(file)]
@@ -354,13 +362,13 @@ def find_shared_subfolders(folder: Path, images: Iterable[tuple[Path, str]]) -> 
     return sorted(name for (name,) in subfolders) if shared else []
 
 
-def check_case_collisions(names: list[str], where: str) -> None:
-    """Raise ValueError, citing the location `where`, if two class names differ only in case."""
+def check_case_collisions(names: list[str], location: str) -> None:
+    """Raise ValueError, citing the location `location`, if two class names differ only in case."""
     lowered = Counter(name.lower() for name in names)
     collisions = [name for name in names if lowered[name.lower()] > 1]
     if collisions:
         raise ValueError(
-            f"{where}: the classes {collisions[0]} and {collisions[1]} differ in upper and lower"
+            f"{location}: the classes {collisions[0]} and {collisions[1]} differ in upper and lower"
             " case only; use one spelling for each class"
         )
 

@@ -92,7 +92,7 @@ def imagenet(
 
 
 def _load_imagenet_folder(
-    name: str,
+    dataset_name: str,
     root: str | Path,
     size: int,
     cache: str | None,
@@ -103,7 +103,7 @@ def _load_imagenet_folder(
     """Load an ImageNet-style folder as uint8 images, with its validation set as the test set.
 
     Args:
-        name: Name of the dataset.
+        dataset_name: Name of the dataset.
         root: The folder that contains train/ and val/.
         size: Height and width to which the images are resized and center-cropped.
         cache: Folder that caches the decoded images for later runs; None for no cache.
@@ -113,25 +113,27 @@ def _load_imagenet_folder(
     """
     root = Path(root).expanduser()
     if size < 1:
-        raise ValueError(f"dataset {name}: size must be >= 1, got {size}")
+        raise ValueError(f"dataset {dataset_name}: size must be >= 1, got {size}")
     pixels = resolve_mean_std(normalize, channels=3) or IMAGENET
-    train = _list_class_images(name, root / "train")
+    train = _list_class_images(dataset_name, root / "train")
     classes = sorted({label for _, label in train})
     if (root / "val" / _ANNOTATIONS_FILE).is_file():
-        val = _list_annotated_images(name, root / "val")
+        val = _list_annotated_images(dataset_name, root / "val")
     else:
-        val = _list_class_images(name, root / "val")
+        val = _list_class_images(dataset_name, root / "val")
     parts: list[Tensor] = []
     for images in (train, val):
         files = [file for file, _ in images]
-        y = _encode_labels(name, classes, images)
+        y = _encode_labels(dataset_name, classes, images)
         if stream:
-            x = ImageFiles([*map(str, files)], y.numpy(), size, crop).open_stream(name, workers)
+            x = ImageFiles([*map(str, files)], y.numpy(), size, crop).open_stream(
+                dataset_name, workers
+            )
         else:
-            x = read_images(name, files, size, crop, cache)
+            x = read_images(dataset_name, files, size, crop, cache)
         parts += [x, y]
     return DatasetWithVocabulary(
-        name,
+        dataset_name,
         *parts,
         num_classes=len(classes),
         pixels=pixels,
@@ -141,15 +143,15 @@ def _load_imagenet_folder(
     )
 
 
-def _list_class_images(name: str, folder: Path) -> list[tuple[Path, str]]:
+def _list_class_images(dataset_name: str, folder: Path) -> list[tuple[Path, str]]:
     """Return (file, WordNet id) for every image at any depth in a folder's class subfolders.
 
-    A missing folder, or one without images, raises FileNotFoundError. `name` is the dataset's name,
+    A missing folder, or one without images, raises FileNotFoundError. `dataset_name` is the dataset's name,
     for error messages.
     """
     if not folder.is_dir():
         raise FileNotFoundError(
-            f"dataset {name}: no folder {folder}; it should hold one subfolder of images per"
+            f"dataset {dataset_name}: no folder {folder}; it should hold one subfolder of images per"
             " class, named by its WordNet id"
         )
     wnids = sorted(path.name for path in folder.iterdir() if path.is_dir() and not is_hidden(path))
@@ -161,7 +163,7 @@ def _list_class_images(name: str, folder: Path) -> list[tuple[Path, str]]:
     ]
     if not images:
         raise FileNotFoundError(
-            f"dataset {name}: no images in {folder}/WNID/; it has the subfolders {wnids[:5]}. Sort"
+            f"dataset {dataset_name}: no images in {folder}/WNID/; it has the subfolders {wnids[:5]}. Sort"
             " the images into one subfolder per class"
         )
     return images
@@ -172,12 +174,12 @@ def _has_hidden_part(file: Path, folder: Path) -> bool:
     return any(is_hidden(Path(part)) for part in file.relative_to(folder).parts)
 
 
-def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
+def _list_annotated_images(dataset_name: str, folder: Path) -> list[tuple[Path, str]]:
     """Return (file, WordNet id) for each line of Tiny ImageNet's val_annotations.txt.
 
     A line has the name of a file in val/images, its WordNet id and a bounding box.
 
-    `name` is the dataset's name, for error messages.
+    `dataset_name` is the dataset's name, for error messages.
     """
     lines = read_text(folder / _ANNOTATIONS_FILE).splitlines()
     fields = [line.split("\t") for line in lines if line.strip()]
@@ -187,22 +189,22 @@ def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
             f"{folder / _ANNOTATIONS_FILE}: a line must have a file and a WordNet id, got {short}"
         )
     return [
-        (require_file(folder / "images" / file, name, "an image"), wnid)
+        (require_file(folder / "images" / file, dataset_name, "an image"), wnid)
         for file, wnid, *_ in fields
     ]
 
 
-def _encode_labels(name: str, classes: list[str], images: list[tuple[Path, str]]) -> Tensor:
+def _encode_labels(dataset_name: str, classes: list[str], images: list[tuple[Path, str]]) -> Tensor:
     """Return the index in `classes` of each (file, WordNet id) pair in `images`.
 
-    `classes` lists the WordNet ids of the training set, and any other id raises ValueError. `name`
+    `classes` lists the WordNet ids of the training set, and any other id raises ValueError. `dataset_name`
     is the dataset's name, for error messages.
     """
     index = {wnid: i for i, wnid in enumerate(classes)}
     unknown = next((pair for pair in images if pair[1] not in index), None)
     if unknown is not None:
         raise ValueError(
-            f"dataset {name}: {unknown[0]} belongs to the class {unknown[1]}, which train/ does"
+            f"dataset {dataset_name}: {unknown[0]} belongs to the class {unknown[1]}, which train/ does"
             " not have"
         )
     return torch.from_numpy(np.array([index[wnid] for _, wnid in images], dtype=np.int64))

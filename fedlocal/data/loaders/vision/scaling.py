@@ -84,28 +84,28 @@ def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
     return _record_scaling(data, pixels)
 
 
-def normalize_streamed(open_scaled: Callable[[Pixels], Dataset], normalize: Normalize) -> Dataset:
+def normalize_streamed(open_dataset: Callable[[Pixels], Dataset], normalize: Normalize) -> Dataset:
     """Open a dataset of RGB images that are read from disk and normalized batch by batch.
 
     Args:
-        open_scaled: Opens the dataset, given the per-channel mean and std to apply.
+        open_dataset: Opens the dataset, given the per-channel mean and std to apply.
         normalize: A preset name, or a mean and std. "standard" measures these on the training
             images, which takes two passes over them.
     """
     fixed = resolve_mean_std(normalize, channels=3)
-    pixels = fixed or _measure_mean_std(open_scaled(UNIT_SCALING).x_train)
-    data = open_scaled(pixels)
+    pixels = fixed or _measure_mean_std(open_dataset(UNIT_SCALING).x_train)
+    data = open_dataset(pixels)
     return _record_scaling(
         data if fixed else replace(data, learnt=(*data.learnt, FITTED_STATISTICS)), pixels
     )
 
 
-def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
+def _record_scaling(data: Dataset, normalization: Pixels) -> Dataset:
     """Return the dataset as `ScaledImages`, with the mean and std that were applied to it."""
-    return ScaledImages(**vars(data), scaling=pixels)
+    return ScaledImages(**vars(data), scaling=normalization)
 
 
-def _standardize_images(data: Dataset, split_inputs: Sequence[Tensor]) -> Dataset:
+def _standardize_images(data: Dataset, inputs_by_split: Sequence[Tensor]) -> Dataset:
     """Standardize images in place with the training set's per-channel mean and std.
 
     Regular normalization rejects inputs that lie outside 0 to 1 or are not shaped like images. This
@@ -114,14 +114,14 @@ def _standardize_images(data: Dataset, split_inputs: Sequence[Tensor]) -> Datase
 
     Args:
         data: The dataset.
-        split_inputs: The input tensors of the dataset's splits, with the training inputs first.
+        inputs_by_split: The input tensors of the dataset's splits, with the training inputs first.
     """
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
         log.warning("dataset.normalize has no effect: the inputs of %s are not images", data.name)
         return data
-    split_inputs = [x if x.dim() == 4 else x[:, None] for x in split_inputs]
-    measured = _measure_mean_std(split_inputs[0])
-    for x in split_inputs:
+    inputs_by_split = [x if x.dim() == 4 else x[:, None] for x in inputs_by_split]
+    measured = _measure_mean_std(inputs_by_split[0])
+    for x in inputs_by_split:
         standardize_in_place(x, measured.mean, measured.std)
     return replace(data, learnt=(*data.learnt, FITTED_STATISTICS))
 
@@ -195,10 +195,10 @@ def _parse_channel_values(key: str, setting: object) -> tuple[float, ...]:
     return tuple(numbers)
 
 
-def _explain_not_images(data: Dataset, split_inputs: Sequence[Tensor]) -> str:
+def _explain_not_images(data: Dataset, inputs_by_split: Sequence[Tensor]) -> str:
     """Explain why a dataset's inputs cannot be normalized as images; return "" if they can.
 
-    They must be shaped like images, and be uint8 pixels or lie between 0 and 1. `split_inputs`
+    They must be shaped like images, and be uint8 pixels or lie between 0 and 1. `inputs_by_split`
     holds the input tensors of the training, test and validation sets.
     """
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
@@ -208,8 +208,8 @@ def _explain_not_images(data: Dataset, split_inputs: Sequence[Tensor]) -> str:
         )
     if data.pixels is not None:
         return ""
-    low = min(float(x.amin()) for x in split_inputs)
-    high = max(float(x.amax()) for x in split_inputs)
+    low = min(float(x.amin()) for x in inputs_by_split)
+    high = max(float(x.amax()) for x in inputs_by_split)
     if low < 0 or high > 1:
         return (
             f"{data.name} range from {low:g} to {high:g}; save images as uint8 or as floats from 0"

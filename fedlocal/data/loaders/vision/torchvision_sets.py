@@ -175,25 +175,31 @@ def emnist(
 
 
 def _build_dataset(
-    name: str, splits: _TrainTestArrays, num_classes: int, normalize: Normalize, merge_test: bool
+    dataset_name: str,
+    splits: _TrainTestArrays,
+    num_classes: int,
+    normalize: Normalize,
+    merge_test: bool,
 ) -> Dataset:
     """Build a normalized dataset from the (uint8 images, labels) of the training and test sets.
 
-    By default, the images are normalized with the published mean and std of the dataset `name`.
+    By default, the images are normalized with the published mean and std of the dataset `dataset_name`.
     `merge_test` appends the test set to the training set.
     """
-    standard = _PUBLISHED_MEAN_STD[name]
+    standard = _PUBLISHED_MEAN_STD[dataset_name]
     pixels = resolve_mean_std(normalize, len(standard.mean)) or standard
     train, test = (
         (standardize_bytes(x, pixels.mean, pixels.std), torch.from_numpy(y)) for x, y in splits
     )
-    data = ScaledImages(name, *train, *test, num_classes, scaling=pixels, learnt=(), set_aside=())
+    data = ScaledImages(
+        dataset_name, *train, *test, num_classes, scaling=pixels, learnt=(), set_aside=()
+    )
     return merge_test_set(data) if merge_test else data
 
 
 def _load_idx_arrays(
-    name: str,
-    class_name: str,
+    dataset_name: str,
+    torchvision_class: str,
     root: str | Path,
     download: bool,
     prefixes: Sequence[str] = ("train", "t10k"),
@@ -204,8 +210,8 @@ def _load_idx_arrays(
     """Return (images, labels) of the training set and the test set from MNIST-style IDX files.
 
     Args:
-        name: The dataset's name, for messages.
-        class_name: Name of torchvision's class, and of its folder in `root`.
+        dataset_name: The dataset's name, for messages.
+        torchvision_class: Name of torchvision's class, and of its folder in `root`.
         root: torchvision's data folder.
         download: Whether to download missing files.
         prefixes: File name prefixes of the training set and the test set.
@@ -214,16 +220,16 @@ def _load_idx_arrays(
         options: Further arguments of torchvision's class.
     """
     root = Path(root).expanduser()
-    folder = root / class_name / "raw"
+    folder = root / torchvision_class / "raw"
     names = [f"{p}-{kind}-ubyte" for p in prefixes for kind in ("images-idx3", "labels-idx1")]
     if download and any(_find_idx_file(folder, file) is None for file in names):
-        download_with_torchvision(class_name, root, name, **(options or {}))
-    arrays = [read_idx(_require_idx_file(folder, file, name)) for file in names]
+        download_with_torchvision(torchvision_class, root, dataset_name, **(options or {}))
+    arrays = [read_idx(_require_idx_file(folder, file, dataset_name)) for file in names]
     parts: _TrainTestArrays = []
     for images, labels in zip(arrays[::2], arrays[1::2], strict=True):
         if images.ndim != 3 or labels.ndim != 1:
             raise ValueError(
-                f"dataset {name}: {folder} should hold images [n, H, W] and labels [n], got "
+                f"dataset {dataset_name}: {folder} should hold images [n, H, W] and labels [n], got "
                 f"{list(images.shape)} and {list(labels.shape)}"
             )
         upright = images.swapaxes(1, 2) if transposed else images
@@ -237,15 +243,15 @@ def _find_idx_file(folder: Path, file: str) -> Path | None:
     return next((path for path in candidates if path.is_file()), None)
 
 
-def _require_idx_file(folder: Path, file: str, name: str) -> Path:
+def _require_idx_file(folder: Path, file: str, dataset_name: str) -> Path:
     """Return the path of an MNIST-style IDX file, plain or gzipped, or raise FileNotFoundError.
 
-    `name` is the dataset's name, for error messages.
+    `dataset_name` is the dataset's name, for error messages.
     """
     path = _find_idx_file(folder, file)
     if path is None:
         raise FileNotFoundError(
-            f"dataset {name}: no {file} (or .gz) in {folder}; put the four idx files there "
+            f"dataset {dataset_name}: no {file} (or .gz) in {folder}; put the four idx files there "
             "(gz or not), or set dataset.download=true"
         )
     return path
@@ -324,32 +330,32 @@ def svhn(
 
 
 def _load_cifar(
-    name: str, class_name: str, folder: str, root: str | Path, download: bool
+    dataset_name: str, torchvision_class: str, folder: str, root: str | Path, download: bool
 ) -> _TrainTestArrays:
     """Return (images [n, 3, 32, 32], labels) of CIFAR's training set and test set.
 
-    `class_name` is the torchvision class, "CIFAR10" or "CIFAR100". The dataset's `name` and the
+    `torchvision_class` is the torchvision class, "CIFAR10" or "CIFAR100". The dataset's `dataset_name` and the
     `folder` that is expected in `root` appear only in messages.
     """
     content = f"the folder {folder}"
     sets = (
-        _open_torchvision_dataset(name, class_name, root, content, download, train=t)
+        _open_torchvision_dataset(dataset_name, torchvision_class, root, content, download, train=t)
         for t in (True, False)
     )
     return [(each.data.transpose(0, 3, 1, 2), np.asarray(each.targets, np.int64)) for each in sets]
 
 
 def _open_torchvision_dataset(
-    name: str,
+    dataset_name: str,
     class_name: str,
     root: str | Path,
-    content: str,
+    expected_files: str,
     download: bool,
     **split_options: str | bool,
 ) -> Any:
     """Instantiate `torchvision.datasets.<class_name>` for the split that `split_options` selects.
 
-    `content` describes the files that `root` should hold, for the error message.
+    `expected_files` describes the files that `root` should hold, for the error message.
     """
     from torchvision import datasets
 
@@ -359,11 +365,11 @@ def _open_torchvision_dataset(
         # what those store in a dtype. https://github.com/numpy/numpy/pull/31177
         warnings.filterwarnings("ignore", message=r"dtype\(\): align should be passed")
         if download:
-            return download_with_torchvision(class_name, root, name, **split_options)
+            return download_with_torchvision(class_name, root, dataset_name, **split_options)
         try:
             return getattr(datasets, class_name)(str(root), **split_options)
         except RuntimeError as error:
             raise FileNotFoundError(
-                f"dataset {name}: {root} should hold {content}, complete and as published "
+                f"dataset {dataset_name}: {root} should hold {expected_files}, complete and as published "
                 "(torchvision checks them); or set dataset.download=true"
             ) from error

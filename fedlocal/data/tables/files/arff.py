@@ -41,14 +41,14 @@ def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
     return text.getvalue().encode("latin-1"), start - 1
 
 
-def _read_lines(file: BinaryIO, size: int = -1) -> list[str]:
-    """Return the lines in a file's first `size` bytes; -1 reads the whole file.
+def _read_lines(file: BinaryIO, max_bytes: int = -1) -> list[str]:
+    """Return the lines in a file's first `max_bytes` bytes; -1 reads the whole file.
 
     UTF-16 and UTF-32 are first converted to UTF-8. The lines are then decoded as Latin-1, which
     preserves every byte, so that the real encoding can be detected later.
     """
     file.seek(0)
-    content = file.read(size)
+    content = file.read(max_bytes)
     bom_length, encoding = find_encoding(content)
     content = content[bom_length:]
     if encoding != "utf-8":

@@ -89,13 +89,13 @@ _MONTHS = re.compile(
 _BOOLEANS = {"true": True, "false": False}
 
 
-def is_number(cell: str, decimal: str) -> bool:
+def is_number(cell: str, decimal_sign: str) -> bool:
     """Return whether a cell is a number with this decimal sign; thousands may be grouped.
 
     >>> [is_number(cell, ".") for cell in ("-1.5e3", "1,234.5", "12,34", "20_29", "")]
     [True, True, False, False, False]
     """
-    return _NUMBER_PATTERNS[decimal].fullmatch(cell) is not None
+    return _NUMBER_PATTERNS[decimal_sign].fullmatch(cell) is not None
 
 
 def is_numeric(cell: str) -> bool:
@@ -126,12 +126,12 @@ def infer_decimal_sign(cells: Iterable[str]) -> str | None:
     return "." if sum(votes) >= 0 else ","
 
 
-def parse_text_column(column: Any, decimal: str | None) -> tuple[Any, str]:
+def parse_text_column(column: Any, decimal_sign: str | None) -> tuple[Any, str]:
     """Parse a text column as float64, int64 or bool if possible, else as stripped text in NFC.
 
     Args:
         column: A pandas Series of text.
-        decimal: The file's decimal separator, or None if no cell shows it.
+        decimal_sign: The file's decimal separator, or None if no cell shows it.
 
     Returns:
         The parsed column, and the unit that all of its numbers share, or "": 20 % gives 20 and "%".
@@ -145,7 +145,7 @@ def parse_text_column(column: Any, decimal: str | None) -> tuple[Any, str]:
     codes, values = pd.factorize(column)
     cells = [*map(clean_text, values.tolist())]
     unitless, unit = _strip_shared_unit(cells)
-    numbers = _parse_numbers(unitless, decimal)
+    numbers = _parse_numbers(unitless, decimal_sign)
     if numbers is None:
         return _build_text_column(cells, codes, column), ""
     # The appended entry is for code -1, a missing cell.
@@ -169,22 +169,22 @@ def as_text(column: Any) -> Any:
     return _build_text_column([*map(clean_text, distinct)], codes, column)
 
 
-def _build_text_column(cells: list[str], codes: Any, column: Any) -> Any:
+def _build_text_column(distinct_texts: list[str], codes: Any, original_column: Any) -> Any:
     """Rebuild a pandas Series of strings from the result of `pandas.factorize`.
 
     Full-width spellings are merged with their ASCII equivalents where both occur.
 
     Args:
-        cells: The distinct strings. An empty string becomes a missing value.
-        codes: Each row's index into `cells`, or -1 for a missing value.
-        column: The original Series, whose index the result gets.
+        distinct_texts: The distinct strings. An empty string becomes a missing value.
+        codes: Each row's index into `distinct_texts`, or -1 for a missing value.
+        original_column: The original Series, whose index the result gets.
     """
     import pandas as pd
 
-    merged = merge_width_variants(cells)
+    merged = merge_width_variants(distinct_texts)
     # The appended entry is for code -1, a missing cell.
     text = pd.Series([cell or None for cell in (*merged, "")], dtype=pd.Series(["text"]).dtype)
-    return pd.Series(text.array.take(codes), column.index, copy=False)
+    return pd.Series(text.array.take(codes), original_column.index, copy=False)
 
 
 def merge_width_variants(cells: list[str]) -> list[str]:
@@ -232,10 +232,10 @@ def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
     ], prefix + suffix
 
 
-def _parse_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
+def _parse_numbers(cells: list[str], decimal_sign: str | None) -> list[Any] | None:
     """Parse a column's strings as numbers or as Booleans, with None for each missing cell.
 
-    `decimal` is the file's decimal separator, or None if it is unknown.
+    `decimal_sign` is the file's decimal separator, or None if it is unknown.
 
     Returns:
         The values. None if the cells are neither all numbers nor all Booleans, or if an integer is
@@ -254,12 +254,12 @@ def _parse_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
     if not present or not signs:
         return None
     cell = next((cell for cell in present if "." in cell or "," in cell), "")
-    if len(signs) > 1 and decimal is None and cell:
+    if len(signs) > 1 and decimal_sign is None and cell:
         raise ValueError(
             f"the decimal separator in {cell} is ambiguous; set decimal='.' or decimal=',' (on the"
             " command line dataset.decimal=. or 'dataset.decimal=\",\"')"
         )
-    sign = decimal if decimal in signs else signs[0]
+    sign = decimal_sign if decimal_sign in signs else signs[0]
     numbers = [_parse_number(cell, sign) for cell in plain]
     # Larger integers are identifiers, which float64 rounding would merge.
     exact = all(
@@ -268,9 +268,9 @@ def _parse_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
     return numbers if exact else None
 
 
-def _parse_number(cell: str, decimal: str) -> float | int | None:
+def _parse_number(cell: str, decimal_sign: str) -> float | int | None:
     """Parse a cell as a number with this decimal sign; None if it is not a number."""
-    if not (match := _NUMBER_PATTERNS[decimal].fullmatch(cell)):
+    if not (match := _NUMBER_PATTERNS[decimal_sign].fullmatch(cell)):
         return None
     rest = match["rest"]
     integer_part = re.sub(r"[^\d+-]", "", cell[: len(cell) - len(rest)])

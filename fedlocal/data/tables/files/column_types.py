@@ -23,14 +23,14 @@ _NUMBER_LIKE_ADVICE = {
 
 
 def infer_column_types(
-    path: Path, frame: Any, decimal: str | None, text_columns: set[str]
+    path: Path, frame: Any, decimal_sign: str | None, text_columns: set[str]
 ) -> tuple[Any, Units]:
     """Convert each column to float64, int64, bool or text, whichever fits its cells.
 
     Args:
         path: The file, for error messages.
         frame: The parsed table.
-        decimal: The file's decimal separator, or None if it is unknown.
+        decimal_sign: The file's decimal separator, or None if it is unknown.
         text_columns: Columns that stay text.
 
     Returns:
@@ -49,7 +49,7 @@ def infer_column_types(
             continue
         elif dtype.kind == "b" or not pd.api.types.is_numeric_dtype(dtype):
             try:
-                converted[name], units[name] = parse_text_column(frame[name], decimal)
+                converted[name], units[name] = parse_text_column(frame[name], decimal_sign)
             except ValueError as error:
                 raise FileRefused(f"{path}, column {name}: {error}") from None
         elif dtype.kind in "iu" and not frame[name].hasnans:
@@ -106,13 +106,13 @@ def _replace_columns(frame: Any, replacements: list[Any]) -> Any:
 
 
 def describe_non_numeric(
-    frame: Any, decimal: str, find_lines: Callable[[list[int]], list[int]]
+    frame: Any, decimal_sign: str, find_lines: Callable[[list[int]], list[int]]
 ) -> dict[str, str]:
     """Explain, for each text column that is mostly numbers, which cells keep it from being numeric.
 
     Args:
         frame: The table's text columns.
-        decimal: The decimal separator, "." or ",".
+        decimal_sign: The decimal separator, "." or ",".
         find_lines: Converts row indices to line numbers in the file.
 
     Returns:
@@ -121,7 +121,7 @@ def describe_non_numeric(
     cells_by_column = {
         name: cells
         for name, column in frame.items()
-        if len(cells := _find_non_numeric(column, decimal))
+        if len(cells := _find_non_numeric(column, decimal_sign))
     }
     first_lines = find_lines([cells.index[0] for cells in cells_by_column.values()])
     return {
@@ -130,16 +130,16 @@ def describe_non_numeric(
     }
 
 
-def _find_non_numeric(column: Any, decimal: str) -> Any:
+def _find_non_numeric(column: Any, decimal_sign: str) -> Any:
     """Return the cells that keep an almost numeric text column from being read as numbers.
 
     A column is almost numeric if at least half of its cells are numbers with the separator
-    `decimal`, or if all non-numbers resemble numbers, as `<5` does. For any other column, the
+    `decimal_sign`, or if all non-numbers resemble numbers, as `<5` does. For any other column, the
     returned Series is empty.
     """
     # Check the first rows first, to skip text columns quickly.
     for sample in ((present := column.dropna()).head(1000), present):
-        words = [cell for cell in sample.unique() if not is_number(cell, decimal)]
+        words = [cell for cell in sample.unique() if not is_number(cell, decimal_sign)]
         non_numeric = sample[sample.isin(words)]
         if 2 * len(non_numeric) > len(sample) and not all(map(_suggest_number_fix, words)):
             return non_numeric.head(0)

@@ -67,8 +67,8 @@ def read_text_sample(path: Path, file: BinaryIO, user_encoding: str | None) -> t
     return bom_length, encoding, text
 
 
-def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
-    """After decoding with `encoding` has failed, raise FileRefused unless cp1252 clearly fits.
+def check_cp1252_fallback(path: Path, file: BinaryIO, failed_encoding: str) -> None:
+    """After decoding with `failed_encoding` has failed, raise FileRefused unless cp1252 clearly fits.
 
     Spreadsheets write cp1252 in western Europe and in America. A file that is partly valid UTF-8,
     or for which another encoding than UTF-8 was tried, is always rejected.
@@ -77,11 +77,11 @@ def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
     reported_number = 0
     reported_line = b""
     has_counterexample = False
-    is_cp1252 = encoding == "utf-8"
+    is_cp1252 = failed_encoding == "utf-8"
     for number, line in enumerate(file, start=1):
         if line.isascii():
             continue
-        if _can_decode(line, encoding):
+        if _can_decode(line, failed_encoding):
             is_cp1252 = False
             continue
         is_western = not _MOJIBAKE.search(line.decode("cp1252", "replace")) and _can_decode(
@@ -94,10 +94,10 @@ def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
             reported_line = line
             has_counterexample = not is_western
     if not reported_number:
-        raise FileRefused(f"{path}: not {encoding}; save the file as UTF-8")
+        raise FileRefused(f"{path}: not {failed_encoding}; save the file as UTF-8")
     if not is_cp1252:
         raise FileRefused(
-            f"{path}, line {reported_number}: not {encoding}; save the file as UTF-8, or set the"
+            f"{path}, line {reported_number}: not {failed_encoding}; save the file as UTF-8, or set the"
             " encoding that decodes it correctly (on the command line dataset.encoding=...):"
             f" {_describe_decodings(reported_line)}"
         )

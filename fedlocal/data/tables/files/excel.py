@@ -19,8 +19,8 @@ def require_reader_package(path: Path, package: str) -> None:
         raise ModuleNotFoundError(needs) from error
 
 
-def convert_sheet_to_csv(path: Path, name: str | None) -> tuple[bytes, list[int], str, str]:
-    """Convert the worksheet `name` to CSV; None selects the first sheet that looks like a table.
+def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, list[int], str, str]:
+    """Convert the worksheet `sheet_name` to CSV; None selects the first sheet that looks like a table.
 
     Returns:
         The CSV content in UTF-8; the CSV line at which each worksheet row starts; the worksheet's
@@ -34,18 +34,22 @@ def convert_sheet_to_csv(path: Path, name: str | None) -> tuple[bytes, list[int]
         if _has_merged_cells(path):
             _fill_merged_cells(path, sheets)
         filled = {each: sheet for each, sheet in sheets.items() if sheet.size}
-        name = name or max(filled, key=lambda each: _is_table(filled[each]), default=None)
-        if name is None or name not in filled:
-            raise FileRefused(f"{path}: holds no table" + f" in a sheet {name}" * bool(name))
+        sheet_name = sheet_name or max(
+            filled, key=lambda each: _is_table(filled[each]), default=None
+        )
+        if sheet_name is None or sheet_name not in filled:
+            raise FileRefused(
+                f"{path}: holds no table" + f" in a sheet {sheet_name}" * bool(sheet_name)
+            )
         text = (
-            filled[name]
+            filled[sheet_name]
             .map(_disambiguate_decimals)
             .to_csv(None, index=False, header=False)
             .encode()
         )
-    rows = (" ".join(map(str, [*row, ""])).encode() for row in filled[name].to_numpy())
+    rows = (" ".join(map(str, [*row, ""])).encode() for row in filled[sheet_name].to_numpy())
     starts = [*accumulate((len(row.splitlines()) for row in rows), initial=1)]
-    return text, starts, name, f"sheet {name} of {len(filled)}" * (len(filled) > 1)
+    return text, starts, sheet_name, f"sheet {sheet_name} of {len(filled)}" * (len(filled) > 1)
 
 
 def _disambiguate_decimals(cell: Any) -> Any:

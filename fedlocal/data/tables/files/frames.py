@@ -131,12 +131,14 @@ def read_sheet(
             return _read_text_sheet(source, {**options, **source.fixed_options, "keep": keep})
 
 
-def warn_of_non_numeric(path: Path, non_numeric: Mapping[str, str]) -> None:
+def warn_of_non_numeric(path: Path, message_by_column: Mapping[str, str]) -> None:
     """Warn about columns that are read as text because of a few non-numeric cells.
 
-    `non_numeric` maps each such column to a description of those cells.
+    `message_by_column` maps each such column to a description of those cells.
     """
-    messages = [f"column {name} is text because of {why}" for name, why in non_numeric.items()]
+    messages = [
+        f"column {name} is text because of {why}" for name, why in message_by_column.items()
+    ]
     if messages:
         more = f"; {len(messages) - 5} more columns are also text" * (len(messages) > 5)
         log.warning("%s: %s%s", path, "; ".join(messages[:5]), more)

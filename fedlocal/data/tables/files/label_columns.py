@@ -9,29 +9,29 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def mask_missing_names(path: Path, name: str, column: Any, keep_words: bool) -> Any:
+def mask_missing_names(path: Path, column_name: str, column: Any, keeps_na_words: bool) -> Any:
     """Replace words such as "NA" and "None" in a class or client column by missing values.
 
     A warning is logged, because only the user knows whether such a word is a real class or client.
 
     Args:
         path: The file, for the warning.
-        name: Name of the column, for the warning.
+        column_name: Name of the column, for the warning.
         column: A pandas Series of strings.
-        keep_words: Whether these words are real names, so that the column is returned unchanged.
+        keeps_na_words: Whether these words are real names, so that the column is returned unchanged.
     """
     is_missing_word = column.isin(MISSING_WORDS)
-    if keep_words or not is_missing_word.any():
+    if keeps_na_words or not is_missing_word.any():
         return column
     log.warning(
         "%s, column %s: %s in %d rows counts as missing; if it is a name, set keep=%s (on the"
         " command line 'dataset.keep=[%s]')",
         path,
-        name,
+        column_name,
         " and ".join(sorted(column[is_missing_word].unique())),
         is_missing_word.sum(),
-        name,
-        name,
+        column_name,
+        column_name,
     )
     return column.mask(is_missing_word)
 

@@ -47,10 +47,10 @@ def find_line_numbers(source: Source, layout: Layout, rows: Collection[int]) -> 
     return [source.to_original_line(layout.skipped_lines + first_lines[row]) for row in rows]
 
 
-def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
+def has_equal_row_widths(source: Source, layout: Layout, num_columns: int) -> bool:
     """Return True if a fast count of separators proves that all rows have equally many cells.
 
-    The expected number is `width`, or the layout's typical width if that is larger. False is
+    The expected number is `num_columns`, or the layout's typical width if that is larger. False is
     inconclusive: it is also returned for whitespace-separated, UTF-16 and UTF-32 files, which need
     a row-by-row check.
     """
@@ -58,7 +58,7 @@ def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
 
     if layout.separator == " " or layout.encoding.startswith(("utf-16", "utf-32")):
         return False
-    expected = max(width, layout.typical_width) - 1
+    expected = max(num_columns, layout.typical_width) - 1
     pending = 0
     quoted = False
     last_byte = ord("\n")

@@ -25,7 +25,7 @@ _DOCTOR_HINT = "`fedlocal-deploy doctor` prints"
 
 
 def build_data_outline(
-    preparation: Preparation | None, tested: int | None = None, **facts: object
+    preparation: Preparation | None, num_test_examples: int | None = None, **facts: object
 ) -> str:
     """Summarize a machine's columns, classes and preprocessing as JSON, without any data rows.
 
@@ -34,7 +34,7 @@ def build_data_outline(
 
     Args:
         preparation: The machine's preprocessing. If it is None, the result is "".
-        tested: Number of examples that the machine holds out, if its data determine that number.
+        num_test_examples: Number of examples that the machine holds out, if its data determine that number.
         **facts: Further entries, which are included unless they are empty or false.
     """
     if preparation is None:
@@ -52,7 +52,7 @@ def build_data_outline(
             "columns": [each.name for each in columns],
             "learnt": preparation.learnt,
             "units": notation.units,
-            "tested": tested,
+            "tested": num_test_examples,
             **{key: fact for key, fact in facts.items() if fact},
         }
     )
@@ -111,34 +111,34 @@ class _MachineOutline(NamedTuple):
         return ClassNumbering(self.name, self.schema.classes, is_strict, self.schema.is_short)
 
 
-def _parse_machine_outline(name: str, text: str) -> _MachineOutline:
-    """Parse the JSON summary of columns, classes and preprocessing that machine `name` has sent.
+def _parse_machine_outline(machine_name: str, format_json: str) -> _MachineOutline:
+    """Parse the JSON summary of columns, classes and preprocessing that machine `machine_name` has sent.
 
     If the summary lacks a schema, which holds the class indices and hashes of the column names, one
     is derived from the listed classes and columns.
     """
-    facts = read_outline(text)
-    stated = read_schema(text)
+    facts = read_outline(format_json)
+    stated = read_schema(format_json)
     schema = stated or Schema(
         classes=index_class_names(facts.get("classes", ())),
         input_columns=digest_columns(facts.get("columns", ())),
     )
-    return _MachineOutline(name, facts, schema, stated is not None)
+    return _MachineOutline(machine_name, facts, schema, stated is not None)
 
 
-def check_machines_agree(outlines: Mapping[str, str]) -> None:
+def check_machines_agree(format_json_by_machine: Mapping[str, str]) -> None:
     """Check that a machine that joins a deployment encodes its data like the earlier machines.
 
     Units, preprocessing statistics, class indices and the order of columns are compared.
 
     Args:
-        outlines: Maps each machine's name to its JSON summary of columns, classes and
+        format_json_by_machine: Maps each machine's name to its JSON summary of columns, classes and
             preprocessing. The joining machine comes last.
 
     Raises:
         ValueError: Two machines disagree. The one-line message names them and the remedy.
     """
-    machines = [_parse_machine_outline(*named) for named in outlines.items()]
+    machines = [_parse_machine_outline(*named) for named in format_json_by_machine.items()]
     units = {one.name: one.facts.get("units", {}) for one in machines}
     for name in {name: None for column_units in units.values() for name in column_units}:
         resolve_unit(
@@ -211,13 +211,15 @@ def _are_different(one: object, other: object) -> bool:
     return bool(one and other and one != other)
 
 
-def warn_of_differences(outlines: Mapping[str, str]) -> None:
+def warn_of_differences(format_json_by_machine: Mapping[str, str]) -> None:
     """Warn if the machines of a deployment differ in class names, column names or image scaling.
 
-    These differences may be harmless, so they do not stop the run. `outlines` maps each machine's
+    These differences may be harmless, so they do not stop the run. `format_json_by_machine` maps each machine's
     name to its JSON summary of columns, classes and preprocessing.
     """
-    machines = [_parse_machine_outline(name, text) for name, text in outlines.items() if text]
+    machines = [
+        _parse_machine_outline(name, text) for name, text in format_json_by_machine.items() if text
+    ]
     for describe in (_describe_class_difference, _describe_column_difference):
         for one, other in combinations(machines, 2):
             if difference := describe(one, other):

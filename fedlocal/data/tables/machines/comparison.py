@@ -30,26 +30,26 @@ from fedlocal.data.tables.preparation import Preparation
 Descriptions = Mapping[str, Mapping[str, Any]]
 
 
-def collect_categories(descriptions: Descriptions) -> set[str]:
+def collect_categories(stats_by_file: Descriptions) -> set[str]:
     """Return the union of the categories that the machines report for one column.
 
-    `descriptions` maps each machine's file name to its summary statistics of that column.
+    `stats_by_file` maps each machine's file name to its summary statistics of that column.
     """
-    return {text for column in descriptions.values() for text in column.get("values", ())}
+    return {text for column in stats_by_file.values() for text in column.get("values", ())}
 
 
-def describe_differences(columns: Mapping[str, Descriptions]) -> list[str]:
+def describe_differences(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
     """Return warnings about how the tables of a deployment's machines differ.
 
     The warnings cover classes too rare to be reported, numeric ranges that do not overlap,
     categories that some machines lack, and statistics withheld for privacy.
 
     Args:
-        columns: Summary statistics, by column name and then by the machine's file name.
+        stats_by_column: Summary statistics, by column name and then by the machine's file name.
     """
     ranges = dict[str, str]()
     unshared = dict[str, list[str]]()
-    for name, parts in columns.items():
+    for name, parts in stats_by_column.items():
         ranges[name] = describe_range_gap({file: part.get("usual") for file, part in parts.items()})
         unshared |= {
             f"{name} = {text}": files for text, files in _find_unshared_categories(parts).items()
@@ -58,11 +58,11 @@ def describe_differences(columns: Mapping[str, Descriptions]) -> list[str]:
         f"{file} has a class with too few rows to be listed, and its machine rejects that class"
         " unless another description lists it; describe that table with --least 1, or take these"
         " rows out"
-        for parts in columns.values()
+        for parts in stats_by_column.values()
         for file, part in parts.items()
         if part["kind"] == CLASSES and part["unnamed"]
     ]
-    return [*rare, *describe_mismatches(ranges, unshared), *_explain_withheld(columns)]
+    return [*rare, *describe_mismatches(ranges, unshared), *_explain_withheld(stats_by_column)]
 
 
 def _find_unshared_categories(stats_by_file: Descriptions) -> dict[str, list[str]]:
@@ -97,7 +97,7 @@ def _find_unshared_categories(stats_by_file: Descriptions) -> dict[str, list[str
     return unshared
 
 
-def _has_category_synonym(description: Mapping[str, Any], known_categories: set[str]) -> bool:
+def _has_category_synonym(column_stats: Mapping[str, Any], known_categories: set[str]) -> bool:
     """Return whether a machine seems to use a synonym for a category of other machines.
 
     The evidence is that the machine lists a category that the others do not. A machine that
@@ -105,27 +105,27 @@ def _has_category_synonym(description: Mapping[str, Any], known_categories: set[
     addition, the two lists have at most half of the shorter list in common.
 
     Args:
-        description: The machine's summary statistics of a categorical column.
+        column_stats: The machine's summary statistics of a categorical column.
         known_categories: The categories that the other machines list for that column.
     """
-    categories = set(description["values"])
+    categories = set(column_stats["values"])
     if categories <= known_categories:
         return False
     # Rare texts explain a few differences between the lists.
-    return not description["unnamed"] or 2 * len(categories & known_categories) <= min(
+    return not column_stats["unnamed"] or 2 * len(categories & known_categories) <= min(
         len(categories), len(known_categories)
     )
 
 
-def _explain_withheld(columns: Mapping[str, Descriptions]) -> list[str]:
+def _explain_withheld(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
     """Return one warning that names the columns whose statistics are withheld; [] for none.
 
-    A machine withholds statistics that could expose a few persons. `columns` holds the reported
+    A machine withholds statistics that could expose a few persons. `stats_by_column` holds the reported
     statistics by column name and then by the machine's file name.
     """
     named = [
         f"{name} ({', '.join(files)})"
-        for name, parts in columns.items()
+        for name, parts in stats_by_column.items()
         if (files := [file for file, part in parts.items() if is_withheld(part)])
     ]
     line = (
@@ -136,20 +136,20 @@ def _explain_withheld(columns: Mapping[str, Descriptions]) -> list[str]:
     return [line] if named else []
 
 
-def build_joint_overview(descriptions: Descriptions, preparation: Preparation) -> Overview:
+def build_joint_overview(stats_by_file: Descriptions, preprocessing: Preparation) -> Overview:
     """Tabulate the counts of rows, classes and missing values, per machine and in total.
 
     Args:
-        descriptions: Each machine's summary statistics of its table, by file name.
-        preparation: The shared preprocessing, which names the target and the input columns.
+        stats_by_file: Each machine's summary statistics of its table, by file name.
+        preprocessing: The shared preprocessing, which names the target and the input columns.
     """
-    tables = [*descriptions.values()]
-    target = preparation.target
+    tables = [*stats_by_file.values()]
+    target = preprocessing.target
     rows = np.array([each["rows"] for each in tables])
     target_stats = [each["target"] for each in tables]
     counts: dict[tuple[str, str], Any] = {ROWS: rows}
-    if preparation.group is not None:
-        counts[COUNT, GROUPS_PREFIX + preparation.group] = [
+    if preprocessing.group is not None:
+        counts[COUNT, GROUPS_PREFIX + preprocessing.group] = [
             e.get("groups") or e["rows"] for e in tables
         ]
     if all("mean" in stats and not is_withheld(stats) for stats in target_stats):
@@ -159,8 +159,8 @@ def build_joint_overview(descriptions: Descriptions, preparation: Preparation) -
         for place, label in format_class_headings(target).items():
             counts[CLASS, label] = [each.get(target.classes[place], 0) for each in sizes]
     known = [{part["name"].casefold(): part["known"] for part in e["columns"]} for e in tables]
-    for column in preparation.columns:
+    for column in preprocessing.columns:
         if (num_missing := rows - [each[column.name.casefold()] for each in known]).any():
             counts[MISSING, f"{column.name} missing"] = num_missing
-    names = [re.sub(r"\.json$", "", file) for file in descriptions]
+    names = [re.sub(r"\.json$", "", file) for file in stats_by_file]
     return Overview(names, {key: np.r_[sum(each), each] for key, each in counts.items()}, target)

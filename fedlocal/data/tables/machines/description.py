@@ -264,9 +264,9 @@ def is_withheld(description: Mapping[str, Any]) -> bool:
     return description["kind"] == TOO_FEW_VALUES or description.get(WITHHELD, False)
 
 
-def summarize_description(description: Mapping[str, Any]) -> list[str]:
+def summarize_description(table_stats: Mapping[str, Any]) -> list[str]:
     """Return log lines that show a site what its table's summary statistics disclose and omit."""
-    parts = [description["target"], *description["columns"]]
+    parts = [table_stats["target"], *table_stats["columns"]]
     texts = [
         f"{part['name']} ({', '.join(part['values'])})" for part in parts if part.get("values")
     ]
@@ -277,14 +277,14 @@ def summarize_description(description: Mapping[str, Any]) -> list[str]:
         "statistics withheld, as fewer than --least rows differ from the most common value": [
             part["name"] for part in parts if is_withheld(part)
         ],
-    } | Notation.from_settings(**description["notation"]).summarize_settings()
+    } | Notation.from_settings(**table_stats["notation"]).summarize_settings()
     headline = (
-        f"{description['source']}: {description['rows']} rows, the target is {parts[0]['name']}"
+        f"{table_stats['source']}: {table_stats['rows']} rows, the target is {parts[0]['name']}"
     )
     details = [
         f"{heading}: {', '.join(names)}" for heading, names in names_by_heading.items() if names
     ]
-    return [headline, *details, *describe_left_out(description["left_out"])]
+    return [headline, *details, *describe_left_out(table_stats["left_out"])]
 
 
 def read_description(path: Path) -> dict[str, Any]:

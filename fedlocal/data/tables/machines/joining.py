@@ -100,7 +100,7 @@ def join_descriptions(
     )
 
 
-def _group_by_column(descriptions: Descriptions) -> tuple[str, dict[str, dict[str, Any]]]:
+def _group_by_column(stats_by_file: Descriptions) -> tuple[str, dict[str, dict[str, Any]]]:
     """Regroup the machines' table statistics, which are keyed by file name, by column.
 
     Returns:
@@ -112,7 +112,7 @@ def _group_by_column(descriptions: Descriptions) -> tuple[str, dict[str, dict[st
     """
     columns = dict[str, dict[str, Any]]()
     file_by_target = dict[str, str]()
-    for file, description in descriptions.items():
+    for file, description in stats_by_file.items():
         parts: dict[str, Any] = {
             one["name"]: one for one in (description["target"], *description["columns"])
         }
@@ -152,19 +152,21 @@ def _merge_setting(setting: str, machine_values: Iterable[str | None]) -> str | 
     return next(iter(values.values()), None)
 
 
-def _merge_notations(descriptions: Descriptions, columns: Mapping[str, Descriptions]) -> Notation:
+def _merge_notations(
+    stats_by_file: Descriptions, stats_by_column: Mapping[str, Descriptions]
+) -> Notation:
     """Merge the missing-value codes, unit conversions and column units of all machines.
 
     Args:
-        descriptions: Each machine's summary statistics of its table, by file name.
-        columns: The statistics of the used columns, by column name and then by file name.
+        stats_by_file: Each machine's summary statistics of its table, by file name.
+        stats_by_column: The statistics of the used columns, by column name and then by file name.
 
     Raises:
         ValueError: The machines disagree on a column's unit.
     """
     notations = {
         file: Notation.from_settings(**each.get("notation", {}))
-        for file, each in descriptions.items()
+        for file, each in stats_by_file.items()
     }
     if len({frozenset(each.missing) for each in notations.values()}) > 1:
         log.warning(
@@ -173,7 +175,7 @@ def _merge_notations(descriptions: Descriptions, columns: Mapping[str, Descripti
             " lacks; describe all tables again with the same --missing"
         )
     units = {}
-    for name, parts in columns.items():
+    for name, parts in stats_by_column.items():
         numbers = {file: part for file, part in parts.items() if part["kind"] == NUMBERS}
         unit_by_file = {
             file: notations[file].units.get(part["name"], "") for file, part in numbers.items()

@@ -49,34 +49,34 @@ def digest_columns(names: Sequence[str]) -> str:
     return ":".join(sha256(json.dumps(one).encode()).hexdigest()[:8] for one in lists)
 
 
-def are_permuted(one: str, other: str) -> bool:
+def are_permuted(digest: str, other_digest: str) -> bool:
     """Return whether two column digests stand for the same column names in different orders.
 
     Each digest is "SET:ORDER": a hash of the sorted names, and a hash of the names in table order.
     """
-    return one != other and one.partition(":")[0] == other.partition(":")[0]
+    return digest != other_digest and digest.partition(":")[0] == other_digest.partition(":")[0]
 
 
-def add_schema(outline: str, schema: Schema | None) -> str:
+def add_schema(summary_json: str, schema: Schema | None) -> str:
     """Add a machine's classes and columns to the JSON summary of its data, and return the JSON.
 
-    `outline` is that summary, which the machine sends in its handshake. It is returned unchanged if
+    `summary_json` is that summary, which the machine sends in its handshake. It is returned unchanged if
     `schema` is None.
     """
     if schema is None:
-        return outline
-    return json.dumps(json.loads(outline or "{}") | {_KEY: asdict(schema)})
+        return summary_json
+    return json.dumps(json.loads(summary_json or "{}") | {_KEY: asdict(schema)})
 
 
-def read_schema(outline: str) -> Schema | None:
-    """Read the classes and columns from `outline`, the JSON data summary in a handshake.
+def read_schema(summary_json: str) -> Schema | None:
+    """Read the classes and columns from `summary_json`, the JSON data summary in a handshake.
 
     Returns None without a schema entry: versions up to 0.7 and sites with a privacy budget omit it.
 
     Raises:
         ValueError: The entry is not a schema.
     """
-    if (entry := json.loads(outline or "{}").get(_KEY)) is None:
+    if (entry := json.loads(summary_json or "{}").get(_KEY)) is None:
         return None
     types = {key: type(value) for key, value in asdict(Schema()).items()}
     is_valid = isinstance(entry, dict) and all(type(entry.get(key)) is types[key] for key in types)

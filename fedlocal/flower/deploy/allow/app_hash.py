@@ -8,7 +8,7 @@ from warnings import catch_warnings
 from fedlocal.flower.deploy.submitted_app import store_app
 
 
-def compute_app_hash(source: Path | None) -> str:
+def compute_app_hash(app_folder: Path | None) -> str:
     """Return the hash of the app that `fedlocal-deploy run [--app source]` sends to the nodes.
 
     The hash depends on the files' relative paths and contents, but not on their dates or modes.
@@ -17,18 +17,18 @@ def compute_app_hash(source: Path | None) -> str:
         FileNotFoundError: The source is not a folder.
         ValueError: It is too large, or not a valid Flower app.
     """
-    return sha256(build_bundle(source)).hexdigest()
+    return sha256(build_bundle(app_folder)).hexdigest()
 
 
-def build_bundle(source: Path | None) -> bytes:
+def build_bundle(app_folder: Path | None) -> bytes:
     """Return the app as a Flower App Bundle, an uncompressed ZIP file with fixed dates.
 
-    `source` is the folder with the user's code; None builds fedlocal's default app.
+    `app_folder` is the folder with the user's code; None builds fedlocal's default app.
     """
     from flwr.cli.build import build_fab_from_disk
 
     with TemporaryDirectory() as folder:
-        store_app(source, app := Path(folder, "app"))
+        store_app(app_folder, app := Path(folder, "app"))
         # Flower uses a deprecated name of the package pathspec.
         with catch_warnings(action="ignore", category=DeprecationWarning):
             return build_fab_from_disk(app)

@@ -12,10 +12,10 @@ AUDIT_LOG = "audit.jsonl"
 _TAIL_BYTES = 1 << 20
 
 
-def log_task(node_folder: Path, task: Task, refusal: str | None) -> None:
+def log_task(node_folder: Path, task: Task, refusal_reason: str | None) -> None:
     """Append to the site's audit log whether a task from the server was allowed or refused.
 
-    `refusal` is the reason for refusing, or None if the task was allowed. The entry is synced to
+    `refusal_reason` is the reason for refusing, or None if the task was allowed. The entry is synced to
     disk, or skipped if it repeats the last entry of the same run.
 
     Raises:
@@ -28,7 +28,7 @@ def log_task(node_folder: Path, task: Task, refusal: str | None) -> None:
         "app": task.bundle.hash,
         "run_config": dict(sorted(task.run_config.items())),
         "overrides": task.overrides,
-        "refusal": refusal,
+        "refusal": refusal_reason,
     }
     line = json.dumps({"time": datetime.now(UTC).isoformat(timespec="seconds")} | entry).encode()
     # The overrides of a private run hold its secret seed.

@@ -49,10 +49,10 @@ def parse_settings(line: str) -> list[Setting]:
     return [_parse_setting(text, parser) for text in texts]
 
 
-def build_refusal(text: str, reason: str) -> NotAllowed:
-    """Return the error that refuses the override `text` under the rule `allow.settings`."""
-    ellipsis = "..." if len(text) > _MAX_QUOTED_CHARS else ""
-    return NotAllowed("settings", f"{text[:_MAX_QUOTED_CHARS]}{ellipsis} {reason}")
+def build_refusal(override: str, reason: str) -> NotAllowed:
+    """Return the error that refuses the override `override` under the rule `allow.settings`."""
+    ellipsis = "..." if len(override) > _MAX_QUOTED_CHARS else ""
+    return NotAllowed("settings", f"{override[:_MAX_QUOTED_CHARS]}{ellipsis} {reason}")
 
 
 def walk_nested(value: Any) -> Iterator[Any]:

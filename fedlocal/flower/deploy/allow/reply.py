@@ -62,14 +62,14 @@ def reply_to(
     return reply
 
 
-def _log_decision(node_folder: Path, task: Task, refusal: str | None) -> NotAllowed | None:
-    """Record in the audit log that a task was allowed (`refusal` is None), or why it was refused.
+def _log_decision(node_folder: Path, task: Task, refusal_reason: str | None) -> NotAllowed | None:
+    """Record in the audit log that a task was allowed (`refusal_reason` is None), or why it was refused.
 
     Returns:
         None on success. If the log cannot be written, an error with which to refuse the task.
     """
     try:
-        log_task(node_folder, task, refusal)
+        log_task(node_folder, task, refusal_reason)
     except OSError as error:
         return _report_failure("the audit log cannot be written", error)
     return None

@@ -150,19 +150,19 @@ def _parse_rules(section: object, folder: Path) -> Rules:
 
 
 def _read_string_list(
-    section: Mapping[str, Any], key: str, pattern: re.Pattern[str], expected: str
+    section: Mapping[str, Any], key: str, pattern: re.Pattern[str], format_hint: str
 ) -> list[str]:
     """Return the list of strings under `key` in the [allow] section; [] if the key is absent.
 
     Raises:
         ValueError: The value is not a list of strings that match `pattern`. The message uses
-            `expected` to describe valid entries.
+            `format_hint` to describe valid entries.
     """
     values = section.get(key, [])
     is_list = isinstance(values, list)
     for value in values if is_list else [values]:
         if not (is_list and isinstance(value, str) and pattern.fullmatch(value)):
-            raise ValueError(f"{SECTION}.{key} must be a list of {expected}; got {value!r}")
+            raise ValueError(f"{SECTION}.{key} must be a list of {format_hint}; got {value!r}")
     return values
 
 

@@ -27,10 +27,10 @@ def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
     return (middle / 2)[0].to(rows.device)
 
 
-def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
+def trimmed_mean(rows: Tensor, weights: Tensor, trim_fraction: float) -> Tensor:
     """Return the weighted trimmed mean of each column of rows [S, P], [P].
 
-    `cut` is the fraction of the total weight that is trimmed from each end. A value that is partly
+    `trim_fraction` is the fraction of the total weight that is trimmed from each end. A value that is partly
     trimmed counts with its remaining weight.
 
     >>> trimmed_mean(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4), 0.25)
@@ -38,7 +38,9 @@ def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
     """
     values, sorted_weights = _sort_columns(rows, weights)
     cumulative = sorted_weights.cumsum(0)
-    kept = cumulative.clamp(max=1 - cut) - (cumulative - sorted_weights).clamp(min=cut)
+    kept = cumulative.clamp(max=1 - trim_fraction) - (cumulative - sorted_weights).clamp(
+        min=trim_fraction
+    )
     # Mask instead of multiplying by zero, because trimmed values may be infinite.
     kept = torch.where(kept > WEIGHT_TOLERANCE, kept, 0.0)
     parts = torch.where(kept > 0, values, 0.0) * (kept / kept.sum(0)).to(rows.dtype)

@@ -97,7 +97,11 @@ class GeometricMedian(RobustRule):
 
 
 def _take_vardi_zhang_step(
-    point: Tensor, weiszfeld_point: Tensor, rows: Tensor, pulls: Tensor, point_weight: Tensor
+    point: Tensor,
+    weiszfeld_point: Tensor,
+    rows: Tensor,
+    weiszfeld_weights: Tensor,
+    point_weight: Tensor,
 ) -> Tensor:
     """Take one step toward the geometric median from an iterate that coincides with a data point.
 
@@ -110,31 +114,31 @@ def _take_vardi_zhang_step(
         weiszfeld_point: Result of the plain Weiszfeld step, [P]. It is returned unless the
             other rows pull more strongly than `point_weight`.
         rows: The clients' updates, [S, P].
-        pulls: Weight divided by distance for each row, [S]; 0 for rows at the iterate.
+        weiszfeld_weights: Weight divided by distance for each row, [S]; 0 for rows at the iterate.
         point_weight: Total weight of the rows at the iterate, [].
     """
-    target = weighted_mean(rows, pulls / pulls.sum())
-    pull = (target - point).norm() * pulls.sum()
+    target = weighted_mean(rows, weiszfeld_weights / weiszfeld_weights.sum())
+    pull = (target - point).norm() * weiszfeld_weights.sum()
     if pull > point_weight:
         return target + point_weight / pull * (point - target)
     return weiszfeld_point
 
 
 def compute_geometric_median(
-    start: Tensor, rows: Tensor, weights: Tensor, smoothing: float = 0.0
+    initial_guess: Tensor, rows: Tensor, weights: Tensor, smoothing: float = 0.0
 ) -> Tensor:
-    """Return the geometric median of the rows, [P]; `start` itself if it is already optimal.
+    """Return the geometric median of the rows, [P]; `initial_guess` itself if it is already optimal.
 
     The result is exact to about eight digits. It depends only on the distances between the rows, so
     the search has as many dimensions as there are rows, however long the rows are.
 
     Args:
-        start: A point near most rows, [P].
+        initial_guess: A point near most rows, [P].
         rows: The points, [S, P]. Rows that are not finite are left out.
         weights: Weight of each row, [S].
         smoothing: Smaller distances are raised to this value.
     """
-    points = _embed_rows(start, rows)
+    points = _embed_rows(initial_guess, rows)
     distances = points.norm(dim=1)
     is_finite = distances.isfinite()
     if not is_finite.all():
@@ -142,7 +146,7 @@ def compute_geometric_median(
         points = points[is_finite]
         distances = distances[is_finite]
     if not distances.any():
-        return start
+        return initial_guess
     scale = float(distances[distances > 0].median())
     radius = max(smoothing / scale, MIN_SMOOTHING)
     objective = _MedianObjective(
@@ -152,7 +156,7 @@ def compute_geometric_median(
     return (
         weighted_mean(rows, objective.compute_point_weights(point).to(rows))
         if point.any()
-        else start
+        else initial_guess
     )
 
 

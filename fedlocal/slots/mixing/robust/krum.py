@@ -83,14 +83,14 @@ class MultiKrum(Krum):
         return weighted_mean(changes[chosen], weights / weights.sum()), state
 
 
-def compute_krum_scores(distances: Tensor, f: int) -> Tensor:
+def compute_krum_scores(distances: Tensor, num_byzantine: int) -> Tensor:
     """Return the Krum score of each of S client updates, [S]; outliers get large scores.
 
     The score is the sum of an update's distances to its max(1, S - f - 2) nearest other updates.
 
     Args:
         distances: Pairwise distances of the updates, already raised to a power (usually 2), [S, S].
-        f: Number f of Byzantine clients.
+        num_byzantine: Number f of Byzantine clients.
     """
     others = distances.sort(dim=1).values[:, 1:]
-    return others[:, : max(1, len(distances) - f - 2)].sum(1)
+    return others[:, : max(1, len(distances) - num_byzantine - 2)].sum(1)
