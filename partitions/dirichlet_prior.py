@@ -87,8 +87,8 @@ def _draw_example_weighted_counts(
 ) -> IntArray:
     """Draw `size` unassigned examples for one client, and return their class counts [C].
 
-    Each example is weighted by the `prior` [C] of its class. `remaining_counts` [C] is the number of
-    unassigned examples of each class.
+    Each example is weighted by the `prior` [C] of its class. `remaining_counts` [C] is the number
+    of unassigned examples of each class.
     """
     # The largest log-weights plus Gumbel noise are a weighted sample without replacement.
     classes = np.repeat(np.arange(len(remaining_counts)), remaining_counts)

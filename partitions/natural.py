@@ -63,7 +63,8 @@ def _assign_ids_to_clients(
     Starting with the largest, each source goes to the client with the fewest examples so far.
 
     Args:
-        source_sizes: Number of examples of each source, that is, of each distinct id in the dataset.
+        source_sizes: Number of examples of each source, that is, of each distinct id in the
+            dataset.
         num_clients: Number of clients.
         rng: Generator that orders sources of equal size.
 

@@ -103,8 +103,8 @@ def _count_extra_examples(
 ) -> int:
     """Return how many of the other clients' examples each client should store as copies.
 
-    This is the fraction `redundant_fraction` of the dataset, or more if `min_copies` requires that. The result may
-    exceed the number of examples that are available to a large client.
+    This is the fraction `redundant_fraction` of the dataset, or more if `min_copies` requires that.
+    The result may exceed the number of examples that are available to a large client.
 
     Args:
         base_partition: The disjoint partition before any copies are added.

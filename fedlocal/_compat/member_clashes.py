@@ -173,8 +173,8 @@ def _accepts_arguments(
     Args:
         definition: The subclass's definition, which may not be callable at all.
         base_parameters: The parameter names of the base class's method, without `self`.
-        match_parameter_name: Whether the method must also take `*args`, or have at least one of these names at
-            the same position.
+        match_parameter_name: Whether the method must also take `*args`, or have at least one of
+            these names at the same position.
     """
     if not callable(definition):
         return False
@@ -208,7 +208,8 @@ def has_direct_override(
         subclass: The subclass.
         name: The member's name.
         base_member: The base class's definition.
-        match_parameter_name: Whether a method must also share a parameter name with the base class's method.
+        match_parameter_name: Whether a method must also share a parameter name with the base
+            class's method.
     """
     namespace = vars(subclass)
     is_member = name in namespace and name not in list_declared_fields(subclass)

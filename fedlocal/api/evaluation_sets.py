@@ -47,8 +47,8 @@ def place_evaluation_sets(
 
     Args:
         data: The datasets of a `Strategy` run.
-        server_examples: The examples that the server trains on (FLTrust's root dataset), or the number of them
-            to take from the validation set; None if the server does not train.
+        server_examples: The examples that the server trains on (FLTrust's root dataset), or the
+            number of them to take from the validation set; None if the server does not train.
         built_objective: The model, the loss and the training examples, already on the device.
         seed: Seed for drawing the server's examples from the validation set.
     """
@@ -113,8 +113,8 @@ def _place_client_test(
 ) -> HeldOut:
     """Move the per-client test sets to the run's device, and check that they fit the model.
 
-    `built_objective` has the model and the training examples on that device. Test examples that are on other
-    machines are not checked.
+    `built_objective` has the model and the training examples on that device. Test examples that are
+    on other machines are not checked.
     """
     objective = built_objective.objective
     if held_out.x is clients.x and clients.here is not None:

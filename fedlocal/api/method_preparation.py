@@ -258,7 +258,8 @@ def _check_model_factory(function: Callable[..., Any]) -> None:
 def _resolve_dense_targets(augment: Augment, train_set: Source, loss: Any) -> DenseTargets | None:
     """Detect per-pixel targets, such as masks, that augmentation must move with their images.
 
-    `train_set` is the training set, and `loss` may name a target value for pixels outside the image.
+    `train_set` is the training set, and `loss` may name a target value for pixels outside the
+    image.
 
     Returns:
         The properties of these targets; None if the augmentation leaves the targets unchanged.

@@ -154,8 +154,8 @@ def _replace_components(
 ) -> Strategy:
     """Return the strategy with the client optimizer `client_optimizer` and the update compressor `uplink`.
 
-    None keeps the strategy's component. Warns if `client_optimizer` overrides a learning rate, momentum or
-    weight decay that the strategy was given.
+    None keeps the strategy's component. Warns if `client_optimizer` overrides a learning rate,
+    momentum or weight decay that the strategy was given.
 
     Raises:
         ValueError: The strategy already compresses its updates, or depends on its own optimizer.

@@ -82,8 +82,8 @@ def open_data(
 ) -> RunData:
     """Open the run's datasets, hold out client test sets, and resolve the batch sizes.
 
-    With `needs_xy_tensors`, datasets are opened as (x, y) tensors where possible, even if the hooks of a
-    user's `Method` would read the batches. Data-poisoning attacks require this.
+    With `needs_xy_tensors`, datasets are opened as (x, y) tensors where possible, even if the hooks
+    of a user's `Method` would read the batches. Data-poisoning attacks require this.
 
     Raises:
         ValueError: A set is invalid, or the run lacks one that it needs.
@@ -150,8 +150,8 @@ def open_data(
 def _create_opener(problem: Problem, algorithm: Algorithm, needs_xy_tensors: bool) -> DatasetOpener:
     """Return the `DatasetOpener` that loads or streams the run's datasets.
 
-    With `needs_xy_tensors`, it produces (x, y) tensors where possible, even if the hooks of a user's
-    `Method` would read the batches.
+    With `needs_xy_tensors`, it produces (x, y) tensors where possible, even if the hooks of a
+    user's `Method` would read the batches.
     """
     strategy = None if needs_xy_tensors else algorithm.strategy
     return DatasetOpener(

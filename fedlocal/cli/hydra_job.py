@@ -79,7 +79,8 @@ def prepare_guarded_job(
         deferred_signals: List in which the caller collects interrupt signals, so that the job can
             stop after its round. With None, the job installs its own signal handlers.
         stacked: Whether the job trains in one batch with other jobs of its sweep.
-        command_warnings: Warnings that the command issued before the job, to store with the job's own.
+        command_warnings: Warnings that the command issued before the job, to store with the job's
+            own.
     """
     conf = HydraConfig.get()
     collected = WarningLog(command_warnings.messages | get_config_warnings(conf))

@@ -30,9 +30,9 @@ from fedlocal.utils.run_layout import SUMMARY
 def print_setup(job: Job, run_metadata: dict[str, Any], sweep_name: str | None) -> None:
     """Print notes on a job before its training starts.
 
-    One note counts the examples that several clients hold, if any. A single run (`sweep_name` is None)
-    also describes its aggregation rule. On Flower it prints the run's banner too, from the name and
-    configuration in `run_metadata`.
+    One note counts the examples that several clients hold, if any. A single run (`sweep_name` is
+    None) also describes its aggregation rule. On Flower it prints the run's banner too, from the
+    name and configuration in `run_metadata`.
     """
     if job.num_redundant_examples and NOTICES.is_new(
         f"{job.num_shared_examples} {job.num_redundant_examples}"

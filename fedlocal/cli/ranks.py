@@ -90,8 +90,8 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_standalone: bool
 
     Args:
         command_line: The arguments on this rank's command line.
-        may_be_standalone: Whether this Slurm task lacks the run's folder, and so cannot tell if the run
-            is distributed. It then uses a shorter timeout, and reports the missing folder if it
+        may_be_standalone: Whether this Slurm task lacks the run's folder, and so cannot tell if the
+            run is distributed. It then uses a shorter timeout, and reports the missing folder if it
             cannot connect.
     """
     from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
@@ -131,7 +131,8 @@ def broadcast_settings(
 
     Args:
         cfg: This rank's configuration, in which only the restored keys are changed, in place.
-        original_config: The configuration, with interpolations unresolved, before anything was restored.
+        original_config: The configuration, with interpolations unresolved, before anything was
+            restored.
         preprocessing_file: On rank 0, the file with the resumed run's table preprocessing, if any.
 
     Yields:

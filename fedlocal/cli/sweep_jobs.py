@@ -117,8 +117,8 @@ def list_overrides_exempt_from_rounding(
 
     Args:
         sweep_folder: Folder of the sweep.
-        has_numbered_folders: Whether the jobs' folders are numbered. A run can then be found by its rounded
-            values, so only the overrides that rounding leaves unchanged are yielded.
+        has_numbered_folders: Whether the jobs' folders are numbered. A run can then be found by its
+            rounded values, so only the overrides that rounding leaves unchanged are yielded.
     """
     for path in sweep_folder.rglob(ORIGIN):
         # A job reports its own damaged file.
@@ -132,8 +132,8 @@ def list_overrides_exempt_from_rounding(
 def _list_rounding_variants(saved_overrides: Job) -> set[tuple[str, ...]]:
     """Return the spellings of an existing run's overrides that count as the same sweep job.
 
-    These are the overrides as `saved_overrides`, the overrides without floating-point error (0.3 for
-    0.30000000000000004), and the latter without a trailing ".0" on the corrected values.
+    These are the overrides as `saved_overrides`, the overrides without floating-point error (0.3
+    for 0.30000000000000004), and the latter without a trailing ".0" on the corrected values.
     """
     rounded = (*map(round_override, saved_overrides),)
     short = tuple(one if one in saved_overrides else one.removesuffix(".0") for one in rounded)
@@ -143,8 +143,8 @@ def _list_rounding_variants(saved_overrides: Job) -> set[tuple[str, ...]]:
 def _restore_unrounded_values(job: Job, saved_run: Origin) -> Job:
     """Return a sweep job's overrides with the exact floats of the existing run that it resumes.
 
-    If `saved_run`, that run's stored record, has lr=0.30000000000000004, this replaces the job's lr=0.3,
-    so that the run's settings do not change.
+    If `saved_run`, that run's stored record, has lr=0.30000000000000004, this replaces the job's
+    lr=0.3, so that the run's settings do not change.
     """
     for stored in (one for one in saved_run.overrides if round_override(one) != one):
         key = override_key(stored)

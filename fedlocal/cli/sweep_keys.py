@@ -259,8 +259,8 @@ def _list_parameters(cfg: DictConfig, group: str, given_keys: set[str]) -> set[s
 def _call_in_subprocess(read_keys: Callable[[], set[str] | None]) -> set[str] | None:
     """Return the result of calling `read_keys` in a child process; None if that process dies.
 
-    `read_keys` imports user code, which may initialize CUDA. If that happened in this process, the jobs
-    that are forked from it later could not use the GPU.
+    `read_keys` imports user code, which may initialize CUDA. If that happened in this process, the
+    jobs that are forked from it later could not use the GPU.
     """
     from fedlocal.cli.processes import run_in_processes
 
@@ -270,8 +270,8 @@ def _call_in_subprocess(read_keys: Callable[[], set[str] | None]) -> set[str] | 
 def _rewrite_job(job: Job, dropped_keys: set[str], undeclared_keys: set[str]) -> Iterator[str]:
     """Yield a job's overrides, without those whose keys are in `dropped_keys`.
 
-    Overrides of the `undeclared_keys` keys, which no YAML file defines, get the prefix ++ so that Hydra
-    adds them.
+    Overrides of the `undeclared_keys` keys, which no YAML file defines, get the prefix ++ so that
+    Hydra adds them.
     """
     for one in job:
         # With its sign, the key of a `+` or `~` is in neither set.
@@ -304,8 +304,8 @@ def _check_similar_keys(key: str, option: str, unset_keys: Iterable[str]) -> Non
     Args:
         key: The dotted key that would be dropped.
         option: The config choice of these jobs, such as "strategy=bmuf", for the message.
-        unset_keys: Keys that are specific to the option and that no override sets. Such a key is similar
-            if its last part contains the last part of `key` as whole words.
+        unset_keys: Keys that are specific to the option and that no override sets. Such a key is
+            similar if its last part contains the last part of `key` as whole words.
     """
     name = to_stored_spelling(key.rpartition(".")[2])
     candidates = (one for one in unset_keys if not one.endswith("_"))

@@ -18,7 +18,8 @@ def round_ranges(
     Args:
         jobs: Overrides of each job.
         overrides: The sweep's parsed overrides, which have the ranges.
-        preserved_overrides: Overrides to leave as they are. They are iterated only if some value is inexact.
+        preserved_overrides: Overrides to leave as they are. They are iterated only if some value is
+            inexact.
     """
     effective = {one.get_key_element(): one for one in overrides}
     rounded = dict(pair for one in effective.values() for pair in _list_corrections(one))

@@ -73,8 +73,9 @@ def describe_training(cfg: DictConfig) -> TrainingSetup:
 def _describe_optimizer(client_optimizer: Any, extra_weight_decay: float) -> Settings:
     """Return the config values, by dotted key, that reproduce the client optimizer `client_optimizer`.
 
-    `extra_weight_decay` is weight decay that the strategy applies outside the optimizer; it is added to
-    the optimizer's own. The result is empty for an optimizer other than SGD, Adam, AdamW or Muon.
+    `extra_weight_decay` is weight decay that the strategy applies outside the optimizer; it is
+    added to the optimizer's own. The result is empty for an optimizer other than SGD, Adam, AdamW
+    or Muon.
     """
     if not isinstance(client_optimizer, SGD | AdamW):
         return {}
@@ -148,8 +149,8 @@ def _rescale_lr_schedule(
 ) -> Iterator[Any]:
     """Yield the (config key, value) pairs that stretch a job's lr schedule for its baseline job.
 
-    The baseline has `rounds_ratio` times as many rounds as the job. Nothing is yielded unless both use the
-    same built-in schedule.
+    The baseline has `rounds_ratio` times as many rounds as the job. Nothing is yielded unless both
+    use the same built-in schedule.
     """
     rate = job.get("rate")
     target = OmegaConf.select(baseline, "rate._target_")

@@ -215,8 +215,8 @@ def _convert_adam_to_chosen_optimizer(
 
     Args:
         cfg: The run's configuration.
-        original_optimizer: The strategy's client optimizer. Its learning rate, weight decay and treatment of
-            state between rounds carry over, as do its betas and eps where they apply.
+        original_optimizer: The strategy's client optimizer. Its learning rate, weight decay and
+            treatment of state between rounds carry over, as do its betas and eps where they apply.
         make_optimizer: Factory of the new optimizer, whose own settings take precedence.
 
     Raises:
@@ -358,7 +358,8 @@ def _find_momentum_key(strategy_keys: Any) -> str:
 def _check_given_once(cfg: DictConfig, optimizer_keys: list[str]) -> None:
     """Raise ValueError if a hyperparameter is set for both the optimizer and the strategy.
 
-    `optimizer_keys` has the names, such as "betas", that are set under `cfg.inner`, the client optimizer.
+    `optimizer_keys` has the names, such as "betas", that are set under `cfg.inner`, the client
+    optimizer.
     """
     for key in (key for key in optimizer_keys if key in cfg.strategy):
         raise ValueError(f"inner.{key} would hide strategy.{key}; set strategy.{key} instead")

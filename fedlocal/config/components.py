@@ -227,8 +227,8 @@ def _check_loss_fits_labels(loss: Any, dataset: Dataset) -> None:
 def _check_compressor_used(cfg: DictConfig, direction: str) -> None:
     """Raise ValueError if the user chose a compressor that the strategy would ignore.
 
-    Call this for a direction `direction`, "uplink" or "downlink", in which the strategy already has a
-    compressor of its own.
+    Call this for a direction `direction`, "uplink" or "downlink", in which the strategy already has
+    a compressor of its own.
     """
     is_referenced = f"${{{direction}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
     if not is_referenced and instantiate_group(direction, cfg[direction]) != Identity():

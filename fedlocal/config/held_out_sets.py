@@ -129,8 +129,8 @@ def to_optional_pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor
 def warn_of_overlap(dataset: Dataset, config_key: str) -> None:
     """Warn that examples held out of a character-level text dataset overlap its training data.
 
-    The examples are sliding windows over a text, so the held-out scores are too high. `config_key` is the
-    setting that holds them out, for the message. Other datasets cause no warning.
+    The examples are sliding windows over a text, so the held-out scores are too high. `config_key`
+    is the setting that holds them out, for the message. Other datasets cause no warning.
     """
     has_characters = dataset.num_tokens is not None and dataset.num_tokens == dataset.num_classes
     if has_characters and dataset.name in ("shakespeare", "tiny_shakespeare", "text", "leaf"):

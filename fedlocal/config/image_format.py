@@ -76,8 +76,8 @@ def infer_image_format(
 ) -> ImageFormat | None:
     """Return the size and normalization of the images that reach the model's first layer.
 
-    With the dataset settings `dataset_config`, the result also says how image files are preprocessed.
-    Returns None if neither the dataset nor the model declares an image format.
+    With the dataset settings `dataset_config`, the result also says how image files are
+    preprocessed. Returns None if neither the dataset nor the model declares an image format.
     """
     scaling = get_image_scaling(dataset)
     conversion = vars(model).get("image_input")

@@ -148,7 +148,8 @@ def get_dropped_keys(hydra_config: Any) -> dict[str, bool]:
 def print_dropped_keys(hydra_config: Any, file: TextIO | None = None) -> None:
     """Print which settings of the experiment file were dropped because a component lacks them.
 
-    `hydra_config` is the node `cfg.hydra`. There is one line per config group, printed once in a sweep.
+    `hydra_config` is the node `cfg.hydra`. There is one line per config group, printed once in a
+    sweep.
     """
     by_group: dict[str, list[str]] = {}
     for key in sorted(get_dropped_keys(hydra_config)):

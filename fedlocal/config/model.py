@@ -122,8 +122,8 @@ def build_configured_model(
 def select_scaling(cfg: DictConfig, normalization: Pixels | None) -> dict[str, Any]:
     """Return the keyword argument that tells a torchvision or timm model how images are normalized.
 
-    The result is {"scaling": ...} with the dataset's mean and std from `normalization`, or with None if
-    they are unknown. It is {} for other models, and if the user has set `model.scaling`.
+    The result is {"scaling": ...} with the dataset's mean and std from `normalization`, or with
+    None if they are unknown. It is {} for other models, and if the user has set `model.scaling`.
     """
     is_taken = cfg.model._target_ in _RESCALING_MODELS and "scaling" not in cfg.model
     return {"scaling": normalization and asdict(normalization)} if is_taken else {}
@@ -328,8 +328,8 @@ def read_model_options(cfg: DictConfig) -> ModelOptions:
 def _check_per_token_targets(model_import_path: str, dataset: Dataset) -> None:
     """Raise ValueError if a built-in text model and the dataset disagree on the kind of target.
 
-    Both must have a target at every token position, or both one per example. `model_import_path` is the
-    model's dotted path, `cfg.model._target_`.
+    Both must have a target at every token position, or both one per example. `model_import_path` is
+    the model's dotted path, `cfg.model._target_`.
     """
     name = model_import_path.removeprefix("fedlocal.models.")
     if name in ("gpt", "causal_lm") and not dataset.has_token_targets:

@@ -191,8 +191,8 @@ def _wrap_in_redundant(
 def _expand_groups_to_examples(group_partition: Partition, example_groups: Ties) -> Partition:
     """Convert a partition of group indices, such as patients, to a partition of example indices.
 
-    `example_groups` gives the group of each example. An index array that several clients share in `group_partition` is
-    also one shared array in the result.
+    `example_groups` gives the group of each example. An index array that several clients share in
+    `group_partition` is also one shared array in the result.
     """
     chunks = {
         id(chunk): chunk for client_chunks in group_partition.chunks for chunk in client_chunks

@@ -62,8 +62,9 @@ def parse_strategy_setting(override: str) -> StrategySetting | None:
 def _split_strategy_and_key(first_segment: str, remaining_path: str) -> tuple[str, str]:
     """Split the dotted path after `per_strategy.` into (strategy name, config key).
 
-    `first_segment` is the path up to its first dot, and `remaining_path` is the remainder. A user's strategy name,
-    such as `module.Class`, has dots itself; it ends where a top-level config key begins.
+    `first_segment` is the path up to its first dot, and `remaining_path` is the remainder. A user's
+    strategy name, such as `module.Class`, has dots itself; it ends where a top-level config key
+    begins.
 
     >>> _split_strategy_and_key("mine", "Mine.strategy.mu")
     ('mine.Mine', 'strategy.mu')

@@ -327,7 +327,8 @@ def _find_parameter(cfg: DictConfig, key: str) -> Parameter | None:
 def _warn_of_target_default(cfg: DictConfig, key: str, yaml_default: Any) -> None:
     """Warn if dropping the dotted `key` makes a user's `_target_` run with a different value.
 
-    `yaml_default` is the built-in YAML default, which the default in the user's signature then replaces.
+    `yaml_default` is the built-in YAML default, which the default in the user's signature then
+    replaces.
     """
     if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != yaml_default:
         target = OmegaConf.select(cfg, f"{key.rpartition('.')[0]}.{_TARGET}")

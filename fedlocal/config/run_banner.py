@@ -97,7 +97,8 @@ def _advise_on_split(job: Job) -> list[str]:
 def _describe_model(choices: Mapping[str, str], model_config: Mapping[str, Any]) -> str:
     """Return the model's display name, such as "cnn" or "pretrained torchvision resnet18".
 
-    `choices` has the chosen option of each config group, and `model_config` has the model's settings.
+    `choices` has the chosen option of each config group, and `model_config` has the model's
+    settings.
     """
     name = choices["model"]
     if name in ("timm", "torchvision"):

@@ -121,8 +121,8 @@ def fill_evaluation_defaults(
 def build_environment(cfg: DictConfig, runtime: Runtime, has_external_engine: bool) -> Environment:
     """Build the `Environment` of a run: its device, and its simulated clock, faults and attacks.
 
-    `runtime` executes the clients' local steps. `has_external_engine` says whether an external framework,
-    such as Flower, runs the job.
+    `runtime` executes the clients' local steps. `has_external_engine` says whether an external
+    framework, such as Flower, runs the job.
     """
     return Environment(
         runtime=runtime,
@@ -169,8 +169,8 @@ def _validate_spill_folder(folder: str | None, runs_on_flower: bool) -> str | No
     """Check and return `folder`, where client states are offloaded to disk; None disables this.
 
     Raises:
-        ValueError: A folder is given although Flower runs the job (`runs_on_flower`). Flower's nodes
-            store their states themselves.
+        ValueError: A folder is given although Flower runs the job (`runs_on_flower`). Flower's
+            nodes store their states themselves.
     """
     if folder is not None and runs_on_flower:
         raise ValueError(

@@ -38,8 +38,8 @@ def save_conf(path: Path, sweep_start_version: str) -> None:
     """Save a snapshot of fedlocal's YAML config files (conf/) as one JSON file at `path`.
 
     A sweep composes its jobs from the snapshot, so that upgrading fedlocal does not change them.
-    `sweep_start_version` is the release that began the sweep; if it is before 0.6, the experiment files
-    are saved with their earlier settings.
+    `sweep_start_version` is the release that began the sweep; if it is before 0.6, the experiment
+    files are saved with their earlier settings.
     """
     root = Path(str(files("fedlocal.conf")))
     texts = {

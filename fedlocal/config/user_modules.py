@@ -19,9 +19,11 @@ def track_imports(import_path: str, is_import: bool = True) -> Iterator[None]:
     """Record the user's modules that a block imports, so that later jobs can import them anew.
 
     Args:
-        import_path: Dotted path of the module that the block imports, or of the function that it calls.
-        is_import: True if the block imports `import_path`. Its changes to the global random generators are
-            then recorded too, and an installed package that makes any counts as the user's.
+        import_path: Dotted path of the module that the block imports, or of the function that it
+            calls.
+        is_import: True if the block imports `import_path`. Its changes to the global random
+            generators are then recorded too, and an installed package that makes any counts as the
+            user's.
     """
     # Help and completion import this file, and need no torch.
     from fedlocal.vectors.global_rng import get_global_states, select_changed_states

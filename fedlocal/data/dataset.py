@@ -363,7 +363,8 @@ def dataset_from_fields(loader_result: object, loader_name: str) -> Dataset:
     """Validate a loader's result, and convert an object with the same fields to a `Dataset`.
 
     Args:
-        loader_result: A `Dataset`, or any object with x_train, y_train, x_test, y_test and num_classes.
+        loader_result: A `Dataset`, or any object with x_train, y_train, x_test, y_test and
+            num_classes.
         loader_name: The loader, for messages.
 
     Raises:

@@ -89,7 +89,8 @@ def list_client_datasets(client_datasets: Any) -> list[Any]:
     A warning is logged if the clients' datasets give the same class index to different classes.
 
     Raises:
-        ValueError: `client_datasets` is empty, or is a dict, a single (x, y) pair or a single dataset.
+        ValueError: `client_datasets` is empty, or is a dict, a single (x, y) pair or a single
+            dataset.
     """
     if _is_dataset_dict(client_datasets):
         raise ValueError(

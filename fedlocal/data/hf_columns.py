@@ -186,7 +186,8 @@ def _classify_feature(hf_feature_type: Any) -> str:
 def read_columns(dataset: Any, columns: ColumnSelection, dataset_name: str) -> tuple[Any, Any]:
     """Read a Hugging Face dataset as an input tensor [n, ...] and a target array [n, ...].
 
-    `columns` says which columns are inputs and target, and `dataset_name` names the dataset in errors.
+    `columns` says which columns are inputs and target, and `dataset_name` names the dataset in
+    errors.
 
     Raises:
         ValueError: The input or target is text, which cannot be encoded without the examples of all
@@ -244,7 +245,8 @@ def read_input_columns(
 def read_column_array(dataset: Any, column: str, dataset_name: str) -> NDArray[Any]:
     """Read one column of a Hugging Face dataset as a NumPy array, [n, ...].
 
-    Numbers keep their stored dtype, and text becomes strings. `dataset_name` names the dataset in errors.
+    Numbers keep their stored dtype, and text becomes strings. `dataset_name` names the dataset in
+    errors.
 
     Raises:
         ValueError: Missing values, or lists of several lengths.
@@ -278,7 +280,8 @@ def read_transformed_items(
 ) -> list[tuple[Any, Any]] | None:
     """Apply a Hugging Face dataset's `set_transform` function, and return all (x, y) examples.
 
-    The result is None if the dataset has no such transform. `dataset_name` names the dataset in errors.
+    The result is None if the dataset has no such transform. `dataset_name` names the dataset in
+    errors.
 
     Raises:
         ValueError: The transform leaves out the input or the target.

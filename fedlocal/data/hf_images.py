@@ -73,8 +73,8 @@ def order_channels(x: Tensor, channels_last: bool | None, display_name: str) -> 
 def _describe_lossy_conversion(encoded_image: dict[str, Any] | None, image_name: str) -> str | None:
     """Describe what an image loses when converted to 8-bit RGB (CMYK, 16 bits); None if nothing.
 
-    `encoded_image` is an undecoded cell of a Hugging Face image column, with the keys "bytes" and "path". A
-    missing image also gives None.
+    `encoded_image` is an undecoded cell of a Hugging Face image column, with the keys "bytes" and
+    "path". A missing image also gives None.
 
     Raises:
         ValueError: The image has grayscale values above 255, which would be clipped.

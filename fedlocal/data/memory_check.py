@@ -17,8 +17,8 @@ class DataTooLarge(ValueError):
 def check_data_fit(dataset_name: str, num_examples: int, bytes_per_example: int) -> None:
     """Raise DataTooLarge unless `num_examples` examples of `bytes_per_example` bytes fit into free memory.
 
-    Swap counts as free memory, and sizes up to 64 MiB are not checked. `dataset_name` is the dataset's
-    name, for error messages.
+    Swap counts as free memory, and sizes up to 64 MiB are not checked. `dataset_name` is the
+    dataset's name, for error messages.
     """
     if (needed := num_examples * bytes_per_example) <= _MIN_CHECKED_BYTES:
         return

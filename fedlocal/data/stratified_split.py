@@ -116,8 +116,8 @@ def split_validation(dataset: Dataset, fraction: float, ignores_labels: bool = F
     Args:
         dataset: A dataset without a validation set.
         fraction: Fraction of the training examples, or of their groups, to hold out.
-        ignores_labels: True splits each client's examples at random without using labels, as differential
-            privacy requires. False stratifies by class.
+        ignores_labels: True splits each client's examples at random without using labels, as
+            differential privacy requires. False stratifies by class.
 
     Raises:
         ValueError: A share outside (0, 1), or data that have a validation set or are on other
@@ -210,7 +210,8 @@ def subsample_dataset(
     Args:
         dataset: The full dataset.
         limit: Examples of all sets together.
-        ignores_labels: Whether to ignore classes, so that no label affects which other examples are kept.
+        ignores_labels: Whether to ignore classes, so that no label affects which other examples are
+            kept.
         train_only: Whether the limit applies to the train set only; the other sets and all clients
             are then kept.
         by_client: Whether to use the examples' client ids; False ignores them.
@@ -297,8 +298,8 @@ def _mark_first_in_groups(
 ) -> NDArray[np.bool_]:
     """Select `num_selected` examples by taking about the same leading fraction of every group.
 
-    The examples are sorted by group, and `group_sizes` gives each group's size. Those with the smallest
-    relative position in their group are selected, with ties broken at random.
+    The examples are sorted by group, and `group_sizes` gives each group's size. Those with the
+    smallest relative position in their group are selected, with ties broken at random.
 
     Returns:
         A Boolean mask over all examples, which is True for the selected ones.

@@ -137,7 +137,8 @@ def _compute_memory_share(
     Args:
         num_actors: Number of actors that share the GPU.
         gpu_bytes: The GPU's memory in bytes.
-        memory_estimate: Estimated memory of the server, and of an actor that trains one client at a time.
+        memory_estimate: Estimated memory of the server, and of an actor that trains one client at a
+            time.
     """
     spare = max(
         (gpu_bytes - memory_estimate.non_worker_bytes) / num_actors - memory_estimate.worker_bytes,
@@ -150,8 +151,8 @@ def _compute_memory_share(
 def _compute_gpu_share(num_actors: int) -> float:
     """Return the GPU fraction to reserve per Ray actor, so that this many actors fit on one GPU.
 
-    The result is just below 1 / `num_actors`, because Flower sends it in float32, where five times 0.2
-    exceeds 1. Powers of two are exact and need no such margin.
+    The result is just below 1 / `num_actors`, because Flower sends it in float32, where five times
+    0.2 exceeds 1. Powers of two are exact and need no such margin.
 
     >>> _compute_gpu_share(1), _compute_gpu_share(2), _compute_gpu_share(3), _compute_gpu_share(5)
     (1.0, 0.5, 0.3333, 0.1999)

@@ -161,7 +161,8 @@ def _parse_client_score(metric_values: Any, metric_states: Any) -> ClientScore:
 
     Args:
         metric_values: The value of each metric, by name.
-        metric_states: Each metric's accumulators, such as counts, which the server sums over clients.
+        metric_states: Each metric's accumulators, such as counts, which the server sums over
+            clients.
     """
     for name, state in metric_states.items():
         if name == "accuracy":

@@ -225,8 +225,8 @@ def _compute_personal_models(
 def _choose_model_folder(models_folder: Path, run_name: str, run_token: str) -> Path:
     """Return the subfolder of `models_folder` in which to save a run's model.
 
-    The subfolder has the run's sanitized `run_name`. If it already holds another run's model, the first
-    characters of the unique id `run_token` are appended.
+    The subfolder has the run's sanitized `run_name`. If it already holds another run's model, the
+    first characters of the unique id `run_token` are appended.
     """
     folder = models_folder / (
         re.sub(r"[^\w.-]", "_", run_name).lstrip(".-")[:MAX_NAME_LENGTH] or run_token

@@ -87,7 +87,8 @@ def encode_train_request(
     Args:
         train_request: The request.
         restart_seed: New seed for the batches and the noise of a restarted private run.
-        batch_positions: Each client's position in its batch sequence; None with `batch_order=round`.
+        batch_positions: Each client's position in its batch sequence; None with
+            `batch_order=round`.
     """
     plan = train_request.delivery.plan
     delivery = train_request.delivery

@@ -33,7 +33,8 @@ def encode_inferred_scoring(sim: AnySimulation) -> dict[str, Any]:
 def decode_inferred_scoring(data_summary_json: str) -> Decision | None:
     """Read the scoring settings, such as the task, that a site has inferred from its data.
 
-    `data_summary_json` is the JSON data summary in the site's handshake. Return None if it has no settings.
+    `data_summary_json` is the JSON data summary in the site's handshake. Return None if it has no
+    settings.
 
     Raises:
         ValueError: The entry is invalid.
@@ -117,8 +118,8 @@ def _collect_inferred_scoring(
 ) -> dict[str, Decision]:
     """Return the scoring settings, such as the task, that each machine inferred from its data.
 
-    `data_summaries` holds each site's JSON data summary by name. The result's keys are "site <name>" and
-    "the server"; machines that inferred nothing are omitted.
+    `data_summaries` holds each site's JSON data summary by name. The result's keys are "site
+    <name>" and "the server"; machines that inferred nothing are omitted.
     """
     decisions = {
         f"site {name}": decode_inferred_scoring(outline) for name, outline in data_summaries.items()

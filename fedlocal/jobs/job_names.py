@@ -57,8 +57,8 @@ def format_varying_settings(sweep_folder: str, overrides: Sequence[str]) -> str:
 def _read_shared_keys(sweep_file: Path, mtime_ns: int) -> set[str]:
     """Return the override keys that have the same value in all jobs of a sweep.
 
-    `sweep_file` is Hydra's record of the sweep. Its modification time `mtime_ns` is only part of the
-    cache key, so that a changed file is read again.
+    `sweep_file` is Hydra's record of the sweep. Its modification time `mtime_ns` is only part of
+    the cache key, so that a changed file is read again.
     """
     record: Any = OmegaConf.to_container(OmegaConf.load(sweep_file))
     parsed = OverridesParser.create().parse_overrides(record["hydra"]["overrides"]["task"])

@@ -186,8 +186,8 @@ def _restore_data_settings(
         cfg: Configuration of the run; changed in place.
         overrides: The run's overrides, which take precedence.
         folder: Folder of the run.
-        first_job_origin: The stored settings and versions of the run in the folder, or else of the first job
-            of its sweep.
+        first_job_origin: The stored settings and versions of the run in the folder, or else of the
+            first job of its sweep.
         first_version: Version that began the sweep; None unless fedlocal's code has changed.
     """
     if first_version is None and not _has_code_changed(first_job_origin):
@@ -245,7 +245,8 @@ def _restore_added_keys(cfg: DictConfig, first_job_origin: Origin) -> list[str]:
     """Copy into `cfg` the settings that an earlier job passed to the same user-defined component.
 
     This covers only keys that a release added to a built-in config option, such as `model.padding`,
-    and that `cfg` lacks. `first_job_origin` is the earlier job's stored provenance; its overrides are skipped.
+    and that `cfg` lacks. `first_job_origin` is the earlier job's stored provenance; its overrides
+    are skipped.
 
     Returns:
         The copied settings as "key=value" overrides.
@@ -272,8 +273,8 @@ def _pin_partition(cfg: DictConfig, stored_settings: Mapping[str, Any]) -> list[
 
     Args:
         cfg: Configuration of the run; changed in place.
-        stored_settings: The run's stored settings by dotted key. If empty, the configured defaults are
-            pinned, as versions up to 0.4 used them.
+        stored_settings: The run's stored settings by dotted key. If empty, the configured defaults
+            are pinned, as versions up to 0.4 used them.
 
     Returns:
         The "key=value" overrides that reproduce this choice.
@@ -355,8 +356,8 @@ def _find_loader_revision(
 
     Args:
         cfg: The new job's configuration.
-        first_job_origin: The stored provenance of the earlier job. Its revision is used if it has the same
-            dataset and did not override the setting.
+        first_job_origin: The stored provenance of the earlier job. Its revision is used if it has
+            the same dataset and did not override the setting.
         fallback_version: The fedlocal version whose default revision is used otherwise.
 
     Returns:

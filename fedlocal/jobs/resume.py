@@ -102,8 +102,8 @@ def _store_reuse_warnings(
 ) -> None:
     """Warn if a finished run is reused despite changed code, model, settings, data or scoring.
 
-    `stored_record` describes the run as it finished, if known, and `current_record` the current job. The warnings
-    are appended to the folder's warnings file, and no other file is changed.
+    `stored_record` describes the run as it finished, if known, and `current_record` the current
+    job. The warnings are appended to the folder's warnings file, and no other file is changed.
     """
     sim = job.simulation
     with collect_warnings() as collected:

@@ -61,7 +61,8 @@ def _index_overrides(origin: Origin) -> dict[str, str]:
 def _has_stored_value(cfg: DictConfig, key: str, stored_settings: Mapping[str, Any]) -> bool:
     """Return whether `cfg` agrees with a stored run on `key` and on all settings nested under it.
 
-    `stored_settings` holds that run's settings by dotted key. The result is False if it lacks `key`.
+    `stored_settings` holds that run's settings by dotted key. The result is False if it lacks
+    `key`.
     """
     names = [name for name in stored_settings if f"{name}.".startswith(f"{key}.")]
     return bool(names) and all(has_value(cfg, name, stored_settings[name]) for name in names)

@@ -90,9 +90,9 @@ def _digest_data(job: Job) -> dict[str, str]:
 def _has_mismatch_in_command(settings_hash: str, data_hashes: Mapping[str, str]) -> bool:
     """Return whether an earlier job of this command had equal dataset settings but different data.
 
-    `settings_hash` identifies the dataset settings, and `data_hashes` are the hashes of the data. Both
-    are remembered for later jobs, also in forked processes. This covers DP jobs too, which store no
-    hashes in their folders.
+    `settings_hash` identifies the dataset settings, and `data_hashes` are the hashes of the data.
+    Both are remembered for later jobs, also in forked processes. This covers DP jobs too, which
+    store no hashes in their folders.
     """
     differences = [
         NOTICES.is_new(f"{settings_hash} {key}") != NOTICES.is_new(f"{settings_hash} {key} {value}")
@@ -107,7 +107,8 @@ def _has_stored_mismatch(folder: Path, settings_hash: str, data_hashes: Mapping[
     Args:
         folder: This job's folder. Its siblings are searched, and unreadable ones are skipped.
         settings_hash: The hash of this job's dataset settings.
-        data_hashes: The hashes of its data. Each is compared with the first sibling that has its key.
+        data_hashes: The hashes of its data. Each is compared with the first sibling that has its
+            key.
     """
     unchecked = dict(data_hashes)
     for other in sorted(folder.parent.iterdir()):
@@ -127,8 +128,8 @@ def _read_digests(folder: Path, settings_hash: str, hash_kinds: Collection[str])
     Args:
         folder: That job's folder.
         settings_hash: The hash that its dataset settings must have.
-        hash_kinds: The kinds of hashes to compare. A warning is logged for a job that finished before
-            version 0.8 and has none of them.
+        hash_kinds: The kinds of hashes to compare. A warning is logged for a job that finished
+            before version 0.8 and has none of them.
     """
     if (folder / SPLIT).is_file():
         record = read_json(folder / SPLIT)

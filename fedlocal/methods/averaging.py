@@ -83,7 +83,8 @@ def _extract_reply_tensors(
     """Return a reply's dense tensors by name.
 
     Raises:
-        MethodError: A key or shape does not match `global_state_dict`, the global model's `state_dict`.
+        MethodError: A key or shape does not match `global_state_dict`, the global model's
+            `state_dict`.
     """
     if reply is None:
         return {}

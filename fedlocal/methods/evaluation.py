@@ -125,9 +125,9 @@ def _score_set(
 ) -> ClientScore:
     """Evaluate the model from `load_model` on `examples`, with the method's `evaluate` hook.
 
-    `set_name` is the kind of set, such as "train" or "test", and `call` gives the round and the client.
-    Configured metrics that take the model itself are added to the hook's scores. With coupled
-    weight decay, the scores on the training set also include the L2 penalty.
+    `set_name` is the kind of set, such as "train" or "test", and `call` gives the round and the
+    client. Configured metrics that take the model itself are added to the hook's scores. With
+    coupled weight decay, the scores on the training set also include the L2 penalty.
     """
     metrics = NO_METRICS if set_name in ("train", "attack") else sim.metrics
     batches = split_evaluation_batches(sim.data.task, examples, sim.evaluate.batch_size)
@@ -164,8 +164,9 @@ def _score_set(
 def _attach_metric_states(hook_scores: Scores, default_score: ClientScore) -> ClientScore:
     """Return an `evaluate` hook's scores with the statistics that pool each metric across clients.
 
-    These statistics, the metric states, come from `default_score`, the result of the built-in evaluation.
-    A metric's state is dropped if the hook returned a different value for it in `hook_scores`.
+    These statistics, the metric states, come from `default_score`, the result of the built-in
+    evaluation. A metric's state is dropped if the hook returned a different value for it in
+    `hook_scores`.
     """
     # Compare reprs, so that two NaNs are equal.
     valid = (

@@ -215,8 +215,9 @@ def create_leaf_readers(
     """Return the functions that resolve the [kind, key] references in packed JSON, by kind.
 
     "tensor" and "cpu" copy a tensor of `packed` to `device` or to the CPU. "constant" copies one of
-    the frozen `constants`, or shares it if it is quantized. "object" returns one of `setup_objects`, the
-    modules and optimizers from a setup hook, and occurs only in the legacy checkpoint format 5.
+    the frozen `constants`, or shares it if it is quantized. "object" returns one of
+    `setup_objects`, the modules and optimizers from a setup hook, and occurs only in the legacy
+    checkpoint format 5.
     """
     shared = constants.shared if isinstance(constants, Constants) else ()
 

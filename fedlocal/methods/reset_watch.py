@@ -152,8 +152,8 @@ def _is_restarted_state(first_round_values: list[Any], later_round_values: list[
     This heuristic recognizes state, such as a step counter, that is lost when the model is reset.
 
     Args:
-        first_round_values: The attribute's values in one round: before each of the first two batches, and
-            after `train`. A tensor is represented by the pair (shape, norm).
+        first_round_values: The attribute's values in one round: before each of the first two
+            batches, and after `train`. A tensor is represented by the pair (shape, norm).
         later_round_values: The corresponding values in a later round.
     """
     last = later_round_values[-1]

@@ -145,7 +145,8 @@ def list_named_items(container: Any, access_path: str) -> Iterator[tuple[str, An
 def list_named_hooks(owner: Any, access_path: str) -> list[tuple[str, Any]]:
     """Return (path, hook) for the torch hooks of a module, optimizer or tensor; otherwise [].
 
-    `access_path` is the expression that leads to `owner`; the hooks get the paths "<path>.hooks[i]".
+    `access_path` is the expression that leads to `owner`; the hooks get the paths
+    "<path>.hooks[i]".
     """
     has_hooks = isinstance(owner, nn.Module | torch.optim.Optimizer | Tensor)
     return [*list_named_items(list_hooks(owner), f"{access_path}.hooks")] if has_hooks else []
@@ -154,8 +155,8 @@ def list_named_hooks(owner: Any, access_path: str) -> list[tuple[str, Any]]:
 def list_captured_objects(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, object) for what a user's closure, a bound method or a partial refers to.
 
-    Each yielded path extends `access_path`, the expression that leads to `value`, as in "<path>.__self__".
-    Nothing is yielded for other kinds of values.
+    Each yielded path extends `access_path`, the expression that leads to `value`, as in
+    "<path>.__self__". Nothing is yielded for other kinds of values.
     """
     if isinstance(value, MethodType):
         yield f"{access_path}.__self__", value.__self__
@@ -173,7 +174,8 @@ def list_captured_objects(value: Any, access_path: str) -> Iterator[tuple[str, A
 def _list_children(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, object) for a value's items, attributes, captured variables and hooks.
 
-    Each yielded path extends `access_path`, the expression that leads to `value`, as in "<path>.name".
+    Each yielded path extends `access_path`, the expression that leads to `value`, as in
+    "<path>.name".
     """
     if isinstance(value, MUTABLE_TYPES | tuple):
         yield from list_named_items(value, access_path)

@@ -48,8 +48,8 @@ def list_nested_values(
 ) -> Iterator[tuple[str, Any]]:
     """Yield (path, value) for a value and, recursively, for all items of its containers.
 
-    `access_path` is the expression that leads to `value`, such as "client.state". Objects whose `id()` is
-    in `seen_ids` are skipped, and each yielded object's id is added to `seen_ids`.
+    `access_path` is the expression that leads to `value`, such as "client.state". Objects whose
+    `id()` is in `seen_ids` are skipped, and each yielded object's id is added to `seen_ids`.
     """
     if id(value) not in seen_ids:
         seen_ids.add(id(value))

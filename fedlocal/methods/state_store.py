@@ -336,8 +336,8 @@ def _describe_lost_objects(access_paths: list[str]) -> str:
 def _read_gradients(module: nn.Module, access_path: str) -> dict[str, Any]:
     """Return the dense `.grad` tensors of a module by parameter name, for saving between rounds.
 
-    `access_path` names the module. For "client.model" the result is empty, because saving its gradients
-    would double the storage of each client's model.
+    `access_path` names the module. For "client.model" the result is empty, because saving its
+    gradients would double the storage of each client's model.
     """
     named = () if access_path == "client.model" else module.named_parameters()
     return {name: one.grad for name, one in named if is_dense(one.grad)}

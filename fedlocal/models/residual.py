@@ -116,7 +116,8 @@ def _build_resnet(
 ) -> nn.Module:
     """Build a GroupNorm ResNet with one stage per width; `name` is for error messages.
 
-    `projection_shortcuts` selects 1x1 convolutions instead of zero padding for the downsampling shortcuts.
+    `projection_shortcuts` selects 1x1 convolutions instead of zero padding for the downsampling
+    shortcuts.
     """
     channels, _, _ = parse_image_shape(input_shape, name, min_side=8)
     if groups < 1:

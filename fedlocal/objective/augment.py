@@ -240,8 +240,8 @@ def _apply_crop_flip(crop: CropFlip, x: Tensor, random_parameters: Tensor, fill:
     Args:
         crop: The settings of the augmentation.
         x: Images, [B, C, H, W].
-        random_parameters: For each image, the crop's top and left offsets, whether to mirror, and two numbers
-            that encode the rotation if it is enabled, [B, 3 or 5].
+        random_parameters: For each image, the crop's top and left offsets, whether to mirror, and
+            two numbers that encode the rotation if it is enabled, [B, 3 or 5].
         fill: The value of padded pixels; None pads by reflection.
     """
     top, left, mirrored = random_parameters[:, :3].unbind(-1)

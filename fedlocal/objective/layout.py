@@ -152,7 +152,8 @@ def match_names(
     The result keeps the order of `names`.
 
     Args:
-        setting_name: The name of the setting that holds the patterns, such as "frozen", for error messages.
+        setting_name: The name of the setting that holds the patterns, such as "frozen", for error
+            messages.
         patterns: The glob patterns.
         names: The parameter names to select from.
         model: If given, a pattern may also be "last_layer", "first_layers" or "norm_layers".

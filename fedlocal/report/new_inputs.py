@@ -86,7 +86,8 @@ def read_inputs(
     Args:
         source: A table file, a DataFrame or dicts of rows; or paths of images or their folders.
         preprocessing: The run's stored table or image preprocessing.
-        dataset_config: The run's `dataset_config` config, with the options for reading a table file.
+        dataset_config: The run's `dataset_config` config, with the options for reading a table
+            file.
     """
     if isinstance(preprocessing, Preparation):
         return _read_rows(source, preprocessing, dataset_config)

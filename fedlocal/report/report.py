@@ -319,8 +319,8 @@ def _apply_clock_changes(
     """Recompute the runs' simulated times with other clock settings, such as latency or bandwidth.
 
     Returns:
-        The updated runs, and notes for the user on the recomputation. If `clock_overrides` is empty or None,
-        the runs are unchanged and there are no notes.
+        The updated runs, and notes for the user on the recomputation. If `clock_overrides` is empty
+        or None, the runs are unchanged and there are no notes.
     """
     if not clock_overrides:
         return runs, []

@@ -46,7 +46,8 @@ def draw_next_batches(
     Args:
         sim: The run.
         plan: Plan of the round, which lists the S clients that train.
-        consumed_batches: Number of mini-batches that each of these clients has consumed so far, [S].
+        consumed_batches: Number of mini-batches that each of these clients has consumed so far,
+            [S].
 
     Returns:
         One array of example indices per client, [local steps, batch size].

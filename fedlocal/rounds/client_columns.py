@@ -105,8 +105,8 @@ def _compute_pooled_metric(
 def pool_accuracy(client_counts: Sequence[dict[str, Any]]) -> float | None:
     """Return the accuracy on the examples of all clients together; None without any example.
 
-    Each dict in `client_counts` holds one client's numbers of correct ("right") and of all ("counted")
-    predictions.
+    Each dict in `client_counts` holds one client's numbers of correct ("right") and of all
+    ("counted") predictions.
     """
     counted = sum(state["counted"] for state in client_counts)
     return sum(state["right"] for state in client_counts) / counted if counted else None
@@ -118,8 +118,8 @@ def list_metric_directions(
     """Map each metric of the run to whether larger values are better; None if unknown.
 
     Loss, accuracy and the user's metrics of outputs and targets are always listed. R2 and
-    perplexity are added if they apply to the task and `has_evaluation_data` is True; pass False if the run
-    has no data to measure them on.
+    perplexity are added if they apply to the task and `has_evaluation_data` is True; pass False if
+    the run has no data to measure them on.
     """
     targets = sim.objective.sample_targets
     names = ["loss", "accuracy"]

@@ -33,8 +33,9 @@ def check_columns_measured(sim: Simulation, has_remote_clients: bool) -> None:
 def list_empty_columns(sim: Simulation, has_remote_clients: bool) -> tuple[str, ...]:
     """List the metric columns that stay empty, because the server lacks data or parameters.
 
-    The training loss needs the clients' examples. If the clients run on other machines (`has_remote_clients`) and
-    keep personal parameters there, the server cannot evaluate the model at all.
+    The training loss needs the clients' examples. If the clients run on other machines
+    (`has_remote_clients`) and keep personal parameters there, the server cannot evaluate the model
+    at all.
     """
     if sim.has_personal and has_remote_clients:
         return tuple(

@@ -25,7 +25,8 @@ def compute_full_gradient(
         parts: Personal parameters and buffers of the model.
         full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
             ().
-        loss_context: Extra inputs of the loss, such as the received global model; () if it needs none.
+        loss_context: Extra inputs of the loss, such as the received global model; () if it needs
+            none.
     """
 
     def compute_batch_gradient(batch: Batch) -> Tensor:
@@ -49,7 +50,8 @@ def compute_full_loss(
         parts: Personal parameters and buffers of the model.
         full_batch: The client's example indices in chunks (a `FullBatch`); with () the result is
             ().
-        loss_context: Extra inputs of the loss, such as the received global model; () if it needs none.
+        loss_context: Extra inputs of the loss, such as the received global model; () if it needs
+            none.
     """
 
     def compute_batch_loss(batch: Batch) -> Tensor:

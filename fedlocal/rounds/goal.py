@@ -26,7 +26,8 @@ def choose_mode(setting_name: str, column: str, mode: Mode, higher_is_better: bo
     """Return "max" or "min": whether a monitored metric column is maximized or minimized.
 
     Args:
-        setting_name: The setting that names the column, such as "goal.metric", for the error message.
+        setting_name: The setting that names the column, such as "goal.metric", for the error
+            message.
         column: Name of the column.
         mode: The user's choice. "max" and "min" are returned unchanged, and "auto" follows
             `higher_is_better`.

@@ -26,7 +26,8 @@ def can_share_rows(strategy: Strategy, num_clients: int, num_parameters: int) ->
     """Return whether the server may store one model per region instead of one per client.
 
     This needs a hierarchical strategy under which a region's clients always have the same model. It
-    is done only if `num_clients` models with `num_parameters` parameters each are too large to stack.
+    is done only if `num_clients` models with `num_parameters` parameters each are too large to
+    stack.
     """
     is_plain = type(strategy.outer) is OuterSGD and type(strategy.downlink) is Identity
     mixes_regions = MixesRegions in type(strategy.mixing).__bases__

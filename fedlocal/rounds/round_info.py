@@ -46,10 +46,10 @@ def build_round_info(
         state: State of the run before the round.
         plan: Plan of the round.
         members: Ids of the clients whose updates are aggregated, [S].
-        chosen_model_indices: Index of the global model that each client has chosen, [S]; () unless clients choose
-            among several models.
-        lazy_models: Whether to stack the models that the clients received only on access. Set it in rounds
-            that sum the updates instead of stacking them.
+        chosen_model_indices: Index of the global model that each client has chosen, [S]; () unless
+            clients choose among several models.
+        lazy_models: Whether to stack the models that the clients received only on access. Set it in
+            rounds that sum the updates instead of stacking them.
     """
     like = sim.start
     # Only steps of the shared parameters count.

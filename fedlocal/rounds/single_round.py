@@ -33,9 +33,9 @@ def run_next_round(
 ) -> tuple[RunState, Row, RoundRecord]:
     """Run the round that follows `progress`, without appending it to the history.
 
-    If `may_free_client_states` is true, a large cohort may free the client states in `progress` as it replaces
-    them, so the caller must not read them afterward. An out-of-memory error gets a note on the
-    run's sizes.
+    If `may_free_client_states` is true, a large cohort may free the client states in `progress` as
+    it replaces them, so the caller must not read them afterward. An out-of-memory error gets a note
+    on the run's sizes.
 
     Returns:
         The run's next state, the round's row of metrics, and its record of steps and bytes.

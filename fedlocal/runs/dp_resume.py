@@ -108,7 +108,8 @@ def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
 def bound_rounds_without_checkpoint(sim: Simulation, folder: Path, checkpoint_interval: int) -> int:
     """Return the last round that an interrupted private run without a checkpoint may have reached.
 
-    The bound assumes that the run saved every `checkpoint_interval` rounds, or on the default schedule.
+    The bound assumes that the run saved every `checkpoint_interval` rounds, or on the default
+    schedule.
     """
     intervals = checkpoint_interval, ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)
     first_checkpoint = max(find_next_checkpoint(0, interval, sim.rounds) for interval in intervals)

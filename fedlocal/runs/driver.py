@@ -50,8 +50,8 @@ def drive_run(
         checkpointing: Rounds at which a checkpoint is due.
         recorders: Callbacks that write the metrics to files and trackers, and keep no snapshot.
         save_result: Called after the last round, before the recorders end.
-        pending_signals: The list to which `defer_signals` appends each OS signal that arrives. The run ends
-            after the round in which the list becomes non-empty.
+        pending_signals: The list to which `defer_signals` appends each OS signal that arrives. The
+            run ends after the round in which the list becomes non-empty.
         progress_label: Name of the run in the progress display; None shows no progress.
         warn_of_problems: Whether to warn of a diverging loss and of clients that never reply.
         estimates_duration: Whether to print the estimated duration of a long run.

@@ -70,9 +70,11 @@ def run_to_result(
         sim: The run.
         callbacks: Callbacks of the user.
         checkpoint_schedule: Rounds at which checkpoints are due; None saves ten in a run.
-        run_folder: Folder in which checkpoints are saved and from which the run resumes; None for none.
+        run_folder: Folder in which checkpoints are saved and from which the run resumes; None for
+            none.
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
-        model_description: Description of the model's layers, which is compared when the run is resumed.
+        model_description: Description of the model's layers, which is compared when the run is
+            resumed.
     """
     checkpoint_schedule = checkpoint_schedule or Checkpointing(
         every=ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)

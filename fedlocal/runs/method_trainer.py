@@ -165,9 +165,9 @@ def _warm_up_optimizer_imports() -> None:
 def _check_column_has_value(option_name: str, metric_name: str, history: list[Row]) -> None:
     """Raise MethodError if the metric `metric_name` has had no value, even after an evaluation.
 
-    `option_name` is the option that names the metric, such as "goal.metric". The name cannot be checked
-    before training, because the user's hooks decide which metrics exist. The check is skipped if no
-    client replied in the last round.
+    `option_name` is the option that names the metric, such as "goal.metric". The name cannot be
+    checked before training, because the user's hooks decide which metrics exist. The check is
+    skipped if no client replied in the last round.
     """
     if (
         any(row.get(metric_name) is not None for row in reversed(history))

@@ -81,7 +81,8 @@ def broadcast_run_start(
     Args:
         run: The run at its start or at its checkpoint; None if it is finished.
         callbacks: The user's callbacks on this rank.
-        result_on_all_ranks: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
+        result_on_all_ranks: Whether every rank returns a `Result`; otherwise rank 0 writes its
+            files.
         sends_state: Whether to send the state; otherwise each rank creates the initial state.
     """
     if run is None:
@@ -108,7 +109,8 @@ def receive_run_start(
     Args:
         sim: The simulation as this rank has built it.
         callbacks: The user's callbacks on this rank.
-        result_on_all_ranks: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
+        result_on_all_ranks: Whether every rank returns a `Result`; otherwise rank 0 writes its
+            files.
 
     Returns:
         The run at the same round as on rank 0; None if the run is already finished.
@@ -136,8 +138,8 @@ def receive_run_start(
 def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], result_on_all_ranks: bool) -> None:
     """Replace a run's trainer by a `RankTrainer`, and distribute the client states to the ranks.
 
-    All ranks must call this together. With `result_on_all_ranks`, every rank will build a `Result`, not
-    only rank 0.
+    All ranks must call this together. With `result_on_all_ranks`, every rank will build a `Result`,
+    not only rank 0.
     """
     assert isinstance(run.trainer, SlotTrainer)
     sim = run.trainer.sim

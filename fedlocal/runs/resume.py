@@ -218,7 +218,8 @@ def _resume_privacy_accounting(
     Args:
         run: The resumed run.
         previous_version: The fedlocal version of the interrupted attempt.
-        checkpoint_identity: The checkpoint's digests of settings and data; None without a checkpoint.
+        checkpoint_identity: The checkpoint's digests of settings and data; None without a
+            checkpoint.
         rules: Gives the folder, the bound on the interrupted rounds, and the errors to raise.
     """
     # Only strategies can have a privacy guarantee.

@@ -61,8 +61,9 @@ def record_scoring(
 ) -> ScoringRecord:
     """Write to a run folder how its metrics interpret the model's outputs, and return the record.
 
-    `output_interpretation` holds the current interpretation, such as the task type. If a run resumes after
-    `completed_rounds` with a different one, this warns and records the first affected round.
+    `output_interpretation` holds the current interpretation, such as the task type. If a run
+    resumes after `completed_rounds` with a different one, this warns and records the first affected
+    round.
     """
     stored = read_scoring(folder) if completed_rounds else None
     first_round = min(stored.first_round, completed_rounds + 1) if stored else 1
@@ -89,7 +90,8 @@ def attach_scoring(result: Result, record: ScoringRecord) -> None:
 def warn_of_outdated_scoring(folder: Path, output_interpretation: Decision) -> None:
     """Warn if a finished run's stored metrics interpreted the model's outputs differently.
 
-    `output_interpretation` holds the current interpretation, such as the task type and logits or probabilities.
+    `output_interpretation` holds the current interpretation, such as the task type and logits or
+    probabilities.
     """
     if change := _describe_change(read_scoring(folder), output_interpretation):
         log.warning(
@@ -102,8 +104,8 @@ def warn_of_outdated_scoring(folder: Path, output_interpretation: Decision) -> N
 def _describe_change(stored_record: ScoringRecord | None, output_interpretation: Decision) -> str:
     """Describe how the metrics' interpretation of model outputs has changed; "" if it has not.
 
-    `output_interpretation` holds the current interpretation, and `stored_record` the one in the run folder, which is
-    None for runs of versions before 0.8.
+    `output_interpretation` holds the current interpretation, and `stored_record` the one in the run
+    folder, which is None for runs of versions before 0.8.
     """
     current = f"the scoring is now {describe_scoring(output_interpretation.scoring)}"
     if stored_record is None:

@@ -47,10 +47,10 @@ def build_fixed_width_scan(step_loop: _Scan, max_group_size: int) -> _Scan:
     sorted by decreasing number of steps.
 
     Args:
-        step_loop: The loop, (state, per-step inputs, constant inputs) -> state. It receives contiguous
-            tensors, and only clients that take all of the steps.
-        max_group_size: The largest number of clients in a batch. The other sizes are its square root and
-            1.
+        step_loop: The loop, (state, per-step inputs, constant inputs) -> state. It receives
+            contiguous tensors, and only clients that take all of the steps.
+        max_group_size: The largest number of clients in a batch. The other sizes are its square
+            root and 1.
     """
 
     def scan(state: Tree, per_step: Tree, shared: Tree) -> Tree:
@@ -95,7 +95,8 @@ def _scan_padded_batch(
         per_step: Mini-batches and learning rates, every tensor [steps, G, ...].
         constant_inputs: Inputs that are the same in every step, every tensor [G, ...].
         client_slice: The clients to train.
-        padded_size: Number of clients that `step_loop` receives; the last client is repeated as padding.
+        padded_size: Number of clients that `step_loop` receives; the last client is repeated as
+            padding.
     """
     picked = client_slice
     count = client_slice.stop - client_slice.start

@@ -41,8 +41,8 @@ def choose_group_size(
     """Return how many clients train at once under vmap.
 
     Args:
-        execution_mode: "vectorised" takes all, "sequential" one after another, "chunked" and "auto" as
-            many as fit into memory.
+        execution_mode: "vectorised" takes all, "sequential" one after another, "chunked" and "auto"
+            as many as fit into memory.
         num_clients: Number of clients in a cohort.
         measure_step_bytes: Function that measures the bytes of one client's step.
         like: A tensor on the device whose memory budget applies.

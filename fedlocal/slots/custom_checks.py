@@ -77,8 +77,8 @@ def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
 def warn_of_unused_methods(strategy_field: str, component: Component) -> None:
     """Warn if a user-defined component overrides no base class method, or seems to misspell one.
 
-    Components nested in `component` are checked too. `strategy_field` is the strategy field that holds it,
-    such as "mixing", and is named in the warning.
+    Components nested in `component` are checked too. `strategy_field` is the strategy field that
+    holds it, such as "mixing", and is named in the warning.
     """
     for part in find_custom_components(component):
         if problem := _describe_unused_methods(type(part)):
@@ -116,8 +116,8 @@ def _describe_unused_methods(cls: type) -> str:
 def find_misnamed_hook(cls: type, hook_names: list[str]) -> str:
     """Return a "did you mean" text if a user's class seems to misname an override; else "".
 
-    `hook_names` are the names that the class can override. Both misspellings and the names that other
-    frameworks use, such as `fit` for `train`, are detected.
+    `hook_names` are the names that the class can override. Both misspellings and the names that
+    other frameworks use, such as `fit` for `train`, are detected.
     """
     members = _collect_members(cls)
     called = {name for value in members.values() for name in _iter_referenced_names(value)}

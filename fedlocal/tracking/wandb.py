@@ -185,7 +185,8 @@ def _find_sent_rounds(run: Any, folder: Path, has_step_counter: bool) -> set[int
     Args:
         run: The reopened W&B run, whose summary tells which rounds the W&B server has.
         folder: The run's output folder. Rounds in its offline W&B logs count as logged too.
-        has_step_counter: Whether `run.step` is usable; False in W&B's "disabled" and "shared" modes.
+        has_step_counter: Whether `run.step` is usable; False in W&B's "disabled" and "shared"
+            modes.
     """
     last = run.summary.get(LOGGED_ROUND)
     if last is None:

@@ -88,9 +88,9 @@ def check_types(**arguments: tuple[Any, type]) -> None:
 def _guess_intended_class(value: Any, expected_class: type) -> type:
     """Guess which class a user meant to instantiate, for the hint in a wrong-type error.
 
-    `value` is what the user passed instead of an instance of `expected_class`, such as a class or a string.
-    The result is the subclass of `expected_class` with the same name, ignoring case and the underscores in
-    `value`, or `expected_class` itself if there is none.
+    `value` is what the user passed instead of an instance of `expected_class`, such as a class or a
+    string. The result is the subclass of `expected_class` with the same name, ignoring case and the
+    underscores in `value`, or `expected_class` itself if there is none.
     """
     name = getattr(value, "__name__", str(value)).replace("_", "").lower()
     classes = [expected_class]

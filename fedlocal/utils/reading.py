@@ -173,8 +173,10 @@ def check_unpacked_size(
         path: The file.
         unpacked_bytes: Bytes that the unpacked content takes in memory.
         advice: End of the error message, which tells the user how to load a legitimate file.
-        always_allowed_bytes: Unpacked size in bytes that is always allowed, however small the file is.
-        max_ratio: Largest allowed ratio of unpacked size to file size, above `always_allowed_bytes`.
+        always_allowed_bytes: Unpacked size in bytes that is always allowed, however small the file
+            is.
+        max_ratio: Largest allowed ratio of unpacked size to file size, above
+            `always_allowed_bytes`.
 
     Raises:
         FileRefused: `unpacked_bytes` exceeds both limits.

@@ -27,8 +27,8 @@ def find_encoding(
 ) -> Encoding:
     r"""Detect a text file's encoding, and the length of its byte order mark, from its first bytes.
 
-    A byte order mark takes precedence, followed by `user_encoding`. Without either, the encoding is UTF-16
-    if there are many zero bytes, and otherwise UTF-8.
+    A byte order mark takes precedence, followed by `user_encoding`. Without either, the encoding is
+    UTF-16 if there are many zero bytes, and otherwise UTF-8.
 
     Args:
         first_bytes: The content of the file, or at least its first `SAMPLE_BYTES`.

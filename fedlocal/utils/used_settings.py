@@ -35,8 +35,8 @@ def apply_used_settings(overrides: Sequence[str], effective_values: Mapping[str,
 
     Args:
         overrides: Hydra overrides of the form "key=value".
-        effective_values: Actual values by config key. None marks an ignored setting, whose override is dropped.
-            Overrides of keys that are not listed stay unchanged.
+        effective_values: Actual values by config key. None marks an ignored setting, whose override
+            is dropped. Overrides of keys that are not listed stay unchanged.
 
     >>> apply_used_settings(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
     ['strategy=diloco', 'lr=0.001']

@@ -35,8 +35,8 @@ def is_user_file(file: str | Path, user_packages: Collection[str] | None = None)
 
     Args:
         file: Path of the file.
-        user_packages: Top-level packages that count as user code even if they are in site-packages. None
-            means the imported packages that define a subclass of `fedlocal.Method`.
+        user_packages: Top-level packages that count as user code even if they are in site-packages.
+            None means the imported packages that define a subclass of `fedlocal.Method`.
     """
     if str(file).startswith((*FEDLOCAL_FOLDERS, "<frozen")):
         return False
@@ -55,8 +55,8 @@ def is_user_module(name: str, user_packages: Collection[str] | None = None) -> b
 
     Args:
         name: Dotted name of the module.
-        user_packages: Top-level packages that count as user code even if they are in site-packages. None
-            means the imported packages that define a subclass of `fedlocal.Method`.
+        user_packages: Top-level packages that count as user code even if they are in site-packages.
+            None means the imported packages that define a subclass of `fedlocal.Method`.
     """
     if name in SCRIPT_NAMES:
         return True

@@ -81,8 +81,8 @@ def set_global_states(states: Mapping[str, Any]) -> None:
 def select_changed_states(previous_states: Mapping[str, Any]) -> dict[str, Any]:
     """Return the current states of the global random generators that changed since a snapshot.
 
-    The snapshot `previous_states` and the result are keyed by "python", "numpy" or "torch". Only the
-    generators in the snapshot are compared.
+    The snapshot `previous_states` and the result are keyed by "python", "numpy" or "torch". Only
+    the generators in the snapshot are compared.
     """
     current = get_global_states()
     return {

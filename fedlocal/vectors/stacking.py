@@ -47,8 +47,8 @@ def assemble_rows(indexed_batches: Iterable[tuple[RowIndices, Tree]], num_rows: 
     """Stack batches of rows, which may come in any order, into tensors of `num_rows` rows.
 
     Args:
-        indexed_batches: Pairs of n positions in the result and the rows for these positions. The rows are a
-            tensor [n, ...] or a nested tuple of such tensors.
+        indexed_batches: Pairs of n positions in the result and the rows for these positions. The
+            rows are a tensor [n, ...] or a nested tuple of such tensors.
         num_rows: Total number of rows. Together, the pairs must cover every position.
 
     >>> assemble_rows([(np.array([1]), torch.tensor([5])), (np.array([0]), torch.tensor([7]))], 2)

@@ -85,9 +85,9 @@ def plan_batch_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntAr
 def interleave_batch_pairs(indices_by_subset: list[IntArray]) -> IntArray:
     """Combine sampled example indices into two interleaved mini-batches per step, [steps, 2 b].
 
-    `indices_by_subset` has one array [steps, 2 q] per subset of a client's examples, with q indices for the
-    first batch followed by q for the second. In the result, the first batch has the even positions
-    and the second batch the odd positions.
+    `indices_by_subset` has one array [steps, 2 q] per subset of a client's examples, with q indices
+    for the first batch followed by q for the second. In the result, the first batch has the even
+    positions and the second batch the odd positions.
     """
     steps = len(indices_by_subset[0])
     both = np.concatenate([column.reshape(steps, 2, -1) for column in indices_by_subset], axis=2)
@@ -156,7 +156,8 @@ def _draw_permutation_prefix(
 ) -> IntArray:
     """Sample `count` distinct integers from 0..size-1, without building a full permutation.
 
-    Integers are drawn uniformly and repetitions are dropped, so `count` must be far below `population_size`.
+    Integers are drawn uniformly and repetitions are dropped, so `count` must be far below
+    `population_size`.
     """
     # Half of the draws are spare; the probability of more repetitions is below 1e-50.
     drawn = rng.integers(population_size, size=2 * count + 20)

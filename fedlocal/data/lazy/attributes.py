@@ -35,8 +35,8 @@ def read_example_attribute(
 
     Args:
         datasets: The user's datasets, keyed by display name. Their values are concatenated.
-        joined_inputs: The concatenated inputs of these datasets. If they are streamed through a `DataLoader`,
-            only the examples that its sampler selects get a value.
+        joined_inputs: The concatenated inputs of these datasets. If they are streamed through a
+            `DataLoader`, only the examples that its sampler selects get a value.
         attribute_name: The name of the attribute.
 
     Raises:

@@ -59,7 +59,8 @@ def draw_transform_seeds(
         client: The client's index.
         round_index: The index of the round.
         batch_indices: The example indices of each local step, [steps, b]. Only the shape is used.
-        block_offset: Offset into the random stream, in blocks, for further batches of the same round.
+        block_offset: Offset into the random stream, in blocks, for further batches of the same
+            round.
 
     Returns:
         The seeds, [steps, b].

@@ -66,8 +66,8 @@ def unpack_loader(loader: DataLoader[Any], loader_name: str) -> tuple[Any, Loade
         batching and sampling settings.
 
     Raises:
-        ValueError: The loader has no batch size, or has invalid sampling weights. `loader_name` is the
-            loader's name in the message.
+        ValueError: The loader has no batch size, or has invalid sampling weights. `loader_name` is
+            the loader's name in the message.
     """
     batches = loader.batch_sampler
     items = loader.dataset

@@ -144,9 +144,9 @@ def split_evaluation_rows(
 ) -> list[IntArray]:
     """Split the example indices `rows` of the inputs `x` into evaluation batches.
 
-    A `DataLoader` keeps its batch size. Other examples have batches of `batch_size`, or form one batch if
-    the model's outputs depend on the rest of their batch (`is_batch_independent` is False). No batch mixes
-    datasets that are collated separately.
+    A `DataLoader` keeps its batch size. Other examples have batches of `batch_size`, or form one
+    batch if the model's outputs depend on the rest of their batch (`is_batch_independent` is
+    False). No batch mixes datasets that are collated separately.
     """
     batch_size = batch_size if is_batch_independent else max(1, len(rows))
     if not isinstance(x, StreamedInputs) or not len(rows) or not is_batched_per_dataset(x):

@@ -25,7 +25,8 @@ SHARED_CLASSES_ADVICE = "give all of them one list of classes"
 def warn_of_dataset_class_conflicts(datasets_by_name: Mapping[str, Any]) -> None:
     """Warn if datasets that will be combined map class names to different label indices.
 
-    `datasets_by_name` holds the Hugging Face or torch datasets, keyed by their names in the warning.
+    `datasets_by_name` holds the Hugging Face or torch datasets, keyed by their names in the
+    warning.
     """
     _warn_of_numbering_conflict(list_class_numberings(datasets_by_name), SHARED_CLASSES_ADVICE)
 

@@ -285,7 +285,8 @@ def _build_dataset_from_sets(
         sets: The training set, then any test set; each may be a list with one dataset per client.
         dataset_name: The dataset's name.
         opener: Loads or streams the examples.
-        needs_client_ids: Returns whether the run asks for client ids; None for the data of one site.
+        needs_client_ids: Returns whether the run asks for client ids; None for the data of one
+            site.
     """
     named_sets = [
         assign_display_names(one, role, dataset_name)
@@ -374,8 +375,9 @@ def _build_collated_dataset(
 ) -> Dataset:
     """Build a `Dataset` of examples of any structure, which a `collate_fn` batches on demand.
 
-    `opened_splits` holds the training examples, then any test examples; `origin` records how they are
-    read. The labels count as classes if the training labels are indices of at least two classes.
+    `opened_splits` holds the training examples, then any test examples; `origin` records how they
+    are read. The labels count as classes if the training labels are indices of at least two
+    classes.
     """
     labels = opened_splits[0].y
     limit = max(1000, len(labels))

@@ -192,7 +192,8 @@ def _build_client_fields(
 
     Args:
         client_names: The name of each client, or None.
-        client_ids_by_split: The client index of each training example, then optionally that of each test example.
+        client_ids_by_split: The client index of each training example, then optionally that of each
+            test example.
         dataset_name: The dataset's name, for the warning.
     """
     fields = {"client_names": client_names, "client_ids": client_ids_by_split[0]}

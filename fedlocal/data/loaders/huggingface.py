@@ -229,7 +229,8 @@ def _load_splits(
 
     Args:
         path: The local folder; None if `repo` is given.
-        loader_version: Loader version; older versions reproduce how earlier releases read the files.
+        loader_version: Loader version; older versions reproduce how earlier releases read the
+            files.
         repo: ORG/NAME on the Hub; None if `path` is given.
         subset: A configuration of `repo`; None for the default one.
         revision: A branch, tag or commit of `repo`; None for the latest version.
@@ -272,7 +273,8 @@ def _drop_columns(
     """Return a Hugging Face split without the columns in `columns_to_drop`; None entries are ignored.
 
     Raises:
-        ValueError: A column in `columns_to_drop` or `required_columns` does not exist. The message starts with `path`.
+        ValueError: A column in `columns_to_drop` or `required_columns` does not exist. The message
+            starts with `path`.
     """
     for column in (*columns_to_drop, *required_columns):
         if column is not None and column not in split.column_names:
@@ -371,7 +373,8 @@ def _read_client_ids(
 ) -> tuple[list[str], NDArray[np.int64]]:
     """Return the names in the column `client_column`, and each example's index into them, [n].
 
-    `merges_spellings` merges spelling variants of a name, and uses the names of a `ClassLabel` column.
+    `merges_spellings` merges spelling variants of a name, and uses the names of a `ClassLabel`
+    column.
     """
     values = read_column_array(dataset, client_column, dataset_name)
     merged = (

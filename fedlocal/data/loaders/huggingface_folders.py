@@ -138,8 +138,8 @@ def list_json_and_csv_files(folder: Path) -> list[list[Path]]:
 def _read_parquet_shards(folder: Path, files: Sequence[Path], match_classes_by_name: bool) -> Any:
     """Read the Parquet files of one split, and concatenate them into a `datasets.Dataset`.
 
-    If the files have different `ClassLabel` names, `match_classes_by_name` renumbers the labels to match.
-    Otherwise the label indices are kept, with a warning. `folder` is used in messages.
+    If the files have different `ClassLabel` names, `match_classes_by_name` renumbers the labels to
+    match. Otherwise the label indices are kept, with a warning. `folder` is used in messages.
     """
     from datasets import concatenate_datasets
     from pyarrow.parquet import read_table

@@ -39,8 +39,9 @@ def load_hub_splits(
         download: False reads only the caches, and opens no connection.
         read_folder: Reads the repository's files where `hf download` has put them, if `datasets`
             has no copy of its own.
-        match_classes_by_name: Whether to reread the files with `read_folder` if shards have different class
-            lists, so that classes are matched by name. False keeps the indices and warns.
+        match_classes_by_name: Whether to reread the files with `read_folder` if shards have
+            different class lists, so that classes are matched by name. False keeps the indices and
+            warns.
 
     Returns:
         A `datasets.Dataset` for each split name.

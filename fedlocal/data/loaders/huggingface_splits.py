@@ -234,9 +234,9 @@ def _group_by_shard_name(relative_paths: Sequence[Path]) -> dict[str, list[Path]
 def _group_by_split_word(path: Path, relative_paths: Sequence[Path]) -> dict[str, list[Path]]:
     """Group files into "train", "test" and "validation" by words such as "dev" in their paths.
 
-    `relative_paths` are relative to the dataset's folder `path`. Folder names decide, unless the file names
-    distinguish more splits. Files without such a word are left out; if none has one, all are
-    "train".
+    `relative_paths` are relative to the dataset's folder `path`. Folder names decide, unless the
+    file names distinguish more splits. Files without such a word are left out; if none has one, all
+    are "train".
 
     Raises:
         ValueError: A name matches two splits.
@@ -294,8 +294,8 @@ def choose_splits(
         splits: Names of all splits.
         labeled_splits: Names of the splits with targets.
         requested: The splits that the user has chosen, keyed by "train", "test" or "validation".
-        loader_version: Loader version. Versions below 3 recognize only exact names such as "test", and
-            later ones also names such as "test_a".
+        loader_version: Loader version. Versions below 3 recognize only exact names such as "test",
+            and later ones also names such as "test_a".
 
     Raises:
         ValueError: The splits are ambiguous, or the user's choice cannot be used.

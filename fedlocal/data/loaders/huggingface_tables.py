@@ -68,8 +68,8 @@ def _read_json_columns(file: Path) -> _ValuesByColumn:
 def _read_csv_columns(files: Sequence[Path], client_column: str | None) -> list[_ValuesByColumn]:
     """Read CSV files, and return for each a dict from column name to values (None if missing).
 
-    A column that is text in any file is read as text in all. `client_column` is the column of client
-    names, if any, in which 007 and 7 stay distinct.
+    A column that is text in any file is read as text in all. `client_column` is the column of
+    client names, if any, in which 007 and 7 stay distinct.
     """
 
     def read_sheets(texts: set[str]) -> list[Any]:

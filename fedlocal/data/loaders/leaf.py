@@ -234,8 +234,9 @@ def _choose_alphabet(path: Path, users: list[_User], public_text_file: str | Non
     Args:
         path: The dataset's folder, for messages.
         users: The training and test examples of all LEAF users.
-        public_text_file: A non-private text file whose characters are the vocabulary. None takes LEAF's
-            Shakespeare alphabet if it covers the examples, and else the examples' own characters.
+        public_text_file: A non-private text file whose characters are the vocabulary. None takes
+            LEAF's Shakespeare alphabet if it covers the examples, and else the examples' own
+            characters.
 
     Raises:
         ValueError: The examples have a character that the file lacks.
@@ -265,7 +266,8 @@ def _list_fitted_statistics(input_dtype_kind: str, alphabet: str | None) -> tupl
     The dataset records these phrases because differential privacy does not cover such statistics.
 
     Args:
-        input_dtype_kind: The NumPy `dtype.kind` of the raw inputs. "O" means tweets, whose words are collected.
+        input_dtype_kind: The NumPy `dtype.kind` of the raw inputs. "O" means tweets, whose words
+            are collected.
         alphabet: The character vocabulary, or None. LEAF's standard alphabet is not reported.
     """
     if alphabet not in (None, SHAKESPEARE_ALPHABET):
@@ -303,9 +305,10 @@ def _encode_inputs(
     Args:
         path: The dataset's folder.
         inputs_by_split: The training inputs, then any test inputs.
-        public_text_file: A non-private text file that defines the vocabulary of tweets; None builds the
-            vocabulary from the training tweets.
-        splits_unspaced_text: Whether scripts without spaces, like Chinese, may be split into characters.
+        public_text_file: A non-private text file that defines the vocabulary of tweets; None builds
+            the vocabulary from the training tweets.
+        splits_unspaced_text: Whether scripts without spaces, like Chinese, may be split into
+            characters.
 
     Returns:
         A tensor for each split, and the vocabulary's words ([] unless the inputs are tweets).

@@ -53,8 +53,8 @@ def factorize_names(
     Args:
         values: One name per example, as strings or numbers, [n].
         location: The file and column that the names come from, for warnings.
-        merges_spellings: Whether to merge names that differ only in spaces or Unicode form. False keeps them
-            apart, as fedlocal 0.4 did.
+        merges_spellings: Whether to merge names that differ only in spaces or Unicode form. False
+            keeps them apart, as fedlocal 0.4 did.
     """
     distinct, indices = np.unique(values, return_inverse=True)
     if merges_spellings and distinct.dtype.kind == "U":

@@ -107,8 +107,8 @@ def _generate_client_data(
         rng: The client's random generator, which also draws n.
         alpha: Standard deviation, across clients, of the mean of the model's parameters.
         beta: Standard deviation, across clients, of the center of the input means.
-        iid_labeling_model: For IID data, the (weight, bias) that all clients use; `alpha` and `beta`
-            are then ignored. None draws a model for this client.
+        iid_labeling_model: For IID data, the (weight, bias) that all clients use; `alpha` and
+            `beta` are then ignored. None draws a model for this client.
     """
     size = int(rng.lognormal(4.0, 2.0)) + 50
     if iid_labeling_model is None:

@@ -71,8 +71,8 @@ def find_columns(
     """Resolve column names, 1-based numbers or glob patterns to a list of distinct column names.
 
     Raises:
-        ValueError: A selector matches no column. The message names `option_name`, the option from which
-            the selectors come.
+        ValueError: A selector matches no column. The message names `option_name`, the option from
+            which the selectors come.
 
     >>> find_columns(["label", "pixel0", "pixel1"], ["pixel*"], "keep")
     ['pixel0', 'pixel1']
@@ -126,7 +126,8 @@ def with_columns(frame: Frame, values_by_column: Mapping[str, Any]) -> Frame:
 def filter_by_dtype(frame: Frame, names: Collection[str], dtype_kinds: str) -> list[str]:
     """Return those of the columns `names` whose dtype is of one of the given kinds.
 
-    `dtype_kinds` is a string of NumPy kind codes: "b" for Boolean, "i" for integer and "f" for float.
+    `dtype_kinds` is a string of NumPy kind codes: "b" for Boolean, "i" for integer and "f" for
+    float.
     """
     found = {name for name, kind in frame.dtypes.items() if kind.kind in dtype_kinds}
     return [name for name in names if name in found]

@@ -122,8 +122,8 @@ def _guess_date_formats(cells: list[str]) -> list[str]:
 def parse_split_time(test_from: str | float, column_has_dates: bool) -> float:
     """Convert `test_from`, the time at which a table's test set begins, to a number.
 
-    `column_has_dates` says whether the table's time column holds dates. If so, `test_from` is an ISO date,
-    and becomes seconds since 1970. Otherwise it is a plain number.
+    `column_has_dates` says whether the table's time column holds dates. If so, `test_from` is an
+    ISO date, and becomes seconds since 1970. Otherwise it is a plain number.
 
     Raises:
         ValueError: A date for a column of numbers, or another value for a column of dates.

@@ -142,9 +142,10 @@ def describe_mismatches(
     """Format warnings about table columns whose units or spellings may differ between clients.
 
     Args:
-        range_gap_by_column: For each column, a text on the clients' value ranges that do not overlap, or "".
-        clients_by_category: Maps each category that some clients lack, as "COLUMN = VALUE", to the names of
-            the clients that have it.
+        range_gap_by_column: For each column, a text on the clients' value ranges that do not
+            overlap, or "".
+        clients_by_category: Maps each category that some clients lack, as "COLUMN = VALUE", to the
+            names of the clients that have it.
     """
     cases_by_heading = {
         "ranges that do not overlap; are the units the same?": [

@@ -38,7 +38,8 @@ def fit_column_rules(
     Args:
         frame: The training examples of all clients.
         columns: Candidate input columns.
-        columns_to_keep: Columns that stay inputs even if they are constant or have many different texts.
+        columns_to_keep: Columns that stay inputs even if they are constant or have many different
+            texts.
 
     Returns:
         A dict from column name to the fitted `Number` or `Category`. An unusable column maps to a
@@ -84,12 +85,14 @@ def select_fitted_inputs(
     """Separate the table columns that become model inputs from those that are excluded.
 
     Args:
-        rule_or_reason_by_column: Maps each column to its fitted preprocessing, or to the reason why it is unusable.
+        rule_or_reason_by_column: Maps each column to its fitted preprocessing, or to the reason why
+            it is unusable.
         target: Name of the target column, for the error message.
         exclusion_reasons: Maps the columns that were excluded earlier to the reasons.
 
     Returns:
-        The preprocessing of each input column, and `exclusion_reasons` extended by the unusable columns.
+        The preprocessing of each input column, and `exclusion_reasons` extended by the unusable
+        columns.
 
     Raises:
         ValueError: There is no input.
@@ -193,7 +196,8 @@ def _compute_medians(values: FloatArray, sorted_sample: FloatArray) -> FloatArra
 def _fit_text_column(column: Column, always_keep: bool) -> RuleOrReason:
     """Fit the encoding of a text or Boolean column as model inputs.
 
-    With `always_keep`, the column stays an input even if it is constant or has many distinct values.
+    With `always_keep`, the column stays an input even if it is constant or has many distinct
+    values.
 
     Returns:
         A one-hot `Category` for text, a 0/1 `Number` for Booleans, or a string with the reason to

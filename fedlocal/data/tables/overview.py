@@ -179,8 +179,8 @@ def build_local_overview(
 ) -> Overview:
     """Count the rows, groups, classes and missing values of one machine's table, for display.
 
-    `input_columns` names the columns whose missing values are counted. `group_column` names the grouping column,
-    such as the patient, or is None.
+    `input_columns` names the columns whose missing values are counted. `group_column` names the
+    grouping column, such as the patient, or is None.
     """
     return Overview(
         (),

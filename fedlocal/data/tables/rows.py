@@ -134,7 +134,8 @@ def read_rows(
     Args:
         path: A file, or a folder with one for each client.
         roles: The user's settings for the columns.
-        parse_files: Parses the files with the given column settings, and returns one table per file.
+        parse_files: Parses the files with the given column settings, and returns one table per
+            file.
 
     Raises:
         ValueError: No such column, or files with different columns or units.

@@ -87,8 +87,8 @@ def split_at_random(
     Args:
         labels: Class of each example, [n]; None if labels must not affect the split.
         client_ids: Client of each example, [n].
-        constraints: The group (such as the patient) of each example, to keep each group on one side of the
-            split; None splits individual examples.
+        constraints: The group (such as the patient) of each example, to keep each group on one side
+            of the split; None splits individual examples.
         test_fraction: Share to test on.
         seed: Seed of the split.
 

@@ -293,8 +293,8 @@ def _check_split(test_path: Any, split_by: Any, test_from: Any, preprocessing_fi
         test_path: Path of separate test data, or None.
         split_by: Column of dates by which to split off the test set instead, or None.
         test_from: Date at which the test set begins; None derives it from the rows.
-        preprocessing_file: File with public preprocessing, or None. With such a file, the date may not
-            be derived from the rows.
+        preprocessing_file: File with public preprocessing, or None. With such a file, the date may
+            not be derived from the rows.
     """
     if split_by is None and test_from is not None:
         raise ValueError(f"test_from={test_from} needs the column of dates; give split_by=COLUMN")

@@ -245,7 +245,8 @@ def append_copies(values: Tensor, rows: Rows, token_map: Tensor | None = None) -
     Args:
         values: Tokens, [n, T].
         rows: The rows to copy, in 0..n-1, [m].
-        token_map: Lookup table that turns token t of a copy into `labels[t]`; None keeps the tokens.
+        token_map: Lookup table that turns token t of a copy into `labels[t]`; None keeps the
+            tokens.
     """
     if not isinstance(values, LazyWindows) or not (columns := values._find_source_columns()):
         return torch.cat([values, values[rows] if token_map is None else token_map[values[rows]]])
@@ -260,8 +261,8 @@ def append_copies(values: Tensor, rows: Rows, token_map: Tensor | None = None) -
 def append_changed_rows(values: Tensor, source_rows: Rows, changed_copies: Tensor) -> Tensor:
     """Concatenate `values` with modified copies of some of its rows, such as poisoned examples.
 
-    Token windows that are read from files on demand stay unloaded, provided that `changed_copies` has the
-    same dtype and row shape.
+    Token windows that are read from files on demand stay unloaded, provided that `changed_copies`
+    has the same dtype and row shape.
 
     Args:
         values: Examples, [n, ...].

@@ -163,8 +163,8 @@ def open_mapped_stream(
     Args:
         path: The token file.
         max_tokens: Number of tokens to use from the start of the file; None for all.
-        format_name: A label for how the bytes are interpreted, such as "npy". A map is reused only with
-            the same label and token limit.
+        format_name: A label for how the bytes are interpreted, such as "npy". A map is reused only
+            with the same label and token limit.
         create_memmap: Creates the memory map if none can be reused.
     """
     path = path.resolve()

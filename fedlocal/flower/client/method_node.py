@@ -211,7 +211,8 @@ def _split_error_location(error: Exception) -> tuple[str, str]:
 def _read_states(records: RecordDict, run_token: str) -> dict[int, dict[int, Array]]:
     """Return the serialized client states in a node's records, as {client: {round: state}}.
 
-    The result is empty if the records belong to a run other than the one with the token `run_token`.
+    The result is empty if the records belong to a run other than the one with the token
+    `run_token`.
     """
     states: dict[int, dict[int, Array]] = {}
     if records.config_records.get(RUN_RECORD, {}).get(RUN_RECORD) == run_token:

@@ -153,8 +153,8 @@ def check_local_data(
 
     Args:
         config: The node's configuration, whose entry `data` is the path of the data.
-        has_pinned_preprocessing: Whether the site prescribes a table preprocessing file (`allow.preparation`),
-            which rules out data that come from a Python function.
+        has_pinned_preprocessing: Whether the site prescribes a table preprocessing file
+            (`allow.preparation`), which rules out data that come from a Python function.
     """
     if "data" not in config:
         return (

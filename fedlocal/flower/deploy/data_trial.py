@@ -35,8 +35,8 @@ def summarize_site_data(
         data_source: Path of the site's data, or a loading function as FILE.py:NAME.
         classes_path: Path of the file with all class names, or None.
         preprocessing_path: Path of the table preprocessing file, or None.
-        has_pinned_preprocessing: Whether the site prescribes a table preprocessing file (`allow.preparation`),
-            which rules out a loading function.
+        has_pinned_preprocessing: Whether the site prescribes a table preprocessing file
+            (`allow.preparation`), which rules out a loading function.
     """
     if parse_function_path(data_source)[1]:
         if has_pinned_preprocessing:

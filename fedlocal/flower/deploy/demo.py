@@ -153,8 +153,8 @@ def open_shell(folder: Path) -> Iterator[Shell]:
 def _describe_tables(shell: Shell, table_paths: Mapping[str, str], target: str | None) -> None:
     """Compute each demo site's table statistics, and merge them into a shared preprocessing file.
 
-    The file is columns.json. `table_paths` maps site names to shell-quoted paths, and `target` is the
-    column to predict (None infers it).
+    The file is columns.json. `table_paths` maps site names to shell-quoted paths, and `target` is
+    the column to predict (None infers it).
     """
     flag = f" --target {quote(target)}" if target else ""
     for site, table in table_paths.items():

@@ -144,8 +144,8 @@ def _check_no_budget(table: Path, node_folder: Path | None) -> None:
     """Raise ValueError if the table may belong to a node with a privacy budget.
 
     Exact statistics of the table would bypass that budget. This looks at the node.toml in the
-    folder `node_folder`, if given, and in the table's parent folders. Without either, it looks in the
-    working directory, its subfolders, and the folders next to the table.
+    folder `node_folder`, if given, and in the table's parent folders. Without either, it looks in
+    the working directory, its subfolders, and the folders next to the table.
     """
     if node_folder is not None:
         require_file(node_folder / NODE_SETTINGS)

@@ -84,8 +84,9 @@ def load_node_settings(node: Path) -> NodeSettings:
 def _derive_roster_config(roster: Roster, node_folder: Path) -> dict[str, ConfigValue]:
     """Derive a node's site name and default partition id from the deployment's list of sites.
 
-    The site is found in the roster by the private key in the folder `node_folder`. Its position there is
-    its partition id, unless the server assigns one for a run. The result has node config keys.
+    The site is found in the roster by the private key in the folder `node_folder`. Its position
+    there is its partition id, unless the server assigns one for a run. The result has node config
+    keys.
     """
     name = roster.find_site_name(load_private_key(node_folder))
     names = [*roster.keys]

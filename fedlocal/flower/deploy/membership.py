@@ -98,7 +98,8 @@ def admit_sites(superlink_folder: Path, request_files: Sequence[Path]) -> Roster
 def revoke_sites(superlink_folder: Path, names: Sequence[str]) -> Roster:
     """Remove the named sites from a deployment, and block their keys permanently.
 
-    `superlink_folder` is the SuperLink's folder. The result lists the remaining sites and their keys.
+    `superlink_folder` is the SuperLink's folder. The result lists the remaining sites and their
+    keys.
 
     Raises:
         ValueError: There is no such site, or a run is active.

@@ -46,8 +46,8 @@ def get_software_versions() -> dict[str, str]:
 def proxy(app: App, allow_remote_control: bool) -> App:
     """Wrap an ASGI app so that other machines can call only the API that SuperNodes need.
 
-    Loopback connections may call everything, and so may all machines if `allow_remote_control` is set. The
-    wrapper itself answers /about with this machine's software versions and time.
+    Loopback connections may call everything, and so may all machines if `allow_remote_control` is
+    set. The wrapper itself answers /about with this machine's software versions and time.
     """
 
     async def gated(scope: Scope, receive: Receive, send: Send) -> None:

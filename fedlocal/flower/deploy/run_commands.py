@@ -196,8 +196,8 @@ def _store_submission(
 def _follow_run(superlink_folder: Path, run_folder: str, with_log: bool) -> Submission:
     """Wait for a run to end, across SuperLink restarts; print and return its final state.
 
-    `run_folder` is the run's output folder. With `with_log`, the run's log is printed while waiting.
-    Ctrl-C exits this process without stopping the run.
+    `run_folder` is the run's output folder. With `with_log`, the run's log is printed while
+    waiting. Ctrl-C exits this process without stopping the run.
     """
     run_log = _RunLogPrinter(ControlApi(superlink_folder))
     last_notice = ""

@@ -88,8 +88,8 @@ def save_submission(superlink_folder: Path, submission: Submission) -> None:
 def load_submission(superlink_folder: Path, run_folder: str) -> Submission | None:
     """Load the settings and state of the submitted run whose output folder is `run_folder`.
 
-    `superlink_folder` is the SuperLink's folder. The result is None if no such run was submitted or, with
-    a warning, if its file is invalid.
+    `superlink_folder` is the SuperLink's folder. The result is None if no such run was submitted
+    or, with a warning, if its file is invalid.
     """
     return _read_submission(locate_submission(superlink_folder, run_folder) / SUBMISSION_FILE)
 

@@ -83,7 +83,8 @@ def check_trained_rows(
     Args:
         sim: The run.
         plan: The round's clients at this site, and their numbers of local steps.
-        batch_positions: Each client's position in its batch sequence; None with `batch_order=round`.
+        batch_positions: Each client's position in its batch sequence; None with
+            `batch_order=round`.
         min_rows: The fewest examples over which the site is willing to release a loss.
     """
     if len(plan.members) and min(count_loss_examples(sim, plan, batch_positions)) < min_rows:

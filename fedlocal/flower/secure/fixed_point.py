@@ -28,8 +28,8 @@ def compute_magnitude_bound(num_words: int) -> float:
 def check_range(values: FloatArray, num_words: int) -> None:
     """Raise OverflowError unless all values are finite and fit the fixed-point format.
 
-    `num_words` is the number of 64-bit words per value. Magnitudes must be below 2^22 for one word, and
-    below 2^46 for two.
+    `num_words` is the number of 64-bit words per value. Magnitudes must be below 2^22 for one word,
+    and below 2^46 for two.
     """
     if (
         not -compute_magnitude_bound(num_words)

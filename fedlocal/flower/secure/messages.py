@@ -97,8 +97,8 @@ def encode_masked_reply(
     Args:
         masked_arrays: The site's contribution to the sum, as masked fixed-point arrays.
         next_signed_key: The site's signed one-time public key for the next sum.
-        keys_and_weights: The serialized keys and weights of the request. They are not sent back, but enter the
-            checksum, which ties the reply to that request.
+        keys_and_weights: The serialized keys and weights of the request. They are not sent back,
+            but enter the checksum, which ties the reply to that request.
     """
     pieces = [
         *(np.ascontiguousarray(part, WORD).reshape(-1).data for part in masked_arrays),
@@ -115,7 +115,8 @@ def decode_masked_reply(
     Args:
         content: The reply.
         shapes: The expected shapes of the arrays; empty if only a key was requested.
-        keys_and_weights: The serialized keys and weights of the request, which the checksum must cover.
+        keys_and_weights: The serialized keys and weights of the request, which the checksum must
+            cover.
 
     Returns:
         The masked fixed-point arrays, and the site's signed one-time public key for the next sum.

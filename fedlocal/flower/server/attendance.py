@@ -62,7 +62,8 @@ def format_attendance(site_summaries: Sequence[dict[str, Any]], num_rounds: int)
     If no site has missed a round, one line says so.
 
     Args:
-        site_summaries: For each site, its `name`, its number of `num_rounds`, and their `round_ranges`.
+        site_summaries: For each site, its `name`, its number of `num_rounds`, and their
+            `round_ranges`.
         num_rounds: The run's total number of rounds.
     """
     if all(entry["rounds"] == num_rounds for entry in site_summaries):

@@ -43,8 +43,8 @@ def create_offloading_reader(
 ) -> PayloadReader:
     """Wrap the upload decoder `decode` so that it moves each decoded upload to a temporary file.
 
-    This bounds the server's memory while it waits for other sites. `decode` is returned unchanged if
-    the model is small, or if there is no `folder` for the files.
+    This bounds the server's memory while it waits for other sites. `decode` is returned unchanged
+    if the model is small, or if there is no `folder` for the files.
     """
     if folder is None or count_rows_per_block(len(sim.start)) > 1:
         return decode
@@ -75,8 +75,8 @@ def sum_uploads(
 
     This replaces stacking the uploads when they are too large for that.
 
-    Each upload is removed from `uploads` to free its memory. `reached_clients` lists the clients that
-    have received the broadcast.
+    Each upload is removed from `uploads` to free its memory. `reached_clients` lists the clients
+    that have received the broadcast.
     """
     members = plan.members[np.isin(plan.members, [*uploads])]
     like = sim.start

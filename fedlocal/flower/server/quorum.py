@@ -84,9 +84,11 @@ def gather_replies(
         requests: The request to each site, by partition.
         serialize: Serializes requests to Flower records.
         decode: Decodes (client id, payload bytes).
-        min_replies: The quorum: how many sites must answer, capped at the number of sites with selected
-            clients. None requires a reply to every request, even one that only delivers the model.
-        may_reset_states: Whether a site that has lost its clients' states may restart from initial ones.
+        min_replies: The quorum: how many sites must answer, capped at the number of sites with
+            selected clients. None requires a reply to every request, even one that only delivers
+            the model.
+        may_reset_states: Whether a site that has lost its clients' states may restart from initial
+            ones.
 
     Returns:
         The decoded payloads by client, and the clients that have received the broadcast.

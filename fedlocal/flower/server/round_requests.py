@@ -214,7 +214,8 @@ def process_replies(
         replies: The undecoded replies, by partition id.
         decode: Decodes (client id, payload bytes).
         sites: The run's sites, by partition id.
-        may_reset_states: Whether a site that has lost its clients' states may restart from initial ones.
+        may_reset_states: Whether a site that has lost its clients' states may restart from initial
+            ones.
         decoded_replies: Replies that were decoded on arrival, by partition id and then by client.
 
     Raises:
@@ -270,7 +271,8 @@ def _process_reply(
         reply: The reply, which may report an error; None if none arrived.
         decode: Decodes (client id, payload bytes).
         site_name: The site's name, for messages.
-        may_reset_states: Whether a site that has lost its clients' states may restart from initial ones.
+        may_reset_states: Whether a site that has lost its clients' states may restart from initial
+            ones.
 
     Raises:
         RuntimeError: The site has lost a state that the strategy needs.

@@ -127,7 +127,8 @@ def check_strategy_states(strategy: Strategy, flat_parameters: Tensor) -> None:
     """Raise ValueError if a strategy needs per-client state that a user's Flower app lacks.
 
     Such an app cannot send each client a different control variate, or average models that only the
-    clients hold. `flat_parameters` is a parameter vector [P] from which sample states are built for the check.
+    clients hold. `flat_parameters` is a parameter vector [P] from which sample states are built for
+    the check.
     """
     correction = strategy.correction
     if has_per_client_part(correction.control(flat_parameters)):

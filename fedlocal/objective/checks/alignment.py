@@ -61,9 +61,9 @@ def set_parameters_to_align(model: nn.Module, names: Collection[str]) -> None:
 def align_tensors(model: nn.Module, named_tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return `named_tensors`, with clones of the parameters that are recorded as needing aligned memory.
 
-    `named_tensors` holds a model's tensors by name. They are views at arbitrary offsets of a flat vector,
-    which kernels such as flash attention do not accept. `set_parameters_to_align` records the
-    affected names on `model`.
+    `named_tensors` holds a model's tensors by name. They are views at arbitrary offsets of a flat
+    vector, which kernels such as flash attention do not accept. `set_parameters_to_align` records
+    the affected names on `model`.
     """
     names = vars(model).get(_ALIGNED_ATTRIBUTE)
     return (

@@ -244,8 +244,8 @@ def inspect_context_loss(
 def check_test_examples(objective: Objective, x: Tensor, y: Tensor, set_name: str) -> None:
     """Raise ValueError if the model or the loss does not accept an evaluation dataset.
 
-    All targets `y` are validated, and the loss is computed on the first few inputs of `x`. `set_name`,
-    such as "test", identifies the dataset in messages.
+    All targets `y` are validated, and the loss is computed on the first few inputs of `x`.
+    `set_name`, such as "test", identifies the dataset in messages.
     """
     count = choose_num_trial_examples(objective.accumulate, objective.evaluated)
     run_check(

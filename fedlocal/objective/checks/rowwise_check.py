@@ -44,8 +44,8 @@ def is_rowwise(
     Args:
         model: The model in eval mode; random noise is added to its trained parameters in place.
         inputs: Examples, [n, ...]; only the first 128 are used.
-        forward_fn: Replaces `model(inputs)`. If it is given, only one small batch and its halves are
-            compared.
+        forward_fn: Replaces `model(inputs)`. If it is given, only one small batch and its halves
+            are compared.
     """
     _perturb_parameters(model)
     small_batch = inputs[:SMALL_BATCH]

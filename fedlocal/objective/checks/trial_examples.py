@@ -57,8 +57,8 @@ def choose_trial_sizes(
         loss: The loss; None for the default loss.
         batch_size: The largest batch size of the run.
         num_micro_batches: Number of micro-batches per batch.
-        has_custom_forward: Whether the model is called on structured batches or by a user's forward function,
-            instead of as `model(inputs)`.
+        has_custom_forward: Whether the model is called on structured batches or by a user's forward
+            function, instead of as `model(inputs)`.
     """
     is_known = loss is None or not select_third_party([loss])
     count = choose_num_trial_examples(

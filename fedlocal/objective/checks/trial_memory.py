@@ -46,7 +46,8 @@ def retry_with_smaller_batches(
 ) -> _Result:
     """Call `run_with_batch_size` with a batch size and return its result; retry smaller when out of memory.
 
-    The first batch size is `initial_batch_size`. The retries use decreasing powers of two, down to `min_batch_size`.
+    The first batch size is `initial_batch_size`. The retries use decreasing powers of two, down to
+    `min_batch_size`.
 
     Raises:
         MemoryError: The first call ran out of memory, and no smaller batch size succeeded.

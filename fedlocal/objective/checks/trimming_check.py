@@ -101,8 +101,8 @@ def is_sensitive_to_padding(
 def _is_sensitive_to_ending(model: nn.Module, tokens: Tensor, trailing_tokens: Tensor) -> bool:
     """Return whether padding at the end of sequences changes a model's outputs for earlier tokens.
 
-    `tokens` holds two test sequences, [2, length], and `trailing_tokens` the padding tokens to put at their
-    end. A model that fails on these sequences counts as sensitive.
+    `tokens` holds two test sequences, [2, length], and `trailing_tokens` the padding tokens to put
+    at their end. A model that fails on these sequences counts as sensitive.
     """
     model = _copy_with_noise(model)
     # The run reports a model that fails on its own padding.
@@ -213,8 +213,8 @@ def _compute_seeded_output(
 ) -> Tensor:
     """Run a model on token sequences with a fixed random seed, and return its output.
 
-    If `inputs` were cut from longer sequences, `untrimmed_length` is their original length, so that dropout
-    draws the same masks as it would for the uncut sequences.
+    If `inputs` were cut from longer sequences, `untrimmed_length` is their original length, so that
+    dropout draws the same masks as it would for the uncut sequences.
     """
     key = torch.tensor(TRIAL_SEED, device=inputs.device)
     lengths = None if untrimmed_length is None else (inputs.shape[1], untrimmed_length)
@@ -226,8 +226,8 @@ def _is_causal(model: nn.Module, tokens: Tensor, trailing_tokens: Tensor | None 
     """Return whether a model's outputs for the first half of a sequence ignore the second half.
 
     The two sequences in `tokens` [2, length] swap their second halves, whose last tokens are then
-    overwritten by `trailing_tokens` if it is given. The outputs for the first halves must stay exactly
-    equal, because even a tiny dependence may grow in training.
+    overwritten by `trailing_tokens` if it is given. The outputs for the first halves must stay
+    exactly equal, because even a tiny dependence may grow in training.
     """
     length = tokens.shape[1]
     other = torch.cat([tokens[:, : length // 2], tokens.flip(0)[:, length // 2 :]], 1)

@@ -114,8 +114,8 @@ def use_train_mode(model: nn.Module) -> Iterator[None]:
 def alias_to_vector(model: nn.Module, spec: ParamSpec, flat_parameters: Tensor) -> None:
     """Turn a model's parameters into views of the flat vector `flat_parameters`, to save memory.
 
-    `flat_parameters` [P] must hold the parameters' values in the layout `spec`. Nothing changes if `flat_parameters` is not on
-    the CPU, or if a layer overrides `train()`.
+    `flat_parameters` [P] must hold the parameters' values in the layout `spec`. Nothing changes if
+    `flat_parameters` is not on the CPU, or if a layer overrides `train()`.
     """
     # A GPU's kernels may need aligned weights, and a custom `train()` may write to parameters.
     if not flat_parameters.is_cpu or _has_custom_train_method(model):

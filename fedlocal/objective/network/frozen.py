@@ -44,7 +44,8 @@ def make_sharing_memo(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
 def copy_sharing_frozen(model: nn.Module, unshared_names: Collection[str] = ()) -> nn.Module:
     """Return a deep copy of a model that shares the memory of its frozen parameters.
 
-    `unshared_names` names frozen parameters that will be modified, and are therefore copied as well.
+    `unshared_names` names frozen parameters that will be modified, and are therefore copied as
+    well.
     """
     shared = (one for name, one in find_frozen(model).items() if name not in unshared_names)
     return deepcopy(model, make_sharing_memo(shared))

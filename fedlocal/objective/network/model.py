@@ -170,8 +170,8 @@ def place_model(
         device: The device of the copy.
         dtype: The dtype of the copy's floating-point tensors; None keeps their dtypes. Quantized
             parameters and those stored in `frozen_dtype` are never cast.
-        reused_parameters: Parameters whose memory the copy reuses, unless they must be moved or cast.
-            Quantized parameters are always treated this way.
+        reused_parameters: Parameters whose memory the copy reuses, unless they must be moved or
+            cast. Quantized parameters are always treated this way.
 
     Raises:
         ValueError: A tensor is in float64, which the device does not support.
@@ -267,8 +267,8 @@ def split_parameters(
         The flat-vector layouts of the shared parameters and of the personal parameters.
 
     Raises:
-        ValueError: No trained parameter is left to share, or `personal_patterns` matches only frozen
-            parameters.
+        ValueError: No trained parameter is left to share, or `personal_patterns` matches only
+            frozen parameters.
     """
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if not trained:

@@ -32,9 +32,9 @@ def select_random_source(
         key: The seed, a scalar int64 tensor; with (), the context manager does nothing.
         inputs: The model's inputs if trailing padding may have been trimmed from them, else None.
             Trimmed inputs get the same random numbers as untrimmed ones.
-        global_rng_function: Name of a random function in the model that needs torch's global generators, or "".
-            If it is set, these generators are seeded; otherwise torch's random functions are
-            replaced.
+        global_rng_function: Name of a random function in the model that needs torch's global
+            generators, or "". If it is set, these generators are seeded; otherwise torch's random
+            functions are replaced.
         trimming: Lengths to which padded sequences are trimmed; None for no trimming.
     """
     if is_absent(key):

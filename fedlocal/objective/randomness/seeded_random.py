@@ -27,8 +27,8 @@ def seed_generators(key: Tensor, seeded_device: torch.device | None = None) -> I
     Args:
         key: The seed, a scalar int64 tensor. Its value is read, which is impossible inside vmap or
             a trace.
-        seeded_device: The device whose generator is seeded in addition to the CPU's; by default the device
-            of `key`.
+        seeded_device: The device whose generator is seeded in addition to the CPU's; by default the
+            device of `key`.
     """
     devices = {torch.device("cpu"), seeded_device or key.device}
     with _LOCK:

@@ -114,8 +114,8 @@ def _infer_elementwise_scoring(
     """Infer the task type of a model that has exactly one output value for each target value.
 
     This may be a regression, a binary or multilabel classification, or a multiclass classification
-    with one-hot targets. `candidate_class_axes` lists the output axes that could be the class axis in the last
-    case.
+    with one-hot targets. `candidate_class_axes` lists the output axes that could be the class axis
+    in the last case.
     """
     if evidence.output.is_complex() or evidence.targets.is_complex():
         return Decision(Scoring("regression"))

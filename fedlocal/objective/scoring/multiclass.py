@@ -25,9 +25,9 @@ def infer_class_index_scoring(
 ) -> Decision:
     """Infer how to score a classifier whose targets are class indices.
 
-    This determines the class axis among the candidates `candidate_class_axes`, whether the outputs are logits or
-    probabilities, and the ignored target. The result has no task if the targets turn out not to be
-    class indices.
+    This determines the class axis among the candidates `candidate_class_axes`, whether the outputs
+    are logits or probabilities, and the ignored target. The result has no task if the targets turn
+    out not to be class indices.
     """
     candidate_class_axes = rank_class_axes(evidence, candidate_class_axes)
     declared = get_ignore_index(evidence.loss)

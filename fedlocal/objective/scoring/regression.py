@@ -25,8 +25,8 @@ def infer_regression_scoring(
     """Return the decision to score a model as a regression, after checking that this is plausible.
 
     The decision carries a warning if, for example, the loss favors outputs other than the targets.
-    It has no task if the targets turn out to be a classifier's soft labels. `distinct_targets` holds the
-    distinct target values in ascending order.
+    It has no task if the targets turn out to be a classifier's soft labels. `distinct_targets`
+    holds the distinct target values in ascending order.
     """
     regression = Decision(replace(settings, task="regression"))
     probe = evidence.probe

@@ -149,11 +149,12 @@ def augment_batch(
 
     Args:
         augment: The augmentation.
-        dense_targets: How per-pixel targets, such as segmentation masks, are transformed with their images;
-            None leaves the targets unchanged.
+        dense_targets: How per-pixel targets, such as segmentation masks, are transformed with their
+            images; None leaves the targets unchanged.
         inputs: The images, [B, C, H, W].
         targets: Their targets, [B, ...].
-        random_parameters: The random augmentation parameters of each image, such as crop offsets, [B, n].
+        random_parameters: The random augmentation parameters of each image, such as crop offsets,
+            [B, n].
     """
     if dense_targets is None:
         return augment.apply(inputs, random_parameters), targets

@@ -130,7 +130,7 @@ def build_sampled_mask(rows: Tensor, actual_and_expected_size: Tensor) -> Tensor
 def get_expected_batch_size(actual_and_expected_size: Tensor) -> Tensor:
     """Return the expected batch size, by which DP-SGD divides the noisy sum of gradients.
 
-    `actual_and_expected_size` is the pair (actual size, expected size). The result is at least 1, so that a
-    dummy step without examples does not divide by zero.
+    `actual_and_expected_size` is the pair (actual size, expected size). The result is at least 1,
+    so that a dummy step without examples does not divide by zero.
     """
     return actual_and_expected_size[1].clamp(min=1)

@@ -84,15 +84,15 @@ def split_comparison_keys(
 ) -> ComparisonKeys:
     """Split a sweep's varying config keys into method keys and experimental conditions.
 
-    Method keys say what is compared. They are the keys in `compared_keys`, their subkeys, and keys whose
-    values they determine, except for schedules and for standard conditions such as the dataset. A
-    learning rate is also a method key, unless it was swept as a grid across the methods.
+    Method keys say what is compared. They are the keys in `compared_keys`, their subkeys, and keys
+    whose values they determine, except for schedules and for standard conditions such as the
+    dataset. A learning rate is also a method key, unless it was swept as a grid across the methods.
 
     Args:
         rows: The settings of each group of runs.
-        compared_keys: The keys given by `--compare`. The default is the first of these that varies: the
-            run name, the strategy, any key that is not a standard condition, and `H` (local steps
-            per round).
+        compared_keys: The keys given by `--compare`. The default is the first of these that varies:
+            the run name, the strategy, any key that is not a standard condition, and `H` (local
+            steps per round).
 
     Raises:
         ValueError: A compared key does not vary.

@@ -126,8 +126,9 @@ def get_aspect_keys(aspect: str) -> tuple[str, ...]:
 def _describe_parameter_groups(training_setup: dict[str, Any]) -> str:
     """Describe the optimizer settings that apply to only some of the model's parameters.
 
-    `training_setup` is the training setup from a run's summary. The text lists up to three parameter
-    groups. It is "all alike" if there are none, and "unknown" or "" if they were not recorded.
+    `training_setup` is the training setup from a run's summary. The text lists up to three
+    parameter groups. It is "all alike" if there are none, and "unknown" or "" if they were not
+    recorded.
     """
     groups = training_setup.get("parameter_groups", ...)
     if not isinstance(groups, list):

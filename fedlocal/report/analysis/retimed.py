@@ -48,8 +48,8 @@ def retime_runs(runs: list[FinishedRun], clock_overrides: dict[str, Any]) -> Ret
 
     Args:
         runs: Finished runs; their folders are only read.
-        clock_overrides: New clock settings by name, such as `bandwidth_bytes`. The key `path` names the
-            file of a clock fitted to measurements, which replaces the clock of each run.
+        clock_overrides: New clock settings by name, such as `bandwidth_bytes`. The key `path` names
+            the file of a clock fitted to measurements, which replaces the clock of each run.
 
     Raises:
         ValueError: The clock settings are invalid, or no run can be retimed.
@@ -214,8 +214,8 @@ def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[
 def _build_clock_config(run: FinishedRun, clock_overrides: dict[str, Any]) -> dict[str, Any]:
     """Return the config of a run's timing model (clock), updated with `clock_overrides`.
 
-    If `clock_overrides` has the key `path`, the run's clock config is discarded, and the result loads the
-    fitted clock from that file.
+    If `clock_overrides` has the key `path`, the run's clock config is discarded, and the result
+    loads the fitted clock from that file.
     """
     return (
         {"_target_": FITTED_CLOCK_TARGET}

@@ -172,7 +172,8 @@ def _describe_tied_settings(
 
     Args:
         tied_settings: The settings of the runs whose final model weights were identical.
-        all_settings: The settings of all compared runs. The suffix is "" if all of them are in `tied_settings`.
+        all_settings: The settings of all compared runs. The suffix is "" if all of them are in
+            `tied_settings`.
         keys: The config keys that the suffix may mention.
     """
     if len(tied_settings) == len(all_settings):

@@ -56,9 +56,9 @@ def get_target_metric(target: float, groups: list[Group]) -> str:
 def choose_target_accuracy(groups: list[Group], group_fraction: float = 0.5) -> float | None:
     """Choose a default target accuracy for time-to-accuracy comparisons.
 
-    It is the highest accuracy that at least the fraction `group_fraction` of the groups reach in all their
-    runs, rounded down to a whole percent unless that gives 0. Groups that diverged or have no
-    accuracy do not count; the result is None if no group is left.
+    It is the highest accuracy that at least the fraction `group_fraction` of the groups reach in
+    all their runs, rounded down to a whole percent unless that gives 0. Groups that diverged or
+    have no accuracy do not count; the result is None if no group is left.
     """
     accuracy = choose_accuracy_metric(groups)
     best_by_group = (_find_best_accuracy(group, accuracy) for group in groups)

@@ -54,7 +54,8 @@ def select_best_values(
     Args:
         groups: One group of runs for each configuration; unfinished runs are left out.
         keys: The config keys of the hyperparameters to tune.
-        tuning_metric: The metric to optimize; by default the validation accuracy, or else the validation loss.
+        tuning_metric: The metric to optimize; by default the validation accuracy, or else the
+            validation loss.
 
     Raises:
         ValueError: A key does not vary, a run lacks the metric, or none is finished.

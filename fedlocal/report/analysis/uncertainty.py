@@ -101,7 +101,8 @@ def compare_paired(a: MetricSample, b: MetricSample) -> Difference:
 def _has_tied_differences(differences: FloatArray, metric_magnitude: float) -> bool:
     """Return whether all paired differences have the same nonzero value, up to float32 rounding.
 
-    `metric_magnitude` is the magnitude of the metric values that were subtracted, and sets the tolerance.
+    `metric_magnitude` is the magnitude of the metric values that were subtracted, and sets the
+    tolerance.
     """
     return bool(
         np.isfinite(differences).all()

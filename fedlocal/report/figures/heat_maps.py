@@ -235,7 +235,8 @@ def draw_heat_maps(
 ) -> None:
     """Save the heat maps as one PNG with a shared color scale; cells without a run stay empty.
 
-    `metric_label` is the text of the color bar. `metric_direction` is -1 if smaller values are better.
+    `metric_label` is the text of the color bar. `metric_direction` is -1 if smaller values are
+    better.
     """
     from matplotlib.figure import Figure
 

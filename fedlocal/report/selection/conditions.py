@@ -42,8 +42,8 @@ def add_condition_overrides(
         compared_keys: The config keys given with `--compare`.
 
     Returns:
-        The updated runs, and `compared_keys` extended by the conditions that follow from its keys, such
-        as an attack selected by a compared `experiment`. Conditions that follow only from
+        The updated runs, and `compared_keys` extended by the conditions that follow from its keys,
+        such as an attack selected by a compared `experiment`. Conditions that follow only from
         `strategy` are not added.
     """
     override_keys = list_override_keys(runs)

@@ -64,8 +64,8 @@ def separate_by_schedule_length(
     gets the setting `scheduled_for` with that length, unless all runs agree in it.
 
     Returns:
-        The tagged runs; the `--compare` keys `compared_keys`, with `scheduled_for` in place of any key
-        of such a schedule; and notes for the user.
+        The tagged runs; the `--compare` keys `compared_keys`, with `scheduled_for` in place of any
+        key of such a schedule; and notes for the user.
     """
     schedules = [_find_original_schedule(run) for run in runs]
     kept_keys = {key for one in schedules for key in one.settings}

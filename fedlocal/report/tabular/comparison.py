@@ -90,7 +90,8 @@ def compare_methods(
         final_results: Results of all groups.
         metrics: Names of the metrics to compare.
         keys: Keys of the methods and of the conditions.
-        baseline_name: Name of the baseline method, such as "fedavg"; None compares with the best method.
+        baseline_name: Name of the baseline method, such as "fedavg"; None compares with the best
+            method.
 
     Raises:
         ValueError: No two methods share a condition, or a condition has no single baseline.

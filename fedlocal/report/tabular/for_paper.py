@@ -61,8 +61,8 @@ def build_paper_tables(
         report: The report, with the compared settings and the display names.
         columns: Metrics to show. The default is the accuracies (or else a loss), the bytes and the
             simulated time. If `pivot_keys` is given, the default is only the main metric.
-        pivot_keys: Config keys whose values become columns instead of rows. The key `client` gives one
-            column per client.
+        pivot_keys: Config keys whose values become columns instead of rows. The key `client` gives
+            one column per client.
         baseline_name: The method that all others are compared with; None for the best one.
 
     Raises:

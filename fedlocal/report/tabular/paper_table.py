@@ -237,7 +237,8 @@ def choose_unit(
 ) -> tuple[str, float]:
     """Choose the display unit of a metric's table column, such as MB, from the final results.
 
-    `table_metrics` lists all columns of the table, so that uplink and downlink bytes can share a unit.
+    `table_metrics` lists all columns of the table, so that uplink and downlink bytes can share a
+    unit.
 
     Returns:
         The column heading with the unit, and the divisor that converts values to that unit.
@@ -260,7 +261,8 @@ def choose_heading_and_unit(
 ) -> tuple[str, float]:
     """Choose a unit that suits the size of a column's values, such as MB or minutes.
 
-    If the column shows the cost of reaching a target accuracy, `target_text` is that accuracy as text.
+    If the column shows the cost of reaching a target accuracy, `target_text` is that accuracy as
+    text.
 
     Returns:
         The heading, such as "MB to 90%", and the divisor that converts values to the unit.

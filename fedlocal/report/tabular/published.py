@@ -97,7 +97,8 @@ def compute_run_statistic(
 
     Args:
         run: The run.
-        published_result: The published result, which specifies the metric, the statistic and the round.
+        published_result: The published result, which specifies the metric, the statistic and the
+            round.
         metric_direction: 1 if larger values of the metric are better, otherwise -1.
     """
     rows = [row for row in run.history if row.get(published_result.metric) is not None]

@@ -205,8 +205,8 @@ def _format_axis_suffix(panel: int) -> str:
 def _build_traces(curve: Series, style: CurveStyle, band_minimum: float) -> list[dict[str, Any]]:
     """Return a curve's plotly traces: its standard deviation band, if any, and its mean line.
 
-    The band's lower edge is clipped at `band_minimum`, so that it fits a logarithmic axis. Long curves are
-    subsampled to `MAX_POINTS` points.
+    The band's lower edge is clipped at `band_minimum`, so that it fits a logarithmic axis. Long
+    curves are subsampled to `MAX_POINTS` points.
     """
     indices = np.linspace(0, len(curve.x) - 1, min(len(curve.x), MAX_POINTS)).round().astype(int)
     x = np.array(curve.x)[indices]

@@ -240,8 +240,9 @@ def _render_cost_table(
 def _format_costs(rows: list[dict[str, Any]], cost_name: str) -> list[str]:
     """Format each configuration's cost of reaching a target accuracy as "mean ± deviation".
 
-    `cost_name` names the cost, such as "bytes" (shown in MB). If only some runs reach the target, the
-    text is a count such as "2 of 3". It is "-" if none do, and "" if the accuracy was not measured.
+    `cost_name` names the cost, such as "bytes" (shown in MB). If only some runs reach the target,
+    the text is a count such as "2 of 3". It is "-" if none do, and "" if the accuracy was not
+    measured.
     """
     unit = MEGA if cost_name == "bytes" else 1.0
     values = [

@@ -101,8 +101,8 @@ def count_round_load(
     Args:
         workload: The run's model and message sizes.
         record: Local steps and bytes of each client in the round.
-        runtime_name: "distributed" for ranks that communicate directly, or "deployed" for machines that
-            communicate through a server.
+        runtime_name: "distributed" for ranks that communicate directly, or "deployed" for machines
+            that communicate through a server.
         num_processes: Number of ranks or machines among which the clients are divided.
     """
     answered = record.steps > 0
@@ -159,8 +159,8 @@ def _count_site_bytes(
         workload: The run's model and message sizes.
         upload_bytes: Size of the upload of each client that replied.
         downlink_bytes: Bytes that each client of the round received.
-        client_sites: Index of the machine that hosts each client of the round. The clients of one machine
-            may share a broadcast.
+        client_sites: Index of the machine that hosts each client of the round. The clients of one
+            machine may share a broadcast.
     """
     shortest, longest = workload.broadcast_range
     broadcasts = np.clip(downlink_bytes - workload.gradient_bytes, shortest, longest)

@@ -42,8 +42,8 @@ def split_evaluation_batches(task: Task, examples: ExampleSet, batch_size: int) 
 def warn_of_ignored_batch_size(warn_once_key: object, batch_size: int) -> None:
     """Warn that `evaluate.batch_size` is ignored, as the model needs the whole set in one batch.
 
-    The default batch size causes no warning. `warn_once_key` is an object that identifies the run (its task
-    or objective), so that the warning appears only once.
+    The default batch size causes no warning. `warn_once_key` is an object that identifies the run
+    (its task or objective), so that the warning appears only once.
     """
     if batch_size == DEFAULT_BATCH_SIZE or warn_once_key in _warned:
         return

@@ -149,8 +149,8 @@ def _derive_models_from_table(
 def plan_evaluation(state: RunState, ids: IntArray, request_scores: bool = False) -> RoundPlan:
     """Build a `RoundPlan` in which the clients `ids` receive the model but take no local steps.
 
-    Evaluations between rounds use it. With `request_scores`, the plan asks the clients to reply with their
-    metrics on their own test sets.
+    Evaluations between rounds use it. With `request_scores`, the plan asks the clients to reply
+    with their metrics on their own test sets.
     """
     return RoundPlan(
         round_index=state.round_index,
@@ -168,8 +168,8 @@ def derive_client_models(
 ) -> Tensor:
     """Compute the models to evaluate for S clients that have received the models [S, P].
 
-    A client combines its row of `received_models` with its state, as at the start of a round. A local
-    optimizer may substitute another model for evaluation, such as an average of its iterates.
+    A client combines its row of `received_models` with its state, as at the start of a round. A
+    local optimizer may substitute another model for evaluation, such as an average of its iterates.
     """
     starts = torch.vmap(strategy.mixing.begin)(states.mixing, received_models)[0]
     return torch.vmap(strategy.inner.output)(states.inner, starts)

@@ -350,8 +350,8 @@ def score_outputs(
 ) -> tuple[Scores, AccuracyCounts]:
     """Compute the objective's loss, the accuracy and `metrics` from a model's outputs.
 
-    Return the scores, and the counts of correct and of all predictions. `error_label` names the set in
-    messages, and `seed` seeds a loss that draws random numbers.
+    Return the scores, and the counts of correct and of all predictions. `error_label` names the set
+    in messages, and `seed` seeds a loss that draws random numbers.
     """
 
     def compute_loss(output: Tensor, targets: Tensor) -> Tensor:

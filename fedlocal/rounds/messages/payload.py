@@ -92,7 +92,8 @@ def pack_broadcast(
         sim: The run.
         state: State of the run at the start of the round.
         model_index: Index of the global model; 0 if all clients share one.
-        send_full_model: Whether to send the full model, instead of its encoded change since the last round.
+        send_full_model: Whether to send the full model, instead of its encoded change since the
+            last round.
     """
     server = state.server
     formats = sim.messages
@@ -116,7 +117,8 @@ def unpack_broadcast(
     Args:
         sim: The run.
         data: The result of `pack_broadcast`.
-        model_index: Index of the global model that the message must be for; 0 if all clients share one.
+        model_index: Index of the global model that the message must be for; 0 if all clients share
+            one.
         round_index: The round that begins.
         previous_model: The client's copy of last round's model, [P], if the message holds only the
             model's change; None if it holds the full model.
@@ -163,8 +165,8 @@ def unpack_checked_message(
 ) -> tuple[Header, Tree]:
     """Deserialize a message, check its sender and round, and return its header and tensors.
 
-    The tensors get the shapes and dtypes that the format `message_format` prescribes. `like` is a tensor with
-    the model's dtype and device.
+    The tensors get the shapes and dtypes that the format `message_format` prescribes. `like` is a
+    tensor with the model's dtype and device.
 
     Raises:
         ValueError: The message does not match `message_format`, `sender` or `round_index`.

@@ -36,9 +36,9 @@ def decode_uploads(
 ) -> Rows:
     """Decompress the model updates in the uploads of S clients to a tensor [S, size].
 
-    `compression_noise` [S, n] holds the uniform random numbers that the compressor used for encoding, and
-    `size` is the number of shared parameters. If the uploads were already summed to save memory,
-    the result is their `RunningSums`.
+    `compression_noise` [S, n] holds the uniform random numbers that the compressor used for
+    encoding, and `size` is the number of shared parameters. If the uploads were already summed to
+    save memory, the result is their `RunningSums`.
     """
     if isinstance(uploads.message, SummedMessages):
         return uploads.message.changes

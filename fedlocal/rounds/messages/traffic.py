@@ -224,7 +224,8 @@ def _add_server_traffic(
     Args:
         sim: The run.
         plan: Plan of the round.
-        auxiliary_bytes: Bytes that each client uploads in addition to its model, without the header.
+        auxiliary_bytes: Bytes that each client uploads in addition to its model, without the
+            header.
         uplink_bytes: Bytes sent by each client so far.
         downlink_bytes: Bytes received by each client so far.
     """
@@ -246,8 +247,8 @@ def _add_gradient_traffic(
     """Add the bytes of the gradient exchange that some strategies need before the local steps.
 
     Every sampled client receives one more model-sized vector, and every client that replies sends
-    one gradient. `uplink_bytes` and `downlink_bytes`, like the returned pair, are the bytes sent and received by each
-    sampled client.
+    one gradient. `uplink_bytes` and `downlink_bytes`, like the returned pair, are the bytes sent
+    and received by each sampled client.
     """
     vector_bytes = sim.messages.model.nbytes
     return uplink_bytes + vector_bytes * np.isin(

@@ -338,8 +338,8 @@ def _build_loss_composer(round_distribution: Any) -> Callable[[int], Any]:
 def build_unamplified_curve(noise_multiplier: float, delta: float) -> EpsilonCurve:
     """Return a function from the number of rounds to epsilon, without amplification by sampling.
 
-    Each round counts as one Gaussian mechanism with the noise multiplier `noise_multiplier`, so this epsilon
-    is an upper bound for any sampling.
+    Each round counts as one Gaussian mechanism with the noise multiplier `noise_multiplier`, so
+    this epsilon is an upper bound for any sampling.
     """
     return lambda rounds: compute_gaussian_epsilon(noise_multiplier, rounds, delta)
 

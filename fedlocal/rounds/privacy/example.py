@@ -227,8 +227,8 @@ def _create_site_account(
 ) -> SiteAccount:
     """Create the DP-SGD accountant of a deployment whose sites (remote clients) hold the data.
 
-    Each site reports its noise multiplier later, and epsilon is unknown until then. `report_entries` are
-    additional entries of the privacy report.
+    Each site reports its noise multiplier later, and epsilon is unknown until then.
+    `report_entries` are additional entries of the privacy report.
 
     Raises:
         ValueError: The server also trains on private examples, which its noise cannot protect

@@ -34,7 +34,8 @@ _REMEDIES = {
 def build_non_private_cost(statistic_names: Sequence[str]) -> PrivacyCost:
     """Return an infinite privacy cost for statistics of client data that were used without noise.
 
-    `statistic_names` describes these preprocessing statistics, such as feature means, for the privacy report.
+    `statistic_names` describes these preprocessing statistics, such as feature means, for the
+    privacy report.
     """
     remedy = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
     description = ", ".join(statistic_names)
@@ -68,8 +69,8 @@ def list_selection_costs(
 
     Args:
         sim: The run.
-        sets_from_client_data: Which of the sets `test` and `validation` were set aside from the clients'
-            examples; None if the origin of these sets is unknown.
+        sets_from_client_data: Which of the sets `test` and `validation` were set aside from the
+            clients' examples; None if the origin of these sets is unknown.
     """
     goal = sim.goal
     best = sim.keep_best

@@ -104,9 +104,9 @@ def collect_states(
         table: The states of this rank's clients.
         target_rank: The rank that receives the states; None for all.
         state_store: Stores the received states, unless they are small or its disk is nearly full.
-        stay_mapped: Whether states in `state_store` are marked as offloaded, so that they stay on disk
-            when the table is copied. False is allowed only for a table that is just written to a
-            checkpoint.
+        stay_mapped: Whether states in `state_store` are marked as offloaded, so that they stay on
+            disk when the table is copied. False is allowed only for a table that is just written to
+            a checkpoint.
 
     Returns:
         The complete table on a receiving rank, and `table` unchanged on the others.
@@ -186,8 +186,8 @@ def _store_state_chunks(
 ) -> ClientTable:
     """Write chunks (client ids, states) to a table of client states, and return the new table.
 
-    The states are offloaded to disk if `offload_folder` names a folder. Otherwise `buffer_pool` provides the memory
-    for large states.
+    The states are offloaded to disk if `offload_folder` names a folder. Otherwise `buffer_pool`
+    provides the memory for large states.
     """
     writer = TableWriter(table, offload_folder, buffer_pool)
     for ids, states in chunks:

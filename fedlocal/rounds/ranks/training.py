@@ -86,8 +86,8 @@ def _create_upload_collector(
         state: State of the run before the round.
         plan: Plan of the round.
         indices_by_rank: For each rank, the indices in `plan.members` of the clients that it trains.
-        chosen_model_indices: Index of the global model that each of this rank's clients has chosen; ()
-            unless clients choose among several models.
+        chosen_model_indices: Index of the global model that each of this rank's clients has chosen;
+            () unless clients choose among several models.
     """
     if sim.once(list_single_update_readers):
         return EncodedMessages(sim, plan, sums=None, population=population, shares=indices_by_rank)

@@ -30,9 +30,9 @@ def list_fixed_seeding_bugs(
 ) -> list[str]:
     """Describe the seeding bugs before version 0.7 that affect a resumed run's data transforms.
 
-    `saved_identity` identifies the run in the checkpoint, and `current_identity` the run that resumes it. The fixes
-    change the examples, and so may explain why their data digests differ. The list is empty for a
-    checkpoint of 0.7 or later.
+    `saved_identity` identifies the run in the checkpoint, and `current_identity` the run that
+    resumes it. The fixes change the examples, and so may explain why their data digests differ. The
+    list is empty for a checkpoint of 0.7 or later.
     """
     if not is_saved_before_0_7(saved_identity):
         return []

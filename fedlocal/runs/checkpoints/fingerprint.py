@@ -90,9 +90,9 @@ def digest_with_partition(
     Args:
         arrays: The data, beginning with the clients' inputs and targets.
         clients: The partition of the examples.
-        use_file_fingerprints: Whether inputs and targets that are read lazily from token files are represented
-            by their fingerprints instead of their values. Hashing another partition then needs no
-            further pass over the files.
+        use_file_fingerprints: Whether inputs and targets that are read lazily from token files are
+            represented by their fingerprints instead of their values. Hashing another partition
+            then needs no further pass over the files.
     """
     uses_scans = use_file_fingerprints and clients.here is None
     fingerprints = [*map(fingerprint_windows, arrays[:2])] if uses_scans else [None]

@@ -24,8 +24,8 @@ def has_record_digest(saved_identity: Identity) -> bool:
 def identify_run(sim: AnySimulation, saved_identity: Identity | None = None) -> Identity:
     """Return the digests of a run's settings and data.
 
-    If `saved_identity` is the identity in a checkpoint, the digests are computed as that checkpoint's
-    version computed them, so that both can be compared.
+    If `saved_identity` is the identity in a checkpoint, the digests are computed as that
+    checkpoint's version computed them, so that both can be compared.
     """
     if saved_identity is None or has_record_digest(saved_identity):
         settings = _RECORD_PREFIX + digest_settings(sim)

@@ -184,8 +184,8 @@ def _describe_kept_behaviors(state: RunState) -> list[str]:
 def restore_legacy_behavior(sim: Simulation, behavior_names: Container[str]) -> Simulation:
     """Return the simulation with some behaviors of versions before 0.6 restored in its components.
 
-    `behavior_names` names the behaviors, such as "legacy decode"; keys that are not in `_BEHAVIORS` are
-    ignored. This lets an old run resume as it began.
+    `behavior_names` names the behaviors, such as "legacy decode"; keys that are not in `_BEHAVIORS`
+    are ignored. This lets an old run resume as it began.
     """
     for key, behavior in _BEHAVIORS.items():
         if key in behavior_names:
@@ -235,8 +235,8 @@ def _find_unrepeatable_behavior(sim: Simulation, is_in_batched_sweep: bool) -> I
     """Yield a phrase for each bug of versions before 0.6 that this run cannot keep when it resumes.
 
     These bugs depended on values that no checkpoint stores, such as a model's caches, so the
-    results may change. `is_in_batched_sweep` says whether the run trains in one batch with other runs of a
-    sweep.
+    results may change. `is_in_batched_sweep` says whether the run trains in one batch with other
+    runs of a sweep.
     """
     if isinstance(sim.objective, CopyingObjective):
         yield "scores and the best round use values that the model cached in its first evaluation"

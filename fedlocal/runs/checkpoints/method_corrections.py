@@ -20,9 +20,9 @@ def describe_method_corrections(
 ) -> list[str]:
     """Return a list with one warning if the bug fixes of 0.7 may change a resumed `Method` run.
 
-    `saved_version` is the fedlocal version that saved the run after `completed_rounds`, or None for a new
-    run. The list is empty unless the run is from before 0.7, is unfinished, and uses a feature that
-    was fixed.
+    `saved_version` is the fedlocal version that saved the run after `completed_rounds`, or None for
+    a new run. The list is empty unless the run is from before 0.7, is unfinished, and uses a
+    feature that was fixed.
     """
     if (
         saved_version is None

@@ -74,8 +74,8 @@ def explain_resume_refusal(
     Args:
         stored: Record of the stored run.
         current: Record of the run that would resume it.
-        has_rounds_left: Whether further rounds would be trained. A differentially private run then allows
-            no code change at all.
+        has_rounds_left: Whether further rounds would be trained. A differentially private run then
+            allows no code change at all.
     """
     if (layers := compare_layers(stored, current)) and _has_same_libraries(stored, current):
         data = ", and the data differ" if stored.data != current.data else ""

@@ -39,8 +39,8 @@ def digest_run_data(sim: AnySimulation) -> str:
 def digest_comparable_data(sim: AnySimulation, checkpoint_identity: Identity | None) -> str:
     """Return a run's data digest in a form that can be compared with a checkpoint's digest.
 
-    `checkpoint_identity` holds the checkpoint's digests and fedlocal version, or is None without a checkpoint.
-    Older versions hashed some data differently, and their scheme is then used.
+    `checkpoint_identity` holds the checkpoint's digests and fedlocal version, or is None without a
+    checkpoint. Older versions hashed some data differently, and their scheme is then used.
     """
     data = digest_run_data(sim)
     if checkpoint_identity is None or checkpoint_identity.data == data:
@@ -66,8 +66,8 @@ def digest_comparable_data(sim: AnySimulation, checkpoint_identity: Identity | N
 def _digest_strategy_data(sim: Simulation, use_token_fingerprints: bool) -> str:
     """Return the digest of all datasets and of the client partition of a `Strategy`'s run.
 
-    With `use_token_fingerprints`, token files enter through their known fingerprints, instead of by hashing every
-    training sequence in them.
+    With `use_token_fingerprints`, token files enter through their known fingerprints, instead of by
+    hashing every training sequence in them.
     """
     clients = sim.clients
     server = sim.find(ServerTraining)
@@ -130,7 +130,8 @@ def _digest_split(clients: Clients, other_dataset_sizes: Sequence[int]) -> str:
 
     Args:
         clients: The clients; the result is "" unless their inputs are streamed.
-        other_dataset_sizes: Number of examples in each of the run's other datasets, such as the test set.
+        other_dataset_sizes: Number of examples in each of the run's other datasets, such as the
+            test set.
     """
     if not isinstance(clients.x, StreamedInputs):
         return ""

@@ -36,7 +36,8 @@ def create_record(
         model_description: Description of the model as the user passed it.
         import_paths: The dotted import paths that the run's configuration names.
         strategy_import_path: The path among `import_paths` that creates the strategy.
-        include_costly_digests: Whether to include the expensive digests of weights, arrays and examples.
+        include_costly_digests: Whether to include the expensive digests of weights, arrays and
+            examples.
     """
     # The code must not depend on `reads_all`, since reports compare both kinds of record.
     reader = SettingsReader(reads_all=False)

@@ -82,7 +82,8 @@ def _list_attributes(
 
     Args:
         layer: The layer.
-        names_in_source: Names in the source of a user-defined layer, which select its nested settings.
+        names_in_source: Names in the source of a user-defined layer, which select its nested
+            settings.
         seen_ids: Ids of the values seen so far; updated in place, so that a `config` that many
             layers share is expanded only once.
     """

@@ -36,9 +36,9 @@ def walk_variable(
 ) -> Iterator[tuple[str, Any]]:
     """Yield (dotted name, value) for a variable and the nested members that user code may read.
 
-    `names_in_source` holds the attribute names and strings in that code, and `depth` limits the nesting.
-    Unread members are skipped because a resume may change them, such as the number of rounds in a
-    configuration.
+    `names_in_source` holds the attribute names and strings in that code, and `depth` limits the
+    nesting. Unread members are skipped because a resume may change them, such as the number of
+    rounds in a configuration.
 
     >>> [*walk_variable("cfg", {"rounds": 9, "loss": {"mu": 1}}, {"loss", "mu"})][1:]
     [('cfg.loss', {'mu': 1}), ('cfg.loss.mu', 1)]

@@ -25,8 +25,8 @@ def predict_with_method(
     Args:
         sim: The run.
         result: The run's result, with the models.
-        test_client_name: Name of a client whose examples form the global test set, which is then used. With "",
-            the clients' own test sets are preferred.
+        test_client_name: Name of a client whose examples form the global test set, which is then
+            used. With "", the clients' own test sets are preferred.
 
     Returns:
         The predictions, or None if they are unavailable: for example if the task has no classes,

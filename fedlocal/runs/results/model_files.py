@@ -64,7 +64,8 @@ def export_pretrained(
         models: The run's trained models.
         folder: Receives the global model, and any personalized adapters under `clients/ID`.
         guarantee: Epsilon and delta of a private run, for the global model's metadata.
-        omit_frozen_embeddings: Whether to leave out frozen embeddings that peft would add to the adapters.
+        omit_frozen_embeddings: Whether to leave out frozen embeddings that peft would add to the
+            adapters.
     """
     save_pretrained(
         models.model,

@@ -70,7 +70,8 @@ def compute_personalized_models(
         ids: Client ids, [S].
         states: Their states, every tensor [S, ...].
         received_params: Shared parameters that each client would receive, [S, P].
-        parts: The personal parameters and buffers that complete `received_params`, every tensor [S, ...].
+        parts: The personal parameters and buffers that complete `received_params`, every tensor [S,
+            ...].
         run_length: Numbers of rounds and of local steps at the end of the run.
 
     Returns:

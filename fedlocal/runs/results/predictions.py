@@ -38,8 +38,8 @@ def compute_predictions(
     Args:
         sim: The run.
         result: Its result.
-        test_client_name: Name of a client whose examples form the global test set. If it is given, that set is
-            used even if the clients have their own test sets.
+        test_client_name: Name of a client whose examples form the global test set. If it is given,
+            that set is used even if the clients have their own test sets.
 
     Returns:
         The predictions. None if batches are not pairs of inputs and class labels, the run is
@@ -131,8 +131,9 @@ def build_predictions(
     """Convert model outputs to `Predictions`; None unless they give a class for every target.
 
     Args:
-        outputs_by_model: Each model's outputs on the concatenated test sets, or None for a missing model. The
-            key is "" for the run's main model, or the name of a client that trained alone.
+        outputs_by_model: Each model's outputs on the concatenated test sets, or None for a missing
+            model. The key is "" for the run's main model, or the name of a client that trained
+            alone.
         targets: The targets of the concatenated test sets, [n].
         set_names: The name of each set.
         set_sizes: The number of examples in each set.

@@ -67,7 +67,8 @@ def save_metrics_and_summary(
 ) -> None:
     """Write `metrics.csv` for `Result.save`, and then the summary file that marks a finished run.
 
-    `run_labels` holds the user's labels for the run, which the summary stores as its name and config.
+    `run_labels` holds the user's labels for the run, which the summary stores as its name and
+    config.
     """
     write_atomically(folder / METRICS_CSV, format_csv(history))
     overrides = [f"{key}={value}" for key, value in run_labels.items()]

@@ -144,8 +144,8 @@ def _list_client_scores(
 ) -> tuple[dict[str, Any], ...]:
     """Return a dict for each evaluated client, with its id, example counts and test metrics.
 
-    With `evaluate_if_missing`, the metrics are computed if `state` has none. `client_params` holds each client's
-    parameters, [K, P], from which a clustered run finds the client's cluster.
+    With `evaluate_if_missing`, the metrics are computed if `state` has none. `client_params` holds
+    each client's parameters, [K, P], from which a clustered run finds the client's cluster.
     """
     scores = state.client_scores
     if sim.client_test is None or (scores is None and not evaluate_if_missing):

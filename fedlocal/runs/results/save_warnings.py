@@ -30,8 +30,8 @@ def warn_of_stale_scores(history: Sequence[Row]) -> None:
 def warn_of_unsaved_broadcast_model(broadcast_params: Tensor, saved_params: Tensor) -> None:
     """Warn if the model that clients were evaluated with differs from the saved model.
 
-    `broadcast_params` and `saved_params` are the flat parameters of these two models. They differ in algorithms
-    such as FedACG, which broadcasts a look-ahead model.
+    `broadcast_params` and `saved_params` are the flat parameters of these two models. They differ
+    in algorithms such as FedACG, which broadcasts a look-ahead model.
     """
     if saved_params.isfinite().all() and not torch.equal(broadcast_params, saved_params):
         log.warning(

@@ -57,8 +57,10 @@ def write_site_model(
         folder: The folder, which is created if needed.
         model: The model.
         trained_names: Names of its trained tensors.
-        merged_deltas: LoRA weight changes that training has merged into the base model, by layer name.
-        preprocessing_files: The text of each file that describes the input preprocessing, by file name.
+        merged_deltas: LoRA weight changes that training has merged into the base model, by layer
+            name.
+        preprocessing_files: The text of each file that describes the input preprocessing, by file
+            name.
         model_info: Metadata of the model, which is written as JSON.
         guarantee: Epsilon and delta of a private run's model.
     """

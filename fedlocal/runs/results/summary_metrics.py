@@ -48,8 +48,9 @@ def summarize_scoring(
 ) -> dict[str, Any]:
     """Return the run summary's latest evaluation metrics, and their settings under "scoring".
 
-    `scoring_settings` is `ScoringRecord.to_dict()`, which says how metrics interpret the model's outputs;
-    None gives {}. If a resume changed these settings, the rounds before the change are ignored.
+    `scoring_settings` is `ScoringRecord.to_dict()`, which says how metrics interpret the model's
+    outputs; None gives {}. If a resume changed these settings, the rounds before the change are
+    ignored.
     """
     if scoring_settings is None:
         return {}

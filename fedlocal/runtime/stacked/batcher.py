@@ -230,8 +230,8 @@ def _create_stacked_runner(
 ) -> VmappedRunner:
     """Create a runner that trains the clients of several runs in one vmap batch.
 
-    `run_runners` has each run's own runner. `hyperparameter_paths` are the attribute paths of the strategy's
-    hyperparameters that differ between the runs.
+    `run_runners` has each run's own runner. `hyperparameter_paths` are the attribute paths of the
+    strategy's hyperparameters that differ between the runs.
     """
     longest = max((member.run_size for member in run_runners), key=lambda ahead: ahead.steps)
     ahead = longest._replace(clients=sum(member.run_size.clients for member in run_runners))

@@ -23,8 +23,8 @@ def run_in_lockstep(
 
     Args:
         runs: The functions to run.
-        answer_requests: Maps the list of pending requests to their answers. An answer that is an exception
-            is raised in the waiting function.
+        answer_requests: Maps the list of pending requests to their answers. An answer that is an
+            exception is raised in the waiting function.
 
     Raises:
         BaseException: Any exception of a function; the other functions are then aborted.

@@ -75,7 +75,8 @@ def _group_parts_by_operation(split: Node) -> list[dict[Node, Node]]:
 def _hoist_operation(split: Node, op_by_split_output: dict[Node, Node]) -> Node:
     """Rewrite `op(split(v)[i])` as `split(op(v))[i]`, and return the new split node.
 
-    `op_by_split_output` maps outputs of `split` to the nodes that apply the same elementwise `op` to them.
+    `op_by_split_output` maps outputs of `split` to the nodes that apply the same elementwise `op`
+    to them.
     """
 
     def call(target: Any, *args: Any, **kwargs: Any) -> Node:

@@ -168,7 +168,8 @@ def _measure_progress(
 ) -> NDArray[np.float64]:
     """Return the completed fraction of a learning rate decay, in [0, 1), at each step of a round.
 
-    The round has `num_steps` local steps, and `steps_before_round` local steps were taken before it.
+    The round has `num_steps` local steps, and `steps_before_round` local steps were taken before
+    it.
     """
     rounds_per_step = 1 if schedule.by_round else 1 / num_steps
     step_indices = _list_step_indices(num_steps, schedule.by_round)
@@ -269,6 +270,7 @@ class WarmupRate(Rate):
 def _list_step_indices(num_steps: int, constant_within_round: bool) -> NDArray[np.float64]:
     """Return the step offsets 0, ..., steps - 1 at which a schedule is evaluated within a round.
 
-    With `constant_within_round` all offsets are 0, which keeps the learning rate constant during the round.
+    With `constant_within_round` all offsets are 0, which keeps the learning rate constant during
+    the round.
     """
     return np.zeros(num_steps) if constant_within_round else np.arange(num_steps, dtype=np.float64)

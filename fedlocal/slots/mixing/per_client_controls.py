@@ -41,8 +41,8 @@ def map_per_client_parts(
     """Map one function over the client-specific control variates, and another over the rest.
 
     Args:
-        per_client_fn: Function for the tensors that are wrapped in `PerClient`. It receives the tensor
-            of `control` and the matching tensor of each tree in `rest`.
+        per_client_fn: Function for the tensors that are wrapped in `PerClient`. It receives the
+            tensor of `control` and the matching tensor of each tree in `rest`.
         control: The tree of tensors that the server sends for the clients' gradient correction.
         *rest: Further trees with the same structure.
         shared_fn: Function for the other tensors of `control`, which all clients share.

@@ -170,7 +170,8 @@ def draw_random_links(num_nodes: int, p: float, seed: int, directed: bool) -> "c
 def find_unreachable_pair(adjacency: "csr_array") -> tuple[int, int] | None:
     """Return two nodes (source, target) such that no path leads from the source to the target.
 
-    `adjacency` is the graph's adjacency matrix. The result is None if the graph is strongly connected.
+    `adjacency` is the graph's adjacency matrix. The result is None if the graph is strongly
+    connected.
     """
     from scipy.sparse.csgraph import breadth_first_order
 

@@ -208,10 +208,11 @@ def _add_legacy_settings(
 
     Args:
         config: A run's saved Hydra configuration, or a nested part of it.
-        settings_by_release: One table for each release after the one that began the run, oldest first. A table
-            maps a component's `_target_` path to the option values that undo the release's changes.
-        parent_key: The key of `config` in its parent, such as "loss". A user-defined component is looked
-            up in the tables by this key instead of its `_target_`.
+        settings_by_release: One table for each release after the one that began the run, oldest
+            first. A table maps a component's `_target_` path to the option values that undo the
+            release's changes.
+        parent_key: The key of `config` in its parent, such as "loss". A user-defined component is
+            looked up in the tables by this key instead of its `_target_`.
     """
     if isinstance(config, list):
         return [_add_legacy_settings(each, settings_by_release) for each in config]

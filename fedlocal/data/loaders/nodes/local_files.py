@@ -188,7 +188,8 @@ def _list_images(
 ) -> tuple[list[Path], NDArray[np.str_]]:
     """Return the image files in a folder's class subfolders, and the class name of each file.
 
-    `class_names` is the explicit class list. Without one, an ambiguous folder layout causes a warning.
+    `class_names` is the explicit class list. Without one, an ambiguous folder layout causes a
+    warning.
     """
     subfolders = list_class_names(folder)
     images = list_class_images(folder)

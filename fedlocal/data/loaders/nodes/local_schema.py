@@ -133,8 +133,8 @@ def _is_consistent_with_labels(
 def find_column_names(loader_result: Any, data: Dataset) -> tuple[list[str], list[str]]:
     """Return the input column names and target column names of a site's custom data.
 
-    `loader_result` is what the site's data function has returned, such as DataFrames, and `data` is that
-    value as a `Dataset`. A list is empty if the columns have no names.
+    `loader_result` is what the site's data function has returned, such as DataFrames, and `data` is
+    that value as a `Dataset`. A list is empty if the columns have no names.
 
     Raises:
         ValueError: The test set has the columns of the training set in another order.
@@ -153,9 +153,9 @@ def _list_column_names(returned_value: Any, data: Dataset) -> list[list[str]]:
     """Return the column names of each table in one value that a site's data function returned.
 
     Args:
-        returned_value: A DataFrame or array, which gives one list; a dataset or an (x, y) pair, which
-            gives two (inputs, targets); or an object with `x_train` to `y_test`, which gives four.
-            A list is empty if the columns have no names or their order does not matter.
+        returned_value: A DataFrame or array, which gives one list; a dataset or an (x, y) pair,
+            which gives two (inputs, targets); or an object with `x_train` to `y_test`, which gives
+            four. A list is empty if the columns have no names or their order does not matter.
         data: The function's whole result as a `Dataset`.
     """
     if is_hugging_face(returned_value):

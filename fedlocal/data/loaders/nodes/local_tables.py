@@ -52,8 +52,8 @@ def read_shared_preprocessing(
 
     Args:
         table_path: The path of this machine's table, or None.
-        preprocessing_or_file: The preprocessing file, or an already loaded preprocessing, which is returned
-            unchanged. None looks for columns.json next to `table_path`.
+        preprocessing_or_file: The preprocessing file, or an already loaded preprocessing, which is
+            returned unchanged. None looks for columns.json next to `table_path`.
     """
     if isinstance(preprocessing_or_file, Preparation | PublicKnowledge):
         return preprocessing_or_file
@@ -81,8 +81,8 @@ def apply_table_settings(
         notation: Missing-value codes and unit conversions.
         positive_class: The positive class in binary classification.
         adds_missing_flags: Whether to add missing-value indicators for numeric columns.
-        loader_version: Loader version. Version 1 only warns of settings that invalidate fitted statistics,
-            and also adds indicators for columns that have no missing values.
+        loader_version: Loader version. Version 1 only warns of settings that invalidate fitted
+            statistics, and also adds indicators for columns that have no missing values.
     """
     if shared_preprocessing is None:
         raise ValueError(
@@ -131,7 +131,8 @@ def _check_settings_match_statistics(
     Args:
         preprocessing: The statistics, with the settings under which they were computed.
         notation: The run's missing-value codes and unit conversions; new ones are rejected.
-        group_column: The run's grouping column, such as a patient id; rejected if it is an input column.
+        group_column: The run's grouping column, such as a patient id; rejected if it is an input
+            column.
         loader_version: Version 1 only warns, as earlier releases did.
     """
     inputs = {column.name.casefold() for column in preprocessing.columns}
@@ -180,8 +181,9 @@ def read_and_preprocess_table(
 ) -> Dataset:
     """Read a site's table file, and encode it with the preprocessing that all sites share.
 
-    `shared_preprocessing` holds either fitted column statistics or publicly known ranges and categories. Rows
-    without a target are dropped with a warning. All other rows become training examples.
+    `shared_preprocessing` holds either fitted column statistics or publicly known ranges and
+    categories. Rows without a target are dropped with a warning. All other rows become training
+    examples.
     """
     preprocessing = (
         shared_preprocessing.to_preparation()

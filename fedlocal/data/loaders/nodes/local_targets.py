@@ -139,8 +139,8 @@ def encode_folder_labels(
     Args:
         folder: The image folder, with one subfolder per class.
         labels: The subfolder name of each image.
-        class_names: All class names in index order. None uses the sorted subfolder names, or, if these
-            are invalid or incomplete, the sorted names in `classes.txt` next to the folder.
+        class_names: All class names in index order. None uses the sorted subfolder names, or, if
+            these are invalid or incomplete, the sorted names in `classes.txt` next to the folder.
         num_classes: The number of classes over all sites, if it is known.
 
     Returns:

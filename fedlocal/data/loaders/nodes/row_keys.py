@@ -91,8 +91,9 @@ def _find_randomized_dataset(data: Dataset, split_index: int) -> Any:
 def _digest_inputs(x: Tensor, dataset_to_reread: Any) -> Iterable[int]:
     """Return an integer hash of each example in the inputs `x`, independent of its position.
 
-    Examples with random transforms are therefore reread with one constant seed. `dataset_to_reread` is the
-    dataset to reread if an in-memory `x` was loaded with such transforms, and None otherwise.
+    Examples with random transforms are therefore reread with one constant seed. `dataset_to_reread`
+    is the dataset to reread if an in-memory `x` was loaded with such transforms, and None
+    otherwise.
     """
     if isinstance(x, StreamedInputs):
         requests = [*map(_InputDigestRequest, split_into_blocks(x.rows))]

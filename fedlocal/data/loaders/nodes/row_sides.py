@@ -75,10 +75,10 @@ def assign_row_splits(
     Args:
         split_record: The digests and assignments of all rows that the run has seen.
         row_hashes: The hashes of each current row's inputs, target, group name and file path.
-        row_groups: The groups of related rows (such as one patient's) outside the site's explicit test
-            set, or None.
-        from_data_function: Whether the rows come from a site's custom data function, which may preprocess
-            and split them differently after any edit.
+        row_groups: The groups of related rows (such as one patient's) outside the site's explicit
+            test set, or None.
+        from_data_function: Whether the rows come from a site's custom data function, which may
+            preprocess and split them differently after any edit.
 
     Returns:
         The assignment of each present row, and the updated record.
@@ -157,7 +157,8 @@ def _find_held_out_group_rows(
     A group, such as one patient's rows, is recognized by its name or by any of its rows.
 
     Args:
-        split_record: The hashes and train/test assignments of the rows that the run has seen before.
+        split_record: The hashes and train/test assignments of the rows that the run has seen
+            before.
         row_hashes: The hashes of the current rows, including those of their group names.
         row_groups: The group index of each current row.
         record_indices: Each current row's index in `split_record`, or -1 for a new row.

@@ -49,7 +49,8 @@ def check_examples(
 ) -> None:
     """Raise `SetupError` if a machine's examples do not fit the run's input shape or task.
 
-    A `input_shape` of None allows examples of any structure. A `num_classes` of None means regression.
+    A `input_shape` of None allows examples of any structure. A `num_classes` of None means
+    regression.
     """
     x = data.x_train
     y = data.y_train

@@ -91,9 +91,9 @@ def load_from_function(
 def _list_source_datasets(loader_result: Any, dataset: Dataset) -> list[Any]:
     """Return the torch or Hugging Face datasets (train, then any test) behind a site's data.
 
-    `loader_result` is what the site's data function has returned, and `dataset` is its converted form. A
-    `DataLoader` is replaced by the examples that it selects. The list is empty if either set is of
-    another kind, such as plain arrays or a `TensorDataset`.
+    `loader_result` is what the site's data function has returned, and `dataset` is its converted
+    form. A `DataLoader` is replaced by the examples that it selects. The list is empty if either
+    set is of another kind, such as plain arrays or a `TensorDataset`.
     """
     lazy = get_origin(dataset).lazy
     elements = loader_result if isinstance(loader_result, tuple) else (loader_result,)

@@ -155,8 +155,10 @@ def _measure_answer_prefix(text_before_answer: str, text_before_plain_answer: st
     renderings separates the prefix from the template's own text.
 
     Args:
-        text_before_answer: The rendered text before the placeholder, which may end in a <think> tag.
-        text_before_plain_answer: The same text when the answer has neither reasoning nor outer whitespace.
+        text_before_answer: The rendered text before the placeholder, which may end in a <think>
+            tag.
+        text_before_plain_answer: The same text when the answer has neither reasoning nor outer
+            whitespace.
     """
     text_before_answer = text_before_answer.lstrip()
     shared = commonprefix([text_before_answer, text_before_plain_answer.lstrip()])  # noqa: RUF071 (texts, not paths)

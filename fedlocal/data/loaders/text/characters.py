@@ -141,8 +141,8 @@ def group_text_by_speaker(text: str, path: Path, loader_version: int = 3) -> dic
     Args:
         text: The whole file, lines ended by one newline character.
         path: Path of the file, for the error message.
-        loader_version: Loader version. From version 2 on, a line of spaces counts as empty. From version 3
-            on, names that differ only in whitespace or Unicode form are one speaker.
+        loader_version: Loader version. From version 2 on, a line of spaces counts as empty. From
+            version 3 on, names that differ only in whitespace or Unicode form are one speaker.
 
     Returns:
         A speaker's speeches one after another, each with a newline at its end; a speaker who has
@@ -242,8 +242,8 @@ def _build_character_dataset(
         sequence_length: Number of input characters per window.
         stride: Distance in characters between the starts of consecutive windows.
         test_fraction: Fraction at the end of each speaker's text to test on.
-        split_by_speaker: Whether the text is a play whose speakers become the clients. A speaker with too
-            little text for a training window is dropped.
+        split_by_speaker: Whether the text is a play whose speakers become the clients. A speaker
+            with too little text for a training window is dropped.
         vocabulary: All characters in index order; None uses those of the text.
         loader_version: Loader version; lower numbers reproduce earlier releases.
     """

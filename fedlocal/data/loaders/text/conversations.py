@@ -53,7 +53,8 @@ def read_conversations(
         requires_client: Whether every example must name its client.
         key_by_field: Custom JSON keys for the standard fields, such as {"instruction": "question"}.
         loader_version: Loader version; lower numbers reproduce earlier releases.
-        category_key: Key of each example's category. It is read elsewhere, so is not reported as ignored.
+        category_key: Key of each example's category. It is read elsewhere, so is not reported as
+            ignored.
 
     Raises:
         ValueError: No example, or a malformed one, named by its line.

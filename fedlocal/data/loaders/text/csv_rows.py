@@ -154,9 +154,9 @@ def _detect_layout(
 ) -> _CsvLayout:
     """Detect the separator, the title rows and the class column of a CSV text.
 
-    The class column is the one named `label_column`. If `label_column` is None, it is a column with a name such
-    as "label", or else the first column. `loader_version` is the loader version; lower numbers reproduce
-    earlier releases.
+    The class column is the one named `label_column`. If `label_column` is None, it is a column with
+    a name such as "label", or else the first column. `loader_version` is the loader version; lower
+    numbers reproduce earlier releases.
     """
     for separator in ",;\t|":
         with suppress(csv.Error):
@@ -201,8 +201,8 @@ def _detect_layout(
 def _count_title_rows(rows: list[list[str]], loader_version: int) -> int:
     """Count the title and comment rows that precede the table in a CSV file.
 
-    Such a row starts with "# ", or has a single filled cell that is not a class number. `loader_version`
-    is the loader version; versions below 3 recognize no titles.
+    Such a row starts with "# ", or has a single filled cell that is not a class number.
+    `loader_version` is the loader version; versions below 3 recognize no titles.
     """
     for index, row in enumerate(rows[: _MAX_TITLE_ROWS + 1] if loader_version > 2 else ()):
         if normalize_integer(row[0]) or (
@@ -229,7 +229,8 @@ def _find_numeric_columns(
         names: The column names.
         target_index: Index of the class column.
         sample: The first data rows, from which the column types are inferred.
-        loader_version: Loader version. From version 3 on, missing values and repeated headers are ignored.
+        loader_version: Loader version. From version 3 on, missing values and repeated headers are
+            ignored.
 
     Raises:
         ValueError: No text column remains.

@@ -159,7 +159,8 @@ def _read_train_and_test(
         client_key: JSON key that names each example's client, if any.
         key_by_field: Custom JSON keys for the standard fields, such as {"instruction": "question"}.
         loader_version: Loader version; lower numbers reproduce earlier releases.
-        category_key: Key of each example's category. It is read elsewhere, so is not reported as ignored.
+        category_key: Key of each example's category. It is read elsewhere, so is not reported as
+            ignored.
     """
     file = require_file(path, "instructions", _EXPECTED_CONTENT)
     if test_path is None:
@@ -192,8 +193,8 @@ def _unify_client_names(
 ) -> list[list[Conversation]]:
     """Return each list of conversations with one consistent spelling per client name.
 
-    Names that differ only in whitespace or Unicode form are merged across all lists. `location` names
-    the file in warnings.
+    Names that differ only in whitespace or Unicode form are merged across all lists. `location`
+    names the file in warnings.
     """
     names = unify_names(
         (one.client for examples in conversation_lists for one in examples), location
@@ -223,9 +224,9 @@ def _tokenize_conversations(
 ) -> tuple[Tensor, Tensor]:
     """Tokenize conversations into inputs and next-token targets, both [n, `context_length`].
 
-    Each row is padded or truncated to `context_length` tokens. Targets outside the assistant's answers are
-    -100, which the loss ignores. A warning that cites `path` counts the conversations that are
-    truncated or left without a target.
+    Each row is padded or truncated to `context_length` tokens. Targets outside the assistant's
+    answers are -100, which the loss ignores. A warning that cites `path` counts the conversations
+    that are truncated or left without a target.
 
     Raises:
         ValueError: The tensors would not fit into memory.
@@ -297,9 +298,9 @@ def _check_examples_remain(
 ) -> None:
     """Raise ValueError if a client has no conversation left after truncation.
 
-    A conversation is dropped if its first `context_length` tokens contain no answer. `client_ids` gives
-    the client of each remaining conversation as an index into `client_names`. A file without clients
-    counts as a single client.
+    A conversation is dropped if its first `context_length` tokens contain no answer. `client_ids`
+    gives the client of each remaining conversation as an index into `client_names`. A file without
+    clients counts as a single client.
     """
     for client in np.setdiff1d(np.arange(len(client_names)), client_ids):
         client_note = f" of client {client_names[client]}" if len(client_ids) else ""

@@ -143,9 +143,9 @@ def encode_labels(
 ) -> tuple[IntArray, list[str]]:
     """Return the class index of each label cell, and the class names.
 
-    If all labels are integers, index 0 is the number `min_class_number`, or the smallest label if that
-    is lower. Other labels are indexed in sorted order. `loader_version` is the loader version; from
-    version 3 on, equivalent spellings such as 1 and 1.0 are one class.
+    If all labels are integers, index 0 is the number `min_class_number`, or the smallest label if
+    that is lower. Other labels are indexed in sorted order. `loader_version` is the loader version;
+    from version 3 on, equivalent spellings such as 1 and 1.0 are one class.
     """
     if loader_version > 2:
         names = _unify_spellings(cells)

@@ -26,7 +26,8 @@ def read_public_words(
         dataset_name: Name of the dataset, for messages.
         max_words: Maximum number of words.
         loader_version: Loader version; lower numbers reproduce earlier releases.
-        splits_unspaced_text: Whether a text without spaces between its words is split into characters.
+        splits_unspaced_text: Whether a text without spaces between its words is split into
+            characters.
 
     Raises:
         FileNotFoundError: No file at `path`.
@@ -43,8 +44,8 @@ def read_public_words(
 def read_public_characters(path: str | Path, dataset_name: str) -> str:
     """Return the distinct characters of a public text file, sorted by code point.
 
-    They serve as a vocabulary that reveals nothing about the clients' private texts. `dataset_name` is the
-    dataset's name, for error messages.
+    They serve as a vocabulary that reveals nothing about the clients' private texts. `dataset_name`
+    is the dataset's name, for error messages.
     """
     path = _require_public_text(path, dataset_name)
     characters = "".join(sorted({*read_text(path, zeros_are_text=True)}))
@@ -56,7 +57,8 @@ def read_public_characters(path: str | Path, dataset_name: str) -> str:
 def _require_public_text(path: str | Path, dataset_name: str) -> Path:
     """Return the expanded path of the non-private text from which a vocabulary is built.
 
-    A missing file raises FileNotFoundError. `dataset_name` is the dataset's name, for error messages.
+    A missing file raises FileNotFoundError. `dataset_name` is the dataset's name, for error
+    messages.
     """
     return require_file(
         path, dataset_name, "a public text with the words and characters of the vocabulary,"

@@ -184,8 +184,8 @@ def _renumber_labels(
     earlier run.
 
     Returns:
-        The new labels and `earlier_classes`; or `y` and `classes` unchanged, if `y` has a class that
-        the earlier run lacked.
+        The new labels and `earlier_classes`; or `y` and `classes` unchanged, if `y` has a class
+        that the earlier run lacked.
     """
     index = {name: at for at, name in enumerate(earlier_classes)}
     labels = np.array([index.get(name, -1) for name in classes])[y]

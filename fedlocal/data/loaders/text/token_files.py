@@ -44,8 +44,8 @@ def read_token_streams(
             Face tokenizer's name or path, or the vocabulary.json of an earlier run.
         most: Number of tokens that are taken from the start of each file; None for all.
         form: Options for reading .bin files.
-        extracts_json_text: Whether to extract the text field of each record from a JSON file, instead of
-            reading the raw file.
+        extracts_json_text: Whether to extract the text field of each record from a JSON file,
+            instead of reading the raw file.
 
     Raises:
         ImportError: The tokenizer needs a package that is missing.
@@ -92,8 +92,8 @@ def read_token_streams(
 def _read_corpus_bytes(path: Path, extracts_json_text: bool) -> bytes:
     """Read a corpus file as bytes, for byte-level tokenization.
 
-    If `extracts_json_text` is true and the file holds JSON records, only their text fields are returned,
-    joined and encoded as UTF-8.
+    If `extracts_json_text` is true and the file holds JSON records, only their text fields are
+    returned, joined and encoded as UTF-8.
     """
     if extracts_json_text and (text := read_json_texts(path)) is not None:
         return text.encode()
@@ -112,8 +112,8 @@ def _read_corpus_text(
 
     Args:
         path: The file.
-        extracts_json_text: Whether to extract the text field of each record from a JSON file, instead of
-            reading the raw file.
+        extracts_json_text: Whether to extract the text field of each record from a JSON file,
+            instead of reading the raw file.
         bytes_per_character: Memory that tokenization needs per character.
         max_characters: Number of characters that will be tokenized; None for all.
     """
@@ -142,8 +142,8 @@ def _encode_characters(
     Args:
         paths: The files.
         max_tokens: Number of characters to encode from the start of each file; None for all.
-        extracts_json_text: Whether to extract the text field of each record from a JSON file, instead of
-            reading the raw file.
+        extracts_json_text: Whether to extract the text field of each record from a JSON file,
+            instead of reading the raw file.
         vocabulary_path: An earlier run's vocabulary.json, which fixes the token ids. None numbers
             all characters of the whole files in code point order.
 

@@ -315,8 +315,8 @@ def _find_file_splits(path: Path, loader_version: int, warns_if_no_test: bool) -
     Args:
         path: The training file, such as ptb.train.txt, which goes with ptb.valid.txt or val.txt.
         loader_version: Loader version. Version 1 finds only a file named `val`, as the test set.
-        warns_if_no_test: Whether the user gave no test file. If none is found either, a warning lists the
-            validation and test files whose names do not match `path`.
+        warns_if_no_test: Whether the user gave no test file. If none is found either, a warning
+            lists the validation and test files whose names do not match `path`.
     """
     val = _find_val_file(_require_token_file(path))
     if loader_version == 1:

@@ -240,8 +240,8 @@ def _assign_files_to_clients(
 ) -> tuple[list[str], IntArray]:
     """Make each file a client, and return the client names and each file's client index.
 
-    A client is named after its file. `loader_version` is the loader version; from version 2 on, file names
-    that differ only in whitespace or Unicode form are one client.
+    A client is named after its file. `loader_version` is the loader version; from version 2 on,
+    file names that differ only in whitespace or Unicode form are one client.
     """
     names = [file.name for file in files]
     if loader_version > 1:

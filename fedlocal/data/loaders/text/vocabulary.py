@@ -185,8 +185,8 @@ def _decode_escape(match: re.Match[str]) -> str:
 def split_words(text: str, loader_version: int = 3) -> list[str]:
     r"""Split a text of any language into lowercase words with normalized Unicode.
 
-    `loader_version` is the loader version. From version 3 on, backslash escapes are decoded first. In
-    version 1, combining accents and typographic apostrophes end a word.
+    `loader_version` is the loader version. From version 3 on, backslash escapes are decoded first.
+    In version 1, combining accents and typographic apostrophes end a word.
 
     >>> split_words("Wall St. doesn\u2019t <b>sleep</b>")
     ['wall', 'st', "doesn't", 'b', 'sleep', 'b']

@@ -64,8 +64,8 @@ def _compute_features(
 ) -> NDArray[np.floating]:
     """Run `backbone` over `x` in eval mode, and return its flattened outputs, [n, d].
 
-    `normalization` holds the mean and std with which uint8 images are normalized first. If it is None, the
-    inputs are passed unchanged.
+    `normalization` holds the mean and std with which uint8 images are normalized first. If it is
+    None, the inputs are passed unchanged.
     """
     reference = next(backbone.parameters(), x if x.is_floating_point() else torch.zeros(1))
     scale = None if normalization is None else normalization.scale(reference)

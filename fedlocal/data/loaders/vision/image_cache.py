@@ -132,8 +132,8 @@ def read_images(
         files: Paths of the images, in output order.
         size: Height and width in pixels; None keeps the size of the files, which must be equal.
         resize: The function that resizes an image to a square: `stretch` or `crop`.
-        cache_folder: Folder that caches the decoded images for the next run, in an .npy file keyed by the
-            files' paths, sizes and modification times, `size` and `resize`. The cache is
+        cache_folder: Folder that caches the decoded images for the next run, in an .npy file keyed
+            by the files' paths, sizes and modification times, `size` and `resize`. The cache is
             memory-mapped, so that data larger than memory still run on the CPU. None disables the
             cache.
         background: RGB color behind transparent pixels; None rejects images that have any. It is

@@ -182,8 +182,8 @@ def _list_images(
 ) -> _ImageListing:
     """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `has_client_folders` is set.
 
-    If `has_client_folders` is None, a warning is logged when the class folders look like client folders.
-    `loader_version` is the loader version; lower numbers reproduce earlier releases.
+    If `has_client_folders` is None, a warning is logged when the class folders look like client
+    folders. `loader_version` is the loader version; lower numbers reproduce earlier releases.
     """
     client_folders = list_subfolders(folder) if has_client_folders else [("", folder)]
     class_folders = {
@@ -235,8 +235,8 @@ def _list_images(
 def _unify_folder_names(spellings: set[str], location: str, loader_version: int) -> dict[str, str]:
     """Map class or client folder names to canonical names, merging whitespace/Unicode variants.
 
-    `location` names the parent folder in warnings. `loader_version` is the loader version; versions below 3
-    map each name to itself.
+    `location` names the parent folder in warnings. `loader_version` is the loader version; versions
+    below 3 map each name to itself.
     """
     if loader_version < 3:
         return {name: name for name in spellings}
@@ -278,8 +278,8 @@ def find_train_test_folders(
 ) -> tuple[Path | None, Path | None]:
     """Return an image folder's training and test subfolders, with None for a missing one.
 
-    Synonyms such as "training" and "val" match in any letter case. If the loader version `loader_version`
-    is 1, only the exact names "train" and "test" match.
+    Synonyms such as "training" and "val" match in any letter case. If the loader version
+    `loader_version` is 1, only the exact names "train" and "test" match.
     """
     if loader_version == 1:
         exact = dict(list_subfolders(folder, loader_version))
@@ -327,8 +327,8 @@ def list_class_names(folder: Path, loader_version: int = 2) -> list[str]:
 def list_class_images(folder: Path, loader_version: int = 2) -> list[tuple[Path, str]]:
     """Return (file, class name) for each image at any depth in a folder's class subfolders.
 
-    Hidden files are skipped silently, and files in unsupported formats with a warning. `loader_version` is
-    the loader version; lower numbers reproduce earlier releases.
+    Hidden files are skipped silently, and files in unsupported formats with a warning.
+    `loader_version` is the loader version; lower numbers reproduce earlier releases.
     """
     files = [
         (file, name)

@@ -146,8 +146,8 @@ def _load_imagenet_folder(
 def _list_class_images(dataset_name: str, folder: Path) -> list[tuple[Path, str]]:
     """Return (file, WordNet id) for every image at any depth in a folder's class subfolders.
 
-    A missing folder, or one without images, raises FileNotFoundError. `dataset_name` is the dataset's name,
-    for error messages.
+    A missing folder, or one without images, raises FileNotFoundError. `dataset_name` is the
+    dataset's name, for error messages.
     """
     if not folder.is_dir():
         raise FileNotFoundError(
@@ -197,8 +197,8 @@ def _list_annotated_images(dataset_name: str, folder: Path) -> list[tuple[Path, 
 def _encode_labels(dataset_name: str, classes: list[str], images: list[tuple[Path, str]]) -> Tensor:
     """Return the index in `classes` of each (file, WordNet id) pair in `images`.
 
-    `classes` lists the WordNet ids of the training set, and any other id raises ValueError. `dataset_name`
-    is the dataset's name, for error messages.
+    `classes` lists the WordNet ids of the training set, and any other id raises ValueError.
+    `dataset_name` is the dataset's name, for error messages.
     """
     index = {wnid: i for i, wnid in enumerate(classes)}
     unknown = next((pair for pair in images if pair[1] not in index), None)

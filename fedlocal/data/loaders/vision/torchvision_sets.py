@@ -183,8 +183,8 @@ def _build_dataset(
 ) -> Dataset:
     """Build a normalized dataset from the (uint8 images, labels) of the training and test sets.
 
-    By default, the images are normalized with the published mean and std of the dataset `dataset_name`.
-    `merge_test` appends the test set to the training set.
+    By default, the images are normalized with the published mean and std of the dataset
+    `dataset_name`. `merge_test` appends the test set to the training set.
     """
     standard = _PUBLISHED_MEAN_STD[dataset_name]
     pixels = resolve_mean_std(normalize, len(standard.mean)) or standard
@@ -334,8 +334,8 @@ def _load_cifar(
 ) -> _TrainTestArrays:
     """Return (images [n, 3, 32, 32], labels) of CIFAR's training set and test set.
 
-    `torchvision_class` is the torchvision class, "CIFAR10" or "CIFAR100". The dataset's `dataset_name` and the
-    `folder` that is expected in `root` appear only in messages.
+    `torchvision_class` is the torchvision class, "CIFAR10" or "CIFAR100". The dataset's
+    `dataset_name` and the `folder` that is expected in `root` appear only in messages.
     """
     content = f"the folder {folder}"
     sets = (

@@ -18,7 +18,8 @@ def mask_missing_names(path: Path, column_name: str, column: Any, keeps_na_words
         path: The file, for the warning.
         column_name: Name of the column, for the warning.
         column: A pandas Series of strings.
-        keeps_na_words: Whether these words are real names, so that the column is returned unchanged.
+        keeps_na_words: Whether these words are real names, so that the column is returned
+            unchanged.
     """
     is_missing_word = column.isin(MISSING_WORDS)
     if keeps_na_words or not is_missing_word.any():

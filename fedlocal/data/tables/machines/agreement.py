@@ -34,7 +34,8 @@ def build_data_outline(
 
     Args:
         preparation: The machine's preprocessing. If it is None, the result is "".
-        num_test_examples: Number of examples that the machine holds out, if its data determine that number.
+        num_test_examples: Number of examples that the machine holds out, if its data determine that
+            number.
         **facts: Further entries, which are included unless they are empty or false.
     """
     if preparation is None:
@@ -214,8 +215,8 @@ def _are_different(one: object, other: object) -> bool:
 def warn_of_differences(format_json_by_machine: Mapping[str, str]) -> None:
     """Warn if the machines of a deployment differ in class names, column names or image scaling.
 
-    These differences may be harmless, so they do not stop the run. `format_json_by_machine` maps each machine's
-    name to its JSON summary of columns, classes and preprocessing.
+    These differences may be harmless, so they do not stop the run. `format_json_by_machine` maps
+    each machine's name to its JSON summary of columns, classes and preprocessing.
     """
     machines = [
         _parse_machine_outline(name, text) for name, text in format_json_by_machine.items() if text

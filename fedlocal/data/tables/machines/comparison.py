@@ -120,8 +120,8 @@ def _has_category_synonym(column_stats: Mapping[str, Any], known_categories: set
 def _explain_withheld(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
     """Return one warning that names the columns whose statistics are withheld; [] for none.
 
-    A machine withholds statistics that could expose a few persons. `stats_by_column` holds the reported
-    statistics by column name and then by the machine's file name.
+    A machine withholds statistics that could expose a few persons. `stats_by_column` holds the
+    reported statistics by column name and then by the machine's file name.
     """
     named = [
         f"{name} ({', '.join(files)})"

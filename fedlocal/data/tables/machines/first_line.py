@@ -41,7 +41,8 @@ def read_with_header_hint(
 def _is_header(frame: Frame, expected_names: Collection[str]) -> bool:
     """Return whether the frame's column names are a real header rather than a data row.
 
-    The evidence is text above a numeric column, or an `expected_names` name that no cell below repeats.
+    The evidence is text above a numeric column, or an `expected_names` name that no cell below
+    repeats.
     """
     texts = [name for name in map(str, frame) if not is_number(name, ".")]
     # y and n may be classes.

@@ -60,8 +60,8 @@ def are_permuted(digest: str, other_digest: str) -> bool:
 def add_schema(summary_json: str, schema: Schema | None) -> str:
     """Add a machine's classes and columns to the JSON summary of its data, and return the JSON.
 
-    `summary_json` is that summary, which the machine sends in its handshake. It is returned unchanged if
-    `schema` is None.
+    `summary_json` is that summary, which the machine sends in its handshake. It is returned
+    unchanged if `schema` is None.
     """
     if schema is None:
         return summary_json

@@ -15,8 +15,8 @@ _TAIL_BYTES = 1 << 20
 def log_task(node_folder: Path, task: Task, refusal_reason: str | None) -> None:
     """Append to the site's audit log whether a task from the server was allowed or refused.
 
-    `refusal_reason` is the reason for refusing, or None if the task was allowed. The entry is synced to
-    disk, or skipped if it repeats the last entry of the same run.
+    `refusal_reason` is the reason for refusing, or None if the task was allowed. The entry is
+    synced to disk, or skipped if it repeats the last entry of the same run.
 
     Raises:
         OSError: The log cannot be written.

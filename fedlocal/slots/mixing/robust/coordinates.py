@@ -30,8 +30,8 @@ def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
 def trimmed_mean(rows: Tensor, weights: Tensor, trim_fraction: float) -> Tensor:
     """Return the weighted trimmed mean of each column of rows [S, P], [P].
 
-    `trim_fraction` is the fraction of the total weight that is trimmed from each end. A value that is partly
-    trimmed counts with its remaining weight.
+    `trim_fraction` is the fraction of the total weight that is trimmed from each end. A value that
+    is partly trimmed counts with its remaining weight.
 
     >>> trimmed_mean(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4), 0.25)
     tensor([3.])
