@@ -42,7 +42,7 @@ from flwr.cli.build import build_fab_from_disk
 
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.deploy.folders import create_deployment
-from fedlocal.flower.deploy.processes import find_marked_processes
+from fedlocal.flower.deploy.processes import find_processes_by_env_tag
 from fedlocal.report.runs import read_rows
 from fedlocal.tracking.stdout import ROUND
 from tests.support.deploy.loopback import LocalDeployment
@@ -81,7 +81,7 @@ def classify_process(process: psutil.Process) -> str:
 def count_cpu_seconds(mark: str) -> Counter[str]:
     """Return the CPU seconds so far by kind of process, ended children included."""
     seconds = Counter[str]()
-    for process in find_marked_processes(mark):
+    for process in find_processes_by_env_tag(mark):
         with suppress(psutil.NoSuchProcess):
             seconds[classify_process(process)] += sum(process.cpu_times()[:4])
     return seconds
@@ -94,7 +94,7 @@ def watch_peaks(mark: str) -> Iterator[Counter[str]]:
 
     def watch() -> None:
         while not done.wait(0.3):
-            for process in find_marked_processes(mark):
+            for process in find_processes_by_env_tag(mark):
                 with suppress(psutil.NoSuchProcess, OSError):
                     kind, status = classify_process(process), Path(f"/proc/{process.pid}/status")
                     if found := re.search(rb"VmHWM:\s*(\d+)", status.read_bytes()):

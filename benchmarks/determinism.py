@@ -22,7 +22,7 @@ from fedlocal.config.compose import compose
 from fedlocal.rounds.evaluations.evaluated_model import compute_consensus_model
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.slot_trainer import run_to_completion
 
 RUNS = {
@@ -47,7 +47,7 @@ def resumed(overrides: str) -> Tensor:
     sim = build(compose(overrides).cfg).simulation
     half = run_to_completion(replace(sim, rounds=sim.rounds // 2), initial_progress(sim))
     with TemporaryDirectory() as folder:
-        save_checkpoint(Path(folder), Checkpoint(identify_run(sim), half))
+        save_checkpoint(Path(folder), Checkpoint(compute_run_identity(sim), half))
         saved = load_checkpoint(Path(folder), sim.start.device)
     assert saved is not None
     return compute_consensus_model(sim, run_to_completion(sim, saved.progress).state)

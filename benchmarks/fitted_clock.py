@@ -64,7 +64,7 @@ def list_runs(runtime: str, folder: Path, only: str | None) -> dict[Path, Case]:
 def run_on_ranks(runs: dict[Path, Case]) -> None:
     """Take part in all runs as one rank."""
     from fedlocal.config.build import build
-    from fedlocal.config.compose import compose, describe_run
+    from fedlocal.config.compose import build_run_metadata, compose
     from fedlocal.jobs.run import run_follower_rank, run_job
     from fedlocal.tracking import NoTracker
 
@@ -83,7 +83,7 @@ def run_on_ranks(runs: dict[Path, Case]) -> None:
         ends = []
         job.trackers.append(Stopwatch())
         with redirect_stdout(sys.stderr):
-            run_job(job, folder, describe_run(composed), sweep="clock")
+            run_job(job, folder, build_run_metadata(composed), sweep="clock")
         if ends:
             (folder / STOPWATCH).write_text(json.dumps(ends))
 

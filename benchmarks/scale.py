@@ -25,8 +25,8 @@ import torch
 
 from benchmarks.timing import about, heading, line
 from fedlocal.config.build import build
+from fedlocal.config.compose import build_run_metadata as described
 from fedlocal.config.compose import compose
-from fedlocal.config.compose import describe_run as described
 from fedlocal.jobs.run import run_job
 from fedlocal.tracking import Service
 

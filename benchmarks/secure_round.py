@@ -23,7 +23,7 @@ from fedlocal.flower.inprocess import InProcessGrid
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
 from fedlocal.flower.server.masked_population import add_secure_aggregation
 from fedlocal.flower.server.remote_population import FlowerNodes
-from fedlocal.flower.server.run_start import create_registry, wait_for_sites
+from fedlocal.flower.server.run_start import create_site_registry, wait_for_sites
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 
@@ -38,7 +38,7 @@ def rounds(width: int, masked: bool, keys: str) -> Iterator[tuple[float, int, in
     )
     job, grid = build(compose(line).cfg), InProcessGrid(app, SITES, {"keys": keys})
     with grid.use_run_identity():
-        wait_for_sites(job, registry := create_registry(job, line, grid, 600), None)
+        wait_for_sites(job, registry := create_site_registry(job, line, grid, 600), None)
     sim = replace(job.simulation, population=FlowerNodes(registry))
     sim = add_secure_aggregation(sim, registry) if masked else sim
     state = init_run_state(sim)

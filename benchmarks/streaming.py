@@ -32,7 +32,7 @@ from benchmarks.timing import about, heading, line, ratios
 from fedlocal import Evaluate
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.preparation import prepare
-from fedlocal.data.lazy.prefetch import stop_workers_on_exit
+from fedlocal.data.lazy.prefetch import prefetch_worker_scope
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime import Vmapped
@@ -158,7 +158,7 @@ def compare_rounds(
         Environment(Vmapped(program=program), device="cpu"),
         Observation(Evaluate(every=10**6, train_examples=BATCH)),
     )
-    with stop_workers_on_exit():
+    with prefetch_worker_scope():
         run_rounds(SlotTrainer(sim).begin(), take_turn, free_old_states=True)
     # The first two rounds start workers and trace the step, and the last one evaluates.
     seconds = np.diff(marks, axis=0)[2:-1]

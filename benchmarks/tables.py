@@ -27,7 +27,7 @@ import resource, sys
 from pathlib import Path
 import pandas
 from fedlocal.data import read_table
-from fedlocal.data.tables.files.frames import read_sheet
+from fedlocal.data.tables.files.frames import read_table_file
 path = sys.argv[1]
 before = resource.getrusage(resource.RUSAGE_SELF)
 table = {}

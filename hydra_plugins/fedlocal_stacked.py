@@ -36,8 +36,8 @@ class StackedLauncher(LocalLauncher):
         return min(self.jobs_at_once, max(1, ceil(jobs / self.n_jobs)))
 
     def _run_jobs(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
-        from fedlocal.cli.stacked_sweep import train_stacked
-        from fedlocal.utils.determinism import use_cudnn_mode
+        from fedlocal.cli.stacked_sweep import train_jobs_in_lockstep
+        from fedlocal.utils.determinism import use_cudnn_determinism
         from fedlocal.utils.interrupt import defer_signals
 
         if signals is None:
@@ -45,8 +45,10 @@ class StackedLauncher(LocalLauncher):
                 return self._run_jobs(jobs, signals)
         setup_globals()
         # The flags belong to the process: a job that ends must leave them to the running jobs.
-        with use_cudnn_mode(self._deterministic):
-            return train_stacked([partial(self._run_stacked_job, *job, signals) for job in jobs])
+        with use_cudnn_determinism(self._deterministic):
+            return train_jobs_in_lockstep(
+                [partial(self._run_stacked_job, *job, signals) for job in jobs]
+            )
 
     @property
     def _deterministic(self) -> bool | None:
@@ -60,7 +62,7 @@ class StackedLauncher(LocalLauncher):
         self, number: int, overrides: Sequence[str], signals: list[int]
     ) -> JobReturn:
         """Compose and run one job with Hydra's callbacks; `signals` collects deferred signals."""
-        from fedlocal.cli.hydra_job import prepare_guarded_job
+        from fedlocal.cli.hydra_job import prepare_job_with_error_handling
 
         assert self.hydra_context is not None and self.config is not None
         loader = self.hydra_context.config_loader
@@ -75,7 +77,7 @@ class StackedLauncher(LocalLauncher):
         def prepare(cfg: DictConfig) -> Any:
             assert self.task_function is not None
             callbacks.on_job_start(config=config, task_function=self.task_function)
-            return prepare_guarded_job(
+            return prepare_job_with_error_handling(
                 cfg, [], signals, stacked=cfg.deterministic is self._deterministic
             )
 

@@ -156,13 +156,16 @@ class GridSweeper(BasicSweeper):
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """Expand a sweep into job batches: add baselines, drop duplicates and assign folders."""
         from fedlocal.cli.sweep_jobs import assign_job_folders, list_overrides_exempt_from_rounding
-        from fedlocal.cli.sweep_keys import KeyRouter
+        from fedlocal.cli.sweep_keys import SweepOverrideRouter
         from fedlocal.cli.sweep_ranges import round_ranges
         from fedlocal.cli.sweep_size import check_sweep_size
-        from fedlocal.config.arguments import route_custom_targets
+        from fedlocal.config.arguments import drop_target_from_builtin_jobs
         from fedlocal.config.early_warnings import COMMAND_WARNINGS
-        from fedlocal.config.per_strategy import has_per_strategy_reference, route_strategy_settings
-        from fedlocal.utils.escaping import escape_controls
+        from fedlocal.config.per_strategy import (
+            drop_other_strategies_overrides,
+            has_per_strategy_reference,
+        )
+        from fedlocal.utils.escaping import escape_control_characters
         from fedlocal.utils.run_warnings import LOG_CATEGORY
 
         assert self.config is not None
@@ -172,9 +175,9 @@ class GridSweeper(BasicSweeper):
         folder = Path(self.config.hydra.sweep.dir)
         is_numbered = sweep["subdir"] == "${hydra.job.num}"
         kept_overrides = list_overrides_exempt_from_rounding(folder, is_numbered)
-        jobs = route_custom_targets(round_ranges(jobs, overrides, kept_overrides))
+        jobs = drop_target_from_builtin_jobs(round_ranges(jobs, overrides, kept_overrides))
         cli_keys = {one.get_key_element() for one in overrides[len(self.params) :]}
-        router = KeyRouter(
+        router = SweepOverrideRouter(
             self.config, self._compose_job, self._list_planned_jobs(overrides), cli_keys
         )
         jobs, skipped = router.route(jobs)
@@ -188,7 +191,7 @@ class GridSweeper(BasicSweeper):
         lines = list[str]()
         unused = list[str]()
         if not has_per_strategy_reference(OmegaConf.to_container(self.config)):
-            jobs, unused = route_strategy_settings(jobs)
+            jobs, unused = drop_other_strategies_overrides(jobs)
             COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOG_CATEGORY))
         # Folders that the user names stay as they are named.
         if is_numbered:
@@ -198,12 +201,14 @@ class GridSweeper(BasicSweeper):
         shared = [one.lstrip("+") for one in jobs[0] if all(one in job for job in jobs)]
         if len(jobs) > 1:
             lines.insert(0, f"{len(jobs)} jobs" + f", all with {' '.join(shared)}" * bool(shared))
-        self._pending_messages = [*map(escape_controls, [*lines, *skipped, *notes, *unused])]
+        self._pending_messages = [
+            *map(escape_control_characters, [*lines, *skipped, *notes, *unused])
+        ]
         return [*BasicSweeper.split_overrides_to_chunks(jobs, max_batch_size)]
 
     def _list_planned_jobs(self, overrides: Any) -> list[list[str]]:
         """Return a job for each combination of options in the experiment's own grid."""
-        from fedlocal.cli.sweep_keys import can_select_option
+        from fedlocal.cli.sweep_keys import may_select_config_group_option
 
         # Hydra puts the command line after the grid.
         count = len(self.params)
@@ -213,11 +218,11 @@ class GridSweeper(BasicSweeper):
         for one in (*experiment, *overrides[:count]):
             is_option = one.is_choice_sweep() or not one.is_sweep_override()
             if one.key_or_group in cli_overrides and not (
-                is_option and can_select_option(one.input_line)
+                is_option and may_select_config_group_option(one.input_line)
             ):
                 continue
             values = [value for (value,) in BasicSweeper.split_arguments([one], None)[0]]
-            axes.append(values if any(map(can_select_option, values)) else values[:1])
+            axes.append(values if any(map(may_select_config_group_option, values)) else values[:1])
         return [[*job] for job in product(*axes)]
 
     def _compose_job(self, job: Sequence[str]) -> DictConfig:
@@ -286,15 +291,15 @@ class LocalLauncher(BasicLauncher):
         self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int
     ) -> Sequence[JobReturn]:
         """Run the jobs, in up to `n_jobs` processes, and return their results in order."""
-        from fedlocal.cli.libraries import import_libraries
+        from fedlocal.cli.libraries import import_libraries_and_freeze_gc
 
-        import_libraries()
-        from fedlocal.config.data import share_datasets
+        import_libraries_and_freeze_gc()
+        from fedlocal.config.data import cache_datasets_across_jobs
 
         jobs = [*enumerate(job_overrides, initial_job_idx)]
         size = self._choose_stack_size(len(jobs))
         stacks = [jobs[first : first + size] for first in range(0, len(jobs), size)]
-        with share_datasets():
+        with cache_datasets_across_jobs():
             if self.n_jobs == 1:
                 results = [self._run_jobs(stack) for stack in stacks]
             else:
@@ -319,10 +324,10 @@ class LocalLauncher(BasicLauncher):
     def _run_jobs(self, jobs: Sequence[Job], signals: list[int] | None = None) -> list[JobReturn]:
         """Run one stack of jobs; in a worker process, `signals` collects the deferred signals."""
         if signals is not None:
-            from fedlocal.cli.hydra_job import prepare_guarded_job
+            from fedlocal.cli.hydra_job import prepare_job_with_error_handling
 
             # Exit codes of a sweep's jobs are in its folder.
-            self.task_function = lambda cfg: prepare_guarded_job(cfg, [], signals)()
+            self.task_function = lambda cfg: prepare_job_with_error_handling(cfg, [], signals)()
         ((number, overrides),) = jobs
         try:
             return [*super().launch([overrides], number)]

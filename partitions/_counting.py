@@ -20,10 +20,10 @@ def iter_block_slices(count: int) -> Iterator[slice]:
     return (slice(first, first + BLOCK) for first in range(0, count, BLOCK))
 
 
-def count_distinct(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
+def count_value_occurrences(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     """Return the distinct values of a column [n] in increasing order, and how often each occurs.
 
-    >>> [each.tolist() for each in count_distinct(np.array([7, 5, 7]))]
+    >>> [each.tolist() for each in count_value_occurrences(np.array([7, 5, 7]))]
     [[5, 7], [1, 2]]
     """
     parts = [
@@ -37,16 +37,16 @@ def count_distinct(column: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     return values, totals
 
 
-def encode_classes(labels: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
+def encode_and_count_classes(labels: NDArray[Any]) -> tuple[NDArray[Any], IntArray]:
     """Return each example's class as 0..C-1 in a small type, [n], and the classes' sizes, [C].
 
     `labels` holds the labels of n examples. Its C distinct values are numbered in increasing order,
     and these numbers are stored in a narrow unsigned dtype to save memory.
 
-    >>> [each.tolist() for each in encode_classes(np.array([7, 5, 7]))]
+    >>> [each.tolist() for each in encode_and_count_classes(np.array([7, 5, 7]))]
     [[1, 0, 1], [1, 2]]
     """
-    values, sizes = count_distinct(labels)
+    values, sizes = count_value_occurrences(labels)
     codes = np.empty(len(labels), np.min_scalar_type(len(values)))
     for part in iter_block_slices(len(labels)):
         codes[part] = values.searchsorted(labels[part])

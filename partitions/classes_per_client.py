@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import split_evenly, split_evenly_with_caps
-from ._counting import encode_classes
+from ._counting import encode_and_count_classes
 from ._grouping import assign_by_class_counts
 from ._repair import enforce_min_size
 from ._validation import check_arguments, check_at_least
@@ -53,7 +53,7 @@ def classes_per_client(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     check_at_least("classes", classes, 1)
-    codes, class_sizes = encode_classes(column)
+    codes, class_sizes = encode_and_count_classes(column)
     assignment = _assign_classes(class_sizes, num_clients, classes, rng)
     counts = np.zeros_like(assignment, dtype=np.int64)
     for label, size in enumerate(class_sizes):
@@ -70,12 +70,12 @@ def classes_per_client(
             class_counts.min()
             if class_counts.min() == class_counts.max()
             else f"{class_counts.min()} to {class_counts.max()}",
-            _explain_class_mismatch(assignment, classes, min_size),
+            _explain_class_count_mismatch(assignment, classes, min_size),
         )
     return partition
 
 
-def _explain_class_mismatch(
+def _explain_class_count_mismatch(
     assignment: NDArray[np.bool_], requested_classes: int, min_size: int
 ) -> str:
     """Return the reason, for a warning, why some clients do not hold exactly `requested_classes` classes.

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import draw_dirichlet_shares, split_proportionally
-from ._counting import encode_classes
+from ._counting import encode_and_count_classes
 from ._grouping import assign_by_class_counts
 from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
@@ -56,7 +56,7 @@ def dirichlet(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
-    codes, class_sizes = encode_classes(column)
+    codes, class_sizes = encode_and_count_classes(column)
     draw_counts = _draw_self_balanced_counts if self_balancing else _draw_class_counts
     counts = draw_counts(class_sizes, np.full(num_clients, float(alpha)), rng)
     # Examples are shuffled within a class, since files are often sorted within a class.

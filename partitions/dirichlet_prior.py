@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ._apportion import draw_dirichlet_shares, split_evenly
-from ._counting import encode_classes
+from ._counting import encode_and_count_classes
 from ._grouping import assign_by_class_counts
 from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
@@ -53,7 +53,7 @@ def dirichlet_prior(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
-    codes, remaining = encode_classes(column)
+    codes, remaining = encode_and_count_classes(column)
     priors = draw_dirichlet_shares(rng, float(alpha) * (remaining / len(codes)), num_clients)
     counts = np.empty((len(remaining), num_clients), dtype=np.int64)
     draw = _draw_example_weighted_counts if per_example else _draw_class_weighted_counts

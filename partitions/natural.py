@@ -9,7 +9,7 @@ import heapq
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._counting import build_client_ids, count_distinct, iter_block_slices
+from ._counting import build_client_ids, count_value_occurrences, iter_block_slices
 from ._validation import check_arguments, check_at_least
 from .partition import IntArray, Partition
 
@@ -41,21 +41,23 @@ def natural(client_ids: ArrayLike, num_clients: int, seed: int, min_size: int = 
     """
     column, rng = check_arguments(client_ids, num_clients, seed, kinds="iuUS")
     check_at_least("min_size", min_size, 0)
-    ids, id_sizes = count_distinct(column)
+    ids, id_sizes = count_value_occurrences(column)
     if len(id_sizes) < num_clients:
         raise ValueError(
             f"num_clients must be at most the number of client ids, got {num_clients} clients for "
             f"{len(id_sizes)} ids; use fewer clients or a scheme that splits by label:"
             f" num_clients={len(id_sizes)} gives each id a client"
         )
-    client_of_id = build_client_ids(num_clients)[_assign_ids_to_clients(id_sizes, num_clients, rng)]
+    client_of_id = build_client_ids(num_clients)[
+        _assign_sources_to_clients(id_sizes, num_clients, rng)
+    ]
     owners = np.empty(len(column), dtype=client_of_id.dtype)
     for part in iter_block_slices(len(column)):
         owners[part] = client_of_id[ids.searchsorted(column[part])]
     return Partition.from_owners(owners, num_clients)
 
 
-def _assign_ids_to_clients(
+def _assign_sources_to_clients(
     source_sizes: IntArray, num_clients: int, rng: np.random.Generator
 ) -> IntArray:
     """Distribute data sources, such as writers or users, over clients to balance the client sizes.

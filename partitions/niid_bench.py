@@ -7,7 +7,7 @@ with `self_balancing` draws other splits of the same kind.
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ._counting import build_client_ids, encode_classes
+from ._counting import build_client_ids, encode_and_count_classes
 from ._repair import enforce_min_size
 from ._validation import check_alpha, check_arguments
 from .partition import Partition
@@ -43,7 +43,7 @@ def niid_bench(
     """
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
-    codes, class_sizes = encode_classes(column)
+    codes, class_sizes = encode_and_count_classes(column)
     legacy_rng = np.random.RandomState(int(seed) % 2**32)
     clients = build_client_ids(num_clients)
     owners = np.empty(len(column), clients.dtype)

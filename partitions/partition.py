@@ -46,7 +46,7 @@ class Partition(tuple[IntArray, ...]):
         Raises:
             ValueError: An array is not strictly increasing integers, or the groups do not add up.
         """
-        self = super().__new__(cls, map(_check_increasing, indices))
+        self = super().__new__(cls, map(_to_increasing_indices, indices))
         if chunks is None:
             self.chunks = tuple(zip(self, strict=True))
             return self
@@ -56,7 +56,7 @@ class Partition(tuple[IntArray, ...]):
 
         def check(group: ArrayLike) -> IntArray:
             if id(group) not in checked_by_id:
-                checked_by_id[id(group)] = group, _check_increasing(group)
+                checked_by_id[id(group)] = group, _to_increasing_indices(group)
             return checked_by_id[id(group)][1]
 
         self.chunks = tuple(tuple(map(check, client_groups)) for client_groups in chunks)
@@ -120,7 +120,9 @@ class Partition(tuple[IntArray, ...]):
         if isinstance(given, Partition):
             split = given
         elif isinstance(given, Iterable) and not isinstance(given, Mapping | str):
-            arrays = (_sort_indices(indices, client) for client, indices in enumerate(given))
+            arrays = (
+                _validate_and_sort_indices(indices, client) for client, indices in enumerate(given)
+            )
             split = cls(arrays)
         else:
             raise ValueError(
@@ -131,7 +133,7 @@ class Partition(tuple[IntArray, ...]):
         return split
 
 
-def _check_increasing(indices: ArrayLike) -> IntArray:
+def _to_increasing_indices(indices: ArrayLike) -> IntArray:
     """Return the indices as int64; raise ValueError unless they are increasing integers [n]."""
     array = np.asarray(indices)
     is_integer = array.size == 0 or array.dtype.kind in "iu"
@@ -144,7 +146,7 @@ def _check_increasing(indices: ArrayLike) -> IntArray:
     return cast(IntArray, array.astype(np.int64, copy=False))
 
 
-def _sort_indices(indices: ArrayLike, client: int) -> IntArray:
+def _validate_and_sort_indices(indices: ArrayLike, client: int) -> IntArray:
     """Validate one client's example indices, and return them as a sorted int64 array.
 
     Raises:

@@ -88,17 +88,17 @@ def redundant(
     rng = np.random.default_rng([seed, 1])
     # 0.29 * 100 is less than 29 in floating point; mu < 1 must not be rounded up to 1.
     copies = min(int(mu * num_clients + 1e-9), num_clients - 1)
-    extra = _count_extra_examples(base_partition, mu, copies)
+    extra = _count_examples_to_copy(base_partition, mu, copies)
     client_chunks = [
         _collect_client_chunks(base_partition, client, extra, rng) for client in range(num_clients)
     ]
-    balanced_chunks = _balance_copies(client_chunks, base_partition, copies, rng)
+    balanced_chunks = _enforce_min_copies(client_chunks, base_partition, copies, rng)
     return Partition.from_chunks(
         _merge_small_last_chunk(groups, total, num_clients) for groups in balanced_chunks
     )
 
 
-def _count_extra_examples(
+def _count_examples_to_copy(
     base_partition: Partition, redundant_fraction: float, min_copies: int
 ) -> int:
     """Return how many of the other clients' examples each client should store as copies.
@@ -147,7 +147,7 @@ def _collect_client_chunks(
     return chunks
 
 
-def _balance_copies(
+def _enforce_min_copies(
     client_chunks: list[list[IntArray]],
     base_partition: Partition,
     min_copies: int,

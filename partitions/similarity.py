@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._apportion import split_evenly
-from ._counting import build_client_ids, draw_permutation, encode_classes
+from ._counting import build_client_ids, draw_permutation, encode_and_count_classes
 from ._repair import enforce_min_size
 from ._validation import check_arguments
 from .partition import Partition
@@ -48,7 +48,7 @@ def similarity(
     # The examples after the shared ones are sorted by class in place.
     rest = order[num_shared:]
     rest.sort()
-    rest[:] = rest[np.argsort(encode_classes(column)[0][rest], kind="stable")]
+    rest[:] = rest[np.argsort(encode_and_count_classes(column)[0][rest], kind="stable")]
     shared_sizes = split_evenly(num_shared, num_clients)
     block_sizes = split_evenly(len(column), num_clients) - shared_sizes
     clients = np.tile(build_client_ids(num_clients), 2)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ._counting import BLOCK, count_distinct, iter_block_slices
+from ._counting import BLOCK, count_value_occurrences, iter_block_slices
 from .partition import IntArray, Partition
 
 # Examples per matrix product; counts of that size are exact in float32, which is fast.
@@ -41,7 +41,7 @@ def label_histogram(partition: Partition, labels: ArrayLike) -> IntArray:
     [[1, 1], [1, 1]]
     """
     column = np.asarray(labels)
-    values, _ = count_distinct(column)
+    values, _ = count_value_occurrences(column)
     extent = _infer_dataset_size(partition)
     if extent > len(column):
         raise ValueError(
@@ -49,7 +49,7 @@ def label_histogram(partition: Partition, labels: ArrayLike) -> IntArray:
             "pass the labels it was made from"
         )
     counts = np.zeros(len(partition) * len(values), dtype=np.int64)
-    for clients, indices in _iter_example_blocks(partition):
+    for clients, indices in _iter_assignment_blocks(partition):
         np.add.at(counts, clients * len(values) + values.searchsorted(column[indices]), 1)
     return counts.reshape(len(partition), len(values))
 
@@ -76,7 +76,7 @@ def compute_histogram_distances(counts: IntArray, labels: ArrayLike) -> NDArray[
     This is the L1 distance between a client's class distribution and that of `labels`, the labels
     of the whole dataset. There are K clients and C classes. A client without examples gets nan.
     """
-    _, class_sizes = count_distinct(np.asarray(labels))
+    _, class_sizes = count_value_occurrences(np.asarray(labels))
     totals = counts.sum(axis=1, keepdims=True)
     class_shares = class_sizes / class_sizes.sum()
     l1_distances = np.abs(counts / np.maximum(totals, 1) - class_shares).sum(axis=1)
@@ -90,7 +90,7 @@ def overlap_matrix(partition: Partition) -> IntArray:
     [[3, 1], [1, 2]]
     """
     # Only examples with several holders matter; without overlap there are none.
-    holders = _count_holders(partition)
+    holders = _count_clients_per_example(partition)
     is_shared = holders > 1
     if not is_shared.any():
         return np.diag(sizes(partition))
@@ -103,12 +103,12 @@ def overlap_matrix(partition: Partition) -> IntArray:
     if is_sparse:
         overlap = _count_overlap_by_pairs(shared, holders)
     else:
-        overlap = _count_overlap_by_product(shared, len(holders))
+        overlap = _count_overlap_by_matmul(shared, len(holders))
     np.fill_diagonal(overlap, sizes(partition))
     return overlap
 
 
-def _count_overlap_by_product(shared_indices: list[NDArray[Any]], num_shared: int) -> IntArray:
+def _count_overlap_by_matmul(shared_indices: list[NDArray[Any]], num_shared: int) -> IntArray:
     """Count the examples that each pair of clients shares, [K, K], by a matrix product.
 
     Args:
@@ -169,13 +169,13 @@ def multiplicity(partition: Partition) -> IntArray:
     >>> multiplicity(Partition([[0, 1, 2], [2, 3]])).tolist()
     [1, 1, 2, 1]
     """
-    return _count_holders(partition).astype(np.int64)
+    return _count_clients_per_example(partition).astype(np.int64)
 
 
-def _count_holders(partition: Partition) -> NDArray[Any]:
+def _count_clients_per_example(partition: Partition) -> NDArray[Any]:
     """Return the number of clients that hold each example, in a small unsigned integer type."""
     holders = np.zeros(_infer_dataset_size(partition), dtype=np.min_scalar_type(len(partition)))
-    for _, indices in _iter_example_blocks(partition):
+    for _, indices in _iter_assignment_blocks(partition):
         np.add.at(holders, indices, holders.dtype.type(1))
     return holders
 
@@ -189,7 +189,7 @@ def credit(partition: Partition) -> NDArray[np.float64]:
     >>> credit(Partition([[0, 1, 2], [2, 3]])).tolist()
     [2.5, 1.5]
     """
-    holders = _count_holders(partition)
+    holders = _count_clients_per_example(partition)
     if holders.max(initial=0) <= 1:
         return sizes(partition).astype(np.float64)
     return np.array([np.divide(1, holders[indices], dtype=float).sum() for indices in partition])
@@ -200,7 +200,7 @@ def _infer_dataset_size(partition: Partition) -> int:
     return 1 + int(max(map(itemgetter(-1), filter(len, partition)), default=-1))
 
 
-def _iter_example_blocks(partition: Partition) -> Iterator[tuple[IntArray, IntArray]]:
+def _iter_assignment_blocks(partition: Partition) -> Iterator[tuple[IntArray, IntArray]]:
     """Yield all (client, example) assignments of a partition in blocks of bounded size.
 
     A block is two arrays of equal length: client ids, and the matching example indices. A loop over

@@ -35,7 +35,7 @@ def digest(partition: Partition) -> str:
     >>> digest(Partition([[0], [1]])) == digest(Partition([[1], [0]]))
     False
     """
-    chunk_counts, chunk_sizes = _measure_chunks(partition)
+    chunk_counts, chunk_sizes = _get_chunk_counts_and_sizes(partition)
     num_clients = np.array([len(partition)], dtype=np.int64)
     hasher = hashlib.sha256()
     for array in (num_clients, chunk_counts, chunk_sizes, *_list_chunks(partition)):
@@ -55,7 +55,7 @@ def save_npz(
             `label_histogram`, `earth_movers_distance` and `overlap_matrix`. The last is omitted if
             more than 1000 clients share nothing, since it would be large and diagonal.
     """
-    chunk_counts, chunk_sizes = _measure_chunks(partition)
+    chunk_counts, chunk_sizes = _get_chunk_counts_and_sizes(partition)
     statistics = {} if labels is None else _compute_statistics(partition, labels)
     indices = np.concatenate([np.empty(0, dtype=np.int64), *_list_chunks(partition)])
     with open(path, "wb") as file:
@@ -115,7 +115,7 @@ def _list_chunks(partition: Partition) -> list[IntArray]:
     return [chunk for chunks in partition.chunks for chunk in chunks]
 
 
-def _measure_chunks(partition: Partition) -> tuple[IntArray, IntArray]:
+def _get_chunk_counts_and_sizes(partition: Partition) -> tuple[IntArray, IntArray]:
     """Count a partition's chunks, the index arrays into which each client's examples are divided.
 
     Returns:

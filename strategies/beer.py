@@ -32,13 +32,13 @@ from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph, check_graph
 from fedlocal.slots.mixing.gossip import build_gossip_compressor
 from fedlocal.slots.mixing.graph import GraphLike, compute_gossip_update
-from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
+from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, maybe_move_gossip_to_clients
 from fedlocal.slots.mixing.on_graph import (
     EncodedOnGraph,
     check_gossip_step,
     check_static_graph,
     draw_shared_uniforms,
-    recover_gradient,
+    infer_gradient_from_update,
 )
 from fedlocal.slots.mixing.per_client_controls import PerClient
 from fedlocal.slots.period import period_of
@@ -129,7 +129,7 @@ class CompressedTracking(EncodedOnGraph):
         t = info.round_index
         size = self.compressor.noise_size(models.shape[1])
         noise = draw_shared_uniforms((2, len(models), size), info, models)
-        trackers = recover_gradient(changes, info.lr) + state.correction
+        trackers = infer_gradient_from_update(changes, info.lr) + state.correction
         move = (
             compute_gossip_update(self.graph, t, state.models.values, self.step)
             - info.lr * trackers
@@ -217,7 +217,9 @@ class TrackingOnClients(OnClients):
         return PerClient(state.correction)
 
     def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
-        tracker = recover_gradient(local.trained - local.start, local.lr) + local.control.value
+        tracker = (
+            infer_gradient_from_update(local.trained - local.start, local.lr) + local.control.value
+        )
         model = local.start + (local.incoming - local.lr * tracker)
         return torch.stack([model, tracker]), NodeMemory(model)
 
@@ -274,4 +276,4 @@ def beer(
         period=period_of(1),
         mixing=CompressedTracking(as_graph(graph), gossip_step, build_gossip_compressor(uplink)),
     )
-    return place_gossip_rule(strategy, TrackingOnClients, on_clients)
+    return maybe_move_gossip_to_clients(strategy, TrackingOnClients, on_clients)

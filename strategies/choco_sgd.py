@@ -31,7 +31,7 @@ from fedlocal.slots.mixing.gossip import (
     CompressedGossip,
     Order,
     build_gossip_compressor,
-    resolve_gossip_step,
+    resolve_gossip_step_size,
 )
 from fedlocal.slots.mixing.gossip_step import ChocoStep, GossipStep
 from fedlocal.slots.mixing.graph import GraphLike
@@ -74,7 +74,7 @@ def choco_sgd(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    step = resolve_gossip_step(gossip_step, ChocoStep, compressor)
+    step = resolve_gossip_step_size(gossip_step, ChocoStep, compressor)
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),

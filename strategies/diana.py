@@ -22,7 +22,7 @@ Differences from the papers:
 
 from fedlocal.slots import Compressor, Rate
 from fedlocal.slots.compress import QSGD
-from fedlocal.slots.compress.shifted import Shifted, unwrap_unbiased_compressor
+from fedlocal.slots.compress.shifted import Shifted, unwrap_and_require_unbiased
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing.shifted_mean import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
@@ -51,6 +51,6 @@ def diana(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    link = Shifted(unwrap_unbiased_compressor("diana", uplink), alpha)
+    link = Shifted(unwrap_and_require_unbiased("diana", uplink), alpha)
     inner = sgd(lr, "keep", momentum, nesterov, weight_decay)
     return Strategy(inner, ConstantPeriod(1), uplink=link, mixing=ShiftedMean(link))

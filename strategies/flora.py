@@ -37,7 +37,7 @@ from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.spelling import accept_aliases
-from fedlocal.vectors.lora import Adapter, find_tied_names
+from fedlocal.vectors.lora import Adapter, find_tied_parameter_names
 from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
@@ -69,7 +69,7 @@ class NewAdapters(Adapters):
 
     def prepare(self, model: nn.Module) -> tuple[Adapter, ...]:
         adapters = super().prepare(model)
-        tied = find_tied_names(model)
+        tied = find_tied_parameter_names(model)
         for adapter in adapters:
             if adapter.base in tied or (base := model.get_parameter(adapter.base)).requires_grad:
                 raise ValueError(

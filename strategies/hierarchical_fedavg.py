@@ -88,7 +88,7 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
         return state.model if len(state.rows) > 1 else anchor[0]
 
     def sum_weights(self, state: RegionsState, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return _split_weights_by_region(state, clients, info).unbind()
+        return _build_region_weight_matrix(state, clients, info).unbind()
 
     def mix(
         self, state: RegionsState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
@@ -99,7 +99,7 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
     def mix_regions(
         self, state: RegionsState, models: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, RegionsState]:
-        weights = _split_weights_by_region(state, clients, info)
+        weights = _build_region_weight_matrix(state, clients, info)
         totals = weights.sum(1)
         moves = compute_weighted_sums(
             received, weights / torch.where(totals > 0, totals, 1.0)[:, None]
@@ -113,7 +113,7 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
         return moves, state._replace(weights=torch.zeros_like(totals), model=global_model)
 
 
-def _split_weights_by_region(state: RegionsState, clients: Tensor, info: Round) -> Tensor:
+def _build_region_weight_matrix(state: RegionsState, clients: Tensor, info: Round) -> Tensor:
     """Arrange the round's aggregation weights as a matrix [regions, sampled clients].
 
     Entry (g, s) is `info.weights[s]` if the client `clients[s]` belongs to region g, and otherwise

@@ -37,7 +37,7 @@ from fedlocal.slots.compress import QSGD, OptionalField
 from fedlocal.slots.compress.shifted import (
     ShiftState,
     check_optional_fraction,
-    unwrap_unbiased_compressor,
+    unwrap_and_require_unbiased,
 )
 from fedlocal.slots.compress.steered import Steered, UplinkControl
 from fedlocal.slots.inner import sgd
@@ -182,7 +182,7 @@ def marina(
         "marina", "diana supports momentum", momentum=momentum, nesterov=nesterov
     )
     check_optional_fraction("probability", probability)
-    link = FullOrCompressed(unwrap_unbiased_compressor("marina", uplink), 1.0)
+    link = FullOrCompressed(unwrap_and_require_unbiased("marina", uplink), 1.0)
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),
         period=ConstantPeriod(1),

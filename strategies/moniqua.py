@@ -30,8 +30,8 @@ from fedlocal.slots import Compressor, Field, Rate, Round
 from fedlocal.slots.capabilities import LocalRound, SharesNoise
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, as_graph, check_graph
-from fedlocal.slots.mixing.graph import GraphLike, get_sparse_matrix
-from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
+from fedlocal.slots.mixing.graph import GraphLike, get_sparse_mixing_matrix
+from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, maybe_move_gossip_to_clients
 from fedlocal.slots.mixing.on_graph import (
     MESSAGE_STREAM,
     EncodedOnGraph,
@@ -104,7 +104,7 @@ class ModuloGossip(EncodedOnGraph):
             offset = draw_shared_uniforms(models.shape[1:], info, models)
         sent = torch.floor(models * (levels / span) + offset).remainder(levels) * (span / levels)
         move = changes.clone()
-        for i, (nodes, weights) in enumerate(_iter_neighbors(self.graph, info, models)):
+        for i, (nodes, weights) in enumerate(_iter_neighbors_and_weights(self.graph, info, models)):
             own = models[i]
             # Each neighbor's decoded model (x-hat) minus the model of client i.
             read = _apply_centered_modulo(sent[nodes] - own, span)
@@ -175,7 +175,7 @@ class ModuloOnClients(OnClients):
         levels = 2**self.rule.bits
         sent = received[clients.argsort()]
         replies = torch.empty_like(anchor)
-        for i, (nodes, weights) in enumerate(_iter_neighbors(self.graph, info, sent)):
+        for i, (nodes, weights) in enumerate(_iter_neighbors_and_weights(self.graph, info, sent)):
             differences = _apply_centered_modulo(sent[nodes] - sent[i], levels)
             replies[i] = self.rule.step * self.rule.span / levels * (weights @ differences)
             # The server cannot see a difference beyond the range, so it warns earlier.
@@ -188,7 +188,7 @@ class ModuloOnClients(OnClients):
         return replies - anchor, state
 
 
-def _iter_neighbors(
+def _iter_neighbors_and_weights(
     graph: Graph, round_info: Round, like: Tensor
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield, for each client in order, its neighbors' ids and their gossip weights in this round.
@@ -200,7 +200,7 @@ def _iter_neighbors(
         round_info: The current round, whose index selects the mixing matrix.
         like: Tensor with one row per client. Only its length, dtype and device are used.
     """
-    matrix = get_sparse_matrix(graph, round_info.round_index, len(like))
+    matrix = get_sparse_mixing_matrix(graph, round_info.round_index, len(like))
     nodes = torch.from_numpy(matrix.indices).to(like.device, torch.int64)
     weights = torch.from_numpy(matrix.data).to(like)
     for first, last in pairwise(matrix.indptr):
@@ -247,4 +247,4 @@ def moniqua(
         period=period_of(1),
         mixing=ModuloGossip(as_graph(graph), theta, bits, rounding, gossip_step),
     )
-    return place_gossip_rule(strategy, ModuloOnClients, on_clients)
+    return maybe_move_gossip_to_clients(strategy, ModuloOnClients, on_clients)

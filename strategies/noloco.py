@@ -29,7 +29,7 @@ from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.sgd import check_momentum, reject_unsupported_options
 from fedlocal.slots.mixing import RandomPairs, check_graph
 from fedlocal.slots.mixing.graph import build_adjacency, compute_gossip_update
-from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
+from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, maybe_move_gossip_to_clients
 from fedlocal.slots.mixing.on_graph import OnGraph
 from fedlocal.slots.mixing.per_client_controls import PerClient
 from fedlocal.slots.outer import OuterSGD
@@ -165,4 +165,4 @@ def noloco(
     base = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     mixing = GossipMomentum(RandomPairs(seed), outer_lr, outer_momentum, pull)
     strategy = replace(base, mixing=mixing, outer=OuterSGD())
-    return place_gossip_rule(strategy, MomentumOnClients, on_clients)
+    return maybe_move_gossip_to_clients(strategy, MomentumOnClients, on_clients)

@@ -25,7 +25,7 @@ from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import check_momentum, check_nesterov
 from fedlocal.slots.mixing import as_graph, check_graph
 from fedlocal.slots.mixing.graph import GraphLike, compute_gossip_update
-from fedlocal.slots.mixing.on_graph import OnGraph, recover_gradient
+from fedlocal.slots.mixing.on_graph import OnGraph, infer_gradient_from_update
 from fedlocal.slots.outer.base import OuterState
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -60,7 +60,7 @@ class QuasiGlobalMomentum(OnGraph):
         if self.nesterov:
             steps = changes + beta * steps
         move = steps + compute_gossip_update(self.graph, info.round_index, models + steps)
-        velocity = beta * state.velocity + (1 - beta) * recover_gradient(move, info.lr)
+        velocity = beta * state.velocity + (1 - beta) * infer_gradient_from_update(move, info.lr)
         return move, OuterState(velocity)
 
 

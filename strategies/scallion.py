@@ -25,7 +25,7 @@ from torch import Tensor
 
 from fedlocal.slots import Compressor, Correction, Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.compress import QSGD
-from fedlocal.slots.compress.shifted import ShiftState, unwrap_unbiased_compressor
+from fedlocal.slots.compress.shifted import ShiftState, unwrap_and_require_unbiased
 from fedlocal.slots.compress.steered import Steered, UplinkControl
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
@@ -126,7 +126,7 @@ def scallion(
     reject_unsupported_options(
         "scallion", "scaffold supports momentum", momentum=momentum, nesterov=nesterov
     )
-    link = Increments(unwrap_unbiased_compressor("scallion", uplink), alpha)
+    link = Increments(unwrap_and_require_unbiased("scallion", uplink), alpha)
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),
         period=period_of(period),

@@ -26,7 +26,7 @@ from fedlocal.slots.mixing import as_graph
 from fedlocal.slots.mixing.gossip import (
     CompressedGossip,
     build_gossip_compressor,
-    resolve_gossip_step,
+    resolve_gossip_step_size,
 )
 from fedlocal.slots.mixing.gossip_step import GossipStep, SparqStep
 from fedlocal.slots.mixing.graph import GraphLike
@@ -67,7 +67,7 @@ def sparq_sgd(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
     """
-    step = resolve_gossip_step(gossip_step, SparqStep, compressor)
+    step = resolve_gossip_step_size(gossip_step, SparqStep, compressor)
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),

@@ -31,7 +31,7 @@ pytest.register_assert_rewrite("tests.support")
 # The first has the fixtures `here`, `cli`, `summary`, `start` and `shell`, for every test.
 pytest_plugins = ["tests.support.commands", "tests.support.devices", "tests.support.systems"]
 
-from fedlocal.utils.run_warnings import take_pending_warnings
+from fedlocal.utils.run_warnings import pop_pre_run_warnings
 from tests.support.shortcuts.composed_once import compose_once
 from tests.support.shortcuts.hydra_shortcuts import install_shortcuts
 from tests.support.shortcuts.omegaconf_shortcuts import install_node_shortcuts
@@ -88,7 +88,7 @@ def freeze_survivors() -> None:
 
 def pytest_runtest_setup() -> None:
     """Keep the warnings of one test out of the runs of the next."""
-    take_pending_warnings()
+    pop_pre_run_warnings()
 
 
 def pytest_unconfigure() -> None:

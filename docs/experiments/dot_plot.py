@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from fedlocal.report.figures.axes import set_scale
+from fedlocal.report.figures.axes import set_axis_scale_and_ticks
 from fedlocal.report.figures.lines import PALETTE
 from fedlocal.report.printing import DEFAULT_NAMES, get_metric_label
 
@@ -20,7 +20,7 @@ def draw_dots(results: pd.DataFrame, path: Path, metric: str, keys: list[str]) -
     plot = figure.subplots()
     plot.errorbar(rows["mean"], labels, xerr=rows.deviation, fmt="o", color=PALETTE[0])
     plot.set(xlabel=get_metric_label(metric))
-    set_scale(plot, "x", rows["mean"].tolist(), min_log_ratio=8, axis_inches=5)
+    set_axis_scale_and_ticks(plot, "x", rows["mean"].tolist(), min_log_ratio=8, axis_inches=5)
     plot.grid(alpha=0.3, which="both")
     # The same results give the same file.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none"}):

@@ -12,7 +12,7 @@ from tuning import draw_ranking
 
 from fedlocal.report.analysis.series import COSTS, Series
 from fedlocal.report.figures.lines import FigureOptions
-from fedlocal.report.figures.panels import Curve, Plot, draw_panels, join_points
+from fedlocal.report.figures.panels import Curve, Plot, draw_panels, join_points_into_curves
 from fedlocal.report.printing import get_metric_label
 
 
@@ -86,7 +86,7 @@ def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file
             (dict(row[keys]), float(row[x]), row["mean"], row.deviation)
             for _, row in shown.iterrows()
         ]
-        curves = join_points(points, x)
+        curves = join_points_into_curves(points, x)
     plot = Plot(
         curves, label_of(x), get_metric_label(metric), x not in AXIS, is_loss="loss" in metric
     )

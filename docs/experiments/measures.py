@@ -12,7 +12,7 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import log_loss
 
 from fedlocal.data import digits, quadratic
-from fedlocal.report.overrides import get_resolved_value
+from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.runs import FinishedRun
 
 OBJECTIVE = "train_objective"
@@ -20,12 +20,12 @@ OBJECTIVE = "train_objective"
 
 def measure_final_error(run: FinishedRun, runs: Sequence[FinishedRun]) -> float:
     """Return the last objective of logistic regression on digits, less its minimum."""
-    return run.history[-1][OBJECTIVE] - solve_logistic(float(get_resolved_value(run, "model.l2")))
+    return run.history[-1][OBJECTIVE] - solve_logistic(float(get_run_setting_text(run, "model.l2")))
 
 
 def measure_late_error(run: FinishedRun, runs: Sequence[FinishedRun]) -> float:
     """Return the mean of that error over the last quarter of the run."""
-    minimum = solve_logistic(float(get_resolved_value(run, "model.l2")))
+    minimum = solve_logistic(float(get_run_setting_text(run, "model.l2")))
     return average_tail(run, OBJECTIVE, 1 / 4) - minimum
 
 
@@ -48,9 +48,9 @@ def measure_time_to_baseline(run: FinishedRun, runs: Sequence[FinishedRun]) -> f
     (baseline,) = (
         other
         for other in runs
-        if get_resolved_value(other, "H") == "1"
+        if get_run_setting_text(other, "H") == "1"
         and other.seed == run.seed
-        and get_resolved_value(other, "partition") == get_resolved_value(run, "partition")
+        and get_run_setting_text(other, "partition") == get_run_setting_text(run, "partition")
     )
     target = measure_late_objective(baseline, runs)
     evaluated = (row for row in run.history if row[OBJECTIVE] is not None)

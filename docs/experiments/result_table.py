@@ -16,8 +16,8 @@ from verdicts import Outcome, judge_finding
 from fedlocal.report.analysis.series import (
     AXES,
     COSTS,
-    collect_metric_names,
-    compute_series,
+    collect_metric_display_names,
+    compute_learning_curve,
     get_last_value,
 )
 from fedlocal.report.runs import FinishedRun, Group, read_runs
@@ -44,7 +44,7 @@ def collect(folder: Path) -> pd.DataFrame:
     experiment = EXPERIMENTS[folder.name]
     runs = read_runs([folder])
     groups = group_runs(runs)
-    measured = {*collect_metric_names(groups), *COSTS, *TO_TARGET} - {experiment.tuned}
+    measured = {*collect_metric_display_names(groups), *COSTS, *TO_TARGET} - {experiment.tuned}
     wanted = dict.fromkeys([*experiment.columns, *experiment.kept, experiment.also])
     metrics = [metric for metric in wanted if metric in measured]
     # The same data may have another place on each machine.
@@ -76,7 +76,7 @@ def sample_curve(group: Group, metric: str, axis: str) -> list[dict[str, float]]
     """Return evenly spaced points of a curve, and its last one; none if there is no curve."""
     if axis not in AXIS:
         return []
-    curve = compute_series(group, metric, AXIS[axis])
+    curve = compute_learning_curve(group, metric, AXIS[axis])
     deviations = curve.deviation or [0.0] * len(curve.x)
     points = [
         {"x": x, "mean": mean, "deviation": deviation}

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 from seed_values import parse_seeds, summarize_seeds
 
-from fedlocal.report.figures.axes import set_scale, set_value_ticks
+from fedlocal.report.figures.axes import set_axis_scale_and_ticks, set_x_ticks_at_values
 from fedlocal.report.figures.lines import PALETTE
 from fedlocal.report.printing import DEFAULT_NAMES
 
@@ -90,8 +90,10 @@ def draw_growth(results: pd.DataFrame, path: Path, label: str, steps: int | None
         bound = rows["mean"].iloc[0] * (sizes / sizes[0]) ** bounds[strategy]
         plot.plot(sizes, bound, ":", color=color, label=f"{name}, bound: slope {bounds[strategy]}")
     plot.set(xlabel=label, ylabel="fewest rounds", xscale="log")
-    set_scale(plot, "y", [*measured["mean"], *ceiling], min_log_ratio=1, axis_inches=3)
-    set_value_ticks(plot, sizes, axis_inches=6)
+    set_axis_scale_and_ticks(
+        plot, "y", [*measured["mean"], *ceiling], min_log_ratio=1, axis_inches=3
+    )
+    set_x_ticks_at_values(plot, sizes, axis_inches=6)
     plot.grid(alpha=0.3)
     figure.legend(loc="outside lower center", ncols=2, frameon=False)
     # The same results give the same file.

@@ -105,14 +105,14 @@ PASSED_IF_REQUIRED = {
 }
 
 
-def list_added_keys(option: str, added_keys_by_option: dict[str, str]) -> list[str]:
+def list_keys_added_to_option(option: str, added_keys_by_option: dict[str, str]) -> list[str]:
     """Return the dotted config keys that a Hydra option gained after its first release.
 
     Args:
         option: The config group and its option, as "group/name".
         added_keys_by_option: Maps such options to their added keys, which are separated by spaces.
 
-    >>> list_added_keys("model/cnn", PASSED_IF_REQUIRED)
+    >>> list_keys_added_to_option("model/cnn", PASSED_IF_REQUIRED)
     ['model.padding']
     """
     return [
@@ -124,11 +124,11 @@ _ALL_ADDED_KEYS = frozenset(
     key
     for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED)
     for option in table
-    for key in list_added_keys(option, table)
+    for key in list_keys_added_to_option(option, table)
 )
 
 
-def is_added_key(key: str) -> bool:
+def is_key_added_after_release(key: str) -> bool:
     """Return whether a dotted config key was added to a Hydra option after its first release.
 
     An example is `model.padding`, which `model=cnn` did not have at first.

@@ -16,12 +16,12 @@ CLIENT_TABLE_CLASS = "fedlocal.client_table.ClientTable"
 CLIENT_TABLE_FIELDS = ("fresh", "blocks", "block", "row")
 
 
-def is_pickled(path: Path) -> bool:
+def is_legacy_checkpoint(path: Path) -> bool:
     """Return whether a checkpoint has the legacy format 1, which pickles class instances."""
     return bool(torch.serialization.get_unsafe_globals_in_checkpoint(path))
 
 
-def read_pickled(path: Path) -> Any:
+def read_legacy_checkpoint(path: Path) -> Any:
     """Read a legacy pickled checkpoint (format 1) without loading the classes that it names.
 
     Returns:
@@ -40,7 +40,7 @@ def read_pickled(path: Path) -> Any:
     ]
     with torch.serialization.safe_globals([*allowed, *map(type, _list_allowed_dtypes())]):
         saved = torch.load(path, map_location="cpu", weights_only=True)
-    return _to_plain(saved)
+    return _to_checkpoint_encoding(saved)
 
 
 class _StandIn(tuple[Any, ...]):
@@ -77,7 +77,7 @@ def _list_allowed_dtypes() -> list[np.dtype[Any]]:
     return [np.dtype(kind) for kind in ("?", "i8", "i4", "f8", "f4", "U1")]
 
 
-def _to_plain(value: Any) -> Any:
+def _to_checkpoint_encoding(value: Any) -> Any:
     """Convert an unpickled value recursively to the encoding of current checkpoints.
 
     Each container or object becomes a list [type tag, content]: (1, 2) becomes ["tuple", [1, 2]].
@@ -85,14 +85,17 @@ def _to_plain(value: Any) -> Any:
     """
     if isinstance(value, _StandIn):
         if value.path == CLIENT_TABLE_CLASS:
-            return ["clients", [_to_plain(vars(value)[key]) for key in CLIENT_TABLE_FIELDS]]
+            return [
+                "clients",
+                [_to_checkpoint_encoding(vars(value)[key]) for key in CLIENT_TABLE_FIELDS],
+            ]
         module, _, name = value.path.rpartition(".")
-        return [f"{module}:{name}", [_to_plain(each) for each in value]]
+        return [f"{module}:{name}", [_to_checkpoint_encoding(each) for each in value]]
     if isinstance(value, tuple | list):
         kind = "tuple" if isinstance(value, tuple) else "list"
-        return [kind, [_to_plain(each) for each in value]]
+        return [kind, [_to_checkpoint_encoding(each) for each in value]]
     if isinstance(value, dict):
-        return ["dict", {key: _to_plain(each) for key, each in value.items()}]
+        return ["dict", {key: _to_checkpoint_encoding(each) for key, each in value.items()}]
     if isinstance(value, np.ndarray):
         return ["array", torch.from_numpy(value)]
     return value.item() if isinstance(value, np.generic) else value

@@ -139,7 +139,7 @@ class LegacyMember:
         return getattr(owner if instance is None else instance, self._current_name)
 
 
-def adopt_legacy_overrides(subclass: type) -> None:
+def alias_renamed_method_overrides(subclass: type) -> None:
     """Make a user's override of a renamed base-class member take effect, and warn of the rename.
 
     If the new `subclass` overrides a member under its legacy name only, that definition is

@@ -21,7 +21,7 @@ log = get_logger(__name__)
 
 # Attribute of a subclass that uses the name of a later field for its own purpose.
 _HAS_CLASH = "_fedlocal_has_field_clash"
-# Attribute of an instance from `share_later_fields`.
+# Attribute of an instance from `copy_with_legacy_field_handling`.
 _IS_SHARED = "_fedlocal_shares_fields"
 # Attribute of a subclass: the redeclared fields that only 0.6 replaced by these defaults.
 _RESTORED = "_fedlocal_restored_fields"
@@ -84,13 +84,13 @@ class LaterFields:
                 setattr(kind, name, _ProtectedMember(vars(kind)[name], getattr(self.base, name)))
         if repurposed.intersection(annotated[1:]):
             # A dataclass takes the order of its arguments from its most distant base.
-            later_names = _list_later_fields(self.base)
+            later_names = _list_fields_added_after_release(self.base)
             original_names = [one.name for one in fields(kind) if one.name not in later_names]
             order = [(name, object) for name in dict.fromkeys([*original_names, *annotated])]
             kind.__bases__ += (make_dataclass("FieldOrder", order, frozen=True),)
 
 
-def share_later_fields(instance: Any) -> Any:
+def copy_with_legacy_field_handling(instance: Any) -> Any:
     """Return a copy of a user's component that treats clashing field names as release 0.5 did.
 
     If a user's subclass defines and reads a field that its fedlocal base class gained later, the
@@ -156,11 +156,11 @@ def _find_repurposed_names(later: LaterFields, subclass: type) -> frozenset[str]
     the subclass replaces the base's computation, declares the name again, and either reads the
     attribute or defines it as a method or property.
     """
-    subclasses = _list_derived_classes(later.base, subclass)
+    subclasses = _list_mro_without_base(later.base, subclass)
     return frozenset(
         name
         for name in _find_redeclared_names(later, subclass)
-        if any(_reads_attribute(one, name) or _is_descriptor(one, name) for one in subclasses)
+        if any(_may_read_attribute(one, name) or _is_descriptor(one, name) for one in subclasses)
     )
 
 
@@ -171,22 +171,24 @@ def _find_redeclared_names(later: LaterFields, subclass: type) -> frozenset[str]
     only if it is defined or used by a class that replaces the base's computation, by overriding one
     of `later.methods`.
     """
-    subclasses = _list_derived_classes(later.base, subclass)
+    subclasses = _list_mro_without_base(later.base, subclass)
     overriders = [one for one in subclasses if vars(one).keys() & {*later.methods}]
     return frozenset(
         name
-        for name in _list_later_fields(later.base)
+        for name in _list_fields_added_after_release(later.base)
         if any(_defines_name(one, name) for one in subclasses)
-        and any(_defines_name(one, name) or _has_method_using(one, name) for one in overriders)
+        and any(
+            _defines_name(one, name) or _has_method_using_attribute(one, name) for one in overriders
+        )
     )
 
 
-def _list_later_fields(base: type) -> list[str]:
+def _list_fields_added_after_release(base: type) -> list[str]:
     """Return the fields added to a dataclass after its release, which are the keyword-only ones."""
     return [one.name for one in fields(base) if one.kw_only]
 
 
-def _list_derived_classes(base: type, subclass: type) -> list[type]:
+def _list_mro_without_base(base: type, subclass: type) -> list[type]:
     """Return the classes in the MRO of `subclass` that are neither `base` nor its ancestors."""
     return [one for one in subclass.__mro__ if one not in base.__mro__]
 
@@ -201,13 +203,13 @@ def _is_descriptor(cls: type, name: str) -> bool:
     return hasattr(vars(cls).get(name), "__get__") and name not in list_declared_fields(cls)
 
 
-def _has_method_using(cls: type, name: str) -> bool:
+def _has_method_using_attribute(cls: type, name: str) -> bool:
     """Return whether a non-dunder method of the class uses the attribute `name`."""
     methods = (one for key, one in vars(cls).items() if isfunction(one) and key[:2] != "__")
     return any(name in one.__code__.co_names for one in methods)
 
 
-def _reads_attribute(cls: type, name: str) -> bool:
+def _may_read_attribute(cls: type, name: str) -> bool:
     """Return whether the code of the class `cls` may read the attribute `name`.
 
     This is a guess from bytecode. The name must occur, as an identifier or a string, in a method or

@@ -48,9 +48,9 @@ class BaseMemberView:
         if name.startswith("_"):
             raise AttributeError(name)
         kind = type(self._component)
-        if name not in find_later_members(kind):
+        if name not in find_added_base_members(kind):
             return getattr(self._component, name)
-        member = resolve_member(kind, name)
+        member = resolve_override_or_base_member(kind, name)
         return member.__get__(self._component, kind) if hasattr(member, "__get__") else member
 
 
@@ -75,12 +75,12 @@ def view_as_base(component: T) -> T:
 
 
 @cache
-def find_later_members(subclass: type) -> frozenset[str]:
+def find_added_base_members(subclass: type) -> frozenset[str]:
     """Return the public names that the fedlocal base classes of `subclass` gained in later releases.
 
     A user's subclass that was written for the first release may use these names by accident.
     """
-    bases = _list_released_bases(subclass)
+    bases = _list_public_base_classes(subclass)
     known = {
         name
         for base in bases
@@ -90,7 +90,7 @@ def find_later_members(subclass: type) -> frozenset[str]:
 
 
 @cache
-def resolve_member(subclass: type, name: str) -> Any:
+def resolve_override_or_base_member(subclass: type, name: str) -> Any:
     """Return the definition of the member `name` that fedlocal uses for the subclass `subclass`.
 
     It is the first real override along the MRO, or else the fedlocal base class's definition. A
@@ -103,7 +103,7 @@ def resolve_member(subclass: type, name: str) -> Any:
         for base in subclass.__mro__
         if name in vars(base)
         and not _is_field(base, name)
-        and is_override(vars(base)[name], base_member)
+        and is_intended_override(vars(base)[name], base_member)
     )
 
 
@@ -117,13 +117,13 @@ def list_name_clash_warnings(component: Any) -> Iterator[str]:
     kind = type(component)
     if _is_clash_free(kind):
         return
-    for name in sorted(find_later_members(kind)):
+    for name in sorted(find_added_base_members(kind)):
         user_member = getattr_static(kind, name)
         base_member = _get_base_member(kind, name)
         if isfunction(base_member):
-            if is_override(
+            if is_intended_override(
                 user_member, base_member, match_parameter_name=False
-            ) and not is_override(user_member, base_member):
+            ) and not is_intended_override(user_member, base_member):
                 call = ", ".join([*signature(base_member).parameters][1:])
                 yield (
                     f"{kind.__name__}: {name} is treated as a helper of this class, not as an"
@@ -136,7 +136,9 @@ def list_name_clash_warnings(component: Any) -> Iterator[str]:
             )
 
 
-def is_override(definition: Any, base_member: Any, match_parameter_name: bool = True) -> bool:
+def is_intended_override(
+    definition: Any, base_member: Any, match_parameter_name: bool = True
+) -> bool:
     """Return whether a definition overrides the base class's member, or only shares its name.
 
     A method is an override if it accepts the same call. Any other member is an override if it is a
@@ -148,7 +150,7 @@ def is_override(definition: Any, base_member: Any, match_parameter_name: bool = 
         match_parameter_name: Whether a method must have the name of an argument in common, too.
     """
     if isfunction(base_member):
-        return _accepts_arguments(
+        return _accepts_base_method_call(
             definition, [*signature(base_member).parameters][1:], match_parameter_name
         )
     if hasattr(definition, "__get__"):
@@ -165,7 +167,7 @@ def is_override(definition: Any, base_member: Any, match_parameter_name: bool = 
         return True
 
 
-def _accepts_arguments(
+def _accepts_base_method_call(
     definition: Any, base_parameters: list[str], match_parameter_name: bool
 ) -> bool:
     """Return whether a subclass's method accepts the positional call of the base class's method.
@@ -213,7 +215,7 @@ def has_direct_override(
     """
     namespace = vars(subclass)
     is_member = name in namespace and name not in list_declared_fields(subclass)
-    return is_member and is_override(namespace[name], base_member, match_parameter_name)
+    return is_member and is_intended_override(namespace[name], base_member, match_parameter_name)
 
 
 def allow_clashing_fields(cls: type) -> None:
@@ -223,11 +225,11 @@ def allow_clashing_fields(cls: type) -> None:
     whose names a user's class may already have. Without the patch, a field without a default would
     take the member as its default, and a property would refuse the field's value.
     """
-    for name in find_later_members(cls) & vars(cls).keys():
+    for name in find_added_base_members(cls) & vars(cls).keys():
         if isinstance(member := vars(cls)[name], property):
             setattr(cls, name, replaceable_property(member.fget))
-    reserved_names = find_later_members(cls).union(
-        *map(_get_renamed_members, _list_released_bases(cls))
+    reserved_names = find_added_base_members(cls).union(
+        *map(_get_renamed_members, _list_public_base_classes(cls))
     )
     for name in reserved_names.intersection(list_declared_fields(cls)) - vars(cls).keys():
         setattr(cls, name, field())
@@ -240,9 +242,9 @@ def _is_clash_free(cls: type) -> bool:
     Only members that its fedlocal base classes gained after their first release matter. The result
     is False if a field or helper has such a name, or a custom `__init__` might set one.
     """
-    members = {name: getattr_static(cls, name) for name in find_later_members(cls)}
+    members = {name: getattr_static(cls, name) for name in find_added_base_members(cls)}
     has_clash = any(
-        _is_field(cls, name) or one is not resolve_member(cls, name)
+        _is_field(cls, name) or one is not resolve_override_or_base_member(cls, name)
         for name, one in members.items()
     )
     # A custom `__init__` may set any attribute.
@@ -252,7 +254,7 @@ def _is_clash_free(cls: type) -> bool:
 def _get_base_member(cls: type, name: str) -> Any:
     """Return a member as defined by the most distant fedlocal base class that has it."""
     return next(
-        vars(base)[name] for base in reversed(_list_released_bases(cls)) if name in vars(base)
+        vars(base)[name] for base in reversed(_list_public_base_classes(cls)) if name in vars(base)
     )
 
 
@@ -261,7 +263,7 @@ def _is_field(cls: type, name: str) -> bool:
     return is_dataclass(cls) and any(each.name == name for each in fields(cls))
 
 
-def _list_released_bases(cls: type) -> list[type]:
+def _list_public_base_classes(cls: type) -> list[type]:
     """Return the classes in the MRO of `cls` that fedlocal has released for subclassing.
 
     These are the keys of `FIRST_MEMBERS`, the table of each class's members at its first release.

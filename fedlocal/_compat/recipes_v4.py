@@ -12,12 +12,12 @@ LEGACY_KEY = "_recipes_"
 LEGACY_RECIPES_OVERRIDE = f"+{LEGACY_KEY}=legacy"
 
 
-def to_legacy_override(override: str) -> str:
+def to_legacy_experiment_override(override: str) -> str:
     """Rewrite an `experiment=` override to select the experiment configs of release 0.4.
 
     Only the three configs whose 0.4 versions are kept in conf/experiment/legacy are affected.
 
-    >>> to_legacy_override("experiment=pfl_cifar10"), to_legacy_override("name=pfl_cifar10")
+    >>> to_legacy_experiment_override("experiment=pfl_cifar10"), to_legacy_experiment_override("name=pfl_cifar10")
     ('experiment=legacy/pfl_cifar10', 'name=pfl_cifar10')
     """
     return (
@@ -27,7 +27,7 @@ def to_legacy_override(override: str) -> str:
     )
 
 
-def restore_recipe_selection(override: str, release: tuple[int, ...]) -> str:
+def pin_experiment_to_release(override: str, release: tuple[int, ...]) -> str:
     """Rewrite an old run's `experiment=` override to select the config that the run used.
 
     Args:
@@ -36,22 +36,22 @@ def restore_recipe_selection(override: str, release: tuple[int, ...]) -> str:
         release: The version of fedlocal that stored the run, such as (0, 4).
     """
     repaired_in = (0, 6) if override.endswith("=stich_speedup") else (0, 5)
-    return to_legacy_override(override) if release < repaired_in else override
+    return to_legacy_experiment_override(override) if release < repaired_in else override
 
 
-def to_legacy_path(path: str) -> str:
+def to_legacy_experiment_path(path: str) -> str:
     """Return the path of an experiment config's 0.4 version if one is kept, or else `path`.
 
-    >>> to_legacy_path("experiment/pfl_cifar10")
+    >>> to_legacy_experiment_path("experiment/pfl_cifar10")
     'experiment/legacy/pfl_cifar10'
     """
     return re.sub(rf"^/?experiment/{_RECIPE_NAMES}(\.yaml)?$", r"experiment/legacy/\1", path)
 
 
-def is_legacy_override(override: str) -> bool:
+def is_legacy_experiment_override(override: str) -> bool:
     """Return whether a Hydra override selects the 0.4 version of an experiment config.
 
-    >>> [is_legacy_override(f"experiment=legacy/fl_simulator_cifar10{end}") for end in ("", "_v5")]
+    >>> [is_legacy_experiment_override(f"experiment=legacy/fl_simulator_cifar10{end}") for end in ("", "_v5")]
     [True, False]
     """
     return (

@@ -57,7 +57,7 @@ CHANGED_SETTINGS = {
 }
 
 
-def restore_recipes(yaml_by_path: Mapping[str, str]) -> dict[str, str]:
+def rebuild_legacy_experiment_files(yaml_by_path: Mapping[str, str]) -> dict[str, str]:
     """Rebuild the 0.5 versions of the experiment configs `flamby_heart` and `stich_speedup`.
 
     Sweeps of release 0.5 need these files, which have changed by more than a setting's value.

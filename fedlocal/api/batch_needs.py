@@ -26,13 +26,13 @@ def check_batch_compatibility(
     if is_strategy and isinstance(data.clients, LoaderClients):
         _check_loader_sampling(algorithm, data.clients, data.batch_sizes)
     if algorithm.batch_order == "replacement" and isinstance(data.clients, LoaderClients):
-        _check_replacement(data.clients)
+        _check_samplers_allow_replacement(data.clients)
     if problem.forward is None and not data.is_collated:
         return
     attack = environment.attack
     needs_pairs = {f"attack={type(attack).__name__}": isinstance(attack, DataAttack)}
     if is_strategy:
-        needs_pairs |= _list_pair_only_settings(algorithm, data)
+        needs_pairs |= _map_features_needing_xy_batches(algorithm, data)
     if conflicting := [name for name, is_given in needs_pairs.items() if is_given]:
         cause = "forward reads its batches" if problem.forward else "its batches have another form"
         raise ValueError(
@@ -42,7 +42,7 @@ def check_batch_compatibility(
         )
 
 
-def check_loss_labels(task: Task, loss: Loss) -> None:
+def check_labels_known_for_loss(task: Task, loss: Loss) -> None:
     """Raise ValueError if the loss needs all labels before training, but the data list none.
 
     A loss that takes a `LossContext` argument needs them, as the context has label counts. `task`
@@ -55,7 +55,7 @@ def check_loss_labels(task: Task, loss: Loss) -> None:
         )
 
 
-def _list_pair_only_settings(algorithm: Algorithm, data: RunData) -> dict[str, bool]:
+def _map_features_needing_xy_batches(algorithm: Algorithm, data: RunData) -> dict[str, bool]:
     """Return the features that need (x, y) tensor batches, and whether the run uses each.
 
     The keys describe the features for an error message.
@@ -91,7 +91,7 @@ def _check_per_client_batch_sizes(algorithm: Algorithm) -> None:
         )
 
 
-def _check_replacement(clients: LoaderClients) -> None:
+def _check_samplers_allow_replacement(clients: LoaderClients) -> None:
     """Reject batch_order=replacement if a client's weighted sampler draws without replacement."""
     for client, options in enumerate(clients.options):
         if options is not None and options.weights is not None and not options.replacement:

@@ -5,12 +5,12 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from fedlocal.api.run_data import RunData
-from fedlocal.data.arrays import place_like
+from fedlocal.data.arrays import match_device_and_float_dtype
 from fedlocal.data.clients import Clients
 from fedlocal.data.examples import (
-    check_single_test_set,
-    convert_examples,
     convert_like_training_data,
+    examples_to_tensors,
+    reject_list_of_test_sets,
 )
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.collated import CollatedInputs
@@ -18,7 +18,7 @@ from fedlocal.data.lazy.sources import Source
 from fedlocal.data.memory_check import suggest_streaming_on_oom
 from fedlocal.objective import BuiltObjective, check_test_set
 from fedlocal.rounds.evaluations.scoring import Examples
-from fedlocal.rounds.extensions.server_training import split_root_dataset
+from fedlocal.rounds.extensions.server_training import split_off_trusted_examples
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -40,7 +40,7 @@ class EvaluationSets(NamedTuple):
     root: Examples | None
 
 
-def place_evaluation_sets(
+def move_evaluation_sets_to_device(
     data: RunData, server_examples: Any, built_objective: BuiltObjective, seed: int
 ) -> EvaluationSets:
     """Return the evaluation sets on the run's device, after checking the model on each.
@@ -57,23 +57,29 @@ def place_evaluation_sets(
     if built_objective.objective.task is not None:
         sets = {
             name: Examples(one.x, one.y)
-            for name, one in place_sources(data, built_objective.shared).items()
+            for name, one in move_datasets_to_device(data, built_objective.shared).items()
         }
         client_test = held_out and HeldOut(*sets.get("client_test", sets["clients"]), held_out.rows)
         return EvaluationSets(sets.get("test"), sets.get("validation"), client_test, root=None)
     client_test = (
-        None if held_out is None else _place_client_test(held_out, clients, built_objective)
+        None
+        if held_out is None
+        else _move_client_test_sets_to_device(held_out, clients, built_objective)
     )
-    validation = _place_set(data.validation, clients, built_objective, "validation")
+    validation = _move_evaluation_set_to_device(
+        data.validation, clients, built_objective, "validation"
+    )
     if isinstance(server_examples, int):
-        server_examples, validation = split_root_dataset(server_examples, validation, seed)
+        server_examples, validation = split_off_trusted_examples(server_examples, validation, seed)
     else:
-        server_examples = _place_set(server_examples, clients, built_objective, "root")
-    test = _place_set(data.test, clients, built_objective, "test")
+        server_examples = _move_evaluation_set_to_device(
+            server_examples, clients, built_objective, "root"
+        )
+    test = _move_evaluation_set_to_device(data.test, clients, built_objective, "test")
     return EvaluationSets(test, validation, client_test, server_examples)
 
 
-def place_sources(
+def move_datasets_to_device(
     data: RunData, like: Tensor, unsqueezes_targets: bool = False
 ) -> dict[str, Source]:
     """Move the run's training and evaluation sets to its device, and return them by name.
@@ -101,14 +107,14 @@ def place_sources(
                 like.dtype,
             )
         with suggest_streaming_on_oom(x.nbytes + y.nbytes):
-            x = place_like(x, like, f"{name}: x")
-            y = place_like(y, like, f"{name}: y")
+            x = match_device_and_float_dtype(x, like, f"{name}: x")
+            y = match_device_and_float_dtype(y, like, f"{name}: y")
         is_column = unsqueezes_targets and name not in data.origin.lazy and y.is_floating_point()
         sources[name] = Source(x, y[:, None] if is_column and y.dim() == 1 else y, scale)
     return sources
 
 
-def _place_client_test(
+def _move_client_test_sets_to_device(
     held_out: HeldOut, clients: Clients, built_objective: BuiltObjective
 ) -> HeldOut:
     """Move the per-client test sets to the run's device, and check that they fit the model.
@@ -127,7 +133,7 @@ def _place_client_test(
     return held_out._replace(x=x, y=y)
 
 
-def _place_set(
+def _move_evaluation_set_to_device(
     dataset: Any, clients: Clients, built_objective: BuiltObjective, name: str
 ) -> Examples | None:
     """Move an evaluation set to the run's device, and check that it fits the model.
@@ -142,9 +148,9 @@ def _place_set(
         return None
     x = built_objective.objective.x
     y = built_objective.objective.y
-    check_single_test_set(dataset, x, name)
+    reject_list_of_test_sets(dataset, x, name)
     inputs, targets = convert_like_training_data(
-        *convert_examples(dataset, name, clients.pixels), x, y, name
+        *examples_to_tensors(dataset, name, clients.pixels), x, y, name
     )
     check_test_set(built_objective, inputs, targets, name)
     return Examples(inputs, targets)

@@ -9,10 +9,13 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
-from fedlocal.objective.checks.accumulation_check import find_accumulation_obstacle
-from fedlocal.objective.checks.trial_memory import compute_gradient_trial_limit, run_check
+from fedlocal.objective.checks.accumulation_check import explain_inexact_accumulation
+from fedlocal.objective.checks.trial_memory import (
+    compute_gradient_check_batch_limit,
+    run_check_or_skip_on_oom,
+)
 from fedlocal.objective.steps.accumulation import needs_micro_batches
-from fedlocal.objective.steps.target_weights import has_known_weights
+from fedlocal.objective.steps.target_weights import is_standard_cross_entropy
 from fedlocal.rounds.extensions.diagnostics import GRADIENT_COLUMNS, Diagnostics
 from fedlocal.rounds.runtime_interface import FULL_BATCH_CHUNK_SIZE
 from fedlocal.rounds.simulation import Simulation
@@ -32,7 +35,7 @@ _TRIAL_WINDOWS = 4
 _LARGE_INPUT_BYTES = 1 << 20
 
 
-def fit_runtime_to_batches(
+def limit_vmap_for_large_image_batches(
     runtime: Any, objective: Objective, clients: Clients, batch_size: BatchSize
 ) -> Any:
     """Return a runtime that trains fewer clients at once if their image batches are large.
@@ -47,14 +50,15 @@ def fit_runtime_to_batches(
         return runtime
     if isinstance(runtime, Distributed):
         return replace(
-            runtime, inner=fit_runtime_to_batches(runtime.inner, objective, clients, batch_size)
+            runtime,
+            inner=limit_vmap_for_large_image_batches(runtime.inner, objective, clients, batch_size),
         )
     if type(runtime) is not Vmapped or runtime.executor != "auto":
         return runtime
     return replace(runtime, executor="sequential" if objective.x.is_cpu else "chunked")
 
 
-def split_large_batches(sim: Simulation) -> Simulation:
+def split_oversized_text_batches(sim: Simulation) -> Simulation:
     """Return the run with gradient accumulation if its full batches of text are too large.
 
     This concerns language-model runs that take all token sequences of a client as one batch, for
@@ -79,7 +83,7 @@ def split_large_batches(sim: Simulation) -> Simulation:
         )
     ):
         return sim
-    if not (reason := _find_split_obstacle(sim)):
+    if not (reason := _find_micro_batching_obstacle(sim)):
         return replace(sim, objective=replace(objective, micro_batch=micro_batch_size))
     logit_bytes = _BYTES_PER_LOGIT * windows * context * vocabulary
     message = (
@@ -90,7 +94,7 @@ def split_large_batches(sim: Simulation) -> Simulation:
     # A custom loss may do without logits.
     if (
         sim.start.is_cpu
-        and has_known_weights(objective.loss)
+        and is_standard_cross_entropy(objective.loss)
         and logit_bytes > read_available_memory()
     ):
         raise ValueError(f"{message}. Set a smaller dataset.max_tokens")
@@ -121,12 +125,12 @@ def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
     ):
         return ""
     is_random_in_training, _ = sim.objective.random
-    # The conditions under which `build_full_batch` makes a single part.
+    # The conditions under which `build_chunked_full_batch` makes a single part.
     is_one_part = isinstance(sim.runtime, Loop) or is_random_in_training
     return "a full gradient" if has_large_chunks or is_one_part or not sim.can_pad else ""
 
 
-def _find_split_obstacle(sim: Simulation) -> str:
+def _find_micro_batching_obstacle(sim: Simulation) -> str:
     """Return why a batch cannot be split into micro-batches; "" if it can."""
     objective = sim.objective
     if objective.task is not None:
@@ -135,18 +139,18 @@ def _find_split_obstacle(sim: Simulation) -> str:
         return ""
     _, is_random_in_eval = objective.random
     # A trial on a few windows cannot show that a custom loss is a mean: it may skip a rare token.
-    if not has_known_weights(objective.loss) or is_random_in_eval:
+    if not is_standard_cross_entropy(objective.loss) or is_random_in_eval:
         return (
             "if the loss is a mean over targets, set accumulate=2 to allow any number of"
             " micro-batches"
         )
     rows = torch.arange(_TRIAL_WINDOWS, device=sim.start.device) % len(objective.y)
-    return run_check(
+    return run_check_or_skip_on_oom(
         "that micro-batches give the gradient of the whole batch; this is assumed",
-        lambda size: find_accumulation_obstacle(
+        lambda size: explain_inexact_accumulation(
             objective, sim.start, sim.initial_parts, rows[:size]
         ),
-        min(_TRIAL_WINDOWS, compute_gradient_trial_limit(int(sim.widths.max()))),
+        min(_TRIAL_WINDOWS, compute_gradient_check_batch_limit(int(sim.widths.max()))),
         least=2,
         fallback="",
     )

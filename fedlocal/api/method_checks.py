@@ -7,13 +7,13 @@ from torch import nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.methods.hooks import HOOKS
-from fedlocal.methods.method import Method, has_model_replies, overrides_hook
-from fedlocal.methods.protocol import is_update_attack
+from fedlocal.methods.method import Method, are_replies_trained_models, overrides_hook
+from fedlocal.methods.protocol import is_model_poisoning_attack
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.runtime import Distributed, resolve_runtime
 from fedlocal.slots.compress import Identity
-from fedlocal.slots.custom_checks import find_misnamed_hook
+from fedlocal.slots.custom_checks import suggest_fix_for_misnamed_hook
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
 from fedlocal.utils.run_warnings import warn
 
@@ -63,7 +63,7 @@ _REASONS = {
 }
 
 
-def check_method(method: Method) -> None:
+def check_method_subclass(method: Method) -> None:
     """Check that a user's subclass of `Method` is defined correctly.
 
     Warns of a hook whose name looks mistaken, and of a class attribute `lr`, `period` or `epochs`
@@ -89,12 +89,12 @@ def check_method(method: Method) -> None:
                     stacklevel=5,
                 )
     for hook in HOOKS:
-        _check_signature(method, hook)
-    if misnamed := find_misnamed_hook(type(method), [*HOOKS, "keeps_models"]):
+        _check_hook_signature(method, hook)
+    if misnamed := suggest_fix_for_misnamed_hook(type(method), [*HOOKS, "keeps_models"]):
         warn(f"{name} {misnamed}", stacklevel=5)
 
 
-def check_settings_apply(
+def check_method_supports_settings(
     method: Method,
     problem: Problem,
     algorithm: Algorithm,
@@ -114,7 +114,7 @@ def check_settings_apply(
         )
 
 
-def _check_signature(method: Method, hook: str) -> None:
+def _check_hook_signature(method: Method, hook: str) -> None:
     """Raise ValueError if a hook does not accept the arguments that `Method` declares for it."""
     arguments = [*signature(getattr(Method, hook)).parameters]
     try:
@@ -143,7 +143,9 @@ def _list_unsupported_settings(
     guard = environment.guard
     evaluate = observation.evaluate
     attack = environment.attack
-    lacks_updates = not (has_model_replies(method) and isinstance(problem.model, nn.Module))
+    lacks_updates = not (
+        are_replies_trained_models(method) and isinstance(problem.model, nn.Module)
+    )
     is_used_by_key = dict.fromkeys(algorithm.protocol.refused, True) | {
         "uplink": lacks_updates and algorithm.protocol.uplink != Identity(),
         "privacy": algorithm.privacy is not None,
@@ -157,7 +159,7 @@ def _list_unsupported_settings(
         "model.l2": options.l2,
         "loss with a context": callable(problem.loss) and takes_context(problem.loss),
         "deadline": (environment.deadline or Deadline()).seconds is not None,
-        "attack": lacks_updates and is_update_attack(attack),
+        "attack": lacks_updates and is_model_poisoning_attack(attack),
         "extensions": environment.extensions,
         "spill": environment.spill is not None,
         "guard=clip": guard is not None and guard.mode == "clip",

@@ -12,39 +12,46 @@ from torch import Tensor, nn
 
 from fedlocal.api.batch_needs import check_batch_compatibility
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.api.evaluation_sets import place_sources
-from fedlocal.api.method_checks import check_method, check_settings_apply
-from fedlocal.api.method_protocol import apply_data_attack, complete_protocol, create_update_link
+from fedlocal.api.evaluation_sets import move_datasets_to_device
+from fedlocal.api.method_checks import check_method_subclass, check_method_supports_settings
+from fedlocal.api.method_protocol import (
+    apply_data_attack,
+    complete_method_run_settings,
+    create_update_converter,
+)
 from fedlocal.api.model_warnings import (
-    warn_of_ignored_hooks,
+    warn_of_ignored_lightning_hooks,
     warn_of_lost_eval_mode,
     warn_of_unused_l2,
 )
-from fedlocal.api.run_checks import bind_fitted_clock, check_clock
-from fedlocal.api.run_data import open_data
-from fedlocal.api.scoring_trial import ScoringTrial
+from fedlocal.api.run_checks import adapt_fitted_clock_to_run, check_clock_fits_client_count
+from fedlocal.api.run_data import open_run_datasets
+from fedlocal.api.scoring_trial import ScoringDryRun
 from fedlocal.api.task_trial import create_template_tensor, infer_task_and_loss
-from fedlocal.data.arrays import as_tensor, place_like
+from fedlocal.data.arrays import as_tensor, match_device_and_float_dtype
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.inputs import load_inputs
+from fedlocal.data.lazy.inputs import materialize_if_streamed
 from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.clients import LocalClients
-from fedlocal.methods.evaluation import find_direction
+from fedlocal.methods.evaluation import is_higher_better
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
-from fedlocal.objective.checks.micro_batch_check import ACCUMULATION_CHECK, check_micro_batches
-from fedlocal.objective.checks.set_sample import select_batch_rows
+from fedlocal.objective.checks.micro_batch_check import (
+    ACCUMULATION_CHECK,
+    check_micro_batch_gradients,
+)
+from fedlocal.objective.checks.set_sample import select_batch_indices
 from fedlocal.objective.checks.trial_examples import select_diverse_batch
-from fedlocal.objective.checks.trial_memory import run_check
-from fedlocal.objective.dense_targets import detect_dense_targets
+from fedlocal.objective.checks.trial_memory import run_check_or_skip_on_oom
+from fedlocal.objective.dense_targets import detect_per_pixel_targets
 from fedlocal.objective.network.model import (
     check_model,
+    copy_model_to_device,
     freeze_parameters,
     parse_dtype,
-    place_model,
 )
 from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.attacks import Attack, DataAttack
@@ -52,17 +59,17 @@ from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.rounds.evaluations.client_scores import select_evaluated_clients
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
-from fedlocal.rounds.evaluations.scoring import Evaluate, select_train_rows
-from fedlocal.rounds.extensions.attack import find_honest_rows, select_honest
+from fedlocal.rounds.evaluations.scoring import Evaluate, sample_train_loss_examples
+from fedlocal.rounds.extensions.attack import find_honest_example_indices, select_honest_clients
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.goal import Goal, KeepBest, Mode, choose_mode
+from fedlocal.rounds.goal import Goal, KeepBest, Mode, resolve_min_max_mode
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.period import period_of
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.device import pick_device
-from fedlocal.utils.model_size import check_model_fits
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.utils.model_size import check_model_fits_in_memory
+from fedlocal.vectors.global_rng import use_global_seed
 
 # Hooks that may change how batches and targets are passed to the model.
 _BATCH_HANDLING_HOOKS = ("train", "evaluate", "setup_server", "setup_client")
@@ -71,7 +78,7 @@ _TRIAL_EXAMPLES = 3
 
 
 @torch.inference_mode(False)
-def prepare_method(
+def prepare_method_simulation(
     problem: Problem, algorithm: Algorithm, environment: Environment, observation: Observation
 ) -> MethodSimulation:
     """Validate the definition of a `Method` run, and build its simulation on the device.
@@ -84,8 +91,8 @@ def prepare_method(
     method = algorithm.strategy
     seed = algorithm.seed
     assert isinstance(method, Method)
-    check_method(method)
-    check_settings_apply(method, problem, algorithm, environment, observation)
+    check_method_subclass(method)
+    check_method_supports_settings(method, problem, algorithm, environment, observation)
     if method.epochs is None:
         check_integer("period (H)", method.period, 1)
 
@@ -93,16 +100,16 @@ def prepare_method(
     first_model = create_model(parse_dtype(environment.dtype), 0)
     like = create_template_tensor(first_model, pick_device(environment.device))
     warn_of_unused_l2(first_model)
-    warn_of_ignored_hooks(first_model, problem.forward, method)
+    warn_of_ignored_lightning_hooks(first_model, problem.forward, method)
 
     poisons_data = isinstance(environment.attack, DataAttack)
-    data = open_data(problem, algorithm, observation, needs_xy_tensors=poisons_data)
+    data = open_run_datasets(problem, algorithm, observation, needs_xy_tensors=poisons_data)
     check_batch_compatibility(problem, algorithm, environment, data)
     clients = data.clients
     evaluate = data.evaluate
-    protocol = complete_protocol(algorithm, environment, clients)
+    protocol = complete_method_run_settings(algorithm, environment, clients)
     evaluated_ids = select_evaluated_clients(data.client_test, clients.here is None, evaluate, seed)
-    sources = place_sources(
+    sources = move_datasets_to_device(
         data, like, unsqueezes_targets=problem.loss is None and not problem.forward
     )
     source = sources["clients"]
@@ -127,7 +134,7 @@ def prepare_method(
     )
     task = replace(task, micro_batches=algorithm.steps.accumulate)
     augment = algorithm.steps.augment
-    scoring_trial = ScoringTrial(
+    scoring_trial = ScoringDryRun(
         model=first_model, loss=loss, task=task, sources=sources, data=data
     )
 
@@ -144,7 +151,7 @@ def prepare_method(
             task=task,
             period=protocol.period or period_of(method.period, method.epochs),
             augment=augment,
-            dense=_resolve_dense_targets(augment, source, loss),
+            dense=_detect_per_pixel_targets(augment, source, loss),
         ),
         train=_select_train_loss_examples(
             clients, attack=protocol.attack, train_set=source, evaluate=evaluate, seed=seed
@@ -153,8 +160,8 @@ def prepare_method(
         validation=sets.get("validation"),
         client_test=data.client_test,
         client_test_source=sources.get("client_test", source),
-        client_ids=select_honest(evaluated_ids, protocol.attack),
-        public=_place_public_inputs(problem.public, like, source),
+        client_ids=select_honest_clients(evaluated_ids, protocol.attack),
+        public=_move_public_inputs_to_device(problem.public, like, source),
         rounds=algorithm.rounds,
         max_steps=algorithm.max_steps,
         participation=algorithm.participation,
@@ -170,19 +177,19 @@ def prepare_method(
         origin=data.origin,
         protocol=protocol,
         batch_order=algorithm.batch_order,
-        link=create_update_link(protocol, first_model, like, seed),
+        link=create_update_converter(protocol, first_model, like, seed),
         decision=scoring_trial.decide(observation.scoring),
     )
-    _check_accumulation(sim)
+    _check_gradient_accumulation(sim)
     sim.faults.share(len(clients))
-    check_clock(sim.clock, len(clients))
-    sim = bind_fitted_clock(sim)
+    check_clock_fits_client_count(sim.clock, len(clients))
+    sim = adapt_fitted_clock_to_run(sim)
     return _resolve_monitored_metrics(
         apply_data_attack(sim), observation.checkpoint or Checkpointing()
     )
 
 
-def _check_accumulation(sim: MethodSimulation) -> None:
+def _check_gradient_accumulation(sim: MethodSimulation) -> None:
     """Raise ValueError if splitting a sample batch into micro-batches changes its gradient.
 
     Nothing is checked without gradient accumulation, or if no client's data are on this machine.
@@ -196,13 +203,13 @@ def _check_accumulation(sim: MethodSimulation) -> None:
 
     def try_examples(count: int) -> None:
         read = partial(sim.data.source.read, select_diverse_batch(sim.clients, count))
-        check_micro_batches(model, task, sim.loss, read, task.micro_batches)
+        check_micro_batch_gradients(model, task, sim.loss, read, task.micro_batches)
 
     size = min(_TRIAL_EXAMPLES, int(sim.data.widths.max()))
-    run_check(ACCUMULATION_CHECK, try_examples, size, least=2)
+    run_check_or_skip_on_oom(ACCUMULATION_CHECK, try_examples, size, least=2)
 
 
-def _place_public_inputs(public: Any, like: Tensor, train_set: Source) -> Any:
+def _move_public_inputs_to_device(public: Any, like: Tensor, train_set: Source) -> Any:
     """Move the unlabeled inputs that the server and all clients share to the run's device.
 
     Args:
@@ -212,7 +219,9 @@ def _place_public_inputs(public: Any, like: Tensor, train_set: Source) -> Any:
     """
     if not isinstance(public, Tensor | np.ndarray):
         return public
-    inputs = place_like(as_tensor(load_inputs(public), "public"), like, "public")
+    inputs = match_device_and_float_dtype(
+        as_tensor(materialize_if_streamed(public), "public"), like, "public"
+    )
     return inputs if train_set.scale is None else train_set.scale.normalize(inputs)
 
 
@@ -227,7 +236,7 @@ def _create_model(
     model: Any = problem.model
     if callable(model) and not isinstance(model, nn.Module | type):
         _check_model_factory(model)
-        with seed_globals(seed % (1 << 32)):
+        with use_global_seed(seed % (1 << 32)):
             torch.default_generator.manual_seed(seed)
             model = model(client)
         if not isinstance(model, nn.Module):
@@ -238,8 +247,10 @@ def _create_model(
     check_model(model)
     module = cast(nn.Module, model)
     if device.type == "cpu":
-        check_model_fits(sum(one.nbytes for one in module.parameters() if not is_quantized(one)))
-    placed = place_model(module, device, dtype)
+        check_model_fits_in_memory(
+            sum(one.nbytes for one in module.parameters() if not is_quantized(one))
+        )
+    placed = copy_model_to_device(module, device, dtype)
     freeze_parameters(placed, problem.options.frozen)
     placed.zero_grad()
     return placed
@@ -255,7 +266,9 @@ def _check_model_factory(function: Callable[..., Any]) -> None:
         ) from None
 
 
-def _resolve_dense_targets(augment: Augment, train_set: Source, loss: Any) -> DenseTargets | None:
+def _detect_per_pixel_targets(
+    augment: Augment, train_set: Source, loss: Any
+) -> DenseTargets | None:
     """Detect per-pixel targets, such as masks, that augmentation must move with their images.
 
     `train_set` is the training set, and `loss` may name a target value for pixels outside the
@@ -269,7 +282,7 @@ def _resolve_dense_targets(augment: Augment, train_set: Source, loss: Any) -> De
     """
     if augment == NoAugment():
         return None
-    sample = train_set.read(select_batch_rows(train_set, 2))
+    sample = train_set.read(select_batch_indices(train_set, 2))
     is_pair = isinstance(sample, tuple | list) and len(sample) == 2
     if not (is_pair and all(isinstance(part, Tensor) for part in sample)):
         raise ValueError(
@@ -279,7 +292,7 @@ def _resolve_dense_targets(augment: Augment, train_set: Source, loss: Any) -> De
     images, batch_targets = sample
     augment.check(images)
     targets = batch_targets if isinstance(train_set.x, CollatedInputs) else train_set.y
-    return detect_dense_targets(augment, images.shape[1:], targets, loss)
+    return detect_per_pixel_targets(augment, images.shape[1:], targets, loss)
 
 
 def _select_train_loss_examples(
@@ -292,8 +305,8 @@ def _select_train_loss_examples(
     """
     if clients.here is not None:
         return None
-    rows = find_honest_rows(clients, attack).astype(np.int64)
-    return ExampleSet(train_set, select_train_rows(evaluate, rows, seed))
+    rows = find_honest_example_indices(clients, attack).astype(np.int64)
+    return ExampleSet(train_set, sample_train_loss_examples(evaluate, rows, seed))
 
 
 def _resolve_monitored_metrics(
@@ -307,15 +320,19 @@ def _resolve_monitored_metrics(
     """
     goal = replace(sim.goal, metric=sim.goal.column)
     if goal.column not in COST_FIELDS and (goal.is_set or goal.column != Goal().column):
-        goal = replace(goal, mode=_resolve_mode(sim, "goal.metric", goal.column, goal.mode))
+        goal = replace(
+            goal, mode=_resolve_metric_direction(sim, "goal.metric", goal.column, goal.mode)
+        )
     best = None if goal.patience is None else KeepBest(goal.column, goal.mode)
     if checkpoint.best is not None:
-        mode = _resolve_mode(sim, "checkpoint.best", checkpoint.best, checkpoint.mode)
+        mode = _resolve_metric_direction(sim, "checkpoint.best", checkpoint.best, checkpoint.mode)
         best = KeepBest(checkpoint.best, mode)
     return replace(sim, goal=goal, keep_best=best)
 
 
-def _resolve_mode(sim: MethodSimulation, config_key: str, metric_name: str, mode: Mode) -> Mode:
+def _resolve_metric_direction(
+    sim: MethodSimulation, config_key: str, metric_name: str, mode: Mode
+) -> Mode:
     """Return whether larger ("max") or smaller ("min") values of a monitored metric are better.
 
     Args:
@@ -324,4 +341,4 @@ def _resolve_mode(sim: MethodSimulation, config_key: str, metric_name: str, mode
         metric_name: The metric's name in the run's history, such as "test_loss".
         mode: The user's choice; "auto" infers the direction from the metric.
     """
-    return choose_mode(config_key, metric_name, mode, find_direction(sim, metric_name))
+    return resolve_min_max_mode(config_key, metric_name, mode, is_higher_better(sim, metric_name))

@@ -8,16 +8,16 @@ import numpy as np
 from torch import Tensor, nn
 
 from fedlocal.api.definition import Algorithm, Environment
-from fedlocal.api.run_checks import check_cohorts
+from fedlocal.api.run_checks import check_cohort_size
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.batches import Poison
 from fedlocal.methods.method import Method, overrides_hook
-from fedlocal.methods.protocol import OPTIMIZERS, RunProtocol, is_update_attack
+from fedlocal.methods.protocol import OPTIMIZERS, RunProtocol, is_model_poisoning_attack
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.updates import UpdateLink
 from fedlocal.rounds.attacks import DataAttack
-from fedlocal.rounds.extensions.attack import poison_examples, resolve_attack
+from fedlocal.rounds.extensions.attack import assign_byzantine_clients, poison_examples
 from fedlocal.slots import Compressor, InnerOptimiser, Rate
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.correction import decay_of
@@ -29,7 +29,7 @@ from fedlocal.utils.checks import check_types
 from fedlocal.utils.run_warnings import warn
 
 
-def apply_optimizer_and_uplink(
+def apply_optimizer_and_compressor(
     algorithm: Algorithm, client_optimizer: InnerOptimiser | None, uplink: Compressor | None
 ) -> Algorithm:
     """Return the algorithm with the client optimizer `client_optimizer` and the compressor `uplink` applied.
@@ -54,7 +54,9 @@ def apply_optimizer_and_uplink(
     if isinstance(strategy, Strategy):
         if client_optimizer is None and uplink is None:
             return algorithm
-        return replace(algorithm, strategy=_replace_components(strategy, optimizer, uplink))
+        return replace(
+            algorithm, strategy=_replace_optimizer_and_compressor(strategy, optimizer, uplink)
+        )
     protocol = RunProtocol(uplink=uplink or Identity())
     if type(mean := algorithm.mixing) is WeightedMean and not overrides_hook(strategy, "aggregate"):
         protocol = replace(protocol, weights=mean.weights)
@@ -70,7 +72,7 @@ def apply_optimizer_and_uplink(
     return replace(algorithm, strategy=strategy, protocol=protocol)
 
 
-def complete_protocol(
+def complete_method_run_settings(
     algorithm: Algorithm, environment: Environment, clients: Clients
 ) -> RunProtocol:
     """Return the settings that fedlocal applies around the hooks of a user's `Method`.
@@ -86,14 +88,14 @@ def complete_protocol(
         sampling=algorithm.sampling or base_protocol.sampling,
         availability=environment.availability or base_protocol.availability,
     )
-    fedavg = _compose_fedavg(protocol)
-    attack = resolve_attack(environment.attack, clients, fedavg, algorithm.seed)
-    check_cohorts(Hooks(fedavg), num_clients, algorithm.participation, attack)
+    fedavg = _build_fedavg_for_checks(protocol)
+    attack = assign_byzantine_clients(environment.attack, clients, fedavg, algorithm.seed)
+    check_cohort_size(Hooks(fedavg), num_clients, algorithm.participation, attack)
     protocol.availability.check(fedavg, num_clients)
     return replace(protocol, attack=attack)
 
 
-def create_update_link(
+def create_update_converter(
     protocol: RunProtocol, model: nn.Module, like: Tensor, seed: int
 ) -> UpdateLink | None:
     """Create the converter between a `Method`'s `state_dict` replies and flat update vectors.
@@ -107,10 +109,10 @@ def create_update_link(
     Returns:
         The converter; None if the run neither compresses updates nor has an attack on them.
     """
-    if protocol.uplink == Identity() and not is_update_attack(protocol.attack):
+    if protocol.uplink == Identity() and not is_model_poisoning_attack(protocol.attack):
         return None
     link = UpdateLink.from_model(protocol.uplink, model, like, seed)
-    check_compressor_formats(_compose_fedavg(protocol).bind(link.spec), link.start)
+    check_compressor_formats(_build_fedavg_for_checks(protocol).bind(link.spec), link.start)
     return link
 
 
@@ -134,7 +136,7 @@ def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
     return replace(sim, triggered=ExampleSet(replace(test, x=x, y=y), np.arange(len(x))))
 
 
-def _compose_fedavg(protocol: RunProtocol) -> Strategy:
+def _build_fedavg_for_checks(protocol: RunProtocol) -> Strategy:
     """Return a FedAvg `Strategy` with the optimizer, compressor, weights and sampling given.
 
     It is never trained. It lets the checks for strategies validate `protocol`, the settings of a
@@ -149,7 +151,7 @@ def _compose_fedavg(protocol: RunProtocol) -> Strategy:
     )
 
 
-def _replace_components(
+def _replace_optimizer_and_compressor(
     strategy: Strategy, client_optimizer: Any, uplink: Compressor | None
 ) -> Strategy:
     """Return the strategy with the client optimizer `client_optimizer` and the update compressor `uplink`.

@@ -6,7 +6,7 @@ from torch import nn
 
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.objective.layout import BATCH_NORMS
-from fedlocal.objective.network.writes import get_writes
+from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.record.mentions import find_mentioned_names
 from fedlocal.slots.correction.weight_decay import decay_of
@@ -22,9 +22,9 @@ _LIGHTNING_HOOKS = {
 }
 
 
-def warn_of_lost_writes(sim: Simulation) -> None:
+def warn_of_lost_parameter_writes(sim: Simulation) -> None:
     """Warn if `forward` modifies a parameter, and the run would discard that change."""
-    names = get_writes(sim.objective.model).parameters
+    names = get_mutation_record(sim.objective.model).parameters
     strategy = sim.strategy
     if names and (sim.objective.private or strategy.sends_gradients or strategy.companion):
         warn(
@@ -37,7 +37,7 @@ def warn_of_lost_writes(sim: Simulation) -> None:
 
 def warn_of_decay_without_grad(sim: Simulation) -> None:
     """Warn if weight decay shrinks a parameter that gets no gradient."""
-    names = get_writes(sim.objective.model).unused
+    names = get_mutation_record(sim.objective.model).unused
     # A loss with a context may read layers that the output does not depend on.
     if not names or sim.objective.in_context is not None:
         return
@@ -83,7 +83,7 @@ def warn_of_lost_eval_mode(user_model: object, get_training_model: Callable[[], 
         )
 
 
-def warn_of_ignored_hooks(model: object, forward: object, strategy: object) -> None:
+def warn_of_ignored_lightning_hooks(model: object, forward: object, strategy: object) -> None:
     """Warn if the model has PyTorch Lightning hooks that the run will not call.
 
     The hooks are `training_step` and `configure_optimizers`. A hook counts as called if its name

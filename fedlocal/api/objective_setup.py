@@ -6,19 +6,19 @@ from typing import cast
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from fedlocal.api.batch_needs import check_loss_labels
+from fedlocal.api.batch_needs import check_labels_known_for_loss
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.api.evaluation_sets import EvaluationSets, place_sources
+from fedlocal.api.evaluation_sets import EvaluationSets, move_datasets_to_device
 from fedlocal.api.run_data import RunData
-from fedlocal.api.scoring_trial import ScoringTrial
+from fedlocal.api.scoring_trial import ScoringDryRun
 from fedlocal.api.task_trial import create_template_tensor, infer_task_and_loss
 from fedlocal.data.lazy.sources import Source
 from fedlocal.objective import BuiltObjective, Loss, Objective, build_objective
 from fedlocal.objective.checks.trimming_check import is_sensitive_to_padding
 from fedlocal.objective.network.forward import Task
-from fedlocal.objective.network.model import check_model, parse_dtype, place_model
+from fedlocal.objective.network.model import check_model, copy_model_to_device, parse_dtype
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.rounds.cohort_runner import reuse_large_blocks
+from fedlocal.rounds.cohort_runner import tune_malloc_for_large_models
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.device import pick_device
@@ -42,9 +42,9 @@ def build_run_objective(
     loss = problem.loss
     if problem.forward is not None or data.is_collated:
         task, loss = _infer_task_on_device(problem, environment, observation, data)
-        check_loss_labels(task, loss)
+        check_labels_known_for_loss(task, loss)
     if isinstance(problem.model, nn.Module) and pick_device(environment.device).type == "cpu":
-        _configure_allocator(problem.model, len(data.clients))
+        _tune_malloc_for_model(problem.model, len(data.clients))
     return build_objective(
         model=cast(nn.Module, problem.model),
         loss=loss,
@@ -62,7 +62,7 @@ def build_run_objective(
     )
 
 
-def _configure_allocator(model: nn.Module, num_clients: int) -> None:
+def _tune_malloc_for_model(model: nn.Module, num_clients: int) -> None:
     """Let malloc reuse freed blocks of the model's size, if enough memory is free.
 
     This speeds up the checks before training, which copy the model many times. `num_clients` is
@@ -71,7 +71,7 @@ def _configure_allocator(model: nn.Module, num_clients: int) -> None:
     trained = (one for one in model.parameters() if one.requires_grad and not is_lazy(one))
     model_bytes = sum(one.numel() * one.element_size() for one in trained)
     # Few strategies keep more than four copies per client.
-    reuse_large_blocks(model_bytes, num_clients, lambda: 4 * num_clients * model_bytes)
+    tune_malloc_for_large_models(model_bytes, num_clients, lambda: 4 * num_clients * model_bytes)
 
 
 def _infer_task_on_device(
@@ -87,14 +87,16 @@ def _infer_task_on_device(
     user_model = cast(nn.Module, problem.model)
     device = pick_device(environment.device)
     check_model(user_model)
-    model = place_model(user_model, device, parse_dtype(environment.dtype), user_model.parameters())
-    sources = place_sources(data, create_template_tensor(model, device))
+    model = copy_model_to_device(
+        user_model, device, parse_dtype(environment.dtype), user_model.parameters()
+    )
+    sources = move_datasets_to_device(data, create_template_tensor(model, device))
     return infer_task_and_loss(
         model, sets=sources, data=data, problem=problem, observation=observation
     )
 
 
-def drop_unsafe_trimming(objective: Objective, sets: EvaluationSets) -> Objective:
+def disable_unsafe_padding_trimming(objective: Objective, sets: EvaluationSets) -> Objective:
     """Return the objective without trimming of padded sequences if trimming changes outputs.
 
     Trimming cuts trailing padding off a batch to save computation. Its effect on the model is
@@ -106,7 +108,7 @@ def drop_unsafe_trimming(objective: Objective, sets: EvaluationSets) -> Objectiv
     return objective
 
 
-def decide_scoring(
+def attach_inferred_scoring(
     objective: Objective, sets: EvaluationSets, data: RunData, user_scoring: Scoring | None
 ) -> Objective:
     """Return the objective with a record of how metrics interpret its outputs and targets.
@@ -122,7 +124,7 @@ def decide_scoring(
         for name, one in placed.items()
         if one is not None
     }
-    trial = ScoringTrial(
+    trial = ScoringDryRun(
         model=objective.model,
         loss=objective.loss,
         task=objective.task,

@@ -12,7 +12,7 @@ from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import GroupsArrivals, ScalesSteps
-from fedlocal.slots.period.around import find_period
+from fedlocal.slots.period.around import find_period_of_type
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
@@ -20,7 +20,7 @@ from fedlocal.vectors.trees import leaves
 log = get_logger(__name__)
 
 
-def adapt_to_real_arrivals(sim: AnySimulation) -> AnySimulation:
+def prepare_measured_async_run(sim: AnySimulation) -> AnySimulation:
     """Check an asynchronous run whose client updates arrive at measured, not simulated, times.
 
     The times are measured live (`runtime.arrivals=real`), or replayed from an earlier run
@@ -42,7 +42,7 @@ def adapt_to_real_arrivals(sim: AnySimulation) -> AnySimulation:
     if obstacle := next(_list_unsupported_features(sim), None):
         raise ValueError(f"{key} does not support {obstacle}")
     if isinstance(sim.clock, StoredClock):
-        return _limit_rounds(sim, sim.clock)
+        return _limit_rounds_to_recording(sim, sim.clock)
     _reject_monitored_client_metrics(sim)
     return sim
 
@@ -56,7 +56,7 @@ def _list_unsupported_features(sim: Simulation) -> Iterator[str]:
     if sim.find(RegionLinks):
         yield "regions, whose servers exist only on the simulated clock"
     for kind in (GroupsArrivals, ScalesSteps):
-        if (layer := find_period(strategy.period, kind)) is not None:
+        if (layer := find_period_of_type(strategy.period, kind)) is not None:
             yield f"period={type(layer).__name__}, which reads the simulated times of the clients"
     if strategy.companion is not None:
         yield "a personalized model beside the global model (companion)"
@@ -89,7 +89,7 @@ def _reject_monitored_client_metrics(sim: Simulation) -> None:
             )
 
 
-def _limit_rounds(sim: Simulation, clock: StoredClock) -> Simulation:
+def _limit_rounds_to_recording(sim: Simulation, clock: StoredClock) -> Simulation:
     """Limit a replay of recorded asynchronous updates to the rounds that the recording covers.
 
     A round takes as many of the updates in `clock` as the run has clients.
@@ -113,7 +113,7 @@ def _limit_rounds(sim: Simulation, clock: StoredClock) -> Simulation:
     if silent := sorted(set(range(num_clients)) - set(senders[: rounds * num_clients])):
         log.warning("the stored order has no update of the clients %s; check K", silent)
     is_too_short = rounds < sim.rounds
-    # A run with a goal may not need the missing rounds; `ArrivalOrderCheck` warns if it does.
+    # A run with a goal may not need the missing rounds; `ShortReplayCheck` warns if it does.
     if is_too_short and not (sim.goal.ends_run or sim.max_steps):
         log.warning("the run ends with its stored order, after %s", format_count(rounds, "round"))
     return replace(sim, rounds=rounds, clock=replace(clock, is_too_short=is_too_short))

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.api.method_protocol import apply_optimizer_and_uplink
+from fedlocal.api.method_protocol import apply_optimizer_and_compressor
 from fedlocal.api.preparation import prepare_simulation
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.sequences import BatchOrder
@@ -36,16 +36,16 @@ from fedlocal.rounds.privacy import Privacy
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks import OnRound, check_callbacks
-from fedlocal.runs.callbacks.progress_checks import ValueChangeCheck
+from fedlocal.runs.callbacks.progress_checks import StaleTraceCheck
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.local_run import run_to_result
-from fedlocal.runs.record.layers import describe_network
+from fedlocal.runs.record.layers import describe_model_layers
 from fedlocal.runs.results.result import Result
-from fedlocal.runtime.changed_values import ChangeDetector
+from fedlocal.runtime.changed_values import StaleTraceDetector
 from fedlocal.slots import Companion, Compressor, InnerOptimiser, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.determinism import use_cudnn_mode
-from fedlocal.utils.run_warnings import collect_warnings, take_pending_warnings
+from fedlocal.utils.determinism import use_cudnn_determinism
+from fedlocal.utils.run_warnings import collect_warnings, pop_pre_run_warnings
 
 
 def simulate(
@@ -232,10 +232,10 @@ def simulate(
     (10, torch.Size([9]), 544)
     """
     with (
-        collect_warnings(take_pending_warnings(), privacy is not None),
-        use_cudnn_mode(deterministic),
+        collect_warnings(pop_pre_run_warnings(), privacy is not None),
+        use_cudnn_determinism(deterministic),
     ):
-        _check_on_round(on_round)
+        _check_on_round_callback(on_round)
         user_callbacks = check_callbacks(callbacks)
         if on_round is not None:
             user_callbacks = [*user_callbacks, OnRound(on_round)]
@@ -243,8 +243,8 @@ def simulate(
             frozen=frozen, personal=personal, buffers=buffers, l2=l2, personal_steps=personal_steps
         )
         steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
-        network = describe_network(model)
-        configured_model = _configure_model_memory(
+        network = describe_model_layers(model)
+        configured_model = _apply_memory_saving_options(
             model, frozen, frozen_dtype, gradient_checkpointing
         )
         algorithm = Algorithm(
@@ -275,7 +275,7 @@ def simulate(
             copies_frozen=frozen_dtype is None,
             forward=forward,
         )
-        algorithm = apply_optimizer_and_uplink(algorithm, inner, uplink)
+        algorithm = apply_optimizer_and_compressor(algorithm, inner, uplink)
         environment = Environment(
             runtime=runtime,
             device=device,
@@ -301,9 +301,9 @@ def simulate(
         if user_callbacks and isinstance(sim, Simulation):
             assert isinstance(model, nn.Module)
             watched_loss = sim.objective.loss if loss is None else loss
-            user_callbacks.append(ValueChangeCheck(ChangeDetector(sim, model, watched_loss)))
+            user_callbacks.append(StaleTraceCheck(StaleTraceDetector(sim, model, watched_loss)))
         if not isinstance(sim, Simulation) and sim.model is None:
-            network = describe_network(sim.create_model(0))
+            network = describe_model_layers(sim.create_model(0))
             network.definitions.append(model)
         return run_to_result(
             sim,
@@ -315,7 +315,7 @@ def simulate(
         )
 
 
-def _configure_model_memory(model: Any, *options: Any) -> Any:
+def _apply_memory_saving_options(model: Any, *options: Any) -> Any:
     """Return the model with the memory-saving options of `simulate` applied.
 
     `options` are `frozen`, `frozen_dtype` and `gradient_checkpointing`, in this order. If `model`
@@ -326,7 +326,7 @@ def _configure_model_memory(model: Any, *options: Any) -> Any:
     return apply_memory_options(model, *options)
 
 
-def _check_on_round(on_round: Any) -> None:
+def _check_on_round_callback(on_round: Any) -> None:
     """Raise ValueError unless `on_round` is None or can be called with a row of metrics."""
     if on_round is None:
         return

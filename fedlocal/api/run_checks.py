@@ -33,19 +33,19 @@ def check_strategy_compatibility(sim: Simulation) -> None:
     The checks cover the averaging of buffers, losses that take a `LossContext`, and aggregation on
     the clients. Clients with too few examples for the strategy's batches only cause a warning.
     """
-    _check_buffers(sim)
+    _check_buffer_averaging(sim)
     _check_loss_context(sim)
     _warn_of_identical_batches(sim)
     _check_client_side_aggregation(sim)
 
 
-def check_clock(clock: Clock, num_clients: int) -> None:
+def check_clock_fits_client_count(clock: Clock, num_clients: int) -> None:
     """Raise ValueError if the simulated clock's step times cannot apply to this many clients."""
     if isinstance(clock.law, Law):
         view_as_base(clock.law).check(num_clients)
 
 
-def bind_fitted_clock(sim: Run) -> Run:
+def adapt_fitted_clock_to_run(sim: Run) -> Run:
     """Give a clock that was fitted to measured runs the model and message sizes of this run.
 
     Warns if the predicted round times are an extrapolation. A run with any clock other than a
@@ -63,7 +63,7 @@ def bind_fitted_clock(sim: Run) -> Run:
     return replace(sim, clock=clock)
 
 
-def check_cohorts(
+def check_cohort_size(
     hooks: Hooks, num_clients: int, participation: float, attack: Attack | None
 ) -> None:
     """Raise ValueError if aggregation or sampling cannot work with this many clients per round.
@@ -80,7 +80,7 @@ def check_cohorts(
     hooks.check_sampling(num_clients, participation)
 
 
-def _check_buffers(sim: Simulation) -> None:
+def _check_buffer_averaging(sim: Simulation) -> None:
     """Raise ValueError if the model's buffers cannot be averaged under the strategy.
 
     Averaging buffers, such as BatchNorm statistics, needs synchronous clients that all start from
@@ -117,7 +117,7 @@ def _check_buffers(sim: Simulation) -> None:
         )
 
 
-def check_private_accumulation(sim: Simulation) -> None:
+def reject_accumulation_with_dp_sgd(sim: Simulation) -> None:
     """Raise ValueError if gradient accumulation is combined with per-example gradients."""
     if sim.objective.private is not None and sim.objective.accumulate > 1:
         raise ValueError(
@@ -126,7 +126,7 @@ def check_private_accumulation(sim: Simulation) -> None:
         )
 
 
-def check_private_batch_order(sim: Simulation) -> None:
+def check_batch_order_allows_dp(sim: Simulation) -> None:
     """Raise ValueError if `batch_order` would invalidate the privacy accounting."""
     if sim.batch_order == "round":
         return

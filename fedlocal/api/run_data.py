@@ -6,21 +6,21 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedlocal.api.definition import Algorithm, Observation, Problem
-from fedlocal.data.clients import Clients, PreparedClients, are_all_remote
+from fedlocal.data.clients import Clients, PreparedClients, are_all_clients_remote
 from fedlocal.data.clients.batch_sizes import (
     BatchSize,
     assign_batch_sizes,
-    is_per_client,
+    is_per_client_batch_size,
     list_batch_sizes,
 )
 from fedlocal.data.clients.loaders import apply_loader_options
-from fedlocal.data.examples import check_single_test_set, list_client_datasets
-from fedlocal.data.held_out import HeldOut, hold_out_client_examples, list_tested_clients
+from fedlocal.data.examples import reject_list_of_test_sets, validate_client_datasets
+from fedlocal.data.held_out import HeldOut, hold_out_client_examples, list_clients_with_test_sets
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.opening import DatasetOpener, JoinedDatasets, warn_of_random_evaluation
+from fedlocal.data.lazy.opening import DatasetOpener, JoinedDatasets, warn_of_random_eval_transforms
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.class_lists import warn_of_dataset_class_conflicts
-from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
+from fedlocal.data.loaders.huggingface_identifiers import warn_of_misjudged_id_columns
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.rounds.evaluations.scoring import Evaluate, Examples
 from fedlocal.utils.arrays import IntArray
@@ -74,10 +74,10 @@ class RunData(NamedTuple):
     @property
     def lacks_examples(self) -> bool:
         """True on a server that has only placeholders for remote, structured examples."""
-        return self.origin.is_structured and are_all_remote(self.clients.here)
+        return self.origin.is_structured and are_all_clients_remote(self.clients.here)
 
 
-def open_data(
+def open_run_datasets(
     problem: Problem, algorithm: Algorithm, observation: Observation, needs_xy_tensors: bool = False
 ) -> RunData:
     """Open the run's datasets, hold out client test sets, and resolve the batch sizes.
@@ -90,10 +90,10 @@ def open_data(
     """
     is_partitioned = isinstance(problem.clients, Clients)
     opened = dict[str, JoinedDatasets]()
-    opener = _create_opener(problem, algorithm, needs_xy_tensors)
+    opener = _create_dataset_opener(problem, algorithm, needs_xy_tensors)
     evaluate = observation.evaluate or Evaluate()
     with opener.cleanup:
-        clients = _open_clients(problem.clients, opener, opened)
+        clients = _concatenate_client_train_sets(problem.clients, opener, opened)
         # For a `Method`, the seed determines these draws, so they do not count as redrawn.
         seeded_sets = list[str]()
         if opener.is_eager and opener.has_drawn:
@@ -101,14 +101,14 @@ def open_data(
             opener.has_drawn = False
         opener.is_single = evaluate.batch_size == 1
         _warn_of_class_mismatch(problem)
-        held_out = _open_client_tests(problem.client_test, len(clients), opener, opened)
+        held_out = _concatenate_client_test_sets(problem.client_test, len(clients), opener, opened)
         for name in ("validation", "test"):
             if (dataset := getattr(problem, name)) is not None:
                 if not isinstance(clients.x, CollatedInputs):
-                    check_single_test_set(dataset, clients.x, name)
+                    reject_list_of_test_sets(dataset, clients.x, name)
                 opened[name] = opener.open_datasets({name: dataset}, is_evaluated=True)
     if isinstance(problem.clients, list | tuple) and not isinstance(clients.x, CollatedInputs):
-        warn_of_identifiers(problem.clients, [problem.test, problem.validation])
+        warn_of_misjudged_id_columns(problem.clients, [problem.test, problem.validation])
     lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
     if problem.workers and not (problem.stream or lazy):
         warn("workers has no effect without stream=True", stacklevel=2)
@@ -124,12 +124,12 @@ def open_data(
         )
         is_random = problem.origin.is_random if is_partitioned else opened["clients"].is_random
         if is_random:
-            warn_of_random_evaluation("evaluate.clients")
+            warn_of_random_eval_transforms("evaluate.clients")
     if held_out is None:
-        _check_evaluations(problem, observation)
+        _check_evaluation_data_exists(problem, observation)
 
     batch_size = assign_batch_sizes(algorithm.batch_size, len(clients))
-    keeps_size = is_partitioned or is_per_client(algorithm.batch_size)
+    keeps_size = is_partitioned or is_per_client_batch_size(algorithm.batch_size)
     clients, batch_size = apply_loader_options(clients, batch_size, keeps_size)
 
     loaded = (one for name, one in opened.items() if name not in (*seeded_sets, *lazy))
@@ -147,7 +147,9 @@ def open_data(
     )
 
 
-def _create_opener(problem: Problem, algorithm: Algorithm, needs_xy_tensors: bool) -> DatasetOpener:
+def _create_dataset_opener(
+    problem: Problem, algorithm: Algorithm, needs_xy_tensors: bool
+) -> DatasetOpener:
     """Return the `DatasetOpener` that loads or streams the run's datasets.
 
     With `needs_xy_tensors`, it produces (x, y) tensors where possible, even if the hooks of a
@@ -166,7 +168,7 @@ def _create_opener(problem: Problem, algorithm: Algorithm, needs_xy_tensors: boo
     )
 
 
-def _open_clients(
+def _concatenate_client_train_sets(
     client_data: Any, opener: DatasetOpener, opened_datasets: dict[str, JoinedDatasets]
 ) -> Clients:
     """Concatenate the clients' training datasets into one `Clients` object.
@@ -178,7 +180,7 @@ def _open_clients(
     """
     if isinstance(client_data, Clients):
         return client_data
-    named = {f"client {k}": one for k, one in enumerate(list_client_datasets(client_data))}
+    named = {f"client {k}": one for k, one in enumerate(validate_client_datasets(client_data))}
     opened_datasets["clients"] = opener.open_datasets(named)
     x, y, sizes, *_ = opened_datasets["clients"]
     chunks = tuple((rows,) for rows in _list_consecutive_rows(sizes))
@@ -189,7 +191,7 @@ def _open_clients(
     )
 
 
-def _open_client_tests(
+def _concatenate_client_test_sets(
     client_test: Any,
     num_clients: int,
     opener: DatasetOpener,
@@ -208,7 +210,7 @@ def _open_client_tests(
         return client_test
     test_sets = [*client_test]
     sizes = np.zeros(num_clients, dtype=np.int64)
-    tested_ids = list_tested_clients(test_sets, num_clients)
+    tested_ids = list_clients_with_test_sets(test_sets, num_clients)
     named = {f"client_test of client {k}": test_sets[k] for k in tested_ids}
     joined = opened_datasets["client_test"] = opener.open_datasets(named, is_evaluated=True)
     sizes[tested_ids] = joined.sizes
@@ -221,7 +223,7 @@ def _list_consecutive_rows(sizes: Any) -> list[IntArray]:
     return np.split(np.arange(ends[-1]), ends[:-1])
 
 
-def _check_evaluations(problem: Problem, observation: Observation) -> None:
+def _check_evaluation_data_exists(problem: Problem, observation: Observation) -> None:
     """Raise ValueError if a requested evaluation has no data to run on.
 
     This is called for runs without per-client test sets. Evaluation after local fine-tuning is then

@@ -12,16 +12,16 @@ from torch import Tensor, nn
 from fedlocal.api.run_data import RunData
 from fedlocal.data.lazy.sources import Source
 from fedlocal.objective import Loss
-from fedlocal.objective.checks.dry_run import TRIAL_SEED, deep_copy
-from fedlocal.objective.checks.set_sample import select_batch_rows
-from fedlocal.objective.checks.trial_examples import trim_examples
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, copy_model_sharing_frozen
+from fedlocal.objective.checks.set_sample import select_batch_indices
+from fedlocal.objective.checks.trial_examples import trim_trailing_padding
 from fedlocal.objective.checks.trial_memory import (
-    compute_forward_trial_limit,
-    run_check,
-    suppress_failure,
+    compute_forward_check_batch_limit,
+    run_check_or_skip_on_oom,
+    suppress_errors_except_oom,
 )
 from fedlocal.objective.network.forward import Task, take_scalar_loss
-from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.earlier_versions import is_scored_differently_in_0_7
 from fedlocal.objective.scoring.evidence import (
@@ -35,7 +35,7 @@ from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 log = get_logger(__name__)
 
@@ -46,7 +46,7 @@ _SAMPLED_BATCHES = 4
 
 
 @dataclass(frozen=True, eq=False)
-class ScoringTrial:
+class ScoringDryRun:
     """A dry run of the model that infers how metrics should interpret outputs and targets.
 
     It finds out, for example, whether the task is classification and whether outputs are logits.
@@ -79,7 +79,7 @@ class ScoringTrial:
             if stated != Scoring():
                 log.warning("scoring has no effect, because forward returns only the loss")
             return Decision()
-        return run_check(
+        return run_check_or_skip_on_oom(
             "of what outputs and targets mean; state it with scoring=",
             partial(self._infer_decision, stated),
             size=2,
@@ -91,8 +91,8 @@ class ScoringTrial:
         """Infer the scoring under a fixed seed, from trial batches of `size` examples."""
         device = self.sources["clients"].y.device
         with (
-            seed_globals(TRIAL_SEED),
-            seed_generators(torch.tensor(TRIAL_SEED, device="cpu"), device),
+            use_global_seed(TRIAL_SEED),
+            use_seeded_global_generators(torch.tensor(TRIAL_SEED, device="cpu"), device),
         ):
             if (evidence := self._collect_evidence(size)) is None:
                 return Decision(user_scoring, is_open=True)
@@ -111,11 +111,13 @@ class ScoringTrial:
         """Return trial outputs and targets; None if the model fails or only hooks can call it."""
         if self.task is not None and self.task.output is None:
             return None
-        model = deep_copy(self.model).eval()
+        model = copy_model_sharing_frozen(self.model).eval()
         start = int(self._select_local_rows().get("clients", [0])[0])
         # A model or a collate function may refuse a batch that is smaller than the run's.
         batch_size = self.data.batch_size or self.data.evaluate.batch_size
-        bounded_size = min(batch_size, compute_forward_trial_limit(self.data.evaluate.batch_size))
+        bounded_size = min(
+            batch_size, compute_forward_check_batch_limit(self.data.evaluate.batch_size)
+        )
         for size in dict.fromkeys((min_size, bounded_size, batch_size)):
             if (pair := self._run_batch(model, "clients", start, size)) is not None:
                 break
@@ -141,10 +143,10 @@ class ScoringTrial:
         """Return the output and the targets of a batch; None if they cannot be computed."""
         source = self.sources[name]
         # The other trials and the rounds report the errors of user code.
-        with suppress_failure():
-            batch = source.read(select_batch_rows(source, size, start))
+        with suppress_errors_except_oom():
+            batch = source.read(select_batch_indices(source, size, start))
             if self.trimming is not None:
-                batch = trim_examples(self.trimming, *batch)
+                batch = trim_trailing_padding(self.trimming, *batch)
             return (self.task or Task()).compute_tensors(model, batch)
         return None
 

@@ -48,19 +48,19 @@ def check_targets_shifted(
         inputs = x[rows.to(x.device)].cpu()
         targets = y[rows.to(y.device)].cpu()
         name = role.replace("clients", "training")
-        copied = _compute_copied_fraction(inputs, targets)
+        copied = _compute_unshifted_fraction(inputs, targets)
         if copied and is_causal:
             raise ValueError(
                 f"the {name} targets are copies of the input tokens, which the model would learn to"
                 f" repeat; {_ADVICE}"
             )
-        if copied > 0.5 or _are_all_copied(inputs, targets):
+        if copied > 0.5 or _are_all_targets_unshifted(inputs, targets):
             log.warning(
                 "the %s targets equal the input tokens; for a language model, %s", name, _ADVICE
             )
 
 
-def _compute_copied_fraction(x: Tensor, y: Tensor) -> float:
+def _compute_unshifted_fraction(x: Tensor, y: Tensor) -> float:
     """Return the fraction of sequences whose targets `y` are unshifted copies of the tokens `x`.
 
     Negative targets are ignored. A sequence does not count as copied if it has too few targets to
@@ -72,7 +72,7 @@ def _compute_copied_fraction(x: Tensor, y: Tensor) -> float:
     return float((is_equal & ~is_next & ((~ignored).sum(1) >= _MIN_TARGETS)).float().mean())
 
 
-def _are_all_copied(x: Tensor, y: Tensor) -> bool:
+def _are_all_targets_unshifted(x: Tensor, y: Tensor) -> bool:
     """Return whether all targets `y` are unshifted copies of the input tokens `x`.
 
     Negative targets are ignored. The result is False if the whole batch has too few targets to rule

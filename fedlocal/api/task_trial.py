@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from fedlocal.api.definition import Observation, Problem
 from fedlocal.api.run_data import RunData
 from fedlocal.api.shift_check import check_targets_shifted
-from fedlocal.data.clients import are_all_remote
+from fedlocal.data.clients import are_all_clients_remote
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.sources import Source
@@ -26,34 +26,39 @@ from fedlocal.objective.checks.default_loss import (
     choose_default_loss,
     compute_squared_error,
 )
-from fedlocal.objective.checks.dry_run import TRIAL_SEED, DryRun, check_loss_broadcasting, deep_copy
+from fedlocal.objective.checks.dry_run import (
+    TRIAL_SEED,
+    DryRun,
+    check_loss_broadcasting,
+    copy_model_sharing_frozen,
+)
 from fedlocal.objective.checks.rowwise_check import SMALL_BATCH
 from fedlocal.objective.checks.set_sample import (
-    DatasetSample,
     ModelFailure,
+    OutputAndTargetSample,
     count_logits_per_example,
-    probe_outputs,
+    probe_randomness_and_batch_effects,
     sample_outputs_and_targets,
-    select_batch_rows,
+    select_batch_indices,
 )
 from fedlocal.objective.checks.target_checks import check_targets_for_known_loss
 from fedlocal.objective.checks.trial_memory import (
-    compute_forward_trial_limit,
+    compute_forward_check_batch_limit,
     raise_if_out_of_memory,
     retry_with_smaller_batches,
-    run_check,
+    run_check_or_skip_on_oom,
 )
 from fedlocal.objective.class_criteria import NLL, TORCH_IGNORE_INDEX, CrossEntropy
 from fedlocal.objective.context_argument import drop_context_argument
 from fedlocal.objective.criteria import Criterion, place_loss
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.forward import Task, take_scalar_loss
-from fedlocal.objective.randomness.seeded_random import seed_generators
-from fedlocal.objective.steps.target_weights import has_known_weights
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.objective.steps.target_weights import is_standard_cross_entropy
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.utils.run_warnings import warn
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 
 def create_template_tensor(model: nn.Module, device: torch.device) -> Tensor:
@@ -102,21 +107,21 @@ def infer_task_and_loss(
         return replace(task, targets=y, has_labels=True), loss
     # Hooks may split a batch that would not fit into memory.
     size = SMALL_BATCH if has_hooks else data.batch_size or data.evaluate.batch_size
-    limit = min(size, compute_forward_trial_limit(data.evaluate.batch_size))
+    limit = min(size, compute_forward_check_batch_limit(data.evaluate.batch_size))
     # Evaluations keep the batches of a loader.
-    limit = max([limit, *_list_loader_sizes(sets)])
-    base_trial = _Trial(
+    limit = max([limit, *_list_loader_batch_sizes(sets)])
+    base_trial = _ModelDryRun(
         task=task, model=model, sets=sets, size=size, limit=limit, has_hooks=has_hooks
     )
     uses_legacy_loss = is_method and not has_hooks and "clients" in data.origin.lazy
 
     def run_trial(limit: int) -> tuple[Task, Loss] | None:
-        trial = replace(base_trial, model=deep_copy(model).eval(), limit=limit)
+        trial = replace(base_trial, model=copy_model_sharing_frozen(model).eval(), limit=limit)
         with (
-            seed_globals(TRIAL_SEED),
-            seed_generators(torch.tensor(TRIAL_SEED, device=like.device)),
+            use_global_seed(TRIAL_SEED),
+            use_seeded_global_generators(torch.tensor(TRIAL_SEED, device=like.device)),
         ):
-            return _run_task_trial(
+            return _dry_run_and_choose_loss(
                 trial,
                 user_loss,
                 data=data,
@@ -126,7 +131,9 @@ def infer_task_and_loss(
 
     try:
         if has_hooks:
-            result = run_check("of the model's outputs and the targets", run_trial, limit)
+            result = run_check_or_skip_on_oom(
+                "of the model's outputs and the targets", run_trial, limit
+            )
         else:
             result = retry_with_smaller_batches(run_trial, limit)
     except ValueError:
@@ -141,20 +148,23 @@ def infer_task_and_loss(
         raise
     if result is not None:
         return result
-    _check_balanced_weights(user_loss, has_labels=False)
-    with seed_globals(TRIAL_SEED), seed_generators(torch.tensor(TRIAL_SEED, device=like.device)):
+    _check_balanced_class_weights(user_loss, has_labels=False)
+    with (
+        use_global_seed(TRIAL_SEED),
+        use_seeded_global_generators(torch.tensor(TRIAL_SEED, device=like.device)),
+    ):
         loss = base_trial.guess_loss() if user_loss is None else user_loss
     return task, loss
 
 
-def _list_loader_sizes(datasets: Mapping[str, Source]) -> list[int]:
+def _list_loader_batch_sizes(datasets: Mapping[str, Source]) -> list[int]:
     """Return the batch size of every user DataLoader behind these datasets."""
     streams = (one.x.stream for one in datasets.values() if isinstance(one.x, StreamedInputs))
     return [one.options.batch_size for each in streams for one in each.examples.sets if one.options]
 
 
-def _run_task_trial(
-    dry_run: "_Trial",
+def _dry_run_and_choose_loss(
+    dry_run: "_ModelDryRun",
     user_loss: Loss | None,
     data: RunData,
     observation: Observation,
@@ -176,20 +186,22 @@ def _run_task_trial(
     if (train := dry_run.sample_outputs("clients")) is None:
         return None
     if train.output.dim() == 0:
-        _check_scalar_forward(user_loss, observation)
+        _reject_settings_needing_outputs(user_loss, observation)
         dry_run.check_sets(train, take_scalar_loss)
         task = replace(dry_run.task, logit_count=dry_run.logit_count)
         return replace(task, output=train.output, targets=train.targets), take_scalar_loss
     if user_loss is None and uses_legacy_loss:
-        user_loss = _choose_binary_float_loss(train)
+        user_loss = _choose_legacy_binary_target_loss(train)
     loss = dry_run.resolve_loss(user_loss, train)
     # The examples of clients on other machines are placeholders.
     starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
-    if are_all_remote(data.clients.here):
+    if are_all_clients_remote(data.clients.here):
         source = [*dry_run.sets.values()][-1]
     else:
         source = dry_run.sets["clients"]
-    task = probe_outputs(dry_run.task, dry_run.model, source, min(starts, default=0))
+    task = probe_randomness_and_batch_effects(
+        dry_run.task, dry_run.model, source, min(starts, default=0)
+    )
     task = replace(
         task,
         output=widen_to_float32(train.output[:1]).clone(),
@@ -202,7 +214,7 @@ def _run_task_trial(
 
 
 @dataclass
-class _Trial:
+class _ModelDryRun:
     """A dry run of a model on sample batches, which chooses and checks the loss.
 
     Attributes:
@@ -223,7 +235,7 @@ class _Trial:
     has_hooks: bool
     logit_count: int = 0
 
-    def sample_outputs(self, name: str) -> DatasetSample | None:
+    def sample_outputs(self, name: str) -> OutputAndTargetSample | None:
         """Return sample outputs and targets of a dataset; None if only custom hooks can run it."""
         is_guess = self.has_hooks and self.task.forward is None
         try:
@@ -233,14 +245,14 @@ class _Trial:
         except ModelFailure as error:
             if is_guess:
                 return None
-            raise _prefix_error_with_set(name, error) from error.__cause__
+            raise _prefix_error_with_dataset_name(name, error) from error.__cause__
         count = count_logits_per_example(
             self.task, self.model, self.sets[name], self.size, self.limit, sample.output
         )
         self.logit_count = max(self.logit_count, count)
         return None if is_guess and sample.output.shape[:1] != sample.first.shape[:1] else sample
 
-    def resolve_loss(self, user_loss: Loss | None, train: DatasetSample) -> Loss:
+    def resolve_loss(self, user_loss: Loss | None, train: OutputAndTargetSample) -> Loss:
         """Return the user's loss or the default loss, after checking it on every dataset."""
         loss = self._choose_loss(user_loss, train)
         try:
@@ -263,7 +275,7 @@ class _Trial:
         source = self.sets["clients"]
         if not isinstance(source.x, CollatedInputs):
             return choose_default_loss(None, source.y)
-        batch = source.read(select_batch_rows(source, self.size))
+        batch = source.read(select_batch_indices(source, self.size))
         if not isinstance(batch, tuple | list) or not isinstance(batch[-1], Tensor):
             return cross_entropy
         targets = batch[-1]
@@ -273,12 +285,12 @@ class _Trial:
             else choose_default_loss(None, targets)
         )
 
-    def _choose_loss(self, user_loss: Loss | None, train: DatasetSample) -> Loss:
+    def _choose_loss(self, user_loss: Loss | None, train: OutputAndTargetSample) -> Loss:
         """Return the user's loss, or a default that suits the sample's outputs and targets."""
         output = train.output
         targets = train.targets
         if user_loss is not None:
-            _check_balanced_weights(user_loss, train.has_labels)
+            _check_balanced_class_weights(user_loss, train.has_labels)
             return (
                 choose_cross_entropy(output, targets) if user_loss is cross_entropy else user_loss
             )
@@ -292,7 +304,7 @@ class _Trial:
         chosen = choose_default_loss(None if self.has_hooks or has_channels else output, targets)
         return compute_squared_error if chosen is squared_error else chosen
 
-    def check_sets(self, train: DatasetSample, loss: Loss) -> None:
+    def check_sets(self, train: OutputAndTargetSample, loss: Loss) -> None:
         """Raise ValueError if the loss does not fit the outputs and targets of some dataset."""
         self._check_set("clients", train, loss)
         for name in [*self.sets][1:]:
@@ -300,7 +312,7 @@ class _Trial:
             copied = deepcopy(loss) if isinstance(loss, Criterion) else loss
             self._check_set(name, self.sample_outputs(name), copied)
 
-    def _check_set(self, name: str, sample: DatasetSample | None, loss: Loss) -> None:
+    def _check_set(self, name: str, sample: OutputAndTargetSample | None, loss: Loss) -> None:
         """Raise ValueError if the loss does not fit the sampled outputs and targets of `name`."""
         if sample is None or loss is take_scalar_loss:
             return
@@ -312,7 +324,7 @@ class _Trial:
             DryRun(self.model, loss, source.x, source.y).compute_loss(sample.output, sample.first)
             check_loss_broadcasting(loss, sample.output[:SMALL_BATCH], sample.first[:SMALL_BATCH])
         except ValueError as error:
-            raise _prefix_error_with_set(name, error) from error.__cause__
+            raise _prefix_error_with_dataset_name(name, error) from error.__cause__
         is_plain = sample.has_labels and not isinstance(source.x, CollatedInputs)
         x, y = (source.x, source.y) if is_plain else (sample.tokens, sample.first)
         if isinstance(x, Tensor):
@@ -326,11 +338,13 @@ class _Trial:
         are_collated = all(isinstance(one.x, CollatedInputs) for one in self.sets.values())
         # The checks of these two losses depend on more than the classes.
         is_fitted = isinstance(loss, NLL) or getattr(loss, "class_weights", None) is not None
-        is_checked = are_collated and has_known_weights(loss) and not (is_fitted or self.has_hooks)
+        is_checked = (
+            are_collated and is_standard_cross_entropy(loss) and not (is_fitted or self.has_hooks)
+        )
         return partial(check_targets_for_known_loss, loss) if is_checked else None
 
 
-def _choose_binary_float_loss(train_sample: DatasetSample) -> Loss | None:
+def _choose_legacy_binary_target_loss(train_sample: OutputAndTargetSample) -> Loss | None:
     """Return the legacy default loss, the squared error, for float targets that are all 0 or 1.
 
     Programs for earlier releases rely on this default when a `fedlocal.Method` streams its
@@ -354,7 +368,7 @@ def _choose_binary_float_loss(train_sample: DatasetSample) -> Loss | None:
     return compute_squared_error
 
 
-def _check_scalar_forward(loss: Loss | None, observation: Observation) -> None:
+def _reject_settings_needing_outputs(loss: Loss | None, observation: Observation) -> None:
     """Reject a loss or metrics that need model outputs, given that `forward` returns the loss."""
     metrics = observation.metrics
     calls_model = isinstance(metrics, Mapping) and all(
@@ -368,7 +382,7 @@ def _check_scalar_forward(loss: Loss | None, observation: Observation) -> None:
         )
 
 
-def _check_balanced_weights(loss: Any, has_labels: bool) -> None:
+def _check_balanced_class_weights(loss: Any, has_labels: bool) -> None:
     """Raise ValueError for class_weights="balanced" if the labels are unknown in advance."""
     if isinstance(loss, CrossEntropy) and loss.class_weights == "balanced" and not has_labels:
         raise ValueError(
@@ -377,7 +391,7 @@ def _check_balanced_weights(loss: Any, has_labels: bool) -> None:
         )
 
 
-def _prefix_error_with_set(name: str, error: ValueError) -> ValueError:
+def _prefix_error_with_dataset_name(name: str, error: ValueError) -> ValueError:
     """Return the error with the dataset's name in front, except for the training set."""
     if name == "clients" or str(error).startswith(name):
         return error

@@ -1,14 +1,16 @@
 """Validate the metric that a goal or best-round selection monitors, and find its direction."""
 
-from fedlocal.rounds.directions import TRAIN_OBJECTIVE, infer_direction
-from fedlocal.rounds.goal import Mode, choose_mode
+from fedlocal.rounds.directions import TRAIN_OBJECTIVE, infer_higher_is_better
+from fedlocal.rounds.goal import Mode, resolve_min_max_mode
 from fedlocal.rounds.metrics import LOCAL_LOSS, is_model_metric_column
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.state_scores import list_evaluation_columns, list_held_out_sets
+from fedlocal.rounds.state_scores import get_evaluation_column_directions, list_held_out_sets
 from fedlocal.utils.checks import did_you_mean
 
 
-def resolve_mode(sim: Simulation, config_key: str, metric_name: str, mode: Mode) -> Mode:
+def resolve_metric_direction(
+    sim: Simulation, config_key: str, metric_name: str, mode: Mode
+) -> Mode:
     """Return whether larger ("max") or smaller ("min") values of a monitored metric are better.
 
     Args:
@@ -20,15 +22,17 @@ def resolve_mode(sim: Simulation, config_key: str, metric_name: str, mode: Mode)
     Raises:
         ValueError: The run does not measure the metric, or its direction cannot be inferred.
     """
-    columns = {**list_evaluation_columns(sim), LOCAL_LOSS: False}
+    columns = {**get_evaluation_column_directions(sim), LOCAL_LOSS: False}
     if metric_name not in columns and is_model_metric_column(sim, metric_name):
-        return choose_mode(config_key, metric_name, mode, sim.metrics.find_direction(metric_name))
+        return resolve_min_max_mode(
+            config_key, metric_name, mode, sim.metrics.find_direction(metric_name)
+        )
     columns |= {
         f"{one}_{name}": None
         for one, _ in list_held_out_sets(sim)
         for name in sim.metrics.model_metrics
     }
-    defined = [name for name in columns if not _is_undefined(sim, name)]
+    defined = [name for name in columns if not _is_metric_undefined(sim, name)]
     if metric_name == TRAIN_OBJECTIVE and metric_name not in columns:
         raise ValueError(
             f"{config_key}={metric_name} is not a column of this run, which has no L2 term; use train_loss, or"
@@ -44,12 +48,14 @@ def resolve_mode(sim: Simulation, config_key: str, metric_name: str, mode: Mode)
             f"{config_key}={metric_name} is not defined for this dataset; it has {', '.join(defined)}"
         )
     is_larger_better = (
-        infer_direction(metric_name) if columns[metric_name] is None else columns[metric_name]
+        infer_higher_is_better(metric_name)
+        if columns[metric_name] is None
+        else columns[metric_name]
     )
-    return choose_mode(config_key, metric_name, mode, is_larger_better)
+    return resolve_min_max_mode(config_key, metric_name, mode, is_larger_better)
 
 
-def _is_undefined(sim: Simulation, metric_name: str) -> bool:
+def _is_metric_undefined(sim: Simulation, metric_name: str) -> bool:
     """Return whether the metric named `metric_name` can have no value in this run.
 
     This holds for an accuracy in a regression, and for a `test_*` metric without a test set.

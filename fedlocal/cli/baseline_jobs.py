@@ -13,21 +13,25 @@ from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baseline_settings import (
     Settings,
     TrainingSetup,
-    describe_training,
-    match_optimizer,
-    match_rounds,
+    derive_baseline_length_settings,
+    derive_baseline_optimizer_settings,
+    resolve_training_setup,
 )
-from fedlocal.config.baselines import append_baseline_jobs, is_optimizer_key, override_key
+from fedlocal.config.baselines import (
+    append_baseline_jobs,
+    is_client_optimizer_config_key,
+    override_key,
+)
 from fedlocal.config.per_strategy import (
     PER_STRATEGY,
     has_per_strategy_reference,
     select_strategy_overrides,
 )
-from fedlocal.jobs.kept_settings import record_first_version
+from fedlocal.jobs.kept_settings import record_sweep_start_version
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.formats import FORMAT, parse_release
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, parse_major_minor
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import BASELINES_RECORD, SWEEP
 
 # Keys of `inner` that the file of each option has; others must be added with ++.
@@ -68,14 +72,18 @@ def _has_legacy_sgd_baselines(folder: Path) -> bool:
     of that age, the first call writes the answer to a file in `folder`.
     """
     if not (path := folder / BASELINES_RECORD).is_file():
-        version = record_first_version(folder)
-        if version is None or parse_release(version) >= (0, 6) or not (folder / SWEEP).is_file():
+        version = record_sweep_start_version(folder)
+        if (
+            version is None
+            or parse_major_minor(version) >= (0, 6)
+            or not (folder / SWEEP).is_file()
+        ):
             return False
         # Each start of the sweep replaces Hydra's record.
-        with explain_parse_errors(folder / SWEEP, "Hydra's record of a sweep"):
+        with wrap_parse_errors(folder / SWEEP, "Hydra's record of a sweep"):
             is_plain = OmegaConf.select(OmegaConf.load(folder / SWEEP), "baselines") is True
         write_atomically(path, json.dumps({"format": FORMAT, "plain_sgd": is_plain}) + "\n")
-    with explain_parse_errors(path, "the optimizer of a sweep's baselines"):
+    with wrap_parse_errors(path, "the optimizer of a sweep's baselines"):
         return read_json(path)["plain_sgd"] is True
 
 
@@ -111,28 +119,30 @@ class _BaselineMatcher:
         is_tuned = any(
             key == "lr" or key.split(".")[0] in ("inner", "strategy") for key in explicit_keys
         )
-        shared = _list_shared_overrides(job, None if is_tuned else job_training)
+        shared = _list_inherited_optimizer_overrides(job, None if is_tuned else job_training)
         overrides = [baseline[0], *(one for one in job if one in baseline[1:] or one in shared)]
         if job_training is None or (baseline_training := self._describe((*overrides,))) is None:
             return overrides
         self._note_differences(job_training, is_tuned)
         if conditions := [
             key
-            for key in _list_federated_conditions(baseline_training.cfg)
+            for key in _list_enabled_federated_features(baseline_training.cfg)
             if key not in explicit_keys
         ]:
             self.messages[
                 f"the baseline {name} also runs with the {', '.join(conditions)} that a config"
                 " file sets; settings on the command line apply only to the methods"
             ] = None
-        optimizer = match_optimizer(job_training, baseline_training)
+        optimizer = derive_baseline_optimizer_settings(job_training, baseline_training)
         if is_tuned and optimizer:
             self.messages[
                 f"{name} has its own settings in {PER_STRATEGY}, so its optimizer differs from that"
                 f" of strategy={job_training.cfg.hydra.runtime.choices.strategy} in"
                 f" {', '.join(key for key in optimizer if key != 'lr')}"
             ] = None
-        settings = ({} if is_tuned else optimizer) | match_rounds(job_training, baseline_training)
+        settings = ({} if is_tuned else optimizer) | derive_baseline_length_settings(
+            job_training, baseline_training
+        )
         return [
             *overrides,
             *self._format_overrides(
@@ -146,7 +156,7 @@ class _BaselineMatcher:
         is_mixed = chosen and not self._is_user_variable
         cfg = self._compose(select_strategy_overrides(job, chosen[-1]) if is_mixed else job)
         try:
-            return None if cfg is None else describe_training(cfg)
+            return None if cfg is None else resolve_training_setup(cfg)
         except Exception:
             # The job reports its own error.
             return None
@@ -194,7 +204,7 @@ class _BaselineMatcher:
         return overrides
 
 
-def _list_shared_overrides(job: Job, training: TrainingSetup | None) -> list[str]:
+def _list_inherited_optimizer_overrides(job: Job, training: TrainingSetup | None) -> list[str]:
     """Return the optimizer overrides of a sweep job that its baseline jobs can take unchanged.
 
     Args:
@@ -205,7 +215,7 @@ def _list_shared_overrides(job: Job, training: TrainingSetup | None) -> list[str
     values = {} if training is None else training.optimizer | {"strategy.lr": training.lr}
 
     def is_shared(key: str) -> bool:
-        if is_optimizer_key(key):
+        if is_client_optimizer_config_key(key):
             return True
         # The momentum of some methods is that of their server.
         return (
@@ -217,7 +227,7 @@ def _list_shared_overrides(job: Job, training: TrainingSetup | None) -> list[str
     return [one for one in job if is_shared(override_key(one))]
 
 
-def _list_federated_conditions(cfg: DictConfig) -> list[str]:
+def _list_enabled_federated_features(cfg: DictConfig) -> list[str]:
     """Return the names of the federated conditions, such as `attack`, that a config turns on.
 
     The others are faults, privacy, availability, deadlines, compression and partial participation.

@@ -17,7 +17,7 @@ from pathlib import Path
 from fedlocal._compat.package_shadowing import INSTALL_ROOT, PACKAGES
 from fedlocal.cli.own_citation import build_fedlocal_citation
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.reading import read_text
 
 # Groups whose options have papers.
@@ -44,7 +44,7 @@ def main(arguments: list[str] | None = None) -> None:
         # The reader closed the pipe, as `head` does; nothing may be flushed at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except ValueError as error:
-        print(f"fedlocal-cite: {escape_controls(str(error))}", file=sys.stderr)
+        print(f"fedlocal-cite: {escape_control_characters(str(error))}", file=sys.stderr)
         sys.exit(2)
 
 
@@ -56,11 +56,11 @@ def cite(names: list[str]) -> list[str]:
     Raises:
         ValueError: A name is unknown, or has no entry.
     """
-    found = [entry for name in names for entry in _find_option_entries(name)]
+    found = [entry for name in names for entry in _find_bibtex_for_option(name)]
     return list(dict.fromkeys(found))
 
 
-def read_option_targets() -> dict[str, str]:
+def read_citable_option_targets() -> dict[str, str]:
     """Map each citable config option to the dotted path of its function or class (`_target_`).
 
     The options are the strategies, aggregation rules, attacks and losses in conf/.
@@ -80,7 +80,7 @@ def read_option_targets() -> dict[str, str]:
     }
 
 
-def _find_option_entries(name: str) -> list[str]:
+def _find_bibtex_for_option(name: str) -> list[str]:
     """Return the BibTeX entries for a config option, such as "fedavg", or for "fedlocal".
 
     Raises:
@@ -88,13 +88,13 @@ def _find_option_entries(name: str) -> list[str]:
     """
     if name == "fedlocal":
         return [build_fedlocal_citation()]
-    options = read_option_targets()
+    options = read_citable_option_targets()
     if name not in options:
         raise ValueError(
             f"there is no strategy {name!r}{did_you_mean(name, options)}; fedlocal-cite without a"
             " name lists all"
         )
-    entries = _find_target_entries(options[name])
+    entries = _find_bibtex_for_import_path(options[name])
     if not entries:
         package, _, function = options[name].partition(".")
         raise ValueError(
@@ -104,7 +104,7 @@ def _find_option_entries(name: str) -> list[str]:
     return entries
 
 
-def _find_target_entries(import_path: str) -> list[str]:
+def _find_bibtex_for_import_path(import_path: str) -> list[str]:
     """Return the BibTeX entries for the dotted path of a function or class."""
     package, *subpackages, name = import_path.split(".")
     folder = _locate_package(package)
@@ -120,10 +120,10 @@ def _find_target_entries(import_path: str) -> list[str]:
 def _read_bibliography(folder: Path) -> tuple[tuple[frozenset[str], str], ...]:
     """Return (strategy names, BibTeX text) for each entry of a folder's `references.bib`."""
     path = folder / "references.bib"
-    return tuple(_parse_entries(read_text(path))) if path.exists() else ()
+    return tuple(_parse_bibtex_entries(read_text(path))) if path.exists() else ()
 
 
-def _parse_entries(text: str) -> Iterator[tuple[frozenset[str], str]]:
+def _parse_bibtex_entries(text: str) -> Iterator[tuple[frozenset[str], str]]:
     """Yield (strategy names, entry text) for the entries of a BibTeX file.
 
     The names come from fedlocal's custom field `strategies = {...}`, which is removed from the
@@ -147,7 +147,7 @@ def _locate_package(package: str) -> Path:
 
 def _list_citation_keys() -> list[str]:
     """Return one line for each citable config option, with its name and its BibTeX keys."""
-    known = read_option_targets()
+    known = read_citable_option_targets()
     width = max(map(len, known))
     return [f"{name:{width}}  {_format_citation_keys(target)}" for name, target in known.items()]
 
@@ -157,5 +157,5 @@ def _format_citation_keys(target: str) -> str:
 
     Several keys are separated by spaces.
     """
-    keys = [re.split(r"[{,]", entry)[1] for entry in _find_target_entries(target)]
+    keys = [re.split(r"[{,]", entry)[1] for entry in _find_bibtex_for_import_path(target)]
     return " ".join(keys) or "no entry"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, cast
 
 from fedlocal.report.runs import note_unfinished_runs, read_runs
 from fedlocal.report.units import parse_bandwidth
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 
 if TYPE_CHECKING:
     from fedlocal.rounds.clock.fitted import FittedClock
@@ -90,7 +90,7 @@ def _fit_or_check_clock(options: argparse.Namespace) -> None:
         options.out.parent.mkdir(parents=True, exist_ok=True)
         write_clock(clock, options.out)
         lines += ["", f"wrote {options.out}; use it with clock=fitted clock.path={options.out}"]
-    print("\n".join(map(escape_controls, lines)))
+    print("\n".join(map(escape_control_characters, lines)))
 
 
 def _describe_clock(clock: "FittedClock") -> Iterator[str]:
@@ -119,7 +119,7 @@ def _prefix_errors_with_run(label: str) -> Iterator[None]:
 
 def _print_warning(text: str) -> None:
     """Print a warning or an error on standard error, after the command's name."""
-    print(f"fedlocal-clock: {escape_controls(text)}", file=sys.stderr)
+    print(f"fedlocal-clock: {escape_control_characters(text)}", file=sys.stderr)
 
 
 if __name__ == "__main__":

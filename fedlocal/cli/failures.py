@@ -13,8 +13,8 @@ from hydra.types import RunMode
 from fedlocal.cli.tracebacks import print_traceback
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.jobs.job_names import format_varying_settings
-from fedlocal.utils.escaping import escape_controls
-from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.launchers import get_rank
 from fedlocal.utils.memory import is_out_of_memory
@@ -28,7 +28,7 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     SWEEP,
 )
-from fedlocal.utils.secret_files import inherit_file_mode
+from fedlocal.utils.secret_files import choose_inherited_file_mode
 
 # Files that are written before a job starts.
 STARTUP_FILES = (HYDRA_RECORDS, SWEEP, STORED_CONF, FAILED)
@@ -43,7 +43,7 @@ class Diverged(Exception):
 
 def print_notice(text: str) -> None:
     """Print a line on the command's standard error."""
-    print(f"fedlocal: {escape_controls(text)}", file=sys.stderr)
+    print(f"fedlocal: {escape_control_characters(text)}", file=sys.stderr)
 
 
 def report_user_error(error: Exception) -> int:
@@ -115,11 +115,11 @@ def _handle_rank_failure(error: Exception) -> int:
 
 def _write_error_file(folder: Path, reason: str) -> None:
     """Write the error into an unfinished run's folder, to distinguish it from a killed run."""
-    if not (folder / SUMMARY).exists() and not is_in_use(folder):
+    if not (folder / SUMMARY).exists() and not is_folder_locked(folder):
         with suppress(OSError):
             records = folder / ORIGIN, folder / HYDRA_RECORDS / "config.yaml"
-            (folder / ERROR).touch(inherit_file_mode(*records) or 0o666)
-            (folder / ERROR).write_text(f"{escape_controls(reason)}\n", encoding="utf-8")
+            (folder / ERROR).touch(choose_inherited_file_mode(*records) or 0o666)
+            (folder / ERROR).write_text(f"{escape_control_characters(reason)}\n", encoding="utf-8")
 
 
 def record_failed_job(
@@ -135,9 +135,13 @@ def record_failed_job(
         reason: The error message.
     """
     varying = format_varying_settings(sweep_folder, overrides)
-    line = escape_controls(f"job {job_number}{f' ({varying})' if varying else ''}: {reason}")
+    line = escape_control_characters(
+        f"job {job_number}{f' ({varying})' if varying else ''}: {reason}"
+    )
     print_notice(line)
-    (Path(sweep_folder) / FAILED).touch(inherit_file_mode(Path(sweep_folder) / SWEEP) or 0o666)
+    (Path(sweep_folder) / FAILED).touch(
+        choose_inherited_file_mode(Path(sweep_folder) / SWEEP) or 0o666
+    )
     with (Path(sweep_folder) / FAILED).open("a", encoding="utf-8") as file:
         file.write(f"{exit_code} in {line}\n")
 
@@ -151,7 +155,7 @@ def should_keep_optuna_record(record: logging.LogRecord) -> bool:
     return "Got 'None'" not in record.getMessage()
 
 
-def collect_exit_codes(sweep_folder: Path) -> list[int]:
+def collect_failed_job_exit_codes(sweep_folder: Path) -> list[int]:
     """Return the exit codes of the jobs that failed.txt in the sweep's folder lists.
 
     The file is deleted if all these jobs have a result anyway, which happens when they had finished

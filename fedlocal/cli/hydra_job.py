@@ -22,35 +22,39 @@ from fedlocal.cli.failures import (
     handle_job_failure,
     print_notice,
 )
-from fedlocal.cli.libraries import import_libraries
-from fedlocal.cli.ranks import broadcast_settings, is_distributed
+from fedlocal.cli.libraries import import_libraries_and_freeze_gc
+from fedlocal.cli.ranks import is_distributed, synced_config_and_preprocessing
 from fedlocal.config.arguments import (
     build_searchpath_override,
 )
 from fedlocal.config.compose import (
     ComposedConfig,
-    describe_run,
+    build_run_metadata,
     interpolate_overrides,
     select_group_choices,
 )
 from fedlocal.config.early_warnings import COMMAND_WARNINGS, get_config_warnings
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.missing_keys import print_dropped_keys
-from fedlocal.config.named_clients import assume_client_count, has_partition_reference
+from fedlocal.config.missing_keys import print_dropped_experiment_keys
+from fedlocal.config.named_clients import has_partition_reference, temporary_default_client_count
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX
 from fedlocal.config.unused_settings import warn_of_unread_settings
 from fedlocal.utils.interrupt import defer_signals
 from fedlocal.utils.launchers import (
     count_ranks,
     export_torchrun_variables,
-    find_task_group,
     get_rank,
+    read_slurm_task_info,
 )
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.reading import read_modification_time
 from fedlocal.utils.run_layout import ERROR, FAILED, ORIGIN, SUMMARY, SWEEP
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings, print_warning
-from fedlocal.utils.secret_files import inherit_file_mode, is_private, protect_seed_files
+from fedlocal.utils.secret_files import (
+    choose_inherited_file_mode,
+    protect_seed_files,
+    uses_differential_privacy,
+)
 from fedlocal.utils.warnings_file import append_warnings
 
 if TYPE_CHECKING:
@@ -61,7 +65,7 @@ if TYPE_CHECKING:
 MANY_CLIENTS = 200_000
 
 
-def prepare_guarded_job(
+def prepare_job_with_error_handling(
     cfg: DictConfig,
     exit_codes: list[int],
     deferred_signals: list[int] | None = None,
@@ -87,7 +91,7 @@ def prepare_guarded_job(
 
     def run_guarded(step: Callable[[], Any]) -> Any:
         try:
-            with collect_warnings(collected, is_private(cfg)):
+            with collect_warnings(collected, uses_differential_privacy(cfg)):
                 return step()
         except Exception as error:
             exit_codes.append(handle_job_failure(conf, error))
@@ -105,7 +109,9 @@ def _store_build_warnings(folder: Path, warning_log: WarningLog) -> None:
     """
     if not get_rank() and (folder / ERROR).exists() and not (folder / ORIGIN).exists():
         append_warnings(
-            folder, warning_log.messages, owner_only=bool(inherit_file_mode(folder / ERROR))
+            folder,
+            warning_log.messages,
+            owner_only=bool(choose_inherited_file_mode(folder / ERROR)),
         )
 
 
@@ -124,11 +130,11 @@ def prepare_job(
         stacked: Whether the job trains in one batch with other jobs of its sweep.
     """
     # Before the slow imports: Hydra has just written its records.
-    _restrict_record_permissions(cfg)
-    import_libraries()
+    _restrict_dp_config_permissions(cfg)
+    import_libraries_and_freeze_gc()
     from fedlocal.cli.joblib_gpus import assign_joblib_gpu
-    from fedlocal.cli.stacked_sweep import use_batched_runtime
-    from fedlocal.jobs.run import check_ranks, run_follower_rank
+    from fedlocal.cli.stacked_sweep import enable_cross_job_batching
+    from fedlocal.jobs.run import check_torchrun_runtime, run_follower_rank
 
     add_import_path(HydraConfig.get().runtime.cwd)
     if _get_sweep_name() is not None:
@@ -141,24 +147,24 @@ def prepare_job(
     job = _build_job(cfg, folder)
     if job.simulation.train is None:
         raise ConfigError(
-            f"dataset={_read_composition(cfg).choices['dataset']} needs SuperNodes that hold the"
+            f"dataset={_read_composed_config(cfg).choices['dataset']} needs SuperNodes that hold the"
             " data; start it with fedlocal-deploy run, as docs/deployment.md says"
         )
     if get_rank():
         return partial(run_follower_rank, job)
     if "TORCHELASTIC_RUN_ID" in os.environ and count_ranks() > 1:
-        check_ranks(job)
+        check_torchrun_runtime(job)
     # After the build, so that no warning precedes the single line of a refusal.
-    warn_of_unread_settings(*_read_composition(cfg))
-    print_dropped_keys(HydraConfig.get())
-    description = describe_run(_read_composition(cfg))
+    warn_of_unread_settings(*_read_composed_config(cfg))
+    print_dropped_experiment_keys(HydraConfig.get())
+    description = build_run_metadata(_read_composed_config(cfg))
     if cfg.name and _get_sweep_name() is not None:
         # Several jobs may have the same name.
         description["name"] += f" {folder.name}"
     if cfg.baselines is True and _get_sweep_name() is None and not (folder / ORIGIN).exists():
         print_warning("baselines=true adds jobs to a sweep; give -m")
     if stacked:
-        job = use_batched_runtime(job, description["config"], folder.name)
+        job = enable_cross_job_batching(job, description["config"], folder.name)
     if job.engine is not None:
         # Other processes compose the configuration again, and find the kept settings themselves.
         searchpath = build_searchpath_override(HydraConfig.get().runtime.config_sources)
@@ -167,19 +173,19 @@ def prepare_job(
         )
         description["overrides"] = [
             *description["overrides"],
-            *_find_partition_override(cfg),
+            *_list_implied_partition_override(cfg),
             *searchpath,
             *(one for one in hydra_overrides if one.startswith(STORED_CONF_PREFIX)),
         ]
     return partial(_run_and_report, job, folder, description, _get_sweep_name(), deferred_signals)
 
 
-def _restrict_record_permissions(cfg: DictConfig) -> None:
+def _restrict_dp_config_permissions(cfg: DictConfig) -> None:
     """Let only the owner read the files that Hydra saved for a differentially private job.
 
     These files, and those of the job's sweep, contain the random seed, which must stay secret.
     """
-    if is_private(cfg) and not get_rank():
+    if uses_differential_privacy(cfg) and not get_rank():
         protect_seed_files(Path(HydraConfig.get().runtime.output_dir))
         if _get_sweep_name() is not None:
             protect_seed_files(Path(HydraConfig.get().sweep.dir), (SWEEP, FAILED))
@@ -193,28 +199,28 @@ def _build_job(cfg: DictConfig, folder: Path) -> "Job":
     """
     from fedlocal.config.build import build
     from fedlocal.config.stored_split import restore_data_split
-    from fedlocal.jobs.kept_settings import find_stored_preprocessing, restore_settings
+    from fedlocal.jobs.kept_settings import find_stored_preprocessing, restore_original_defaults
 
     if is_distributed(cfg):
-        _join_slurm_tasks()
+        _set_distributed_env_from_slurm()
     is_shared = count_ranks() > 1 and is_distributed(cfg)
     before: Any = OmegaConf.to_container(cfg, resolve=False) if is_shared else {}
     preprocessing_file = None
     if not get_rank():
-        restore_settings(cfg, _resolve_job_overrides(cfg), folder)
+        restore_original_defaults(cfg, _resolve_job_overrides(cfg), folder)
         restore_data_split(cfg, folder)
         if isinstance(cfg.K, int) and cfg.K >= MANY_CLIENTS and _get_sweep_name() is None:
             print_notice(f"preparing {cfg.K:,} clients")
         preprocessing_file = find_stored_preprocessing(cfg, _resolve_job_overrides(cfg), folder)
     with (
-        broadcast_settings(cfg, before, preprocessing_file)
+        synced_config_and_preprocessing(cfg, before, preprocessing_file)
         if is_shared
         else nullcontext(preprocessing_file) as stored
     ):
         return build(cfg, stored)
 
 
-def _join_slurm_tasks() -> None:
+def _set_distributed_env_from_slurm() -> None:
     """Set torchrun's environment variables, so that Slurm tasks form one distributed run.
 
     Each task that srun or submitit has started becomes one rank.
@@ -222,7 +228,7 @@ def _join_slurm_tasks() -> None:
     Raises:
         ConfigError: srun has started a sweep in each of its tasks.
     """
-    tasks = find_task_group()
+    tasks = read_slurm_task_info()
     if tasks and tasks.size > 1 and _get_sweep_name() and "SUBMITIT_EXECUTOR" not in os.environ:
         raise ConfigError(
             "srun runs one job with runtime=distributed; start a sweep without srun, with"
@@ -255,13 +261,13 @@ def _run_and_report(
     Raises:
         Diverged: The job has diverged, and is not part of a sweep.
     """
-    from fedlocal.cli.job_output import print_result, print_setup
+    from fedlocal.cli.job_output import print_job_startup_notes, print_result
     from fedlocal.config.search import choose_search_metric
     from fedlocal.jobs.run import run_job
     from fedlocal.rounds.goal import is_larger_better
-    from fedlocal.runs.results.result_files import get_final_value_if_finite, read_divergence
+    from fedlocal.runs.results.result_files import get_final_value_if_finite, read_divergence_reason
 
-    print_setup(job, description, sweep)
+    print_job_startup_notes(job, description, sweep)
     finished_at = read_modification_time(folder / SUMMARY)
     if job.engine is not None:
         history = job.engine.run_job(job, folder, description, sweep)
@@ -275,7 +281,7 @@ def _run_and_report(
     was_finished = finished_at == read_modification_time(folder / SUMMARY)
     name = print_result(job, folder, description, sweep, history, was_finished)
     metric = choose_search_metric(job.simulation.goal, job.simulation.keep_best)
-    if reason := read_divergence(folder):
+    if reason := read_divergence_reason(folder):
         message = f"{name} ended after round {history[-1]['round']}: {reason}"
         if sweep is None:
             raise Diverged(message)
@@ -291,7 +297,7 @@ def add_import_path(folder: str) -> None:
         sys.path.append(folder)
 
 
-def _read_composition(cfg: DictConfig) -> ComposedConfig:
+def _read_composed_config(cfg: DictConfig) -> ComposedConfig:
     """Return the current Hydra job's configuration with its overrides and group choices."""
     conf = HydraConfig.get()
     overrides: Any = OmegaConf.to_container(conf.overrides.task)
@@ -305,18 +311,18 @@ def _resolve_job_overrides(cfg: DictConfig) -> list[str]:
 
     If the number of clients `K` is still null, `${K}` resolves to the default number.
     """
-    with assume_client_count(cfg):
-        return _read_composition(cfg).overrides
+    with temporary_default_client_count(cfg):
+        return _read_composed_config(cfg).overrides
 
 
-def _find_partition_override(cfg: DictConfig) -> list[str]:
+def _list_implied_partition_override(cfg: DictConfig) -> list[str]:
     """Return ["partition=NAME"] if other processes need it to rebuild the job, or else [].
 
     An interpolation such as `${partition.alpha}` in an override implicitly selects the configured
     partition scheme. Other processes get the overrides with interpolations resolved, so they need
     that choice spelled out.
     """
-    composed = _read_composition(cfg)
+    composed = _read_composed_config(cfg)
     task = HydraConfig.get().overrides.task
     chosen = f"partition={composed.choices.get('partition')}"
     is_needed = has_partition_reference(OmegaConf.create(task)) and chosen not in composed.overrides

@@ -6,28 +6,28 @@ from typing import Any
 from fedlocal.config.job import Job
 from fedlocal.config.run_banner import print_run_banner
 from fedlocal.data.folds import Site
-from fedlocal.jobs.job_names import format_log_name
+from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.show import (
     format_time_spent,
-    show_exchanged_bytes,
-    show_published_run,
+    show_measured_network_traffic,
     show_rounds,
+    show_run_against_published,
 )
 from fedlocal.rounds.clock.arrivals import RealClock
 from fedlocal.rounds.goal import Goal, find_budget
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_bar import format_round_metrics, format_round_speed
-from fedlocal.runtime.explanation import explain_execution
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.runtime.explanation import format_execution_notice
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import SUMMARY
 
 
-def print_setup(job: Job, run_metadata: dict[str, Any], sweep_name: str | None) -> None:
+def print_job_startup_notes(job: Job, run_metadata: dict[str, Any], sweep_name: str | None) -> None:
     """Print notes on a job before its training starts.
 
     One note counts the examples that several clients hold, if any. A single run (`sweep_name` is
@@ -54,7 +54,7 @@ def print_setup(job: Job, run_metadata: dict[str, Any], sweep_name: str | None) 
         return
     sim = job.simulation
     if isinstance(sim, Simulation) and (mixing := sim.strategy.mixing.describe(len(sim.clients))):
-        print(escape_controls(mixing))
+        print(escape_control_characters(mixing))
     if job.engine is not None:
         # The output of the engine's server process is not shown.
         print_run_banner(job, run_metadata)
@@ -95,19 +95,19 @@ def print_result(
             history, names=DisplayNames(time_kind="measured") if is_measured else DEFAULT_NAMES
         )
         if isinstance(job.simulation, Simulation) and (executor := job.simulation.runner.about):
-            print(explain_execution(executor))
-        _print_goal(job.simulation.goal, history)
+            print(format_execution_notice(executor))
+        _print_goal_outcome(job.simulation.goal, history)
         if PUBLISHED in run_metadata:
-            show_published_run(folder)
+            show_run_against_published(folder)
         summary = read_json(folder / SUMMARY)
         if isinstance(job.simulation, Simulation):
-            show_exchanged_bytes(summary)
+            show_measured_network_traffic(summary)
         spent = format_time_spent(summary)
     else:
-        name = format_log_name(folder, run_metadata, sweep_name)
-    row = _select_comparable_metrics(job, history[-1])
+        name = format_job_log_label(folder, run_metadata, sweep_name)
+    row = _mask_misleading_metrics(job, history[-1])
     print(
-        escape_controls(
+        escape_control_characters(
             f"{name}  {format_round_metrics(row)}  {format_round_speed(row)}{spent}"
             f" -> {folder}{note}"
         )
@@ -115,7 +115,7 @@ def print_result(
     return name
 
 
-def _print_goal(goal: Goal, history: list[Row]) -> None:
+def _print_goal_outcome(goal: Goal, history: list[Row]) -> None:
     """Print whether the run reached its target, and whether early stopping ended it."""
     if budget := find_budget(goal):
         spent = history[-1][budget.column]
@@ -125,12 +125,20 @@ def _print_goal(goal: Goal, history: list[Row]) -> None:
     if goal.target is not None:
         first = goal.summary(rows)["rounds_to_target"]
         outcome = "was not reached" if first is None else f"was reached in round {first}"
-        print(escape_controls(f"goal: the target {goal.column} of {goal.target:g} {outcome}"))
+        print(
+            escape_control_characters(
+                f"goal: the target {goal.column} of {goal.target:g} {outcome}"
+            )
+        )
     if goal.met(rows) and not (goal.stop and goal.reached(rows[-1])):
-        print(escape_controls(f"goal: early stopping, because {goal.column} no longer improved"))
+        print(
+            escape_control_characters(
+                f"goal: early stopping, because {goal.column} no longer improved"
+            )
+        )
 
 
-def _select_comparable_metrics(job: Job, row: Row) -> Row:
+def _mask_misleading_metrics(job: Job, row: Row) -> Row:
     """Return a round's metrics with None for those that would mislead in a comparison of runs.
 
     These are the global test accuracy and R² if clients have personal parameters, and the mean

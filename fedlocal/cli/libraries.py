@@ -6,7 +6,7 @@ import sys
 from importlib import import_module
 
 
-def import_libraries() -> None:
+def import_libraries_and_freeze_gc() -> None:
     """Import torch and fedlocal's training code, and exempt them from garbage collection.
 
     These objects last as long as the process, and each full collection would visit all of them. If

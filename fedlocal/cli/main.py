@@ -14,30 +14,30 @@ from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
 from fedlocal.cli.failures import (
-    collect_exit_codes,
+    collect_failed_job_exit_codes,
     print_notice,
     remove_unused_folder,
     report_user_error,
     should_keep_optuna_record,
 )
-from fedlocal.cli.hydra_job import add_import_path, prepare_guarded_job
+from fedlocal.cli.hydra_job import add_import_path, prepare_job_with_error_handling
 from fedlocal.cli.lazy_help import allow_lazy_help
-from fedlocal.cli.ranks import expand_resume_on_ranks
+from fedlocal.cli.ranks import resumed_arguments_context
 from fedlocal.cli.restarts import record_run_folder, reuse_folder_on_restart
-from fedlocal.cli.teardown import skip_teardown
+from fedlocal.cli.teardown import register_fast_exit
 from fedlocal.cli.tracebacks import shorten_warnings
 from fedlocal.config.arguments import (
-    allow_shared_keys,
+    add_multirun_flag_for_baselines,
     check_argument_syntax,
     defer_key_lookup_to_jobs,
-    enable_baseline_sweep,
+    force_add_generic_keys,
     quote_numeric_names,
 )
 from fedlocal.config.early_warnings import COMMAND_WARNINGS
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.hydra_state import extend_hydra
-from fedlocal.config.search import use_goal_direction
-from fedlocal.jobs.legacy_recipes import select_legacy_recipes
+from fedlocal.config.search import set_default_optuna_direction
+from fedlocal.jobs.legacy_recipes import substitute_legacy_recipes
 from fedlocal.report.sweep import SweepReport, show_failed_jobs
 from fedlocal.utils.interrupt import Interrupted
 from fedlocal.utils.launchers import count_ranks, get_rank
@@ -72,7 +72,7 @@ def main() -> None:
     def app(cfg: DictConfig) -> float | None:
         if not get_rank():
             record_run_folder(command_line, HydraConfig.get().runtime.output_dir)
-        return prepare_guarded_job(cfg, exit_codes, command_warnings=COMMAND_WARNINGS)()
+        return prepare_job_with_error_handling(cfg, exit_codes, command_warnings=COMMAND_WARNINGS)()
 
     # Otherwise Hydra prints an abridged traceback and exits with 1.
     os.environ["HYDRA_FULL_ERROR"] = "1"
@@ -82,13 +82,15 @@ def main() -> None:
         check_argument_syntax(sys.argv[1:])
         given = [
             quote_numeric_names(one)
-            for one in ranks.enter_context(expand_resume_on_ranks(command_line))
+            for one in ranks.enter_context(resumed_arguments_context(command_line))
         ]
         with collect_warnings(COMMAND_WARNINGS):
             arguments = defer_key_lookup_to_jobs(
-                allow_shared_keys(enable_baseline_sweep(select_legacy_recipes(given)))
+                force_add_generic_keys(
+                    add_multirun_flag_for_baselines(substitute_legacy_recipes(given))
+                )
             )
-        use_goal_direction()
+        set_default_optuna_direction()
         if count_ranks() > 1 and {"-m", "--multirun"} & {*arguments}:
             raise ConfigError("torchrun runs one job; start it once for each job of a sweep")
         if get_rank():
@@ -117,8 +119,8 @@ def main() -> None:
         if SweepReport.folder is not None:
             if SweepReport.needs_failure_list:
                 show_failed_jobs(SweepReport.folder / FAILED)
-            exit_codes += collect_exit_codes(SweepReport.folder)
+            exit_codes += collect_failed_job_exit_codes(SweepReport.folder)
             remove_unused_folder(SweepReport.folder)
     if any(exit_codes):
         sys.exit(min(code for code in exit_codes if code))
-    skip_teardown()
+    register_fast_exit()

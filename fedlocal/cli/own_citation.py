@@ -5,7 +5,7 @@ from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
 from fedlocal._compat.package_shadowing import INSTALL_ROOT
-from fedlocal.utils.source_code import is_fedlocal_project, run_git
+from fedlocal.utils.source_code import is_fedlocal_source_tree, run_git
 from fedlocal.utils.version import __version__
 
 BIBTEX_TEMPLATE = """\
@@ -27,7 +27,7 @@ def build_fedlocal_citation(
         package_metadata: Package metadata, used outside a checkout; by default that of fedlocal.
     """
     package_metadata = package_metadata or distribution("fedlocal")
-    if is_fedlocal_project(source_root):
+    if is_fedlocal_source_tree(source_root):
         options = "--always", "--abbrev=40", "--exclude=*", "--dirty= with changes"
         commit = run_git(source_root, "describe", *options).strip()
         file = source_root / "CITATION.cff"

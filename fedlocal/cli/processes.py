@@ -20,9 +20,9 @@ import fedlocal.cli.stacked_sweep
 import fedlocal.config.build
 import fedlocal.jobs.run
 import fedlocal.report.show  # noqa: F401
-from fedlocal.runtime.thread_count import share_cores
+from fedlocal.runtime.thread_count import divide_threads_among_processes
 from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
-from fedlocal.utils.gpu_assignment import GpuPool, GpuShare, measure_free_memory
+from fedlocal.utils.gpu_assignment import GpuPool, GpuShare, measure_free_gpu_fractions
 from fedlocal.utils.interrupt import INTERRUPT_SIGNALS, Interrupted, defer_signals
 
 T = TypeVar("T")
@@ -69,7 +69,7 @@ def run_in_processes(
     results = dict[int, T]()
     running = dict[Connection, _RunningJob]()
     with defer_signals() as deferred_signals:
-        gpus = _find_gpus(min(num_parallel, len(jobs))) if assigns_gpus else None
+        gpus = _create_gpu_pool(min(num_parallel, len(jobs))) if assigns_gpus else None
         try:
             while running or waiting:
                 while waiting and len(running) < num_parallel:
@@ -102,12 +102,12 @@ def run_in_processes(
     return [results[index] for index in range(len(jobs))]
 
 
-def _find_gpus(num_parallel: int) -> GpuPool | None:
+def _create_gpu_pool(num_parallel: int) -> GpuPool | None:
     """Return a pool of the machine's GPUs for `num_parallel` parallel jobs; None without GPUs.
 
     A child process queries them, because this process must not initialize the GPU driver.
     """
-    pipe, process = _start_process(_measure_gpus)
+    pipe, process = _start_process(_measure_free_gpu_memory)
     try:
         free = pipe.recv()
     except EOFError:
@@ -118,13 +118,13 @@ def _find_gpus(num_parallel: int) -> GpuPool | None:
     return GpuPool(free, num_parallel) if free else None
 
 
-def _measure_gpus(deferred_signals: list[int]) -> list[float]:
+def _measure_free_gpu_memory(deferred_signals: list[int]) -> list[float]:
     """Return the fraction of each GPU's memory that is free.
 
     `deferred_signals` is unused; every function that is run in a child process receives it.
     """
     with warnings.catch_warnings(action="ignore"):
-        return measure_free_memory()
+        return measure_free_gpu_fractions()
 
 
 def _run_with_resource_share(
@@ -135,7 +135,7 @@ def _run_with_resource_share(
     `gpu` is the GPU assigned to the job, if any. `deferred_signals`, the list that collects this
     process's interrupt signals, is passed on to the job.
     """
-    share_cores(num_parallel)
+    divide_threads_among_processes(num_parallel)
     # If `device` has an index, all jobs may be on that GPU.
     os.environ[MEMORY_SHARE_VARIABLE] = str(1 / num_parallel)
     os.environ.update(gpu.to_environment() if gpu else {})
@@ -159,7 +159,7 @@ def _run_child_job(job: Job[Any], pipe: Connection) -> None:
     Interrupt signals are collected in a list that the job gets. If the job stops for one, the
     process exits without a result. It also exits when its parent dies.
     """
-    Thread(target=_end_with_parent, daemon=True).start()
+    Thread(target=_exit_when_parent_dies, daemon=True).start()
     deferred_signals: list[int] = []
     for number in INTERRUPT_SIGNALS:
         # A terminal and a cluster's scheduler may signal all processes, and the parent once more.
@@ -172,7 +172,7 @@ def _run_child_job(job: Job[Any], pipe: Connection) -> None:
         sys.exit(stop.code)
 
 
-def _end_with_parent() -> None:
+def _exit_when_parent_dies() -> None:
     """Wait until the parent process has died, then exit this process at once."""
     parent = parent_process()
     assert parent is not None

@@ -21,8 +21,8 @@ from fedlocal.utils.launchers import (
     WORLD_SIZE_VARIABLE,
     count_ranks,
     export_torchrun_variables,
-    find_task_group,
     get_rank,
+    read_slurm_task_info,
 )
 from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
 
@@ -37,7 +37,7 @@ def is_distributed(cfg: Any) -> bool:
 
 
 @contextmanager
-def expand_resume_on_ranks(command_line: list[str]) -> Iterator[list[str]]:
+def resumed_arguments_context(command_line: list[str]) -> Iterator[list[str]]:
     """Yield the command line with `resume=DIR` replaced by the arguments that started that run.
 
     In a distributed run, rank 0 reads DIR and sends the arguments to the other ranks. If such a run
@@ -48,7 +48,7 @@ def expand_resume_on_ranks(command_line: list[str]) -> Iterator[list[str]]:
         yield command_line
         return
     folder = Path(resume_arguments[-1].removeprefix(RESUME_PREFIX))
-    tasks = find_task_group()
+    tasks = read_slurm_task_info()
     is_distributed_run = _has_distributed_run(folder)
     has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
     needs_rank_zero = not has_run and (tasks.rank if tasks else get_rank()) > 0
@@ -95,10 +95,10 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_standalone: bool
             cannot connect.
     """
     from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
-    from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect
+    from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group
 
     try:
-        connect(GUESS_SECONDS if may_be_standalone else TIMEOUT_SECONDS)
+        join_process_group(GUESS_SECONDS if may_be_standalone else TIMEOUT_SECONDS)
     except ValueError:
         if may_be_standalone:
             expand_resume_argument(command_line)
@@ -122,7 +122,7 @@ def _broadcast_resume_arguments(command_line: list[str], may_be_standalone: bool
 
 
 @contextmanager
-def broadcast_settings(
+def synced_config_and_preprocessing(
     cfg: DictConfig, original_config: Mapping[str, Any], preprocessing_file: Path | None
 ) -> Iterator[Path | None]:
     """Give all ranks a resumed run's settings and preprocessing file, as a context manager.
@@ -139,11 +139,11 @@ def broadcast_settings(
         That file on rank 0, and a temporary copy of it on the other ranks.
     """
     from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
-    from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect
+    from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group
 
     seconds = OmegaConf.select(cfg, "runtime.timeout_seconds")
     try:
-        connect(seconds if isinstance(seconds, int | float) else TIMEOUT_SECONDS)
+        join_process_group(seconds if isinstance(seconds, int | float) else TIMEOUT_SECONDS)
     except ValueError as error:
         raise ConfigError(str(error)) from error
     after: Any = OmegaConf.to_container(cfg, resolve=False)

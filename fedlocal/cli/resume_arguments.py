@@ -6,17 +6,17 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from fedlocal.config.aliases import Aliases
+from fedlocal.config.aliases import SpellingTranslator
 from fedlocal.config.arguments import build_searchpath_override, quote_for_hydra
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX
-from fedlocal.config.users_names import find_user_groups, namespace_user_keys
+from fedlocal.config.users_names import find_user_keys_named_like_groups, namespace_user_keys
 from fedlocal.jobs.kept_settings import RUN_LENGTH_KEYS
-from fedlocal.jobs.provenance import CHANGEABLE_KEYS, is_changeable_key, load_origin
-from fedlocal.utils.flat_config import flatten, is_gpu_selection
-from fedlocal.utils.formats import check_format
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.jobs.provenance import CHANGEABLE_KEYS, is_listed_as_changeable, load_origin
+from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting
+from fedlocal.utils.formats import check_format_version
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import HYDRA_RECORDS, STORED_CONF, SWEEP
 from fedlocal.utils.run_layout import ORIGIN as ORIGIN
 from fedlocal.utils.spelling import ALIAS_PATTERN
@@ -47,13 +47,13 @@ def expand_resume_argument(arguments: list[str]) -> list[str]:
     added = [argument for argument in arguments if argument not in resumes]
     folder = Path(resumes[-1].removeprefix(RESUME_PREFIX)).absolute()
     if (folder / ORIGIN).is_file() and any(map(ALIAS_PATTERN.search, added)):
-        added = Aliases(flatten(load_origin(folder).config)).resolve_overrides(added)
+        added = SpellingTranslator(flatten(load_origin(folder).config)).resolve_overrides(added)
     for argument in added:
         _check_added_argument(argument, folder)
     if (folder / SWEEP).is_file():
-        original = _read_sweep_arguments(folder)
+        original = _read_sweep_arguments_and_chdir(folder)
     elif (folder / HYDRA_RECORDS).is_dir():
-        original = _read_run_arguments(folder)
+        original = _read_run_arguments_and_chdir(folder)
     else:
         raise ConfigError(
             f"{resumes[-1]}: there is no run and no sweep of fedlocal in this folder; give a folder"
@@ -64,39 +64,45 @@ def expand_resume_argument(arguments: list[str]) -> list[str]:
         original = [
             argument for argument in original if override_key(argument) not in RUN_LENGTH_KEYS
         ]
-    if gpu_overrides := [argument for argument in added if _is_gpu_override(argument)]:
-        original = _drop_gpu_overrides(original, gpu_overrides[-1])
+    if gpu_overrides := [argument for argument in added if _is_non_cpu_device_override(argument)]:
+        original = _drop_original_device_overrides(original, gpu_overrides[-1])
     return original + added
 
 
-def _is_gpu_override(argument: str) -> bool:
+def _is_non_cpu_device_override(argument: str) -> bool:
     """Return whether a command-line argument is `device=NAME` with a name other than "cpu".
 
     Examples are `device=cuda:1` and `device=auto`. A sweep over several devices does not count.
     """
     value = argument.partition("=")[2]
-    return is_gpu_selection(override_key(argument), value) and "," not in argument
+    return is_non_cpu_device_setting(override_key(argument), value) and "," not in argument
 
 
-def _drop_gpu_overrides(original_arguments: list[str], new_device_override: str) -> list[str]:
+def _drop_original_device_overrides(
+    original_arguments: list[str], new_device_override: str
+) -> list[str]:
     """Remove `device` from a run's original arguments, so that `new_device_override` replaces it.
 
     Raises:
         ConfigError: The original arguments chose the CPU, or swept over devices.
     """
     for argument in original_arguments:
-        if override_key(argument) == "device" and not _is_gpu_override(argument):
+        if override_key(argument) == "device" and not _is_non_cpu_device_override(argument):
             raise ConfigError(
                 f"{new_device_override} would change the resumed run (it has {argument}); a run can only"
                 " move from one GPU to another"
             )
-    return [argument for argument in original_arguments if not _is_gpu_override(argument)]
+    return [
+        argument for argument in original_arguments if not _is_non_cpu_device_override(argument)
+    ]
 
 
 def _check_added_argument(argument: str, folder: Path) -> None:
     """Raise ConfigError if an added argument would change the resumed run."""
     key = override_key(argument)
-    if (is_changeable_key(key) or _is_gpu_override(argument)) and not argument.startswith("-"):
+    if (
+        is_listed_as_changeable(key) or _is_non_cpu_device_override(argument)
+    ) and not argument.startswith("-"):
         return
     config = load_origin(folder).config if (folder / ORIGIN).is_file() else {}
     stored_value = OmegaConf.select(OmegaConf.create(config), key)
@@ -112,25 +118,27 @@ def _check_added_argument(argument: str, folder: Path) -> None:
     )
 
 
-def _read_run_arguments(folder: Path) -> list[str]:
+def _read_run_arguments_and_chdir(folder: Path) -> list[str]:
     """Return the arguments that started a single run, and change to its working directory."""
-    overrides, hydra_overrides = _restore_recorded_command(folder / HYDRA_RECORDS / "hydra.yaml")
+    overrides, hydra_overrides = _read_saved_overrides_and_chdir(
+        folder / HYDRA_RECORDS / "hydra.yaml"
+    )
     # There is none if the run was stopped before its first round.
     if (folder / ORIGIN).is_file():
         origin = load_origin(folder)
         # The configuration has the values of references, and so no group of the user's.
-        user_groups = find_user_groups(origin.config)
+        user_groups = find_user_keys_named_like_groups(origin.config)
         overrides = [namespace_user_keys(one, user_groups) for one in origin.overrides]
     return [*overrides, *hydra_overrides, f"hydra.run.dir={quote_for_hydra(folder)}"]
 
 
-def _read_sweep_arguments(folder: Path) -> list[str]:
+def _read_sweep_arguments_and_chdir(folder: Path) -> list[str]:
     """Return the arguments that started a sweep, and change to its working directory."""
-    task, hydra_overrides = _restore_recorded_command(folder / SWEEP)
+    task, hydra_overrides = _read_saved_overrides_and_chdir(folder / SWEEP)
     return ["-m", *task, *hydra_overrides, f"hydra.sweep.dir={quote_for_hydra(folder)}"]
 
 
-def _restore_recorded_command(path: Path) -> tuple[list[str], list[str]]:
+def _read_saved_overrides_and_chdir(path: Path) -> tuple[list[str], list[str]]:
     """Read a run's overrides from Hydra's saved config, and change to its working directory.
 
     Args:
@@ -143,11 +151,13 @@ def _restore_recorded_command(path: Path) -> tuple[list[str], list[str]]:
     Raises:
         ValueError: The file is damaged.
     """
-    with explain_parse_errors(
+    with wrap_parse_errors(
         path, "Hydra's record of a run", "start the run again with its own command"
     ):
         record: Any = OmegaConf.to_container(OmegaConf.load(path))
-        check_format(path, record["hydra"].get("callbacks", {}).get("table", {}).get("format", 0))
+        check_format_version(
+            path, record["hydra"].get("callbacks", {}).get("table", {}).get("format", 0)
+        )
         overrides = record["hydra"]["overrides"]
         cwd = Path(record["hydra"]["runtime"]["cwd"])
         task, hydra_overrides = ([str(one) for one in overrides[key]] for key in ("task", "hydra"))

@@ -26,7 +26,7 @@ MAY_DIFFER = (
     # These give components or examples, which `SweepBatcher` compares itself.
     "strategy", "uplink", "downlink", "period", "rate", "outer_rate", "inner", "correction",
     "mixing", "sampling", "companion", "lr", "H", "attack", "partition", "seed",
-    # `use_batched_runtime` and the stacked launcher compare these.
+    # `enable_cross_job_batching` and the stacked launcher compare these.
     "privacy", "deterministic",
     # Each run plans its own cohorts and mini-batches.
     "K", "steps", "rounds", "batch_size", "participation", "clock", "faults", "deadline",
@@ -38,7 +38,7 @@ MAY_DIFFER = (
 )  # fmt: skip
 
 
-def use_batched_runtime(job: Job, config: Mapping[str, Any], folder_name: str) -> Job:
+def enable_cross_job_batching(job: Job, config: Mapping[str, Any], folder_name: str) -> Job:
     """Return the job with a runtime that batches its clients with those of compatible jobs.
 
     Args:
@@ -59,7 +59,7 @@ def use_batched_runtime(job: Job, config: Mapping[str, Any], folder_name: str) -
     return replace(job, simulation=replace(sim, runtime=batched))
 
 
-def train_stacked(jobs: Sequence[Callable[[], T]]) -> list[T]:
+def train_jobs_in_lockstep(jobs: Sequence[Callable[[], T]]) -> list[T]:
     """Run sweep jobs in lockstep, and return their results.
 
     The local steps of compatible jobs' clients are computed together, as one vectorized batch.

@@ -27,12 +27,15 @@ from fedlocal.config.named_clients import (
     pop_data_derived_settings,
     use_natural_partition,
 )
-from fedlocal.config.natural_partition import get_task_overrides
+from fedlocal.config.natural_partition import get_unresolved_job_overrides
 from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
-from fedlocal.config.rounding import round_override
-from fedlocal.config.unused_settings import INDIRECT_TOP_LEVEL_KEYS, find_unread_settings
-from fedlocal.jobs.kept_settings import find_legacy_version
-from fedlocal.jobs.provenance import TARGET, Origin, is_fixed_override, load_origin
+from fedlocal.config.rounding import remove_float_noise_from_override
+from fedlocal.config.unused_settings import (
+    INDIRECT_TOP_LEVEL_KEYS,
+    find_unused_lr_and_step_settings,
+)
+from fedlocal.jobs.kept_settings import find_legacy_sweep_version
+from fedlocal.jobs.provenance import TARGET, Origin, is_override_fixed_on_resume, load_origin
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 
@@ -71,7 +74,7 @@ def assign_job_folders(
         compose: Returns the configuration for a job's overrides; None if they are invalid.
     """
     origins = dict(_read_run_origins(sweep_folder))
-    is_legacy = bool(origins and find_legacy_version(sweep_folder))
+    is_legacy = bool(origins and find_legacy_sweep_version(sweep_folder))
     folder_by_job = _match_jobs_to_folders(jobs, origins, compose, is_legacy)
     duplicates, lines = _find_duplicate_jobs(jobs, folder_by_job, compose)
     taken = {*origins, *range(len(jobs))}
@@ -125,7 +128,9 @@ def list_overrides_exempt_from_rounding(
         with suppress(ValueError):
             stored = load_origin(path.parent).overrides
             yield from (
-                one for one in stored if not has_numbered_folders or round_override(one) == one
+                one
+                for one in stored
+                if not has_numbered_folders or remove_float_noise_from_override(one) == one
             )
 
 
@@ -135,7 +140,7 @@ def _list_rounding_variants(saved_overrides: Job) -> set[tuple[str, ...]]:
     These are the overrides as `saved_overrides`, the overrides without floating-point error (0.3
     for 0.30000000000000004), and the latter without a trailing ".0" on the corrected values.
     """
-    rounded = (*map(round_override, saved_overrides),)
+    rounded = (*map(remove_float_noise_from_override, saved_overrides),)
     short = tuple(one if one in saved_overrides else one.removesuffix(".0") for one in rounded)
     return {(*saved_overrides,), rounded, short}
 
@@ -146,11 +151,13 @@ def _restore_unrounded_values(job: Job, saved_run: Origin) -> Job:
     If `saved_run`, that run's stored record, has lr=0.30000000000000004, this replaces the job's
     lr=0.3, so that the run's settings do not change.
     """
-    for stored in (one for one in saved_run.overrides if round_override(one) != one):
+    for stored in (
+        one for one in saved_run.overrides if remove_float_noise_from_override(one) != one
+    ):
         key = override_key(stored)
         if key in map(override_key, job):
             job = [stored if _is_rounded_form(one, stored) else one for one in job]
-        elif is_fixed_override(stored):
+        elif is_override_fixed_on_resume(stored):
             job = [*job, stored]
     return job
 
@@ -163,7 +170,7 @@ def _is_rounded_form(override: str, saved_override: str) -> bool:
     value = override.partition("=")[2]
     if override_key(override) != override_key(saved_override) or not is_number(value):
         return False
-    return float(value) == float(round_override(saved_override).partition("=")[2])
+    return float(value) == float(remove_float_noise_from_override(saved_override).partition("=")[2])
 
 
 def _read_run_origins(sweep_folder: Path) -> Iterator[tuple[int, Origin]]:
@@ -198,7 +205,9 @@ def _match_jobs_to_folders(
     """
 
     def compose_job(job: Job, ignores_length: bool) -> DictConfig | None:
-        cfg = compose([one for one in job if not ignores_length or is_fixed_override(one)])
+        cfg = compose(
+            [one for one in job if not ignores_length or is_override_fixed_on_resume(one)]
+        )
         if cfg is not None and is_legacy:
             pop_data_derived_settings(cfg)
         return cfg
@@ -255,7 +264,7 @@ def _matches_run_given_client_count(job: Job, saved_run: Origin, compose: Compos
         return False
     cfg.K = saved_run.config["K"]
     try:
-        overrides = interpolate_overrides(get_task_overrides(cfg), cfg)
+        overrides = interpolate_overrides(get_unresolved_job_overrides(cfg), cfg)
         return [*_restore_unrounded_values(overrides, saved_run)] == saved_run.overrides
     except OmegaConfBaseException:
         # Another reference may need the job's own folder.
@@ -289,7 +298,7 @@ def _list_equivalent_configs(cfg: DictConfig, run_config: dict[str, Any]) -> Ite
 
 def _serialize_settings(cfg: DictConfig) -> str:
     """Serialize the settings that a job reads as JSON, for comparing jobs."""
-    ignored = {*RECORDING_KEYS, *find_unread_settings(cfg)}
+    ignored = {*RECORDING_KEYS, *find_unused_lr_and_step_settings(cfg)}
     keys = [key for key in map(str, cfg) if key not in ignored]
     try:
         values: Any = {key: OmegaConf.select(cfg, key) for key in keys}
@@ -330,7 +339,9 @@ def _find_duplicate_jobs(
         if (form := tuple(forms[one] for one in job)) not in unread_cache:
             cfg = compose(job)
             unread_cache[form] = (
-                [] if cfg is None else [k for k in find_unread_settings(cfg) if k in swept]
+                []
+                if cfg is None
+                else [k for k in find_unused_lr_and_step_settings(cfg) if k in swept]
             )
         return unread_cache[form]
 

@@ -9,16 +9,16 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from fedlocal.cli.libraries import import_libraries
+from fedlocal.cli.libraries import import_libraries_and_freeze_gc
 from fedlocal.cli.sweep_jobs import Job
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES, ConfigError
 from fedlocal.config.missing_keys import (
     ComposeFunction,
-    compose_known_keys,
-    get_dropped_keys,
-    get_group,
-    is_nested_override,
+    compose_skipping_unknown_keys,
+    get_dropped_experiment_keys,
+    get_top_level_config_group,
+    is_plain_dotted_override,
 )
 from fedlocal.config.per_strategy import (
     has_per_strategy_reference,
@@ -59,7 +59,7 @@ class _JobKeys:
         return key not in self.missing and (key in self.given or key in self.known)
 
 
-def can_select_option(override: str) -> bool:
+def may_select_config_group_option(override: str) -> bool:
     """Return whether an override may select a config group's option or a `_target_`.
 
     Such an override, like `strategy=fedprox`, decides which keys a job has. Since users can add
@@ -69,7 +69,7 @@ def can_select_option(override: str) -> bool:
     return key.endswith("._target_") or ("." not in key.partition("@")[0] and not is_number(value))
 
 
-class KeyRouter:
+class SweepOverrideRouter:
     """Passes each override of a grid sweep only to the jobs whose configuration has its key.
 
     With `strategy=fedavg,fedprox strategy.mu=0.1`, for example, `strategy.mu` is removed from the
@@ -108,7 +108,7 @@ class KeyRouter:
         Raises:
             ConfigError: An option has a key under a longer name or another path.
         """
-        selectors = {*filter(can_select_option, {one for job in jobs for one in job})}
+        selectors = {*filter(may_select_config_group_option, {one for job in jobs for one in job})}
         chosen = [tuple(one for one in job if one in selectors) for job in jobs]
         examples: dict[Options, Job] = {}
         for options, job in zip(chosen, jobs, strict=True):
@@ -126,7 +126,7 @@ class KeyRouter:
         seen = set[tuple[str, ...]]()
         for options, job in zip(chosen, jobs, strict=True):
             keys = keys_by_options[options]
-            routed = [*_rewrite_job(job, keys.missing & lines.keys(), keys.unlisted)]
+            routed = [*_rewrite_job_overrides(job, keys.missing & lines.keys(), keys.unlisted)]
             if len(routed) == len(job) or (*routed,) not in seen:
                 routed_jobs.append(routed)
                 seen.add((*routed,))
@@ -139,7 +139,7 @@ class KeyRouter:
         since composing all combinations would delay the first job.
         """
         if len(examples) < 2 and not any(
-            map(is_nested_override, next(iter(self._experiment_jobs), ()))
+            map(is_plain_dotted_override, next(iter(self._experiment_jobs), ()))
         ):
             return False
         seen = set[str]()
@@ -167,7 +167,9 @@ class KeyRouter:
             nearest = _find_nearest_options(options, holders)
             name = _format_differing_options(options, nearest[0])
             shared = set[str].intersection(*(holders[one].known for one in nearest))
-            _check_similar_keys(key, name, keys.known - shared - keys.given - keys.missing)
+            _reject_dropping_key_with_synonym(
+                key, name, keys.known - shared - keys.given - keys.missing
+            )
             names[name] = None
         return f"{key} goes only to the options that have it, and not to {', '.join(names)}"
 
@@ -181,7 +183,11 @@ class KeyRouter:
         for job in self._experiment_jobs:
             if key in map(override_key, job) and self._inspect_keys(job).has(key):
                 differences = [one for options in lacking for one in options if one not in job]
-                same_group = [one for one in differences if override_key(one) == get_group(key)]
+                same_group = [
+                    one
+                    for one in differences
+                    if override_key(one) == get_top_level_config_group(key)
+                ]
                 names = ", ".join(dict.fromkeys(same_group or differences))
                 return f"the experiment's {key} is dropped, because it is no key of {names}"
         return ""
@@ -200,10 +206,12 @@ class KeyRouter:
         strategies = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
         if strategies and self._applies_per_strategy:
             job = select_strategy_overrides(job, strategies[-1])
-        cfg, missing = compose_known_keys(self._load, job, job)
+        cfg, missing = compose_skipping_unknown_keys(self._load, job, job)
         unresolved: Any = OmegaConf.to_container(cfg, resolve=False)
         settings = flatten(unresolved)
-        dropped = [key for key, is_checked in get_dropped_keys(cfg.hydra).items() if is_checked]
+        dropped = [
+            key for key, is_checked in get_dropped_experiment_keys(cfg.hydra).items() if is_checked
+        ]
         keys = _JobKeys(
             known={key for key in settings if not key.startswith("hydra.")},
             given={
@@ -212,7 +220,7 @@ class KeyRouter:
             },
             missing={*map(override_key, missing), *dropped},
         )
-        nested_keys = {override_key(one) for one in job if is_nested_override(one)}
+        nested_keys = {override_key(one) for one in job if is_plain_dotted_override(one)}
         nested_keys = {key for key in nested_keys | keys.missing if not key.endswith("_")}
         for group in {key.rpartition(".")[0] for key in nested_keys}:
             if not str(settings.get(f"{group}._target_", BUILTIN_TARGET_PREFIXES[0])).startswith(
@@ -229,8 +237,8 @@ class KeyRouter:
 
         `group_keys` has the dotted keys that the job or its experiment sets in that group.
         """
-        import_libraries()
-        read = partial(_list_parameters, cfg, group, group_keys)
+        import_libraries_and_freeze_gc()
+        read = partial(_list_target_parameter_keys, cfg, group, group_keys)
         accepted = _call_in_subprocess(read) if self._forks else read()
         if accepted is not None:
             keys.known |= accepted
@@ -238,7 +246,9 @@ class KeyRouter:
             keys.missing = (keys.missing | group_keys) - accepted
 
 
-def _list_parameters(cfg: DictConfig, group: str, given_keys: set[str]) -> set[str] | None:
+def _list_target_parameter_keys(
+    cfg: DictConfig, group: str, given_keys: set[str]
+) -> set[str] | None:
     """Return the parameters of a config group's `_target_`, as keys like "model.width".
 
     A target with `**kwargs` also accepts all of `given_keys`, the dotted keys that the job sets in
@@ -267,7 +277,9 @@ def _call_in_subprocess(read_keys: Callable[[], set[str] | None]) -> set[str] | 
     return run_in_processes([lambda _: read_keys()], 1, lambda *_: None, assigns_gpus=False)[0]
 
 
-def _rewrite_job(job: Job, dropped_keys: set[str], undeclared_keys: set[str]) -> Iterator[str]:
+def _rewrite_job_overrides(
+    job: Job, dropped_keys: set[str], undeclared_keys: set[str]
+) -> Iterator[str]:
     """Yield a job's overrides, without those whose keys are in `dropped_keys`.
 
     Overrides of the `undeclared_keys` keys, which no YAML file defines, get the prefix ++ so that
@@ -295,7 +307,7 @@ def _format_differing_options(options: Options, other: Options) -> str:
     return " ".join(one for one in options if one not in other)
 
 
-def _check_similar_keys(key: str, option: str, unset_keys: Iterable[str]) -> None:
+def _reject_dropping_key_with_synonym(key: str, option: str, unset_keys: Iterable[str]) -> None:
     """Raise ConfigError if a sweep would drop `key` from jobs that have it under another name.
 
     For example, a strategy may have `local_momentum` in place of `momentum`. Silently dropping the

@@ -5,7 +5,7 @@ from decimal import Decimal
 
 from hydra.core.override_parser.types import Override, RangeSweep
 
-from fedlocal.config.rounding import round_setting
+from fedlocal.config.rounding import remove_float_noise
 
 
 def round_ranges(
@@ -22,7 +22,9 @@ def round_ranges(
             inexact.
     """
     effective = {one.get_key_element(): one for one in overrides}
-    rounded = dict(pair for one in effective.values() for pair in _list_corrections(one))
+    rounded = dict(
+        pair for one in effective.values() for pair in _list_float_range_corrections(one)
+    )
     if not rounded:
         return jobs
     for old in rounded.keys() & preserved_overrides:
@@ -30,7 +32,7 @@ def round_ranges(
     return [[rounded.get(one, one) for one in job] for job in jobs]
 
 
-def _list_corrections(override: Override) -> Iterator[tuple[str, str]]:
+def _list_float_range_corrections(override: Override) -> Iterator[tuple[str, str]]:
     """Yield (Hydra's override, exact override) for each inexact value of a float range.
 
     An example is ("lr=0.30000000000000004", "lr=0.3"). Other overrides yield nothing.
@@ -40,7 +42,7 @@ def _list_corrections(override: Override) -> Iterator[tuple[str, str]]:
         return
     key = override.get_key_element()
     # Hydra computes the start of a sorted range.
-    start = Decimal(str(round_setting(values.start)))
+    start = Decimal(str(remove_float_noise(values.start)))
     step = Decimal(str(values.step))
     for index, value in enumerate(values.range()):
         if (exact := float(start + index * step)) != value:

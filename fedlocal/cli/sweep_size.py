@@ -26,7 +26,7 @@ _LIMITS = {
 
 def check_sweep_size(overrides: Sequence[Override], limit: int = MAX_JOBS) -> None:
     """Raise ConfigError if the overrides have more combinations than the limit."""
-    counts = {one.get_key_element(): _count_values(one) for one in overrides}
+    counts = {one.get_key_element(): _count_sweep_values(one) for one in overrides}
     if (total := prod(counts.values())) > limit:
         factors = " x ".join(f"{count:,} of {key}" for key, count in counts.items() if count > 1)
         raise ConfigError(
@@ -53,7 +53,7 @@ class SweepSize(Callback):
             sys.exit(report_user_error(error))
 
 
-def _count_values(override: Override) -> int:
+def _count_sweep_values(override: Override) -> int:
     """Return the number of values of an override, without listing those of a range."""
     value = override.value()
     if isinstance(value, RangeSweep) and value.step:

@@ -16,9 +16,9 @@ from fedlocal._compat.package_shadowing import INSTALL_ROOT
 from fedlocal.utils.source_code import FEDLOCAL_PACKAGES
 
 
-def skip_teardown() -> None:
+def register_fast_exit() -> None:
     """Arrange to skip Python's slow teardown at exit, if the command has run no user code."""
-    if not _is_command() or _has_user_modules():
+    if not _is_started_as_cli() or _has_user_modules():
         return
     import psutil
 
@@ -45,12 +45,12 @@ def skip_teardown() -> None:
     gc.callbacks.append(exit_early)
 
 
-def _is_command() -> bool:
+def _is_started_as_cli() -> bool:
     """Return whether this process was started as `fedlocal` or `python -m fedlocal`.
 
     Only then is it safe to exit early: a script that calls `main` may choose another exit code.
     """
-    program = Path(_get_file(sys.modules["__main__"]))
+    program = Path(_get_module_file(sys.modules["__main__"]))
     return program.name == "fedlocal" or program == INSTALL_ROOT / "fedlocal" / "__main__.py"
 
 
@@ -61,11 +61,11 @@ def _has_user_modules() -> bool:
         INSTALL_ROOT / name for name in (*FEDLOCAL_PACKAGES, "conf", "hydra_plugins")
     )
     folders = tuple(f"{folder}{os.sep}" for folder in (*installed, *fedlocal_folders))
-    files = map(_get_file, [*sys.modules.values()])
+    files = map(_get_module_file, [*sys.modules.values()])
     return any(os.path.isabs(file) and not file.startswith(folders) for file in files)
 
 
-def _get_file(module: object) -> str:
+def _get_module_file(module: object) -> str:
     """Return a module's `__file__`; "" if it has none."""
     # A request for a missing attribute would import a lazy module.
     return str(getattr(module, "__dict__", {}).get("__file__") or "")

@@ -11,7 +11,7 @@ from traceback import FrameSummary, StackSummary, TracebackException
 from typing import Any
 
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 
 # Environment variable that keeps all frames.
@@ -30,11 +30,11 @@ def print_traceback(error: BaseException) -> None:
         "0",
     )
     if is_short:
-        for part in _walk_chain(report):
-            part.stack = _select_frames(part.stack)
+        for part in _walk_exception_chain(report):
+            part.stack = _hide_internal_frames(part.stack)
     lines = [*report.format()]
     if is_short:
-        lines += _suggest_attributes(error)
+        lines += _suggest_namedtuple_fields(error)
         lines.append(
             f"(fedlocal's own frames are hidden; {FULL_TRACEBACK_VARIABLE}=1 shows them)\n"
         )
@@ -48,7 +48,7 @@ def shorten_warnings() -> Iterator[None]:
 
     def format_warning(message: object, category: type, filename: str, *place: Any) -> str:
         if category is UserWarning and filename.startswith(FEDLOCAL_FOLDERS):
-            return f"fedlocal: {escape_controls(str(message))}\n"
+            return f"fedlocal: {escape_control_characters(str(message))}\n"
         return original(message, category, filename, *place)  # type: ignore[arg-type]
 
     warnings.formatwarning = format_warning
@@ -66,14 +66,14 @@ def _has_user_frames(exception: TracebackException) -> bool:
     )
 
 
-def _walk_chain(exception: TracebackException) -> Iterator[TracebackException]:
+def _walk_exception_chain(exception: TracebackException) -> Iterator[TracebackException]:
     """Yield an exception and, recursively, its causes and contexts."""
     yield exception
     for earlier in filter(None, (exception.__cause__, exception.__context__)):
-        yield from _walk_chain(earlier)
+        yield from _walk_exception_chain(earlier)
 
 
-def _select_frames(stack: StackSummary) -> StackSummary:
+def _hide_internal_frames(stack: StackSummary) -> StackSummary:
     """Return the stack from the user's first frame onward, without fedlocal's frames."""
     frames = dropwhile(lambda frame: not _is_user_frame(frame), stack)
     return StackSummary(
@@ -87,7 +87,7 @@ def _is_user_frame(frame: FrameSummary) -> bool:
     return Path(frame.filename).is_absolute() and is_user_file(frame.filename)
 
 
-def _suggest_attributes(error: BaseException) -> list[str]:
+def _suggest_namedtuple_fields(error: BaseException) -> list[str]:
     """For an AttributeError on a fedlocal NamedTuple, return a line with its fields; else []."""
     if not isinstance(error, AttributeError):
         return []

@@ -31,7 +31,7 @@ _REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\\\{)|(?<=\{oc\.select:))[\w.]+")
 
 
 @dataclass(frozen=True)
-class Aliases:
+class SpellingTranslator:
     """Translates American spellings in config keys and values to the British ones that runs store.
 
     For example, `strategy.optimizer` is an alias of `strategy.optimiser`.
@@ -136,7 +136,7 @@ def _respell_outside_braces(match: re.Match[str]) -> str:
     return match[0] if before.count("{") > before.count("}") else STORED_SPELLINGS[match[0]]
 
 
-def resolve_aliases_in_place(defaults: Sequence[Any], repo: Any) -> None:
+def respell_config_keys_in_place(defaults: Sequence[Any], repo: Any) -> None:
     """Respell American config keys, such as `optimizer`, as the British keys that runs store.
 
     This changes the cached files and parsed overrides that Hydra is about to merge. An override's
@@ -157,7 +157,9 @@ def resolve_aliases_in_place(defaults: Sequence[Any], repo: Any) -> None:
     layers += [{one.key_or_group: one.value()} for one in overrides]
     if not ALIAS_PATTERN.search(str(layers)):
         return
-    aliases = Aliases({key: value for layer in layers for key, value in flatten(layer).items()})
+    aliases = SpellingTranslator(
+        {key: value for layer in layers for key, value in flatten(layer).items()}
+    )
     for package, file, content in files:
         if (stored := aliases.resolve_value(package, content)) != content:
             file.config = OmegaConf.create(stored)

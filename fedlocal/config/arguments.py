@@ -127,12 +127,12 @@ def format_override_value(value: Any) -> str:
     return value if is_word else quote_for_hydra(value)
 
 
-def allow_shared_keys(arguments: Sequence[str]) -> list[str]:
+def force_add_generic_keys(arguments: Sequence[str]) -> list[str]:
     """Prefix with ++ the keys that every dataset or model accepts, so that Hydra adds them.
 
     `dataset=own` also accepts `dataset.seed`.
 
-    >>> allow_shared_keys(["dataset=mnist", "dataset.limit=1000"])
+    >>> force_add_generic_keys(["dataset=mnist", "dataset.limit=1000"])
     ['dataset=mnist', '++dataset.limit=1000']
     """
     keys = tuple(f"dataset.{key}=" for key in SHARED_DATASET_KEYS)
@@ -142,7 +142,7 @@ def allow_shared_keys(arguments: Sequence[str]) -> list[str]:
     return [f"++{one}" if one.startswith(keys) else one for one in arguments]
 
 
-def enable_baseline_sweep(arguments: Sequence[str]) -> list[str]:
+def add_multirun_flag_for_baselines(arguments: Sequence[str]) -> list[str]:
     """Return the command's arguments, with `-m` added if they contain `baselines=true`.
 
     The centralized and local-only baselines run as further jobs, which needs Hydra's multirun mode.
@@ -175,7 +175,7 @@ def defer_key_lookup_to_jobs(arguments: Sequence[str]) -> list[str]:
     """
     # Another sweeper would search over the choices.
     is_grid = MULTIRUN & {*arguments} and not any("hydra/sweeper=" in one for one in arguments)
-    swept_keys = {one.partition("=")[0] for one in arguments if _is_sweep(one)}
+    swept_keys = {one.partition("=")[0] for one in arguments if _is_sweep_override(one)}
     groups = swept_keys & {*read_top_level_names()[1]}
     if not groups or not is_grid:
         if target := next((one for one in arguments if parse_target_group(one) in groups), None):
@@ -196,12 +196,12 @@ def _wrap_in_choice(argument: str) -> str:
     must_stay = value.lower() in ("", "null") or "'" in value or '"' in value
     return (
         f"{key}=choice({value})"
-        if is_nested and not must_stay and not _is_sweep(argument)
+        if is_nested and not must_stay and not _is_sweep_override(argument)
         else argument
     )
 
 
-def _is_sweep(argument: str) -> bool:
+def _is_sweep_override(argument: str) -> bool:
     """Return whether an override lists several values or calls a sweep function like `range`."""
     value = argument.partition("=")[2]
     while value != (shorter := QUOTED_OR_BRACKETED.sub("", value)):
@@ -209,7 +209,7 @@ def _is_sweep(argument: str) -> bool:
     return SWEEP.match(value) is not None
 
 
-def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
+def drop_target_from_builtin_jobs(jobs: Sequence[list[str]]) -> list[list[str]]:
     """Return a sweep's jobs with a user's `_target_` removed from those with built-in options.
 
     If a config group is swept, only its option `own`, the placeholder for user code, keeps the
@@ -219,7 +219,7 @@ def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
         ValueError: A swept group has a `_target_` override, but no job chooses `own`.
 
     >>> target = "loss._target_=mine.f"
-    >>> route_custom_targets([["loss=mse", target], ["loss=own", target]])
+    >>> drop_target_from_builtin_jobs([["loss=mse", target], ["loss=own", target]])
     [['loss=mse'], ['loss=own', 'loss._target_=mine.f']]
     """
     overrides = dict.fromkeys(one for job in jobs for one in job)

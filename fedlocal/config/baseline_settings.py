@@ -9,12 +9,12 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.client_optimizer import (
     apply_client_optimizer,
-    has_standard_optimizer,
+    is_sgd_or_adam_configured,
     unwrap_optimizer,
 )
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.named_clients import assume_client_count
-from fedlocal.config.unused_settings import find_unread_settings
+from fedlocal.config.named_clients import temporary_default_client_count
+from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
 from fedlocal.config.user_method import build_user_method
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
@@ -44,24 +44,28 @@ class TrainingSetup(NamedTuple):
     steps: int | None
 
 
-def describe_training(cfg: DictConfig) -> TrainingSetup:
+def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
     """Build a job's strategy to find its client optimizer, learning rate, rounds and steps."""
-    with assume_client_count(cfg):
+    with temporary_default_client_count(cfg):
         if (built := build_user_method(cfg)) is not None:
             method, protocol = built
             inner = protocol.list_changes().get("inner")
             # A Method may create an optimizer itself; if none is given, the baselines keep theirs.
             steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
-            return TrainingSetup(cfg, _describe_optimizer(inner, 0.0), method.lr, cfg.rounds, steps)
+            return TrainingSetup(
+                cfg, _optimizer_to_config_values(inner, 0.0), method.lr, cfg.rounds, steps
+            )
         make_strategy = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
         strategy = make_strategy()
-        if cfg.get("inner") is None or has_standard_optimizer(cfg):
+        if cfg.get("inner") is None or is_sgd_or_adam_configured(cfg):
             inner = unwrap_optimizer(apply_client_optimizer(cfg, strategy, make_strategy).inner)
-            optimizer = _describe_optimizer(inner, decay_of(strategy.correction))
+            optimizer = _optimizer_to_config_values(inner, decay_of(strategy.correction))
         else:
             # The option takes over the settings of the strategy's AdamW, unless it has its own.
             inner = strategy.inner
-            inherited = _describe_optimizer(inner, 0.0) | {"inner": cfg.hydra.runtime.choices.inner}
+            inherited = _optimizer_to_config_values(inner, 0.0) | {
+                "inner": cfg.hydra.runtime.choices.inner
+            }
             inherited.pop("inner._target_", None)
             optimizer = inherited | {f"inner.{key}": value for key, value in cfg.inner.items()}
         period = instantiate_group("period", cfg.get("period"), _convert_="all") or strategy.period
@@ -70,7 +74,7 @@ def describe_training(cfg: DictConfig) -> TrainingSetup:
         return TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds))
 
 
-def _describe_optimizer(client_optimizer: Any, extra_weight_decay: float) -> Settings:
+def _optimizer_to_config_values(client_optimizer: Any, extra_weight_decay: float) -> Settings:
     """Return the config values, by dotted key, that reproduce the client optimizer `client_optimizer`.
 
     `extra_weight_decay` is weight decay that the strategy applies outside the optimizer; it is
@@ -106,7 +110,7 @@ def _describe_optimizer(client_optimizer: Any, extra_weight_decay: float) -> Set
     return {"inner": option} | settings | values | lists
 
 
-def match_optimizer(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
+def derive_baseline_optimizer_settings(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
     """Return the config values that a baseline job must change to use the optimizer of `job`.
 
     They include the job's `lr` where needed. If the two optimizers already agree, the result is
@@ -125,7 +129,7 @@ def match_optimizer(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
     return lacking
 
 
-def match_rounds(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
+def derive_baseline_length_settings(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
     """Return the config values that make a baseline job train as long as `job` does.
 
     A baseline's round may have fewer local steps. The values adjust `rounds` to give the same total
@@ -133,13 +137,13 @@ def match_rounds(job: TrainingSetup, baseline: TrainingSetup) -> Settings:
     """
     settings = Settings()
     rounds = baseline.rounds
-    if job.steps and baseline.steps and "steps" in find_unread_settings(baseline.cfg):
+    if job.steps and baseline.steps and "steps" in find_unused_lr_and_step_settings(baseline.cfg):
         # A file has fixed the rounds, and those of a baseline may have fewer local steps.
         rounds = ceil(job.steps * baseline.rounds / baseline.steps)
         settings = {"rounds": rounds} if rounds != baseline.rounds else {}
     if rounds == job.rounds:
         return settings
-    with assume_client_count(job.cfg):
+    with temporary_default_client_count(job.cfg):
         ratio = rounds / job.rounds
         return settings | dict(_rescale_lr_schedule(job.cfg, baseline.cfg, ratio))
 

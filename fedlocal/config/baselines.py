@@ -29,7 +29,7 @@ ALGORITHM_KEYS = (
 )
 
 
-def is_algorithm_key(key: str) -> bool:
+def is_federated_only_config_key(key: str) -> bool:
     """Return whether a dotted config key is specific to federated training, as `uplink` is.
 
     The centralized and local-only baselines of a sweep do not inherit overrides of such keys.
@@ -37,7 +37,7 @@ def is_algorithm_key(key: str) -> bool:
     return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in ALGORITHM_KEYS)
 
 
-def is_optimizer_key(key: str) -> bool:
+def is_client_optimizer_config_key(key: str) -> bool:
     """Return whether a config key is `inner` or `inner.*`, which configure the client optimizer."""
     return key.partition(".")[0] == "inner"
 
@@ -94,7 +94,11 @@ def _select_baseline_overrides(job: Sequence[str]) -> list[str]:
     arrival_keys = ("clock", "clock.path") if "clock=arrivals" in job else ()
     keys = map(override_key, job)
     pairs = zip(keys, job, strict=True)
-    return [one for key, one in pairs if not is_algorithm_key(key) and key not in arrival_keys]
+    return [
+        one
+        for key, one in pairs
+        if not is_federated_only_config_key(key) and key not in arrival_keys
+    ]
 
 
 def override_key(override: str) -> str:

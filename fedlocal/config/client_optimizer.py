@@ -85,7 +85,7 @@ def _parse_betas(betas: tuple[float, float] | None) -> tuple[float, ...] | None:
     return betas and tuple(betas)
 
 
-def has_standard_optimizer(cfg: DictConfig) -> bool:
+def is_sgd_or_adam_configured(cfg: DictConfig) -> bool:
     """Return whether the config sets the client optimizer `inner` to `sgd`, `adam` or `adamw`."""
     return cfg.get("inner") is not None and cfg.inner._target_.startswith(f"{__name__}.")
 
@@ -107,12 +107,12 @@ def apply_client_optimizer(
         return strategy
     if _is_baseline(cfg):
         return _apply_baseline_optimizer(cfg, strategy, make_strategy)
-    if not has_standard_optimizer(cfg):
+    if not is_sgd_or_adam_configured(cfg):
         return _replace_optimizer(strategy, _build_adamw_replacement(cfg, strategy.inner))
     choice: OptimizerFactory = instantiate_group("inner", cfg.inner, _convert_="all")
     original = unwrap_optimizer(strategy.inner)
     if isinstance(original, SGD):
-        return _replace_sgd(cfg, strategy, choice, make_strategy)
+        return _replace_sgd_with_adam(cfg, strategy, choice, make_strategy)
     return _replace_optimizer(
         strategy, _convert_adam_to_chosen_optimizer(cfg, strategy.inner, choice)
     )
@@ -137,12 +137,12 @@ def _apply_baseline_optimizer(
     original: Any = strategy.inner
     choice: OptimizerFactory | None = (
         instantiate_group("inner", cfg.inner, _convert_="all")
-        if has_standard_optimizer(cfg)
+        if is_sgd_or_adam_configured(cfg)
         else None
     )
     if choice is not None and choice.func is plain_or_momentum:
         return make_strategy(**choice.keywords)
-    _check_without_momentum(cfg, original)
+    _reject_sgd_momentum(cfg, original)
     optimizer: Any = (choice or AdamW)(original.lr, "keep", weight_decay=original.weight_decay)
     if choice is None:
         optimizer = _build_adamw_replacement(cfg, optimizer)
@@ -227,7 +227,9 @@ def _convert_adam_to_chosen_optimizer(
         raise _build_incompatibility_error(
             cfg, f"its optimizer {type(original).__name__} is part of the method"
         )
-    _check_given_once(cfg, [key for key in ("betas", "eps") if key in make_optimizer.keywords])
+    _reject_duplicate_hyperparameters(
+        cfg, [key for key in ("betas", "eps") if key in make_optimizer.keywords]
+    )
     if make_optimizer.func is AdamW and type(original) is not Adam:
         return replace(original, **make_optimizer.keywords)
     if type(original) is LayeredAdamW and original.decayed != "all":
@@ -248,7 +250,7 @@ def _convert_adam_to_chosen_optimizer(
     return make_optimizer(**shared)
 
 
-def _replace_sgd(
+def _replace_sgd_with_adam(
     cfg: DictConfig,
     strategy: Strategy,
     make_optimizer: OptimizerFactory,
@@ -274,13 +276,13 @@ def _replace_sgd(
     _check_allows_adam(cfg, strategy)
     companion = strategy.companion
     if make_optimizer.func is AdamW and (
-        decay_of(strategy.correction) or _get_companion_decay(companion)
+        decay_of(strategy.correction) or _get_personalized_weight_decay(companion)
     ):
         reason = "it adds strategy.weight_decay to the gradients, so the decay cannot be decoupled"
         raise _build_incompatibility_error(cfg, reason, "inner=adam")
     optimizer = make_optimizer(
         original.lr,
-        _infer_state_policy(cfg, original, make_strategy),
+        _infer_optimizer_state_policy(cfg, original, make_strategy),
         weight_decay=original.weight_decay,
     )
     if companion is not None and type(personal_sgd := getattr(companion, "inner", None)) is SGD:
@@ -297,14 +299,14 @@ def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
             cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg"
         )
     original = unwrap_optimizer(strategy.inner)
-    _check_without_momentum(cfg, original)
+    _reject_sgd_momentum(cfg, original)
     if type(original) is not SGD:
         raise _build_incompatibility_error(
             cfg, f"its optimizer {type(original).__name__} is part of the method"
         )
 
 
-def _check_without_momentum(cfg: DictConfig, optimizer: InnerOptimiser) -> None:
+def _reject_sgd_momentum(cfg: DictConfig, optimizer: InnerOptimiser) -> None:
     """Raise ValueError if the strategy's client `optimizer` is SGD with momentum.
 
     This is called before another optimizer replaces SGD, which would silently drop the momentum.
@@ -316,7 +318,7 @@ def _check_without_momentum(cfg: DictConfig, optimizer: InnerOptimiser) -> None:
         )
 
 
-def _infer_state_policy(
+def _infer_optimizer_state_policy(
     cfg: DictConfig, optimizer: SGD, make_strategy: Callable[..., Strategy]
 ) -> Buffers:
     """Return whether a strategy keeps, resets or averages optimizer state between rounds.
@@ -355,7 +357,7 @@ def _find_momentum_key(strategy_keys: Any) -> str:
     return "local_momentum" if "local_momentum" in strategy_keys else "momentum"
 
 
-def _check_given_once(cfg: DictConfig, optimizer_keys: list[str]) -> None:
+def _reject_duplicate_hyperparameters(cfg: DictConfig, optimizer_keys: list[str]) -> None:
     """Raise ValueError if a hyperparameter is set for both the optimizer and the strategy.
 
     `optimizer_keys` has the names, such as "betas", that are set under `cfg.inner`, the client
@@ -365,7 +367,7 @@ def _check_given_once(cfg: DictConfig, optimizer_keys: list[str]) -> None:
         raise ValueError(f"inner.{key} would hide strategy.{key}; set strategy.{key} instead")
 
 
-def _get_companion_decay(companion: Companion | None) -> float:
+def _get_personalized_weight_decay(companion: Companion | None) -> float:
     """Return the weight decay of `companion`, the trainer of personalized models, or else 0."""
     return getattr(companion, "weight_decay", 0.0)
 

@@ -5,15 +5,15 @@ from omegaconf import DictConfig
 
 from fedlocal.config.partition import RI_SGD, is_split_by_client_id
 from fedlocal.config.partitions_used import Partition
-from fedlocal.data.dataset import Dataset, list_client_ids
+from fedlocal.data.dataset import Dataset, list_distinct_client_ids
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.formats import LEGACY_CLIENT_TESTS_KEY
-from fedlocal.utils.run_warnings import get_logger, log_once
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)
 
 
-def find_test_client_ids(
+def assign_test_ids_to_clients(
     cfg: DictConfig, dataset: Dataset, partition: Partition
 ) -> list[IntArray] | None:
     """Return, for each simulated client, the dataset's client ids whose test examples it gets.
@@ -30,19 +30,19 @@ def find_test_client_ids(
         return None
     is_legacy = cfg.partition.get(LEGACY_CLIENT_TESTS_KEY)
     if is_legacy and is_split_by_client_id(cfg):
-        log_once(
+        log_warning_once(
             log,
             "this run or its sweep began before 0.8, so a client may be scored on other examples"
             " than its own part of the test set; run again in a new folder to use that part",
         )
     if str(cfg.partition._target_).endswith(".natural"):
         skips_copies = cfg.strategy.get("_target_") == RI_SGD and not is_legacy
-        parts = _list_first_chunks(partition) if skips_copies else partition
-        return [list_client_ids(ids, rows) for rows in parts]
+        parts = _list_primary_example_indices(partition) if skips_copies else partition
+        return [list_distinct_client_ids(ids, rows) for rows in parts]
     # Other schemes keep owners whole only by chance, and a seed must not change the protocol.
     if is_legacy or dataset.here is not None or not is_split_by_client_id(cfg):
         return None
-    ids_per_client = _assign_client_ids(ids, partition)
+    ids_per_client = _group_natural_ids_by_client(ids, partition)
     if (
         ids_per_client is not None
         and np.isin(dataset.test_client_ids, np.concatenate(ids_per_client)).any()
@@ -51,7 +51,7 @@ def find_test_client_ids(
     reason = (
         "splits a named client" if ids_per_client is None else "uses no client id of the test set"
     )
-    log_once(
+    log_warning_once(
         log,
         f"the clients are scored on held-out training examples, because the partition {reason}; to"
         " score them on the test set, give all examples of each client id to one client",
@@ -59,7 +59,9 @@ def find_test_client_ids(
     return None
 
 
-def _assign_client_ids(natural_ids: IntArray, partition: Partition) -> list[IntArray] | None:
+def _group_natural_ids_by_client(
+    natural_ids: IntArray, partition: Partition
+) -> list[IntArray] | None:
     """Group the dataset's natural ids, such as writers, by the simulated client that owns them.
 
     The owner is the first simulated client that holds all examples with that id. Examples that the
@@ -77,7 +79,7 @@ def _assign_client_ids(natural_ids: IntArray, partition: Partition) -> list[IntA
         is_used[rows] = True
     unique_ids, totals = np.unique(natural_ids[is_used], return_counts=True)
     holders = np.full(len(unique_ids), -1)
-    for parts in (_list_first_chunks(partition), partition):
+    for parts in (_list_primary_example_indices(partition), partition):
         for client, rows in enumerate(parts):
             client_ids, counts = np.unique(natural_ids[rows], return_counts=True)
             positions = np.searchsorted(unique_ids, client_ids)
@@ -87,7 +89,7 @@ def _assign_client_ids(natural_ids: IntArray, partition: Partition) -> list[IntA
     return None
 
 
-def _list_first_chunks(partition: Partition) -> list[IntArray]:
+def _list_primary_example_indices(partition: Partition) -> list[IntArray]:
     """Return the indices of each client's primary examples, which form its first chunk.
 
     A partition stores one or more index arrays (chunks) per client. Further chunks may be redundant

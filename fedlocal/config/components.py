@@ -12,13 +12,13 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal._compat.member_clashes import view_as_base
 from fedlocal.config.client_optimizer import (
     apply_client_optimizer,
-    has_standard_optimizer,
+    is_sgd_or_adam_configured,
     unwrap_optimizer,
 )
-from fedlocal.config.client_owners import find_test_client_ids
+from fedlocal.config.client_owners import assign_test_ids_to_clients
 from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES, instantiate_group
 from fedlocal.config.keys import EXTENSIONS, has_extensions
-from fedlocal.config.model import find_forward
+from fedlocal.config.model import import_custom_forward
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.rates import build_lr_schedule, warn_of_long_warmup
 from fedlocal.config.run_length import warn_of_step_count_mismatch
@@ -37,7 +37,7 @@ from fedlocal.slots.correction import Chain, WeightDecay, decay_of
 from fedlocal.slots.inner import SGD, Adam
 from fedlocal.slots.inner.base import Buffered
 from fedlocal.slots.mixing.regions import InRegions
-from fedlocal.slots.period.around import walk_periods
+from fedlocal.slots.period.around import iter_nested_periods
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.run_warnings import get_logger
 
@@ -59,26 +59,28 @@ def build_configured_strategy(cfg: DictConfig) -> Strategy:
             f"strategy._target_={cfg.strategy._target_} returned {strategy!r}; it must return a"
             " fedlocal.slots.Strategy"
         )
-    _check_period(cfg, strategy, schedules.get("period"))
+    _reject_ignored_step_schedule(cfg, strategy, schedules.get("period"))
     warn_of_step_count_mismatch(cfg, strategy)
     _warn_of_unused_regions(cfg, strategy)
     # The clock only takes steps away from the innermost period.
-    *_, period = walk_periods(strategy.period)
+    *_, period = iter_nested_periods(strategy.period)
     warn_of_long_warmup(cfg, schedules.get("lr"), period.steps_in(strategy.rounds or cfg.rounds))
     # A strategy that makes its link from the chosen one, as gossip does, keeps what it made.
     free_slots = [slot for slot in ("uplink", "downlink") if slot not in cfg.strategy]
     chosen = [slot for slot in free_slots if getattr(strategy, slot) == Identity()]
     compressors = {slot: instantiate_group(slot, cfg[slot]) for slot in chosen}
     for slot in set(free_slots) - set(chosen):
-        _check_compressor_used(cfg, slot)
+        _reject_ignored_compressor(cfg, slot)
     strategy = apply_client_optimizer(cfg, strategy, partial(make_strategy, **schedules))
-    strategy = replace(strategy, correction=_build_correction(cfg, strategy), **compressors)
+    strategy = replace(
+        strategy, correction=_build_gradient_correction(cfg, strategy), **compressors
+    )
     for slot in ("uplink", "downlink"):
-        _warn_of_forced_feedback(cfg, slot, getattr(strategy, slot))
+        _warn_of_forced_error_feedback(cfg, slot, getattr(strategy, slot))
     return strategy
 
 
-def _build_correction(cfg: DictConfig, strategy: Strategy) -> Correction:
+def _build_gradient_correction(cfg: DictConfig, strategy: Strategy) -> Correction:
     """Return the strategy's gradient correction, chained with that of `cfg.correction`, if any.
 
     A correction modifies the gradient of each local step, as FedProx's proximal term does.
@@ -96,7 +98,7 @@ def _build_correction(cfg: DictConfig, strategy: Strategy) -> Correction:
     return Chain(*decay, chosen, *parts[len(decay) :])
 
 
-def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
+def build_personalized_model_trainer(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     """Build the companion: the component that trains a personalized model for each client.
 
     `cfg.companion._target_` may return a companion, or a whole strategy whose companion is then
@@ -125,7 +127,9 @@ def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     if companion is None or "momentum" not in inherited or isinstance(inner, SGD):
         return companion
     optimizer = replace(inner, lr=1.0, buffers="reset") if isinstance(inner, Buffered) else inner
-    if isinstance(inner, Adam) or (has_standard_optimizer(cfg) and "weight_decay" not in inherited):
+    if isinstance(inner, Adam) or (
+        is_sgd_or_adam_configured(cfg) and "weight_decay" not in inherited
+    ):
         # The component has already put its weight decay into its optimizer or its gradient.
         optimizer = replace(optimizer, weight_decay=cast(Any, companion).inner.weight_decay)
     return replace(companion, inner=optimizer)
@@ -162,7 +166,7 @@ def build_loss(cfg: DictConfig, dataset: Dataset) -> Loss | None:
         ValueError: The named loss does not take output and target, or does not fit the data.
     """
     if not has_explicit_loss(cfg):
-        is_unknown = isinstance(dataset.x_train, CollatedInputs) or find_forward(cfg)
+        is_unknown = isinstance(dataset.x_train, CollatedInputs) or import_custom_forward(cfg)
         return None if is_unknown else _choose_default_loss(dataset)
     loss = instantiate_loss(cfg.loss)
     _check_loss_signature(cfg.loss._target_, loss)
@@ -224,7 +228,7 @@ def _check_loss_fits_labels(loss: Any, dataset: Dataset) -> None:
         )
 
 
-def _check_compressor_used(cfg: DictConfig, direction: str) -> None:
+def _reject_ignored_compressor(cfg: DictConfig, direction: str) -> None:
     """Raise ValueError if the user chose a compressor that the strategy would ignore.
 
     Call this for a direction `direction`, "uplink" or "downlink", in which the strategy already has
@@ -238,7 +242,7 @@ def _check_compressor_used(cfg: DictConfig, direction: str) -> None:
         )
 
 
-def _warn_of_forced_feedback(cfg: DictConfig, direction: str, compressor: Compressor) -> None:
+def _warn_of_forced_error_feedback(cfg: DictConfig, direction: str, compressor: Compressor) -> None:
     """Warn if `error_feedback=false` is ignored because the strategy always uses error feedback.
 
     `direction` is "uplink" or "downlink", and `compressor` is the strategy's compressor for it.
@@ -307,7 +311,9 @@ def _warn_of_unused_regions(cfg: DictConfig, strategy: Strategy) -> None:
         )
 
 
-def _check_period(cfg: DictConfig, strategy: Strategy, chosen_period: Component | None) -> None:
+def _reject_ignored_step_schedule(
+    cfg: DictConfig, strategy: Strategy, chosen_period: Component | None
+) -> None:
     """Raise ValueError if the strategy ignores the chosen schedule of local steps per round.
 
     `chosen_period` is the schedule that `period=` selects; None if the user selected none.
@@ -319,7 +325,7 @@ def _check_period(cfg: DictConfig, strategy: Strategy, chosen_period: Component 
             f"{cfg.strategy._target_} ends after {strategy.rounds} round by definition, so there is"
             " no period to choose; its local steps are strategy.period"
         )
-    if not any(each is chosen_period for each in walk_periods(strategy.period)):
+    if not any(each is chosen_period for each in iter_nested_periods(strategy.period)):
         raise ValueError(
             f"{cfg.strategy._target_} has {strategy.period}, which takes precedence over"
             f" period={chosen_period}; leave one of the two out"
@@ -378,7 +384,9 @@ def build_client_test_sets(
 
     Returns None without `evaluate.clients`, or if test examples cannot be assigned to clients.
     """
-    ids_per_client = find_test_client_ids(cfg, dataset, partition) if cfg.evaluate.clients else None
+    ids_per_client = (
+        assign_test_ids_to_clients(cfg, dataset, partition) if cfg.evaluate.clients else None
+    )
     ids = dataset.test_client_ids
     if ids_per_client is None or ids is None:
         return None

@@ -13,14 +13,14 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
-from fedlocal.config.arguments import allow_shared_keys, quote_numeric_names
+from fedlocal.config.arguments import force_add_generic_keys, quote_numeric_names
 from fedlocal.config.early_warnings import get_config_warnings
 from fedlocal.config.errors import ConfigError, format_error_line
-from fedlocal.config.hydra_state import borrow_hydra
-from fedlocal.config.missing_keys import print_dropped_keys
+from fedlocal.config.hydra_state import initialize_hydra_temporarily
+from fedlocal.config.missing_keys import print_dropped_experiment_keys
 from fedlocal.config.named_clients import DATA_DERIVED_KEY, has_natural_partition
-from fedlocal.config.natural_partition import get_task_overrides
-from fedlocal.config.per_strategy import select_ordinary_overrides
+from fedlocal.config.natural_partition import get_unresolved_job_overrides
+from fedlocal.config.per_strategy import drop_per_strategy_overrides
 from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
 from fedlocal.config.resolvers import qualify_resolvers
 from fedlocal.config.unused_settings import find_effective_settings, warn_of_unread_settings
@@ -28,7 +28,7 @@ from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_warnings import record_warnings
-from fedlocal.utils.used_settings import apply_used_settings, read_used_settings
+from fedlocal.utils.used_settings import read_effective_setting_changes, to_effective_overrides
 
 
 class ComposedConfig(NamedTuple):
@@ -57,16 +57,16 @@ def compose(line: str) -> ComposedConfig:
         ConfigError: The overrides are invalid.
     """
     try:
-        overrides = allow_shared_keys([*map(quote_numeric_names, shlex.split(line))])
-        with borrow_hydra():
+        overrides = force_add_generic_keys([*map(quote_numeric_names, shlex.split(line))])
+        with initialize_hydra_temporarily():
             cfg = hydra_compose("config", overrides, return_hydra_config=True)
     except (HydraException, OmegaConfBaseException, YAMLError, ValueError) as error:
         raise ConfigError(format_error_line(error)) from error
     choices = select_group_choices(cfg.hydra.runtime.choices)
     record_warnings(get_config_warnings(cfg.hydra))
-    print_dropped_keys(cfg.hydra, sys.stderr)
+    print_dropped_experiment_keys(cfg.hydra, sys.stderr)
     # Composition may add an override.
-    task_overrides = get_task_overrides(cfg)
+    task_overrides = get_unresolved_job_overrides(cfg)
     with open_dict(cfg):
         del cfg["hydra"]
     qualify_resolvers(cfg)
@@ -75,7 +75,7 @@ def compose(line: str) -> ComposedConfig:
     return composed
 
 
-def is_command() -> bool:
+def is_inside_hydra_job() -> bool:
     """Return whether this process runs a Hydra job, as it does under the `fedlocal` command.
 
     Composing a configuration from Python with `compose` does not start such a job.
@@ -99,7 +99,7 @@ def interpolate_overrides(overrides: Sequence[str], cfg: DictConfig) -> list[str
         texts = ["null" if value is None else str(value) for value in whole[place]]
         # A nested reference needs quotes, which would turn its number into a text.
         texts = [
-            text[1:-1] if _is_quoted_number(value, text) else text
+            text[1:-1] if _is_quoted_numeric_resolver_call(value, text) else text
             for (_, _, value), text in zip(pairs, texts, strict=True)
         ]
         overrides = [
@@ -109,7 +109,7 @@ def interpolate_overrides(overrides: Sequence[str], cfg: DictConfig) -> list[str
     return [one.replace(f"{USER_NAMESPACE}.", "") for one in overrides]
 
 
-def _is_quoted_number(unresolved: str, resolved: str) -> bool:
+def _is_quoted_numeric_resolver_call(unresolved: str, resolved: str) -> bool:
     """Return whether an override's value is a quoted OmegaConf resolver call that gave a number.
 
     Args:
@@ -129,7 +129,7 @@ def select_group_choices(choices: Mapping[str, str]) -> dict[str, str]:
     return {key.removeprefix(f"{USER_NAMESPACE}."): option for key, option in chosen.items()}
 
 
-def describe_run(composed: ComposedConfig) -> dict[str, Any]:
+def build_run_metadata(composed: ComposedConfig) -> dict[str, Any]:
     """Return the metadata about a run's configuration that is saved in its output folder.
 
     Returns:
@@ -151,7 +151,7 @@ def describe_run(composed: ComposedConfig) -> dict[str, Any]:
         "name": str(
             composed.cfg.name
             or format_run_name(
-                apply_used_settings(select_ordinary_overrides(composed.overrides), effective)
+                to_effective_overrides(drop_per_strategy_overrides(composed.overrides), effective)
             )
         ),
         "overrides": composed.overrides,
@@ -174,7 +174,7 @@ def format_run_name(overrides: Sequence[str]) -> str:
     return ",".join(description) or "fedlocal"
 
 
-def add_option_names(run_metadata: Mapping[str, Any]) -> dict[str, Any]:
+def build_config_for_trackers(run_metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run's config for experiment trackers, with each group's chosen option as `name`.
 
     `run_metadata` is the run's saved metadata. Settings that had no effect, such as an overruled
@@ -182,10 +182,10 @@ def add_option_names(run_metadata: Mapping[str, Any]) -> dict[str, Any]:
 
     >>> config = {"K": 2, "strategy": {"lr": 0.1}}
     >>> description = {"config": config, "choices": {"strategy": "fedavg"}}
-    >>> add_option_names(description)
+    >>> build_config_for_trackers(description)
     {'K': 2, 'strategy': {'name': 'fedavg', 'lr': 0.1}}
     """
-    config: dict[str, Any] = run_metadata["config"] | read_used_settings(run_metadata)
+    config: dict[str, Any] = run_metadata["config"] | read_effective_setting_changes(run_metadata)
     groups = {key: name for key, name in run_metadata["choices"].items() if key in config}
     pairs = ((key, name, config[key]) for key, name in groups.items())
     return config | {

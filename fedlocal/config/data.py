@@ -14,31 +14,31 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import InterpolationResolutionError
 
 from fedlocal.config.components import build_client_test_sets, has_explicit_loss
-from fedlocal.config.data_function import DataFunction, has_data_function
+from fedlocal.config.data_function import DataFunction, has_custom_dataset_loader
 from fedlocal.config.dataset_clients import build_clients
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.held_out_sets import (
-    choose_test_part,
-    has_public_preprocessing,
-    load_with_test_part,
-    select_generic_options,
-    warn_of_overlap,
+    choose_test_fold_or_client,
+    has_data_independent_preprocessing,
+    load_with_held_out_test_set,
+    select_generic_dataset_options,
+    warn_of_text_window_leakage,
 )
-from fedlocal.config.model import find_forward
-from fedlocal.config.named_clients import assume_client_count, fill_data_derived_settings
+from fedlocal.config.model import import_custom_forward
+from fedlocal.config.named_clients import fill_data_derived_settings, temporary_default_client_count
 from fedlocal.config.partition import is_split_by_client_id
 from fedlocal.config.partitions_used import Partition
-from fedlocal.data.clients import are_all_remote
+from fedlocal.data.clients import are_all_clients_remote
 from fedlocal.data.clients.batch_sizes import list_batch_sizes
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.folds import Fold, Site
 from fedlocal.data.held_out import hold_out_client_examples
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.opening import warn_of_random_evaluation
-from fedlocal.data.loaders.custom import as_dataset, get_origin, has_optional_ids
-from fedlocal.data.stratified_split import split_validation, subsample_dataset
+from fedlocal.data.lazy.opening import warn_of_random_eval_transforms
+from fedlocal.data.loaders.custom import as_dataset, get_data_origin, has_optional_ids
+from fedlocal.data.stratified_split import split_off_validation_set, subsample_dataset
 from fedlocal.data.tables.unprepared import RawTableDataset
-from fedlocal.runs.checkpoints.fingerprint import digest_examples
+from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
 from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_warnings
 
 log = get_logger(__name__)
@@ -51,7 +51,7 @@ _dataset_cache: ContextVar[_Cache | None] = ContextVar("shared", default=None)
 
 
 @contextmanager
-def share_datasets() -> Iterator[None]:
+def cache_datasets_across_jobs() -> Iterator[None]:
     """Within the context, reuse a built-in dataset across jobs with equal dataset settings.
 
     Jobs of a stacked sweep are prepared in one process, and a dataset may take seconds and
@@ -76,7 +76,7 @@ def build_dataset(
         preprocessing_file: When a run on tabular data is resumed, its saved preprocessing.
         data_function: The user's own dataset loader, if the job has imported it already.
     """
-    if data_function is None and has_data_function(cfg.dataset):
+    if data_function is None and has_custom_dataset_loader(cfg.dataset):
         data_function = DataFunction(cfg)
     cache = _dataset_cache.get()
     # Datasets of users may keep a state.
@@ -127,7 +127,7 @@ def load_data_and_fill_settings(
         fedlocal 0.4's defaults. The message is "" if the data changed no default.
     """
     initial_settings = _format_dataset_settings(cfg)
-    with assume_client_count(cfg) if initial_settings is None else nullcontext():
+    with temporary_default_client_count(cfg) if initial_settings is None else nullcontext():
         dataset = build_dataset(cfg, preprocessing_file, data_function)
     advice = fill_data_derived_settings(cfg, unset_keys, dataset)
     if _format_dataset_settings(cfg) != initial_settings:
@@ -164,19 +164,21 @@ def _load_and_split_dataset(
     """
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group = deepcopy(cfg.dataset)
-    options = select_generic_options(cfg.dataset)
+    options = select_generic_dataset_options(cfg.dataset)
     fraction = group[VALIDATION_FRACTION_KEY]
     if preprocessing_file is not None:
         with open_dict(group):
             group.stored = str(preprocessing_file).replace("${", "\\${")
-    test_part = choose_test_part(cfg)
+    test_part = choose_test_fold_or_client(cfg)
     limit = options.get("limit")
     train_limit = options.get("train_limit")
-    load = partial(_call_loader, cfg, data_function)
-    dataset = load(group) if test_part is None else load_with_test_part(test_part, group, load)
-    _warn_unless_streamed(cfg.dataset, dataset, options)
+    load = partial(_call_dataset_loader, cfg, data_function)
+    dataset = (
+        load(group) if test_part is None else load_with_held_out_test_set(test_part, group, load)
+    )
+    _warn_of_unused_streaming_options(cfg.dataset, dataset, options)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
-        # `preprocess_dataset` computes the inputs once the training examples are known.
+        # `fit_table_preprocessing` computes the inputs once the training examples are known.
         dataset = dataset.unprepared
     if fraction and dataset.name == "tokens" and dataset.x_val is not None:
         # Version 0.4 did not read validation files, so it ran with this setting.
@@ -184,17 +186,17 @@ def _load_and_split_dataset(
         dataset = replace(dataset, x_val=None, y_val=None)
     if fraction or isinstance(test_part, Fold):
         key = "dataset.validation_fraction" if fraction else "dataset.folds"
-        warn_of_overlap(dataset, key)
-        if get_origin(dataset).is_random:
-            warn_of_random_evaluation(key)
-    is_public = has_public_preprocessing(dataset)
+        warn_of_text_window_leakage(dataset, key)
+        if get_data_origin(dataset).is_random:
+            warn_of_random_eval_transforms(key)
+    is_public = has_data_independent_preprocessing(dataset)
     limit_size = partial(
         subsample_dataset, ignores_labels=is_public, by_client=not has_optional_ids(dataset)
     )
     if limit is not None:
         dataset = limit_size(dataset, limit)
     if fraction != 0:
-        dataset = split_validation(dataset, fraction, is_public)
+        dataset = split_off_validation_set(dataset, fraction, is_public)
     if train_limit is not None:
         dataset = limit_size(dataset, train_limit, train_only=True)
     return dataset
@@ -208,14 +210,16 @@ def build_dataset_conversion_flags(cfg: DictConfig) -> dict[str, bool]:
     """
     return {
         "is_single": max(list_batch_sizes(cfg.batch_size)) == 1,
-        "has_forward": bool(find_forward(cfg)),
+        "has_forward": bool(import_custom_forward(cfg)),
         "has_loss": has_explicit_loss(cfg),
         "has_own_loss": has_explicit_loss(cfg) and not cfg.loss._target_.startswith("fedlocal."),
         "has_own_model": not str(OmegaConf.select(cfg, "model._target_")).startswith("fedlocal."),
     }
 
 
-def _call_loader(cfg: DictConfig, data_function: DataFunction | None, group: DictConfig) -> Dataset:
+def _call_dataset_loader(
+    cfg: DictConfig, data_function: DataFunction | None, group: DictConfig
+) -> Dataset:
     """Call the configured dataset loader, and convert its result to a `Dataset`.
 
     Args:
@@ -224,12 +228,12 @@ def _call_loader(cfg: DictConfig, data_function: DataFunction | None, group: Dic
         group: The dataset settings to load with, which may be a modified copy of `cfg.dataset`.
     """
     if data_function is not None:
-        return data_function.load(group, partial(_bind_loader, cfg))
-    call_loader, to_dataset = _bind_loader(cfg, group)
+        return data_function.load(group, partial(_bind_dataset_loader, cfg))
+    call_loader, to_dataset = _bind_dataset_loader(cfg, group)
     return to_dataset(call_loader())
 
 
-def _bind_loader(
+def _bind_dataset_loader(
     cfg: DictConfig, group: DictConfig
 ) -> tuple[Callable[[], Any], Callable[..., Dataset]]:
     """Bind the dataset settings `group` to the loader that they name, without calling it yet.
@@ -238,9 +242,9 @@ def _bind_loader(
         A function without arguments that calls the loader, and a function that converts the
         loader's result to a `Dataset`.
     """
-    generic_options = select_generic_options(group)
+    generic_options = select_generic_dataset_options(group)
     options = {key: generic_options[key] for key in ("stream", "workers") if key in generic_options}
-    if has_data_function(group):
+    if has_custom_dataset_loader(group):
         options |= build_dataset_conversion_flags(cfg)
     arguments = deepcopy(group)
     with open_dict(arguments):
@@ -253,11 +257,11 @@ def _bind_loader(
 
 def _needs_client_ids(cfg: DictConfig) -> bool:
     """Return whether the run needs each example's client id, to partition or hold out by it."""
-    with assume_client_count(cfg):
-        return isinstance(choose_test_part(cfg), Site) or is_split_by_client_id(cfg)
+    with temporary_default_client_count(cfg):
+        return isinstance(choose_test_fold_or_client(cfg), Site) or is_split_by_client_id(cfg)
 
 
-def _warn_unless_streamed(
+def _warn_of_unused_streaming_options(
     dataset_config: DictConfig, dataset: Dataset, generic_keys: Collection[str]
 ) -> None:
     """Warn if `dataset.stream` or `dataset.workers` is set, but the data are held in memory.
@@ -268,7 +272,7 @@ def _warn_unless_streamed(
         generic_keys: The settings that fedlocal applies instead of passing them to the loader. For
             a user's loader, only these can cause a warning.
     """
-    if isinstance(dataset.x_train, StreamedInputs) or are_all_remote(dataset.here):
+    if isinstance(dataset.x_train, StreamedInputs) or are_all_clients_remote(dataset.here):
         return
     is_builtin = str(dataset_config._target_).startswith("fedlocal.")
     set_keys = [
@@ -286,7 +290,7 @@ def _warn_unless_streamed(
         log.warning("dataset.workers has no effect without dataset.stream=true")
 
 
-def preprocess_dataset(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset:
+def fit_table_preprocessing(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset:
     """Return the dataset with its preprocessing fitted on the clients' training examples.
 
     Only a tabular dataset changes, and only if examples are held out for validation or to test the
@@ -296,7 +300,7 @@ def preprocess_dataset(cfg: DictConfig, dataset: Dataset, partition: Partition) 
         cfg.evaluate.clients and build_client_test_sets(cfg, dataset, partition) is None
     )
     if holds_out_tests:
-        warn_of_overlap(dataset, "evaluate.clients")
+        warn_of_text_window_leakage(dataset, "evaluate.clients")
     raw_table = (dataset.unprepared or dataset) if holds_out_tests else dataset
     if not isinstance(raw_table, RawTableDataset):
         return dataset
@@ -310,7 +314,7 @@ def preprocess_dataset(cfg: DictConfig, dataset: Dataset, partition: Partition) 
     return _load_once(cache, key, partial(raw_table.preprocess_splits, clients.held))
 
 
-def build_digest_function(dataset: Dataset) -> Callable[[], str]:
+def build_dataset_hash_function(dataset: Dataset) -> Callable[[], str]:
     """Return a function that computes a hash of the dataset's training and test examples.
 
     The hash does not depend on the run's seed or on the partition among clients.
@@ -318,13 +322,13 @@ def build_digest_function(dataset: Dataset) -> Callable[[], str]:
     table = dataset.unprepared
     if not isinstance(table, RawTableDataset):
         sets = dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test
-        return partial(digest_examples, *(tensor for tensor in sets if tensor is not None))
+        return partial(digest_array_contents, *(tensor for tensor in sets if tensor is not None))
 
     def hash_table_rows() -> str:
         from pandas.util import hash_pandas_object
 
         hash_frame: Any = hash_pandas_object
         frames = (rows.frame for rows in (table.draft.rows, table.tests) if rows is not None)
-        return digest_examples(*(hash_frame(one, index=False).to_numpy() for one in frames))
+        return digest_array_contents(*(hash_frame(one, index=False).to_numpy() for one in frames))
 
     return hash_table_rows

@@ -12,28 +12,28 @@ from typing import Any
 import rich.style  # noqa: F401
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.config.named_clients import assume_client_count
+from fedlocal.config.named_clients import temporary_default_client_count
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.user_modules import (
     get_import_rng_states,
-    list_libraries,
+    list_loaded_third_party_modules,
     restore_modules,
     track_imports,
-    unload_modules,
+    unload_user_modules,
 )
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.seeded_call import (
     LEGACY_CALLS_BY_RELEASE,
-    call_data_function_once,
-    record_seeding,
+    capture_global_seed_calls,
+    load_with_seeded_transforms,
 )
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_warnings import collect_warnings, get_logger
 from fedlocal.vectors.global_rng import (
-    get_global_states,
-    seed_globals,
-    select_changed_states,
-    set_global_states,
+    get_changed_rng_states,
+    get_global_rng_states,
+    set_global_rng_states,
+    use_global_seed,
 )
 
 log = get_logger(__name__)
@@ -72,7 +72,7 @@ class Replay:
             raise ValueError(f"the data of release {self.release!r} cannot be rebuilt")
 
 
-def has_data_function(dataset_config: Any) -> bool:
+def has_custom_dataset_loader(dataset_config: Any) -> bool:
     """Return whether the config `dataset_config` has a user-written loader as its `_target_`."""
     is_named = isinstance(dataset_config, Mapping) and "_target_" in dataset_config
     return is_named and not str(dataset_config["_target_"]).startswith("fedlocal.")
@@ -97,7 +97,7 @@ class DataFunction:
         self.replay = Replay(**plain) if plain else None
         self._cfg = cfg
         self._target = str(cfg.dataset._target_)
-        with assume_client_count(cfg):
+        with temporary_default_client_count(cfg):
             seed = self._choose_seed()
         # The states after an import that no call has used yet, by its seed.
         self._imported = {seed: self._import_modules(seed)}
@@ -114,14 +114,14 @@ class DataFunction:
         run_seed = self._cfg.get("seed", 0) % (1 << 32)
         states = self._imported.get(seed) or self._import_modules(seed)
         self._imported.clear()
-        with _use_generator_states(states), track_imports(self._target, is_import=False):
+        with _use_global_rng_states(states), track_imports(self._target, is_import=False):
             if self.replay is None:
-                return call_data_function_once(*bind(group), run_seed)
+                return load_with_seeded_transforms(*bind(group), run_seed)
             call = LEGACY_CALLS_BY_RELEASE[self.replay.release]
             with silence_warnings():
                 for settings in self.replay.earlier:
                     call(*bind(DictConfig(settings)), run_seed)
-            return (call_data_function_once if self.replay.redraws else call)(
+            return (load_with_seeded_transforms if self.replay.redraws else call)(
                 *bind(group), run_seed
             )
 
@@ -133,20 +133,20 @@ class DataFunction:
 
     def _import_modules(self, seed: int) -> dict[str, Any]:
         """Run the user's files anew under a seed; return the generators' states afterwards."""
-        with _LOCK, seed_globals(seed):
-            start = get_global_states()
-        libraries = list_libraries()
-        with _use_generator_states(start):
+        with _LOCK, use_global_seed(seed):
+            start = get_global_rng_states()
+        libraries = list_loaded_third_party_modules()
+        with _use_global_rng_states(start):
             if failure := self._reload(start):
                 log.warning(
                     "%s; the job uses the earlier import, with whatever earlier jobs have changed"
                     " in it. Let the file run more than once in a process",
                     failure.replace("cannot be imported", "cannot be imported again"),
                 )
-            elif select_changed_states(start) and list_libraries() - libraries:
+            elif get_changed_rng_states(start) and list_loaded_third_party_modules() - libraries:
                 # The first import of a library may draw numbers, which later jobs would not.
                 self._reload(start)
-            return get_global_states()
+            return get_global_rng_states()
 
     def _reload(self, rng_states: Mapping[str, Any]) -> str:
         """Import the user's modules again, starting from the given global generator states.
@@ -154,8 +154,8 @@ class DataFunction:
         Returns:
             "" on success; the error message if the job must fall back on the earlier import.
         """
-        unloaded = unload_modules(self._target)
-        set_global_states(rng_states)
+        unloaded = unload_user_modules(self._target)
+        set_global_rng_states(rng_states)
         try:
             for place, path in self._list_targets().items():
                 locate_target(place, path)
@@ -164,7 +164,7 @@ class DataFunction:
             if not any(self._target.startswith(f"{name}.") for name in unloaded):
                 raise
             locate_target("dataset", self._target)
-            set_global_states({**rng_states, **get_import_rng_states(self._target)})
+            set_global_rng_states({**rng_states, **get_import_rng_states(self._target)})
             return str(error)
         return ""
 
@@ -198,18 +198,18 @@ def silence_warnings() -> Iterator[None]:
 
 
 @contextmanager
-def _use_generator_states(states: Mapping[str, Any]) -> Iterator[None]:
+def _use_global_rng_states(states: Mapping[str, Any]) -> Iterator[None]:
     """Run a block with the global random generators set to `states`, given by generator name.
 
     Afterwards, a generator that the block neither seeded nor drew from gets its previous state
     back. The others stay as the block left them, since a user's model may rely on a seed that the
     user's data module has set.
     """
-    with _LOCK, record_seeding() as seeded:
-        before = get_global_states()
-        set_global_states(states)
+    with _LOCK, capture_global_seed_calls() as seeded:
+        before = get_global_rng_states()
+        set_global_rng_states(states)
         try:
             yield
         finally:
-            used = {*seeded, *select_changed_states(states)}
-            set_global_states({name: before[name] for name in before.keys() - used})
+            used = {*seeded, *get_changed_rng_states(states)}
+            set_global_rng_states({name: before[name] for name in before.keys() - used})

@@ -4,7 +4,7 @@ import numpy as np
 
 from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.data.clients import Clients
-from fedlocal.data.dataset import Dataset, list_client_ids
+from fedlocal.data.dataset import Dataset, list_distinct_client_ids
 
 
 def build_clients(dataset: Dataset, partition: Partition) -> Clients:
@@ -41,7 +41,9 @@ def _list_client_names(dataset: Dataset, partition: Partition) -> tuple[str, ...
     ids = dataset.client_ids
     if names is None or ids is None:
         return None
-    owners: list[list[int]] = [list_client_ids(ids, rows).tolist() for rows, *_ in partition.chunks]
+    owners: list[list[int]] = [
+        list_distinct_client_ids(ids, rows).tolist() for rows, *_ in partition.chunks
+    ]
     if len({owner for each in owners for owner in each}) < sum(map(len, owners)):
         return None
     return tuple(", ".join(names[owner] for owner in each) for each in owners)

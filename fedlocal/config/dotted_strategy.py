@@ -7,12 +7,12 @@ from collections.abc import Sequence
 DOTTED_NAME = re.compile(r"(?!\d)\w+(\.(?!\d)\w+)+")
 
 
-def find_dotted_target(config_path: str) -> str | None:
+def parse_strategy_import_path(config_path: str) -> str | None:
     """Return "module.Name" for a Hydra config path "strategy/module.Name"; otherwise None.
 
     Users may name their own class or function as `strategy=module.Name`, without a YAML file.
 
-    >>> [find_dotted_target(one) for one in ("strategy/mine.Mine", "strategy/a.yaml", "model/a.B")]
+    >>> [parse_strategy_import_path(one) for one in ("strategy/mine.Mine", "strategy/a.yaml", "model/a.B")]
     ['mine.Mine', None, None]
     """
     group, _, option = config_path.partition("/")
@@ -20,15 +20,17 @@ def find_dotted_target(config_path: str) -> str | None:
     return option if group == "strategy" and is_dotted else None
 
 
-def allow_strategy_keys(overrides: Sequence[str]) -> list[str]:
+def force_add_custom_strategy_keys(overrides: Sequence[str]) -> list[str]:
     """Prefix `strategy.*` overrides with ++ if the strategy is given as `strategy=module.Name`.
 
     No YAML file declares the keys of such a strategy, so Hydra would otherwise reject them.
 
-    >>> allow_strategy_keys(["strategy=mine.Mine", "strategy.mu=1", "+strategy.lr=1", "K=2"])
+    >>> force_add_custom_strategy_keys(["strategy=mine.Mine", "strategy.mu=1", "+strategy.lr=1", "K=2"])
     ['strategy=mine.Mine', '++strategy.mu=1', '++strategy.lr=1', 'K=2']
     """
     chosen = [one.partition("=")[2] for one in overrides if one.startswith("strategy=")]
-    if not any(find_dotted_target(f"strategy/{one}") for one in "".join(chosen[-1:]).split(",")):
+    if not any(
+        parse_strategy_import_path(f"strategy/{one}") for one in "".join(chosen[-1:]).split(",")
+    ):
         return [*overrides]
     return [re.sub(r"^\+?(?=strategy\.)", "++", one) for one in overrides]

@@ -28,7 +28,7 @@ from fedlocal.config.setting_synonyms import find_setting_hint
 from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.utils import spelling
 from fedlocal.utils.checks import did_you_mean, format_suggestions
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 
@@ -62,7 +62,7 @@ def instantiate_group(name: str, group: Any, **options: Any) -> Any:
 
 def format_error_line(error: BaseException) -> str:
     """Return the message of an error in one line, without Hydra's file paths."""
-    return escape_controls(_format_message(error)).replace(f"{USER_NAMESPACE}.", "")
+    return escape_control_characters(_format_message(error)).replace(f"{USER_NAMESPACE}.", "")
 
 
 def _format_message(error: BaseException) -> str:
@@ -78,7 +78,7 @@ def _format_message(error: BaseException) -> str:
         if isinstance(one, ConfigAttributeError | ConfigKeyError):
             return _explain_unknown_key(one)
     if isinstance(error, InstantiationException) and cause is not None:
-        return prefix_group_name(error, format_error_line(cause))
+        return prefix_error_with_config_group(error, format_error_line(cause))
     is_library_error = isinstance(error, HydraException | OmegaConfBaseException)
     if isinstance(error, ConfigError | ValueError | OSError) and not is_library_error:
         # It has one line: a break is part of what the user typed.
@@ -99,7 +99,7 @@ def _explain_unknown_option(config_path: str, options: list[str]) -> str:
             f"there is no {group}={option}; for {folder} add"
             f" 'hydra.searchpath=[file://{folder.parts[0]}]'"
         )
-    if usage := _explain_module_usage(group, option.removesuffix(".py"), options):
+    if usage := _suggest_custom_module_syntax(group, option.removesuffix(".py"), options):
         return f"there is no {group}={option}; {usage}"
     suggestion = _suggest_option(option, options)
     listed = f"one of {', '.join(options)}"
@@ -108,7 +108,7 @@ def _explain_unknown_option(config_path: str, options: list[str]) -> str:
     return f"there is no {group}={option}{suggestion}; {listed}"
 
 
-def _explain_module_usage(group: str, module: str, options: list[str]) -> str:
+def _suggest_custom_module_syntax(group: str, module: str, options: list[str]) -> str:
     """Return the correct syntax for a user who typed a Python file's name as `group=module`.
 
     Returns "" if the working directory has no such module, or if the config group's `options` lack
@@ -178,7 +178,7 @@ def _explain_malformed_override(error: OverrideParseException) -> str:
     )
 
 
-def prefix_group_name(error: Exception, message: str) -> str:
+def prefix_error_with_config_group(error: Exception, message: str) -> str:
     """Return the error message `message`, prefixed by the config group that failed, as "model: ...".
 
     The group's name is the first note of `error`. The message is unchanged if there is no note, or
@@ -247,7 +247,7 @@ def _split_message_lines(error: BaseException) -> list[str]:
     return [part for part in parts if part and not part.startswith(("full_key:", "object_type="))]
 
 
-def list_frames(error: BaseException) -> list[traceback.FrameSummary]:
+def list_frames_without_wrappers(error: BaseException) -> list[traceback.FrameSummary]:
     """Return an error's traceback frames, except those in `fedlocal.utils.spelling`.
 
     That module wraps functions to accept alternative spellings of keywords. A call with wrong
@@ -262,7 +262,7 @@ def describe_user_code_error(error: BaseException) -> str | None:
 
     An error that a library raises is attributed to the library's caller.
     """
-    frames = list_frames(error)
+    frames = list_frames_without_wrappers(error)
     callers = [
         frame
         for frame in frames

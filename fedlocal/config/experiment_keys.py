@@ -7,18 +7,18 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal.config.baselines import override_key
-from fedlocal.config.missing_keys import record_dropped_keys
-from fedlocal.config.natural_partition import get_task_overrides
+from fedlocal.config.missing_keys import record_dropped_experiment_keys
+from fedlocal.config.natural_partition import get_unresolved_job_overrides
 from fedlocal.config.replaced_options import (
     ConfigFile,
-    can_have_replaced_options,
     delete_key,
     has_key,
-    has_other_target,
     is_accepted_by_target,
+    is_group_target_replaced,
     is_set_by_override,
     map_keys_to_files,
-    select_unused_keys,
+    may_have_replaced_components,
+    select_droppable_keys,
 )
 from fedlocal.utils.published import PUBLISHED
 
@@ -32,7 +32,7 @@ _SELECTED_BY = {
 }
 
 
-def drop_experiment_keys(
+def drop_inapplicable_experiment_keys(
     cfg: DictConfig,
     overrides: Sequence[str],
     read_files: Callable[[], list[ConfigFile]],
@@ -50,18 +50,19 @@ def drop_experiment_keys(
         read_files: Returns the YAML files of `cfg`, in the order in which they were merged.
         compose: Composes another configuration from the given overrides.
     """
-    files = read_files() if can_have_replaced_options(cfg, overrides) else []
+    files = read_files() if may_have_replaced_components(cfg, overrides) else []
     for key in chain(
-        _list_keys_missing_from_option(cfg, compose), _list_refused_keys(cfg, overrides, files)
+        _list_keys_missing_from_option(cfg, compose),
+        _list_keys_rejected_by_component(cfg, overrides, files),
     ):
         delete_key(cfg, key)
         # Released sweeps run without these keys of recipes, and must not be refused.
-        record_dropped_keys(cfg, [key], check_in_sweep=False)
-    keys = _list_experiment_only_keys(cfg, files)
+        record_dropped_experiment_keys(cfg, [key], check_in_sweep=False)
+    keys = _list_orphaned_experiment_keys(cfg, files)
     refused = {key: part for key in keys if (part := _find_rejected_prefix(cfg, key))}
-    record_dropped_keys(cfg, refused)
+    record_dropped_experiment_keys(cfg, refused)
     for part in {*refused.values()}:
-        if not is_set_by_override(part, get_task_overrides(cfg)):
+        if not is_set_by_override(part, get_unresolved_job_overrides(cfg)):
             delete_key(cfg, part)
 
 
@@ -76,7 +77,7 @@ def _list_keys_missing_from_option(
     block = cfg.get(PUBLISHED)
     if not isinstance(block, DictConfig) or "sources" not in block or "recipe" not in block:
         return
-    overridden = {*map(override_key, get_task_overrides(cfg))}
+    overridden = {*map(override_key, get_unresolved_job_overrides(cfg))}
     for group in _GROUPS:
         if group not in overridden or not (option := cfg.hydra.runtime.choices.get(group)):
             continue
@@ -86,7 +87,7 @@ def _list_keys_missing_from_option(
         yield from sorted({f"{group}.{name}" for name in names} - overridden)
 
 
-def _list_refused_keys(
+def _list_keys_rejected_by_component(
     cfg: DictConfig, overrides: Sequence[str], files: Sequence[ConfigFile]
 ) -> Iterator[str]:
     """Yield an experiment's keys that a component chosen by the user does not accept.
@@ -95,12 +96,16 @@ def _list_refused_keys(
     key is not yielded if one of the `overrides` sets it or another setting refers to it.
     """
     refused = [
-        key for key in _list_replaced_keys(cfg, files) if not is_accepted_by_target(cfg, key)
+        key
+        for key in _list_keys_of_replaced_components(cfg, files)
+        if not is_accepted_by_target(cfg, key)
     ]
-    yield from select_unused_keys(cfg, refused, overrides)
+    yield from select_droppable_keys(cfg, refused, overrides)
 
 
-def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
+def _list_keys_of_replaced_components(
+    cfg: DictConfig, files: Sequence[ConfigFile]
+) -> Iterator[str]:
     """Yield the dotted keys that a recipe sets for components which the user has replaced.
 
     A recipe is an experiment file that reproduces a paper. A component, such as the model, is
@@ -114,7 +119,7 @@ def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterato
         recipe_files = [recipe]
         if cfg.hydra.runtime.choices.get(group) == option:
             recipe_files += [file for file in files if file.path.startswith(f"{group}/")]
-            if not has_other_target(cfg, group, *recipe_files):
+            if not is_group_target_replaced(cfg, group, *recipe_files):
                 continue
         for name in map(str, cfg[group].keys()):
             # A reference, such as ${batch_size}, may stand for a value that the user gave.
@@ -123,7 +128,7 @@ def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterato
                 yield f"{group}.{name}"
 
 
-def _list_experiment_only_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
+def _list_orphaned_experiment_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
     """Yield the keys that an experiment file sets for an option which was replaced afterwards.
 
     The command line or a later experiment file may replace the option, as `model=cnn` does. Keys
@@ -132,7 +137,7 @@ def _list_experiment_only_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> 
     experiments = [file for file in files if file.path.startswith("experiment/")]
     option_keys = {key for file in files if file not in experiments for key in file.settings}
     choices = cfg.hydra.runtime.choices
-    overridden = {*map(override_key, get_task_overrides(cfg))}
+    overridden = {*map(override_key, get_unresolved_job_overrides(cfg))}
     overridden |= {key.partition("@")[0] for key in overridden}
     positions = {
         key: position for position, file in enumerate(experiments) for key in file.settings

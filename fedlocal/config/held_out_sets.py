@@ -14,7 +14,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.folds import Fold, Site, split_off_test_set
 from fedlocal.data.loaders.custom import has_optional_ids
 from fedlocal.data.tables.unprepared import RawTableDataset
-from fedlocal.data.windows.lazy_windows import select_subset
+from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 
@@ -27,13 +27,13 @@ TEST_FRACTION_KEY = "test_fraction"
 TEST_ROWS_KEY = "test_rows"
 
 
-def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
+def choose_test_fold_or_client(cfg: DictConfig) -> Fold | Site | None:
     """Return the cross-validation fold or held-out client that replaces the test set, if any.
 
     Raises:
         ValueError: The settings ask for both, or the fold is invalid.
     """
-    options = select_generic_options(cfg.dataset)
+    options = select_generic_dataset_options(cfg.dataset)
     folds = options.get("folds")
     fold = options.get("fold")
     client = options.get("held_out")
@@ -45,7 +45,7 @@ def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
     return Fold(folds, fold, seed if isinstance(seed, int) else 0)  # type: ignore[arg-type]
 
 
-def load_with_test_part(
+def load_with_held_out_test_set(
     fold_or_client: Fold | Site, dataset_config: DictConfig, load: Callable[[DictConfig], Dataset]
 ) -> Dataset:
     """Load the dataset with a cross-validation fold or one client's examples as its test set.
@@ -68,7 +68,9 @@ def load_with_test_part(
     source = (
         replace(full_dataset, client_ids=None, client_names=None) if ignores_ids else full_dataset
     )
-    test_rows = fold_or_client.select_test_rows(source, has_public_preprocessing(full_dataset))
+    test_rows = fold_or_client.select_test_rows(
+        source, has_data_independent_preprocessing(full_dataset)
+    )
     if str(dataset_config._target_).startswith("fedlocal.") and can_take_parameter(
         "dataset", dataset_config, TEST_ROWS_KEY
     ):
@@ -97,7 +99,7 @@ def split_public_inputs(
     Raises:
         ValueError: The validation set has too few examples.
     """
-    count = select_generic_options(cfg.dataset).get(PUBLIC_KEY)
+    count = select_generic_dataset_options(cfg.dataset).get(PUBLIC_KEY)
     validation = to_optional_pair(dataset.x_val, dataset.y_val)
     if not count:
         return None, validation
@@ -115,10 +117,10 @@ def split_public_inputs(
     x, y = validation
     shuffled_rows = np.random.default_rng(0).permutation(size)
     public, rest = map(np.sort, np.split(shuffled_rows, [count]))
-    public_inputs = select_subset(x, public)
+    public_inputs = select_rows_keeping_lazy(x, public)
     if not len(rest):
         return public_inputs, None
-    return public_inputs, (select_subset(x, rest), select_subset(y, rest))
+    return public_inputs, (select_rows_keeping_lazy(x, rest), select_rows_keeping_lazy(y, rest))
 
 
 def to_optional_pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor] | None:
@@ -126,7 +128,7 @@ def to_optional_pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor
     return None if x is None or y is None else (x, y)
 
 
-def warn_of_overlap(dataset: Dataset, config_key: str) -> None:
+def warn_of_text_window_leakage(dataset: Dataset, config_key: str) -> None:
     """Warn that examples held out of a character-level text dataset overlap its training data.
 
     The examples are sliding windows over a text, so the held-out scores are too high. `config_key`
@@ -141,7 +143,7 @@ def warn_of_overlap(dataset: Dataset, config_key: str) -> None:
         )
 
 
-def select_generic_options(dataset_config: DictConfig) -> dict[str, Any]:
+def select_generic_dataset_options(dataset_config: DictConfig) -> dict[str, Any]:
     """Return the dataset settings, such as `limit`, that fedlocal applies on the loader's behalf.
 
     A setting of `dataset_config` is left out if the loader accepts it as an argument.
@@ -154,7 +156,7 @@ def select_generic_options(dataset_config: DictConfig) -> dict[str, Any]:
     }
 
 
-def has_public_preprocessing(dataset: Dataset) -> bool:
+def has_data_independent_preprocessing(dataset: Dataset) -> bool:
     """Return whether the dataset is a raw table whose preprocessing is independent of its rows.
 
     Its scaling and encoding are then given in advance, and reveal nothing about private examples.

@@ -57,7 +57,7 @@ def extend_hydra() -> None:
 
 
 @contextmanager
-def borrow_hydra() -> Iterator[Any]:
+def initialize_hydra_temporarily() -> Iterator[Any]:
     """Initialize Hydra for fedlocal within a block, and yield Hydra's config loader.
 
     Hydra's global state is restored afterwards, since the caller may be another Hydra application.

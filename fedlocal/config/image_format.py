@@ -11,11 +11,11 @@ from torch import nn
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
-from fedlocal.data.loaders.vision.scaling import get_image_scaling
+from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
 from fedlocal.models.image_input import ImageInput
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 
 _CHANNELS = (), (1,), (3,)
 # The loaders that bring files to `dataset.size`.
@@ -79,7 +79,7 @@ def infer_image_format(
     With the dataset settings `dataset_config`, the result also says how image files are
     preprocessed. Returns None if neither the dataset nor the model declares an image format.
     """
-    scaling = get_image_scaling(dataset)
+    scaling = get_image_normalization(dataset)
     conversion = vars(model).get("image_input")
     if not isinstance(conversion, ImageInput):
         if scaling is None:
@@ -102,7 +102,7 @@ def _infer_file_preprocessing(dataset: Dataset, dataset_config: DictConfig) -> I
 
     Returns None unless the dataset has labeled images with a known scaling.
     """
-    scaling = get_image_scaling(dataset)
+    scaling = get_image_normalization(dataset)
     shape = dataset.input_shape
     if scaling is None or not dataset.has_labels or len(shape) < 2 or shape[:-2] not in _CHANNELS:
         return None
@@ -128,8 +128,8 @@ def read_image_format(path: Path) -> ImageFormat:
         ValueError: The file is damaged, or has a later format.
     """
     content = read_json(path)
-    with explain_parse_errors(path, "the image format of a run", "restore the file, or remove it"):
-        check_format(path, content["format"])
+    with wrap_parse_errors(path, "the image format of a run", "restore the file, or remove it"):
+        check_format_version(path, content["format"])
         images = content["images"]
         size = tuple(map(int, images["size"]))
         scaling = images["scaling"]
@@ -138,7 +138,7 @@ def read_image_format(path: Path) -> ImageFormat:
         reading = images.get("reading")
         return ImageFormat(
             size=size,
-            scaling=scaling and _parse_scaling(scaling),
+            scaling=scaling and _parse_image_normalization(scaling),
             pretrained=pretrained,
             transform_input=transform_input,
             reading=reading and _parse_file_preprocessing(reading),
@@ -151,13 +151,13 @@ def _parse_file_preprocessing(json_entry: dict[str, Any]) -> ImageReading:
         raise ValueError(f"the fit {json_entry['fit']!r} is unknown")
     return ImageReading(
         shape=tuple(map(int, json_entry["shape"])),
-        scaling=_parse_scaling(json_entry["scaling"]),
+        scaling=_parse_image_normalization(json_entry["scaling"]),
         fit=json_entry["fit"],
         background=json_entry["background"] and tuple(map(int, json_entry["background"])),
         classes=tuple(map(str, json_entry["classes"])),
     )
 
 
-def _parse_scaling(json_entry: dict[str, Any]) -> Pixels:
+def _parse_image_normalization(json_entry: dict[str, Any]) -> Pixels:
     """Parse the per-channel mean and std from their entry in `image_format.json`."""
     return Pixels(*(tuple(map(float, json_entry[key])) for key in ("mean", "std")))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, get_vocabulary, read_vocabulary
-from fedlocal.data.tables.preparation import read_preparation
+from fedlocal.data.tables.preparation import read_table_preprocessing
 from fedlocal.utils.run_layout import PREPARATION, VOCABULARY
 from fedlocal.utils.run_warnings import get_logger
 
@@ -15,7 +15,7 @@ log = get_logger(__name__)
 _SETTINGS = {"tokens": "tokenizer", "text": "preparation", "text_csv": "preparation"}
 
 
-def check_vocabulary(weights_file: Path, dataset: Dataset) -> None:
+def warn_of_vocabulary_mismatch(weights_file: Path, dataset: Dataset) -> None:
     """Warn if the vocabulary stored next to the weights differs from the dataset's.
 
     Raises:
@@ -32,7 +32,7 @@ def check_vocabulary(weights_file: Path, dataset: Dataset) -> None:
                 " indices as in this run",
                 weights_file,
                 VOCABULARY,
-                _describe_unit(current),
+                _describe_token_type(current),
             )
         return
     setting = _SETTINGS.get(dataset.name)
@@ -56,7 +56,9 @@ def _read_stored_vocabulary(folder: Path) -> Vocabulary | None:
     if (folder / VOCABULARY).exists():
         return read_vocabulary(folder / VOCABULARY)
     if (folder / PREPARATION).exists():
-        return Vocabulary(classes=read_preparation(folder / PREPARATION).target.classes or ())
+        return Vocabulary(
+            classes=read_table_preprocessing(folder / PREPARATION).target.classes or ()
+        )
     return None
 
 
@@ -68,7 +70,7 @@ def _get_current_vocabulary(dataset: Dataset) -> Vocabulary | None:
     return Vocabulary(classes=table.target.classes or ())
 
 
-def _describe_unit(vocabulary: Vocabulary) -> str:
+def _describe_token_type(vocabulary: Vocabulary) -> str:
     """Name the unit of a vocabulary: tokens, characters or words; "" if it has none."""
     if vocabulary.tokenizer:
         return f"tokens of {vocabulary.tokenizer}"
@@ -89,14 +91,14 @@ def _describe_token_mismatch(
         advice = (
             reuse_advice if is_covered else "train both runs with the same characters, or on bytes"
         )
-        return _describe_index_changes(
+        return _describe_vocabulary_changes(
             "characters", saved_vocabulary.characters, current_vocabulary.characters, advice
         )
     if saved_vocabulary.words and current_vocabulary.words:
-        return _describe_index_changes(
+        return _describe_vocabulary_changes(
             "words", saved_vocabulary.words, current_vocabulary.words, reuse_advice
         )
-    if not (_describe_unit(saved_vocabulary) and _describe_unit(current_vocabulary)):
+    if not (_describe_token_type(saved_vocabulary) and _describe_token_type(current_vocabulary)):
         return ""
     if (
         saved_vocabulary.tokenizer
@@ -104,8 +106,8 @@ def _describe_token_mismatch(
     ):
         return ""
     return (
-        f"another vocabulary: {_describe_unit(saved_vocabulary)}, but this run has"
-        f" {_describe_unit(current_vocabulary)}; use the tokenizer of that run"
+        f"another vocabulary: {_describe_token_type(saved_vocabulary)}, but this run has"
+        f" {_describe_token_type(current_vocabulary)}; use the tokenizer of that run"
     )
 
 
@@ -121,7 +123,7 @@ def _describe_class_mismatch(
     can_reuse = saved_vocabulary.words and {*current_vocabulary.classes} <= {
         *saved_vocabulary.classes
     }
-    return _describe_index_changes(
+    return _describe_vocabulary_changes(
         "classes",
         saved_vocabulary.classes,
         current_vocabulary.classes,
@@ -129,7 +131,7 @@ def _describe_class_mismatch(
     )
 
 
-def _describe_index_changes(
+def _describe_vocabulary_changes(
     entry_type: str,
     saved_entries: Sequence[str],
     current_entries: Sequence[str],

@@ -9,7 +9,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.image_format import ImageFormat, read_image_format
 from fedlocal.data.pixels import Pixels
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import IMAGE_FORMAT, LEDGER, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 
@@ -32,7 +32,9 @@ _TOLERANCE = 0.01
 _ABSENT = object()
 
 
-def check_source_run(weights_file: Path, cfg: DictConfig, image_format: ImageFormat | None) -> None:
+def warn_of_pretraining_mismatch(
+    weights_file: Path, cfg: DictConfig, image_format: ImageFormat | None
+) -> None:
     """Warn if the initial weights were trained with other model settings or image preprocessing.
 
     The settings of the run that trained them are read from the folder of the weights. Also warns if
@@ -50,7 +52,7 @@ def check_source_run(weights_file: Path, cfg: DictConfig, image_format: ImageFor
     stored = summary.get("config", {})
     keys = [*_MODEL_KEYS]
     if image_format is not None and (path := weights_file.with_name(IMAGE_FORMAT)).exists():
-        _warn_of_changed_images(
+        _warn_of_changed_image_format(
             weights_file, read_image_format(path), image_format, "image_size" in cfg.model
         )
     elif image_format is not None:
@@ -72,11 +74,11 @@ def _read_summary(folder: Path) -> dict[str, Any]:
     path = folder / SUMMARY
     if not (path.is_file() and (folder / LEDGER).exists()):
         return {}
-    with explain_parse_errors(path, "the summary of a run"):
+    with wrap_parse_errors(path, "the summary of a run"):
         return dict(read_json(path))
 
 
-def _warn_of_changed_images(
+def _warn_of_changed_image_format(
     weights_file: Path, saved_format: ImageFormat, current_format: ImageFormat, can_resize: bool
 ) -> None:
     """Warn if the weights were trained on another image format than this run's.
@@ -84,7 +86,7 @@ def _warn_of_changed_images(
     `can_resize` says whether the model has the setting `image_size`.
     """
     size_key = "model.image_size" if can_resize else "dataset.size"
-    mismatches = [*_list_image_differences(saved_format, current_format, size_key)]
+    mismatches = [*_list_image_format_differences(saved_format, current_format, size_key)]
     if not mismatches:
         return
     differences, remedies = zip(*mismatches, strict=True)
@@ -99,7 +101,7 @@ def _warn_of_changed_images(
     )
 
 
-def _list_image_differences(
+def _list_image_format_differences(
     saved_format: ImageFormat, current_format: ImageFormat, size_key: str
 ) -> Iterator[tuple[str, str]]:
     """Yield (description, remedy) texts for each difference between two image formats.
@@ -115,10 +117,10 @@ def _list_image_differences(
     if (
         saved_format.scaling
         and current_format.scaling
-        and not _is_same_scaling(saved_format.scaling, current_format.scaling)
+        and not _are_normalizations_close(saved_format.scaling, current_format.scaling)
     ):
-        before = _format_scaling(saved_format.scaling)
-        after = _format_scaling(current_format.scaling)
+        before = _format_image_normalization(saved_format.scaling)
+        after = _format_image_normalization(current_format.scaling)
         remedy = (
             "the model.name of that run"
             if current_format.pretrained
@@ -130,7 +132,7 @@ def _list_image_differences(
         yield f"the network's {difference}", "the model of that run"
 
 
-def _is_same_scaling(one: Pixels, other: Pixels) -> bool:
+def _are_normalizations_close(one: Pixels, other: Pixels) -> bool:
     """Return whether two image normalizations have the same mean and std, within 1% of the std.
 
     A single mean and std apply to all channels.
@@ -143,7 +145,7 @@ def _is_same_scaling(one: Pixels, other: Pixels) -> bool:
     )
 
 
-def _format_scaling(scaling: Pixels) -> str:
+def _format_image_normalization(scaling: Pixels) -> str:
     """Format an image normalization as "{mean:[...],std:[...]}", for `dataset.normalize=`."""
     channels = [*zip(scaling.mean, scaling.std, strict=True)]
     channels = channels[:1] if len({*channels}) == 1 else channels

@@ -7,7 +7,7 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.errors import ROOT, suggest_key
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
-from fedlocal.config.scoring import has_scoring
+from fedlocal.config.scoring import has_scoring_settings
 from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.utils.run_warnings import get_logger
 
@@ -42,12 +42,12 @@ def read_deterministic_flag(cfg: DictConfig) -> bool | None:
     """
     if cfg.deterministic is None or isinstance(cfg.deterministic, bool):
         return cfg.deterministic
-    # Without a reference to it, the value is a mistake that `use_cudnn_mode` refuses.
+    # Without a reference to it, the value is a mistake that `use_cudnn_determinism` refuses.
     is_variable = "${deterministic" in str(OmegaConf.to_container(cfg, resolve=False))
     return None if is_variable else cfg.deterministic
 
 
-def check_top_level(cfg: DictConfig, *other_configs: DictConfig) -> None:
+def check_top_level_keys(cfg: DictConfig, *other_configs: DictConfig) -> None:
     """Validate the top-level config keys, and warn of those that nothing reads.
 
     Unknown keys are not errors, because a user may add one with + just to tag a run.
@@ -69,7 +69,7 @@ def check_top_level(cfg: DictConfig, *other_configs: DictConfig) -> None:
             key == EXTENSIONS and has_extensions(cfg)
         ):
             continue
-        if key == "scoring" and has_scoring(cfg):
+        if key == "scoring" and has_scoring_settings(cfg):
             continue
         if key not in (*keys, *groups) and not _is_referenced(key, text):
             near = suggest_key(cfg, "", key, [*keys, *groups])

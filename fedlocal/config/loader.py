@@ -16,32 +16,35 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal._compat.added_keys import is_added_key
+from fedlocal._compat.added_keys import is_key_added_after_release
 from fedlocal._compat.recipes_v4 import LEGACY_KEY, LEGACY_RECIPES_OVERRIDE
 from fedlocal._compat.recipes_v5 import CHANGED_IN
-from fedlocal.config.aliases import Aliases, resolve_aliases_in_place
+from fedlocal.config.aliases import SpellingTranslator, respell_config_keys_in_place
 from fedlocal.config.arguments import WARMUP_KEYS
-from fedlocal.config.dotted_strategy import allow_strategy_keys
+from fedlocal.config.dotted_strategy import force_add_custom_strategy_keys
 from fedlocal.config.early_warnings import attach_config_warnings
-from fedlocal.config.experiment_keys import drop_experiment_keys
+from fedlocal.config.experiment_keys import drop_inapplicable_experiment_keys
 from fedlocal.config.legacy_layers import find_legacy_layer
-from fedlocal.config.method_composition import compose_per_strategy
-from fedlocal.config.missing_keys import compose_sweep, record_dropped_keys
+from fedlocal.config.method_composition import compose_with_strategy_overrides
+from fedlocal.config.missing_keys import compose_sweep, record_dropped_experiment_keys
 from fedlocal.config.named_clients import mark_data_derived_settings
-from fedlocal.config.natural_partition import compose_for_named_clients, get_task_overrides
+from fedlocal.config.natural_partition import (
+    compose_with_default_partition,
+    get_unresolved_job_overrides,
+)
 from fedlocal.config.nested_choices import ChoiceRepository, format_choice_key
 from fedlocal.config.nesting import check_override_depth
-from fedlocal.config.protocol import record_published
+from fedlocal.config.protocol import record_paper_comparison
 from fedlocal.config.replaced_options import (
     ConfigFile,
-    drop_added_keys,
     drop_shadowed_per_strategy,
+    hide_new_keys_from_custom_targets,
 )
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX, StoredConf
 from fedlocal.config.users_names import (
     CONF,
     USER_NAMESPACE,
-    find_user_variables,
+    find_user_keys_shadowing_builtins,
     namespace_user_keys,
 )
 from fedlocal.utils.flat_config import flatten
@@ -91,7 +94,7 @@ class Loader(ConfigLoaderImpl):
     ) -> DictConfig:
         """Compose a run or a sweep; a run gets its strategy's settings and published results."""
         loaded: list[list[str]] = []
-        stored = _open_stored_conf(overrides)
+        stored = _open_config_snapshot(overrides)
         # In 0.5, a recipe's `per_strategy` settings took precedence over an extending file.
         prefers_files = run_mode == RunMode.RUN and not (stored and stored.began < CHANGED_IN)
 
@@ -111,18 +114,22 @@ class Loader(ConfigLoaderImpl):
         def compose_protocol(given: tuple[str, ...]) -> DictConfig:
             given = (*given, *_select_search_path_overrides(overrides))
             if given not in self._protocols:
-                self._protocols[given] = compose_per_strategy(load, given, list_strategies)
+                self._protocols[given] = compose_with_strategy_overrides(
+                    load, given, list_strategies
+                )
                 # A protocol replaces no target, so its files need not be read.
-                drop_experiment_keys(self._protocols[given], given, lambda: [], compose_protocol)
+                drop_inapplicable_experiment_keys(
+                    self._protocols[given], given, lambda: [], compose_protocol
+                )
             return self._protocols[given]
 
         if run_mode != RunMode.RUN:
-            return compose_per_strategy(
+            return compose_with_strategy_overrides(
                 partial(compose_sweep, load), overrides, list_strategies, is_sweep=True
             )
-        cfg = compose_per_strategy(load, overrides, list_strategies)
+        cfg = compose_with_strategy_overrides(load, overrides, list_strategies)
         if any(map(ALIAS_PATTERN.search, [*overrides, *loaded[-1]])):
-            aliases = Aliases.from_config(cfg)
+            aliases = SpellingTranslator.from_config(cfg)
             if (resolved := aliases.resolve_overrides(overrides)) != [*overrides]:
                 # The precedence of settings and the run's records depend on the overrides' text.
                 return self._compose_run(config_name, resolved, run_mode, *more, **named)
@@ -140,9 +147,9 @@ class Loader(ConfigLoaderImpl):
         # These overrides include the strategy's `per_strategy` settings.
         applied = loaded[-1]
         read_applied = cache(partial(self._read_files, config_name, applied))
-        drop_experiment_keys(cfg, applied, read_applied, compose_protocol)
-        drop_added_keys(cfg, applied, read_applied)
-        record_published(cfg, compose_protocol)
+        drop_inapplicable_experiment_keys(cfg, applied, read_applied, compose_protocol)
+        hide_new_keys_from_custom_targets(cfg, applied, read_applied)
+        record_paper_comparison(cfg, compose_protocol)
         return cfg
 
     def compute_defaults_list(
@@ -177,7 +184,7 @@ class Loader(ConfigLoaderImpl):
 
         def load_with(*added: str) -> DictConfig:
             cfg = load(config_name, [*overrides, *added], run_mode, *more, **named)
-            record_dropped_keys(cfg, self._files.dropped_choices)
+            record_dropped_experiment_keys(cfg, self._files.dropped_choices)
             return cfg
 
         def compose_with(*added: str) -> DictConfig:
@@ -195,10 +202,12 @@ class Loader(ConfigLoaderImpl):
 
         if run_mode != RunMode.RUN:
             return compose_with()
-        cfg = compose_for_named_clients(compose_with, is_partition_chosen)
+        cfg = compose_with_default_partition(compose_with, is_partition_chosen)
         with open_dict(cfg):
             cfg.pop(LEGACY_KEY, None)
-        overridden = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in get_task_overrides(cfg)}
+        overridden = {
+            re.split(r"[.@=]", one.lstrip("+~"))[0] for one in get_unresolved_job_overrides(cfg)
+        }
         mark_data_derived_settings(
             cfg, lambda: {*overridden, *self._list_keys_set_by_files(config_name, overrides)}
         )
@@ -222,7 +231,7 @@ class Loader(ConfigLoaderImpl):
         files: list[ConfigFile] = []
         _, repo = self._parse_overrides_and_create_caching_repo(config_name, overrides)
         defaults = self.compute_defaults_list(config_name, overrides, RunMode.RUN).defaults
-        resolve_aliases_in_place(defaults, repo)
+        respell_config_keys_in_place(defaults, repo)
         for entry in defaults:
             path = str(entry.config_path)
             if path.startswith("hydra/") or (file := repo.load_config(path)) is None:
@@ -236,7 +245,7 @@ class Loader(ConfigLoaderImpl):
         return files
 
     def _compose_config_from_defaults_list(self, defaults: list[Any], repo: Any) -> DictConfig:
-        resolve_aliases_in_place(defaults, repo)
+        respell_config_keys_in_place(defaults, repo)
         return super()._compose_config_from_defaults_list(defaults, repo)
 
     def _parse_overrides_and_create_caching_repo(
@@ -249,16 +258,18 @@ class Loader(ConfigLoaderImpl):
         unprefixed = [one.replace(f"{USER_NAMESPACE}.", "") for one in overrides]
         repo: Any
         parsed, repo = super()._parse_overrides_and_create_caching_repo(config_name, unprefixed)
-        if stored := _open_stored_conf(overrides):
+        if stored := _open_config_snapshot(overrides):
             sources = repo.get_sources()
             repo.delegate.sources = [stored if x.full_path() == CONF else x for x in sources]
             # Hydra has read the installed config.yaml to find the search path.
             repo.cache.clear()
         repo.delegate.has_legacy_recipes = LEGACY_RECIPES_OVERRIDE in overrides
-        if variables := known_variables | {*find_user_variables(unprefixed, repo)}:
+        if variables := known_variables | {*find_user_keys_shadowing_builtins(unprefixed, repo)}:
             repo.delegate.variables = variables
         namespaced = [namespace_user_keys(one, variables) for one in unprefixed]
-        if (lines := allow_strategy_keys([*map(_make_plus_optional, namespaced)])) != unprefixed:
+        if (
+            lines := force_add_custom_strategy_keys([*map(_force_add_optional_key, namespaced)])
+        ) != unprefixed:
             parsed = OverridesParser.create().parse_overrides(lines)
             for one, line in zip(parsed, namespaced, strict=True):
                 # Runs store what was given.
@@ -272,7 +283,7 @@ def _select_search_path_overrides(overrides: list[str]) -> list[str]:
     return [one for one in overrides if "hydra.searchpath=" in one or STORED_CONF_PREFIX in one]
 
 
-def _open_stored_conf(overrides: list[str]) -> StoredConf | None:
+def _open_config_snapshot(overrides: list[str]) -> StoredConf | None:
     """Open the sweep's snapshot of conf/ that `+hydra.stored_conf=PATH` names; None without one."""
     if (
         given := next((one for one in overrides if one.startswith(STORED_CONF_PREFIX)), None)
@@ -281,18 +292,20 @@ def _open_stored_conf(overrides: list[str]) -> StoredConf | None:
     return StoredConf(Path(str(OverridesParser.create().parse_override(given).value())))
 
 
-def _make_plus_optional(override: str) -> str:
+def _force_add_optional_key(override: str) -> str:
     """Give an override Hydra's `++` prefix (add or replace) if its key may or may not exist.
 
     This applies to `+KEY=...` for a key that fedlocal has since defined, so that old commands still
     run. It also applies to the optional keys `rate.warmup_*` and `scoring.*`, so that they need no
     plus. conf/config.yaml omits `scoring.*`, which would be merged into a user's own `scoring`.
 
-    >>> _make_plus_optional("+deterministic=true")
+    >>> _force_add_optional_key("+deterministic=true")
     '++deterministic=true'
     """
     key = override.partition("=")[0]
     if key.startswith("scoring.") or key in (f"rate.{name}" for name in WARMUP_KEYS):
         return f"++{override}"
-    is_later = key.startswith("+") and (key[1:] in LATER_DEFAULTS or is_added_key(key[1:]))
+    is_later = key.startswith("+") and (
+        key[1:] in LATER_DEFAULTS or is_key_added_after_release(key[1:])
+    )
     return f"+{override}" if is_later else override

@@ -8,26 +8,26 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.config.baselines import override_key
 from fedlocal.config.missing_keys import (
     ComposeFunction,
-    compose_known_keys,
-    record_dropped_keys,
-    restore_overrides,
+    compose_skipping_unknown_keys,
+    record_dropped_experiment_keys,
+    record_skipped_overrides,
 )
-from fedlocal.config.natural_partition import get_task_overrides
+from fedlocal.config.natural_partition import get_unresolved_job_overrides
 from fedlocal.config.per_strategy import (
     PER_STRATEGY,
     collect_strategy_settings,
     describe_unused_setting,
+    drop_per_strategy_overrides,
     has_per_strategy_reference,
     parse_strategy_setting,
-    select_ordinary_overrides,
     select_strategy_overrides,
 )
-from fedlocal.utils.run_warnings import get_logger, log_once
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)
 
 
-def compose_per_strategy(
+def compose_with_strategy_overrides(
     compose_config: ComposeFunction,
     overrides: Sequence[str],
     list_strategies: Callable[[], Collection[str]],
@@ -42,7 +42,7 @@ def compose_per_strategy(
         is_sweep: Whether this is the configuration of a whole sweep, which only checks the settings
             and passes them on to its jobs.
     """
-    ordinary = select_ordinary_overrides(overrides)
+    ordinary = drop_per_strategy_overrides(overrides)
     cfg = compose_config(ordinary)
     if ordinary == [*overrides] and PER_STRATEGY not in cfg.keys():
         return cfg
@@ -59,7 +59,7 @@ def compose_per_strategy(
     strategy = cfg.hydra.runtime.choices.get("strategy")
     for setting in filter(None, map(parse_strategy_setting, overrides)):
         if setting.strategy != strategy:
-            log_once(log, describe_unused_setting(setting))
+            log_warning_once(log, describe_unused_setting(setting))
     strategy_settings = sorted(
         (one for one in settings if one.strategy == strategy), key=lambda one: one.key
     )
@@ -72,11 +72,11 @@ def compose_per_strategy(
         replaced = {*map(override_key, ordinary)} - {"strategy"}
         optional = [one for one in recipe_overrides if one.partition(".")[0] in replaced]
         applied = [
-            *select_ordinary_overrides(selected),
+            *drop_per_strategy_overrides(selected),
             *(one.ordinary_override for one in strategy_settings),
         ]
-        cfg, missing = compose_known_keys(compose_config, applied, optional)
-        record_dropped_keys(cfg, map(override_key, missing))
+        cfg, missing = compose_skipping_unknown_keys(compose_config, applied, optional)
+        record_dropped_experiment_keys(cfg, map(override_key, missing))
     with open_dict(cfg):
         cfg.pop(PER_STRATEGY, None)
     return _record_command_line_overrides(cfg, selected, recipe_overrides)
@@ -94,5 +94,7 @@ def _record_command_line_overrides(
         recipe_overrides: Overrides generated from an experiment file's `per_strategy` block. The
             user did not give them, so they are removed from the record.
     """
-    recorded = [one for one in get_task_overrides(cfg) if one not in recipe_overrides]
-    return restore_overrides(cfg, recorded, overrides, [*filter(parse_strategy_setting, overrides)])
+    recorded = [one for one in get_unresolved_job_overrides(cfg) if one not in recipe_overrides]
+    return record_skipped_overrides(
+        cfg, recorded, overrides, [*filter(parse_strategy_setting, overrides)]
+    )

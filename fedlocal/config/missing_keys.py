@@ -10,8 +10,8 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError
 
 from fedlocal.config.baselines import override_key
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.config.natural_partition import get_task_overrides
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.config.natural_partition import get_unresolved_job_overrides
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.spelling import to_stored_spelling
 
@@ -21,7 +21,7 @@ ComposeFunction = Callable[[list[str]], DictConfig]
 _DROPPED = "dropped_keys"
 
 
-def is_nested_override(override: str) -> bool:
+def is_plain_dotted_override(override: str) -> bool:
     """Return whether an override has a dotted key and no `+` or `~` prefix, as `model.hidden=8`.
 
     Overrides of `hydra.*` and `per_strategy.*` do not count.
@@ -29,16 +29,16 @@ def is_nested_override(override: str) -> bool:
     return re.match(r"(?!hydra\.|per_strategy\.)(\w+@)?\w+(\.\w+)+=", override) is not None
 
 
-def get_group(key: str) -> str:
+def get_top_level_config_group(key: str) -> str:
     """Return the top-level group of a key or of a nested choice.
 
-    >>> get_group("model.hidden"), get_group("partition@partition.base")
+    >>> get_top_level_config_group("model.hidden"), get_top_level_config_group("partition@partition.base")
     ('model', 'partition')
     """
     return key.rpartition("@")[2].partition(".")[0]
 
 
-def compose_known_keys(
+def compose_skipping_unknown_keys(
     compose_config: ComposeFunction, overrides: Sequence[str], optional_overrides: Collection[str]
 ) -> tuple[DictConfig, list[str]]:
     """Compose a configuration, skipping the `optional_overrides` overrides whose keys do not exist.
@@ -64,7 +64,7 @@ def compose_known_keys(
 
 def _is_unknown_key_error(override: str, error: Exception) -> bool:
     """Return whether a composition error reports the key of this nested override as unknown."""
-    if not is_nested_override(override):
+    if not is_plain_dotted_override(override):
         return False
     if "@" in override_key(override):
         return str(error).startswith(f"Could not override '{override_key(override)}'")
@@ -83,7 +83,7 @@ def compose_sweep(load: ComposeFunction, overrides: list[str]) -> DictConfig:
     in some jobs. Its override is skipped here and passed on to the jobs. In other sweeps, an
     unknown key raises Hydra's error.
     """
-    cfg, missing = compose_known_keys(load, overrides, overrides)
+    cfg, missing = compose_skipping_unknown_keys(load, overrides, overrides)
     if not missing:
         return cfg
     sweeper = cfg.hydra.sweeper
@@ -92,10 +92,10 @@ def compose_sweep(load: ComposeFunction, overrides: list[str]) -> DictConfig:
     if not has_options or not sweeper._target_.endswith(".GridSweeper"):
         # This raises Hydra's error.
         return load(overrides)
-    return restore_overrides(cfg, get_task_overrides(cfg), overrides, missing)
+    return record_skipped_overrides(cfg, get_unresolved_job_overrides(cfg), overrides, missing)
 
 
-def restore_overrides(
+def record_skipped_overrides(
     cfg: DictConfig,
     applied_overrides: Sequence[str],
     overrides: Sequence[str],
@@ -120,7 +120,9 @@ def restore_overrides(
     return cfg
 
 
-def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], check_in_sweep: bool = True) -> None:
+def record_dropped_experiment_keys(
+    cfg: DictConfig, keys: Iterable[str], check_in_sweep: bool = True
+) -> None:
     """Note in `cfg.hydra.runtime` which of an experiment file's settings the run leaves out.
 
     A setting is left out if the user replaced its component, such as the model, by one without it.
@@ -133,10 +135,10 @@ def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], check_in_sweep: bo
     """
     if added := dict.fromkeys(keys, check_in_sweep):
         with open_dict(cfg.hydra.runtime):
-            cfg.hydra.runtime[_DROPPED] = added | get_dropped_keys(cfg.hydra)
+            cfg.hydra.runtime[_DROPPED] = added | get_dropped_experiment_keys(cfg.hydra)
 
 
-def get_dropped_keys(hydra_config: Any) -> dict[str, bool]:
+def get_dropped_experiment_keys(hydra_config: Any) -> dict[str, bool]:
     """Return the experiment file's keys that were dropped because the user replaced a component.
 
     `hydra_config` is the node `cfg.hydra`. Each key maps to whether a sweep should fail if the new
@@ -145,17 +147,17 @@ def get_dropped_keys(hydra_config: Any) -> dict[str, bool]:
     return dict(hydra_config.runtime[_DROPPED]) if _DROPPED in hydra_config.runtime.keys() else {}
 
 
-def print_dropped_keys(hydra_config: Any, file: TextIO | None = None) -> None:
+def print_dropped_experiment_keys(hydra_config: Any, file: TextIO | None = None) -> None:
     """Print which settings of the experiment file were dropped because a component lacks them.
 
     `hydra_config` is the node `cfg.hydra`. There is one line per config group, printed once in a
     sweep.
     """
     by_group: dict[str, list[str]] = {}
-    for key in sorted(get_dropped_keys(hydra_config)):
-        by_group.setdefault(get_group(key), []).append(key)
+    for key in sorted(get_dropped_experiment_keys(hydra_config)):
+        by_group.setdefault(get_top_level_config_group(key), []).append(key)
     for group, keys in by_group.items():
         option = f"{group}={OmegaConf.select(hydra_config.runtime.choices, group)}"
         line = f"{option} runs without the experiment's {', '.join(keys)}, which it does not have"
         if NOTICES.is_new(line):
-            print(escape_controls(line), file=file)
+            print(escape_control_characters(line), file=file)

@@ -16,19 +16,19 @@ from torch import Tensor, nn
 from fedlocal.config.arguments import SHARED_MODEL_KEYS
 from fedlocal.config.errors import describe_user_code_error, instantiate_group
 from fedlocal.config.image_format import infer_image_format
-from fedlocal.config.initial_vocabulary import check_vocabulary
-from fedlocal.config.initial_weights import check_source_run
+from fedlocal.config.initial_vocabulary import warn_of_vocabulary_mismatch
+from fedlocal.config.initial_weights import warn_of_pretraining_mismatch
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.type_checks import can_take_parameter
-from fedlocal.data.clients import are_all_remote
+from fedlocal.data.clients import are_all_clients_remote
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.loaders.custom import get_origin
+from fedlocal.data.loaders.custom import get_data_origin
 from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.data.loaders.vision.scaling import get_image_scaling
+from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
-from fedlocal.data.tables.preparation import read_preparation
+from fedlocal.data.tables.preparation import read_table_preprocessing
 from fedlocal.models.causal import CausalLM, causal_lm
 from fedlocal.models.image_input import ImageInput
 from fedlocal.objective import Loss
@@ -36,9 +36,9 @@ from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.network.memory_options import apply_memory_options
 from fedlocal.objective.network.quantized import find_quantized_layers, register_quantized_load_hook
 from fedlocal.objective.options import ModelOptions
-from fedlocal.runs.results.adapter_only import check_not_adapter_only, request_adapter_only
-from fedlocal.utils.model_size import refuse_oversized_models
-from fedlocal.utils.reading import explain_parse_errors, require_regular_file
+from fedlocal.runs.results.adapter_only import check_not_adapter_only, mark_for_adapter_only_saving
+from fedlocal.utils.model_size import guard_parameter_memory
+from fedlocal.utils.reading import require_regular_file, wrap_parse_errors
 from fedlocal.utils.run_layout import PREPARATION
 from fedlocal.utils.run_warnings import get_logger
 
@@ -69,7 +69,9 @@ def build_configured_model(
     make_model = build_model_factory(cfg)
     if client is not None:
         make_model = partial(make_model, client_id=client)
-    make_model = partial(make_model, **select_scaling(cfg, get_image_scaling(dataset)))
+    make_model = partial(
+        make_model, **build_image_normalization_kwargs(cfg, get_image_normalization(dataset))
+    )
     # For two classes, binary cross-entropy needs a single logit.
     has_single_logit = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
     arguments: list[Any] = [dataset.input_shape, 1 if has_single_logit else dataset.num_outputs]
@@ -96,7 +98,7 @@ def build_configured_model(
             " model per client",
             cfg.model._target_,
         )
-    with torch.random.fork_rng(devices=[]), refuse_oversized_models():
+    with torch.random.fork_rng(devices=[]), guard_parameter_memory():
         torch.manual_seed(cfg.seed)
         try:
             model = make_model(*arguments)
@@ -105,21 +107,25 @@ def build_configured_model(
                 raise ValueError(f"model._target_={cfg.model._target_}: {user_error}") from error
             raise
     if cfg.model._target_ in _RESCALING_MODELS and cfg.model.get("pretrained"):
-        _check_pretrained_input(cfg, dataset, model)
+        _warn_of_pretrained_input_mismatch(cfg, dataset, model)
     if cfg.model.initial_weights is not None:
         load_weights(model, weights := Path(cfg.model.initial_weights))
-        check_source_run(weights, cfg, infer_image_format(dataset, model))
+        warn_of_pretraining_mismatch(weights, cfg, infer_image_format(dataset, model))
         if isinstance(model, CausalLM):
             model.has_stored_base = False
     elif str(cfg.model._target_).startswith("fedlocal.models."):
-        _check_word_vectors(cfg, dataset)
-    options = {key: value for key, value in _select_shared_options(cfg).items() if key != "forward"}
+        _warn_of_word_vector_mismatch(cfg, dataset)
+    options = {
+        key: value for key, value in _select_generic_model_options(cfg).items() if key != "forward"
+    }
     if options.pop("adapter_only", False):
-        request_adapter_only(model)
+        mark_for_adapter_only_saving(model)
     return apply_memory_options(model, cfg.model.frozen, **options)
 
 
-def select_scaling(cfg: DictConfig, normalization: Pixels | None) -> dict[str, Any]:
+def build_image_normalization_kwargs(
+    cfg: DictConfig, normalization: Pixels | None
+) -> dict[str, Any]:
     """Return the keyword argument that tells a torchvision or timm model how images are normalized.
 
     The result is {"scaling": ...} with the dataset's mean and std from `normalization`, or with
@@ -129,16 +135,16 @@ def select_scaling(cfg: DictConfig, normalization: Pixels | None) -> dict[str, A
     return {"scaling": normalization and asdict(normalization)} if is_taken else {}
 
 
-def find_forward(cfg: DictConfig) -> Any:
+def import_custom_forward(cfg: DictConfig) -> Any:
     """Import the user's custom forward function, whose dotted path is `cfg.model.forward`.
 
     Returns None if the key is unset, or if it is an argument of the model's constructor.
     """
-    path = _select_shared_options(cfg).get("forward") if "forward" in cfg.model else None
+    path = _select_generic_model_options(cfg).get("forward") if "forward" in cfg.model else None
     return None if path is None else locate_target("model", path, "forward")
 
 
-def _select_shared_options(cfg: DictConfig) -> dict[str, Any]:
+def _select_generic_model_options(cfg: DictConfig) -> dict[str, Any]:
     """Return the `model.*` settings, such as `forward`, that fedlocal offers for every model.
 
     fedlocal applies the returned settings itself, and does not pass them to the model's
@@ -162,7 +168,7 @@ def has_client_id_parameter(cfg: DictConfig) -> bool:
     return "client_id" in parameters and "client_id" not in cfg.model
 
 
-def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
+def _warn_of_word_vector_mismatch(cfg: DictConfig, dataset: Dataset) -> None:
     """Warn if `dataset.word_vectors` and `model.word_vectors` (pretrained embeddings) disagree.
 
     Either only the dataset names a file, so the embedding starts from random values, or the model's
@@ -190,7 +196,7 @@ def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
         )
 
 
-def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module) -> None:
+def _warn_of_pretrained_input_mismatch(cfg: DictConfig, dataset: Dataset, model: nn.Module) -> None:
     """Warn if the dataset's images may not suit a pretrained network.
 
     This is so if their normalization is unknown, or if `dataset.size` is below the network's input
@@ -198,7 +204,7 @@ def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module)
     """
     conversion = vars(model)["image_input"]
     assert isinstance(conversion, ImageInput) and conversion.size and conversion.expected
-    awaits_sites = are_all_remote(dataset.here) and cfg.dataset.get("sizes") is None
+    awaits_sites = are_all_clients_remote(dataset.here) and cfg.dataset.get("sizes") is None
     if conversion.given is None and not awaits_sites:
         log.warning(
             "the scaling of the images of %s is unknown, so %s gets them unchanged; its weights"
@@ -233,11 +239,11 @@ def check_initial_weights(cfg: DictConfig, dataset: Dataset) -> None:
     if weights is None:
         return
     check_not_adapter_only(Path(weights))
-    check_vocabulary(require_regular_file(Path(weights)), dataset)
+    warn_of_vocabulary_mismatch(require_regular_file(Path(weights)), dataset)
     stored = Path(weights).parent / PREPARATION
     if preparation is None or not stored.exists():
         return
-    if read_preparation(stored).columns != preparation.columns:
+    if read_table_preprocessing(stored).columns != preparation.columns:
         log.warning(
             "%s was trained on a table with different preprocessing, so the same row gives"
             " different inputs in this run; set dataset.preparation=%s to use the same scaling"
@@ -268,7 +274,7 @@ def load_weights(model: nn.Module, path: Path) -> None:
     model_shapes = {
         name: _format_tensor_shape(tensor) for name, tensor in model.state_dict().items()
     }
-    with explain_parse_errors(path, "tensors by name", advice):
+    with wrap_parse_errors(path, "tensors by name", advice):
         content: Any = (
             load_file(path) if is_safetensors else torch.load(path, "cpu", weights_only=True)
         )
@@ -314,7 +320,7 @@ def build_model_factory(cfg: DictConfig) -> Callable[..., nn.Module]:
     # A deep copy keeps its parent, so the model's settings may refer to others, as ${lr} does.
     settings = deepcopy(cfg.model)
     with open_dict(settings):
-        for key in {*settings} & {*RUN_KEYS, *_select_shared_options(cfg)}:
+        for key in {*settings} & {*RUN_KEYS, *_select_generic_model_options(cfg)}:
             del settings[key]
     return instantiate_group("model", settings, _convert_="all")
 
@@ -347,7 +353,9 @@ def _check_per_token_targets(model_import_path: str, dataset: Dataset) -> None:
 
 def _check_input_kind(takes_tokens: bool, dataset: Dataset) -> None:
     """Raise ValueError if the model and the dataset disagree on token or numeric inputs."""
-    is_structured = isinstance(dataset.x_train, CollatedInputs) or get_origin(dataset).is_structured
+    is_structured = (
+        isinstance(dataset.x_train, CollatedInputs) or get_data_origin(dataset).is_structured
+    )
     if is_structured and (takes_tokens or not dataset.input_shape):
         raise ValueError(
             f"the examples of dataset {dataset.name} are no plain pairs (x, y), so their shape and"

@@ -76,7 +76,7 @@ def has_client_count_reference(cfg: DictConfig) -> bool:
 
 
 @contextmanager
-def assume_client_count(cfg: DictConfig) -> Iterator[None]:
+def temporary_default_client_count(cfg: DictConfig) -> Iterator[None]:
     """Set a null client count `cfg.K` to the default for the duration of a block.
 
     Settings that refer to `${K}` can then be resolved before the data have decided the real count.
@@ -114,11 +114,11 @@ def fill_data_derived_settings(
         A message that names the chosen values and the overrides that restore fedlocal 0.4's
         defaults; "" if the data changed no default.
     """
-    count = _count_named_clients(cfg, dataset)
-    default_split = _describe_split(cfg)
+    count = _count_natural_clients(cfg, dataset)
+    default_split = _format_partition_overrides(cfg)
     if cfg.K is None:
         cfg.K = count or _choose_client_count(dataset)
-        default_split = _describe_split(cfg)
+        default_split = _format_partition_overrides(cfg)
     if not count:
         return ""
     # Another scheme may be unable to fill as many clients as the data name.
@@ -127,7 +127,7 @@ def fill_data_derived_settings(
         cfg.K = count
     if "partition" in unset_keys and count >= cfg.K:
         use_natural_partition(cfg)
-    if (split := _describe_split(cfg)) == default_split:
+    if (split := _format_partition_overrides(cfg)) == default_split:
         return ""
     chosen, advice = (" ".join(one[key] for key in unset_keys) for one in (split, default_split))
     return (
@@ -136,7 +136,7 @@ def fill_data_derived_settings(
     )
 
 
-def _describe_split(cfg: DictConfig) -> dict[str, str]:
+def _format_partition_overrides(cfg: DictConfig) -> dict[str, str]:
     """Return the partition and client count as overrides: {"partition": ..., "K": "K=8"}."""
     scheme = str(OmegaConf.select(cfg, "partition._target_")).rpartition(".")[2]
     return {"partition": f"partition={scheme}", "K": f"K={cfg.K}"}
@@ -163,7 +163,7 @@ def warn_of_ignored_client_ids(cfg: DictConfig, dataset: "Dataset", by_client_id
         dataset: Its data.
         by_client_id: Whether the partition keeps the examples of a named client together.
     """
-    count = _count_named_clients(cfg, dataset)
+    count = _count_natural_clients(cfg, dataset)
     if not count:
         return
     client = cfg.dataset.get("client")
@@ -185,7 +185,7 @@ def warn_of_ignored_client_ids(cfg: DictConfig, dataset: "Dataset", by_client_id
         )
 
 
-def _count_named_clients(cfg: DictConfig, dataset: "Dataset") -> int:
+def _count_natural_clients(cfg: DictConfig, dataset: "Dataset") -> int:
     """Return the number of natural clients, such as writers, according to the dataset's ids.
 
     Returns 0 if there are no ids, if a built-in loader generated them from the configured client
@@ -196,7 +196,7 @@ def _count_named_clients(cfg: DictConfig, dataset: "Dataset") -> int:
     )
     if dataset.here is not None or (is_generated and dataset.client_names is None):
         return 0
-    return _count_ids(dataset)
+    return _count_distinct_client_ids(dataset)
 
 
 def _choose_client_count(dataset: "Dataset") -> int:
@@ -206,10 +206,10 @@ def _choose_client_count(dataset: "Dataset") -> int:
     must stay together.
     """
     examples = len(dataset.x_train) if dataset.ties is None else dataset.ties.count
-    return _count_ids(dataset) or min(DEFAULT_CLIENT_COUNT, examples)
+    return _count_distinct_client_ids(dataset) or min(DEFAULT_CLIENT_COUNT, examples)
 
 
-def _count_ids(dataset: "Dataset") -> int:
+def _count_distinct_client_ids(dataset: "Dataset") -> int:
     """Return the number of distinct client ids in the training set; 0 without ids."""
     import numpy as np
 

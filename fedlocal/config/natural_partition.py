@@ -15,7 +15,7 @@ CSV_TARGET = "fedlocal.data.csv"
 CLIENT_COLUMN_TARGETS = (CSV_TARGET, "fedlocal.data.huggingface", "fedlocal.data.instructions")
 
 
-def compose_for_named_clients(
+def compose_with_default_partition(
     compose_with: Callable[..., DictConfig], is_partition_chosen: Callable[[], bool]
 ) -> DictConfig:
     """Compose a run's config, defaulting to `partition=natural` for data that identify clients.
@@ -29,7 +29,7 @@ def compose_for_named_clients(
         is_partition_chosen: Returns whether a YAML file of the configuration chooses the partition.
     """
     cfg = compose_with()
-    overridden = {one.lstrip("+").partition("=")[0] for one in get_task_overrides(cfg)}
+    overridden = {one.lstrip("+").partition("=")[0] for one in get_unresolved_job_overrides(cfg)}
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
     if "partition" in overridden or target not in CLIENT_COLUMN_TARGETS:
         return cfg
@@ -51,7 +51,7 @@ def compose_for_named_clients(
     return natural if {*natural.partition} <= {"_target_", "_partial_", "min_size", "seed"} else cfg
 
 
-def get_task_overrides(cfg: DictConfig) -> list[str]:
+def get_unresolved_job_overrides(cfg: DictConfig) -> list[str]:
     """Return the job's overrides from `cfg.hydra`, with `${...}` references left unresolved."""
     written: Any = OmegaConf.to_container(cfg.hydra.overrides.task, resolve=False)
     return written

@@ -14,7 +14,7 @@ from fedlocal.config.errors import instantiate_group
 from fedlocal.config.mixed_loaders import check_mixed_loaders
 from fedlocal.config.named_clients import warn_of_ignored_client_ids
 from fedlocal.config.partitions_used import Partition
-from fedlocal.data.dataset import Dataset, are_segmentation_masks, get_categories
+from fedlocal.data.dataset import Dataset, are_segmentation_masks, get_example_categories
 from fedlocal.data.flwr_partitioner import NATURAL_ID_PARTITIONERS, flwr_partition
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.custom import OpenedDataset
@@ -46,7 +46,7 @@ def get_partition_labels(dataset: Dataset) -> NDArray[np.int64]:
     These are the dataset's separate `categories` if it has them, or else its class targets. Data
     with neither, as for regression, get all zeros.
     """
-    if (categories := get_categories(dataset)) is not None:
+    if (categories := get_example_categories(dataset)) is not None:
         return categories
     if not dataset.has_labels:
         return np.zeros(len(dataset.y_train), dtype=np.int64)
@@ -77,14 +77,14 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
     Raises:
         ValueError: The scheme or its seed does not fit the data or the number of clients.
     """
-    scheme, seed = _build_scheme(cfg)
+    scheme, seed = _build_partition_function(cfg)
     column = dataset.client_ids if _is_client_id_scheme(scheme) else labels
     kind = str(cfg.partition._target_).removeprefix("partitions.")
     base = str(OmegaConf.select(cfg.partition, "base._target_")).removeprefix("partitions.")
     is_structured = isinstance(dataset.x_train, CollatedInputs) or (
         dataset.num_classes is None and dataset.y_train.dim() > 2
     )
-    has_labels = dataset.has_labels or get_categories(dataset) is not None
+    has_labels = dataset.has_labels or get_example_categories(dataset) is not None
     if is_structured and not has_labels and {kind, base} & {*LABEL_SCHEMES}:
         raise ValueError(
             f"partition={kind} splits by class, but dataset {dataset.name} has no labels 0, 1, ...:"
@@ -126,7 +126,7 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
             f"partition._target_={cfg.partition._target_} is called with (labels, num_clients,"
             f" seed=...), which fails: {error}"
         ) from error
-    split = _wrap_in_redundant(cfg, scheme)
+    split = _add_ri_sgd_redundancy(cfg, scheme)
     try:
         partition = Partition.of(split(column, cfg.K, seed=seed), cfg.K, len(column))
     except ValueError as error:
@@ -140,7 +140,7 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
 
 def is_split_by_client_id(cfg: DictConfig) -> bool:
     """Return whether the configured partition splits by the examples' client ids, not labels."""
-    return _is_client_id_scheme(_build_scheme(cfg)[0])
+    return _is_client_id_scheme(_build_partition_function(cfg)[0])
 
 
 def _check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
@@ -160,7 +160,7 @@ def _check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
             )
 
 
-def _wrap_in_redundant(
+def _add_ri_sgd_redundancy(
     cfg: DictConfig, partition_function: Callable[..., Any]
 ) -> Callable[..., Any]:
     """Return the partition function `partition_function`, with data redundancy added for `strategy=ri_sgd`.
@@ -203,7 +203,7 @@ def _expand_groups_to_examples(group_partition: Partition, example_groups: Ties)
     )
 
 
-def _build_scheme(cfg: DictConfig) -> tuple[Any, int]:
+def _build_partition_function(cfg: DictConfig) -> tuple[Any, int]:
     """Return the partition function, called as scheme(labels, K, seed=seed), and its seed.
 
     Raises:

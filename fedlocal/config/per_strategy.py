@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from importlib.resources import files
 from typing import Any, NamedTuple
 
-from fedlocal.config.arguments import allow_shared_keys, format_override_value
+from fedlocal.config.arguments import force_add_generic_keys, format_override_value
 from fedlocal.config.baselines import override_key
 from fedlocal.config.dotted_strategy import DOTTED_NAME
 from fedlocal.config.known_keys import read_top_level_names
@@ -44,7 +44,7 @@ class StrategySetting(NamedTuple):
     @property
     def ordinary_override(self) -> str:
         """The ordinary override that gives a run this setting."""
-        return allow_shared_keys([f"{self.key}={self.value}"])[0]
+        return force_add_generic_keys([f"{self.key}={self.value}"])[0]
 
 
 def parse_strategy_setting(override: str) -> StrategySetting | None:
@@ -82,7 +82,7 @@ def _split_strategy_and_key(first_segment: str, remaining_path: str) -> tuple[st
     return ".".join([first_segment, *parts[:start]]), ".".join(parts[start:])
 
 
-def select_ordinary_overrides(overrides: Sequence[str]) -> list[str]:
+def drop_per_strategy_overrides(overrides: Sequence[str]) -> list[str]:
     """Return the overrides that do not have the form `+per_strategy.STRATEGY.KEY=VALUE`."""
     return [one for one in overrides if parse_strategy_setting(one) is None]
 
@@ -112,11 +112,11 @@ def collect_strategy_settings(
             the whole sweep, such as `experiment`.
     """
     from_command = [setting for one in overrides if (setting := parse_strategy_setting(one))]
-    keys = {*map(override_key, select_ordinary_overrides(overrides))}
+    keys = {*map(override_key, drop_per_strategy_overrides(overrides))}
     taken = {(one.strategy, one.key) for one in from_command}
     from_files = [
         one
-        for one in _parse_recipe_settings(per_strategy_block)
+        for one in _parse_per_strategy_block(per_strategy_block)
         if (one.strategy, one.key) not in taken and one.key not in keys
     ]
     for one in (settings := [*from_files, *from_command]):
@@ -128,7 +128,7 @@ def collect_strategy_settings(
     return settings
 
 
-def _parse_recipe_settings(per_strategy_block: Any) -> list[StrategySetting]:
+def _parse_per_strategy_block(per_strategy_block: Any) -> list[StrategySetting]:
     """Flatten an experiment file's block `per_strategy`, {strategy: {key: value}}, into a list.
 
     Raises:
@@ -167,7 +167,9 @@ def select_strategy_overrides(overrides: Sequence[str], strategy: str) -> list[s
     ]
 
 
-def route_strategy_settings(jobs: Sequence[Sequence[str]]) -> tuple[list[list[str]], list[str]]:
+def drop_other_strategies_overrides(
+    jobs: Sequence[Sequence[str]],
+) -> tuple[list[list[str]], list[str]]:
     """Remove from each job of a sweep the `per_strategy` overrides meant for other strategies.
 
     Each job is a list of overrides. Jobs that differed only in the removed overrides become one
@@ -180,7 +182,7 @@ def route_strategy_settings(jobs: Sequence[Sequence[str]]) -> tuple[list[list[st
     seen = set[tuple[str, ...]]()
     for job in jobs:
         chosen = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
-        if chosen and select_ordinary_overrides(job) != [*job]:
+        if chosen and drop_per_strategy_overrides(job) != [*job]:
             overrides = select_strategy_overrides(job, chosen[-1])
         else:
             overrides = [*job]

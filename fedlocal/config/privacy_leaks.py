@@ -10,19 +10,19 @@ from fedlocal.config.arguments import SHARED_DATASET_KEYS
 from fedlocal.config.data import VALIDATION_FRACTION_KEY
 from fedlocal.data.dataset import Dataset
 from fedlocal.rounds.privacy.accounting import PrivacyCost
-from fedlocal.rounds.privacy.leakage import build_non_private_cost
-from fedlocal.runs.results.model_privacy import UNPROTECTED, get_guarantee, read_guarantee
-from fedlocal.utils.checksums import check_unchanged
+from fedlocal.rounds.privacy.leakage import build_infinite_privacy_cost
+from fedlocal.runs.results.model_privacy import UNPROTECTED, get_dp_guarantee, read_dp_guarantee
+from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.reading import FileRefused, read_json
 from fedlocal.utils.run_layout import CHECKSUMS, SUMMARY
-from fedlocal.utils.secret_files import is_private
+from fedlocal.utils.secret_files import uses_differential_privacy
 
 BUILTIN_DATASET_PREFIX = "fedlocal.data."
 # Keys that locate the files of built-in datasets.
 SOURCE_KEYS = ("_target_", "path", "root", "repo")
 
 
-def find_held_out_sets(dataset: Dataset, loader_path: str) -> tuple[str, ...] | None:
+def find_splits_from_private_data(dataset: Dataset, loader_path: str) -> tuple[str, ...] | None:
     """Return which of "test" and "validation" were split off from the clients' private examples.
 
     The privacy accounting needs this. The result is None, for unknown, if a user's loader declares
@@ -39,32 +39,34 @@ def find_held_out_sets(dataset: Dataset, loader_path: str) -> tuple[str, ...] | 
     )
 
 
-def find_preprocessing_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
+def find_preprocessing_privacy_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
     """Yield an unbounded privacy cost if preprocessing used exact statistics of private data.
 
     An example is standardizing columns by their means and deviations. Otherwise nothing is yielded.
     """
     if dataset.learnt:
-        yield build_non_private_cost(dataset.learnt)
+        yield build_infinite_privacy_cost(dataset.learnt)
 
 
-def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
+def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
     """Yield the differential privacy cost already spent on training `model.initial_weights`.
 
     Nothing is yielded if this run is not private, has no initial weights, or has weights that were
     verifiably trained on other data. For weights of unknown provenance, epsilon is None.
     """
-    if cfg.model.initial_weights is None or not is_private(cfg):
+    if cfg.model.initial_weights is None or not uses_differential_privacy(cfg):
         return
     weights = Path(cfg.model.initial_weights)
     folder = weights.parent
-    guarantee = read_guarantee(weights)
+    guarantee = read_dp_guarantee(weights)
     summary = read_json(folder / SUMMARY) if (folder / SUMMARY).is_file() else {}
     description = f"the initial weights, by the private run that wrote {weights}"
     if isinstance(source_dataset := (summary.get("config") or {}).get("dataset"), Mapping):
-        if _identify_source(source_dataset) == _identify_source(cfg.dataset):
+        if _select_data_source_settings(source_dataset) == _select_data_source_settings(
+            cfg.dataset
+        ):
             description = f"the initial weights, by the run on the same data in {folder}"
-            guarantee = guarantee or get_guarantee(summary.get("privacy") or {}) or UNPROTECTED
+            guarantee = guarantee or get_dp_guarantee(summary.get("privacy") or {}) or UNPROTECTED
         elif _has_matching_checksum(weights):
             return
     remedy = "weights trained on other data have no privacy cost"
@@ -80,13 +82,13 @@ def _has_matching_checksum(weights_file: Path) -> bool:
     If so, the run described in that folder wrote the weights. Returns False without checksums.
     """
     try:
-        check_unchanged(weights_file)
+        verify_checksum(weights_file)
     except FileRefused:
         return False
     return weights_file.with_name(CHECKSUMS).exists()
 
 
-def _identify_source(dataset_config: Mapping[str, Any]) -> dict[str, str]:
+def _select_data_source_settings(dataset_config: Mapping[str, Any]) -> dict[str, str]:
     """Return the dataset settings that say where its examples come from, such as loader and path.
 
     Two runs with equal results are taken to have trained on the same data.

@@ -14,7 +14,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.named_clients import DATA_DERIVED_KEY
-from fedlocal.config.unused_settings import find_unread_settings
+from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.published import PUBLISHED, PublishedResult
 
@@ -34,7 +34,9 @@ _IMAGE_AXES = 4
 _KEYS = ("recipe", "sources", "deviations", "incomparable", "examples")
 
 
-def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]) -> None:
+def record_paper_comparison(
+    cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]
+) -> None:
     """Record in `cfg` which published results this run reproduces, and how its setup differs.
 
     An experiment file may list a paper's results in a block `published`. The block is replaced by a
@@ -47,7 +49,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
     Raises:
         ValueError: The block is malformed.
     """
-    block = _read_unresolved(cfg)[PUBLISHED] if PUBLISHED in cfg.keys() else None
+    block = _to_unresolved_container(cfg)[PUBLISHED] if PUBLISHED in cfg.keys() else None
     # Anything else of this name is a variable of the user.
     if not isinstance(block, dict) or "sources" not in block:
         return
@@ -55,12 +57,12 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
         del cfg[PUBLISHED]
     try:
         _check_published_block(block)
-        deviations = [*_list_deviations(block.get("deviations", ()), cfg)]
-        reasons = [*_list_deviations(block.get("incomparable", ()), cfg)]
+        deviations = [*_list_applicable_deviation_notes(block.get("deviations", ()), cfg)]
+        reasons = [*_list_applicable_deviation_notes(block.get("incomparable", ()), cfg)]
         matches = [
             (selector, one)
-            for selector, one in _parse_results(block["sources"])
-            if _has_settings(selector, cfg)
+            for selector, one in _parse_published_results(block["sources"])
+            if _config_matches_overrides(selector, cfg)
         ]
     except (TypeError, ValueError) as error:
         raise ValueError(f"the block {PUBLISHED} of the experiment: {error}") from error
@@ -84,24 +86,28 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
                 asdict(one) for result_selector, one in matches if {*result_selector} == {*selector}
             ],
             "deviations": deviations,
-            "changed": [*_list_protocol_changes(cfg, protocol, is_npz)],
+            "changed": [*_list_changes_from_paper(cfg, protocol, is_npz)],
         } | ({"incomparable": reasons} if reasons else {})
     with open_dict(cfg):
         cfg[PUBLISHED_RECORD_KEY] = record
 
 
-def record_protocol_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
+def record_changes_from_paper(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
     """Add overrides to the record in `cfg` of how a run differs from the paper it reproduces.
 
     `overrides` maps each key that was changed after composition to its text "key=value". Keys that
     do not affect the comparison, such as `device`, are skipped. Other runs have no such record.
     """
     if PUBLISHED_RECORD_KEY in cfg.keys():
-        added = [line for key, line in overrides.items() if not _is_within(key, _NON_PROTOCOL_KEYS)]
+        added = [
+            line
+            for key, line in overrides.items()
+            if not _is_key_in_groups(key, _NON_PROTOCOL_KEYS)
+        ]
         cfg[PUBLISHED_RECORD_KEY].changed = [*cfg[PUBLISHED_RECORD_KEY].changed, *added]
 
 
-def complete_published_record(
+def complete_paper_comparison(
     record: Mapping[str, Any], train_shape: Sequence[int], num_test_examples: int
 ) -> dict[str, Any]:
     """Check the loaded data against the paper that a run reproduces, and return the final record.
@@ -136,7 +142,7 @@ def _check_published_block(block: Mapping[str, Any]) -> None:
             raise ValueError(f"{key} must be a list")
 
 
-def _parse_results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResult]]:
+def _parse_published_results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResult]]:
     """Parse the results of papers that an experiment file lists under `published.sources`.
 
     Yields:
@@ -154,7 +160,7 @@ def _parse_results(sources: Sequence[Any]) -> Iterator[tuple[list[str], Publishe
             yield shlex.split(str(selector)), PublishedResult(**named, **metadata)
 
 
-def _list_deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
+def _list_applicable_deviation_notes(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
     """Yield the experiment's notes on differences from its paper that apply to the run `cfg`.
 
     An entry is either a text, which always applies, or {overrides: text}, which applies only if
@@ -168,11 +174,11 @@ def _list_deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
             if "=" not in str(selector):
                 # A sentence with a colon.
                 yield f"{selector}: {text}"
-            elif _has_settings(shlex.split(str(selector)), cfg):
+            elif _config_matches_overrides(shlex.split(str(selector)), cfg):
                 yield str(text)
 
 
-def _has_settings(overrides: Sequence[str], cfg: DictConfig) -> bool:
+def _config_matches_overrides(overrides: Sequence[str], cfg: DictConfig) -> bool:
     """Return whether a configuration has all the values that these overrides specify."""
     return all(
         (_get_chosen_option(cfg, one.key_or_group) or _get_setting(cfg, one.key_or_group))
@@ -181,7 +187,7 @@ def _has_settings(overrides: Sequence[str], cfg: DictConfig) -> bool:
     )
 
 
-def _list_protocol_changes(
+def _list_changes_from_paper(
     cfg: DictConfig, paper_config: DictConfig, is_npz: bool
 ) -> Iterator[str]:
     """Yield "key=value" for each setting in which a run differs from the paper it reproduces.
@@ -192,7 +198,7 @@ def _list_protocol_changes(
         is_npz: Whether the run reads the paper's images from an npz file. The different loader then
             does not count as a change.
     """
-    ignored = [*_NON_PROTOCOL_KEYS, *find_unread_settings(cfg)]
+    ignored = [*_NON_PROTOCOL_KEYS, *find_unused_lr_and_step_settings(cfg)]
     if is_npz:
         # A key that only one of the two loaders has counts only if the run sets it.
         unshared = (f"dataset.{key}" for key in map(str, {*paper_config.dataset} ^ {*cfg.dataset}))
@@ -207,21 +213,21 @@ def _list_protocol_changes(
             yield f"{group}={_get_chosen_option(cfg, group) or 'null'}"
     # As written, so that a changed key is named without the keys that refer to it.
     run_settings, protocol_settings = (
-        flatten(_read_unresolved(one)) for one in (cfg, paper_config)
+        flatten(_to_unresolved_container(one)) for one in (cfg, paper_config)
     )
     for key in dict.fromkeys([*protocol_settings, *run_settings]):
-        if _is_within(key, ignored) or run_settings.get(key) == protocol_settings.get(key):
+        if _is_key_in_groups(key, ignored) or run_settings.get(key) == protocol_settings.get(key):
             continue
         if (value := _get_setting(cfg, key)) != _get_setting(paper_config, key):
             yield f"{key}={format_override_value(value)}"
 
 
-def _is_within(key: str, groups: Sequence[str]) -> bool:
+def _is_key_in_groups(key: str, groups: Sequence[str]) -> bool:
     """Return whether a dotted key equals one of `groups` or is nested in one."""
     return any(f"{key}.".startswith(f"{group}.") for group in groups)
 
 
-def _read_unresolved(cfg: DictConfig) -> Any:
+def _to_unresolved_container(cfg: DictConfig) -> Any:
     """Return a configuration as plain containers, with its interpolations unresolved."""
     return OmegaConf.to_container(cfg, resolve=False)
 

@@ -24,7 +24,7 @@ def build_lr_schedule(cfg: DictConfig) -> Any:
         ValueError: The warm-up settings are invalid, or the schedule already includes a warm-up.
     """
     group = cfg.get("rate")
-    warmup = _read_warmup(group)
+    warmup = _read_warmup_settings(group)
     if not warmup:
         return instantiate_group("rate", group, _convert_="all")
     rate = instantiate_group("rate", _remove_keys(group, [*warmup]), _convert_="all")
@@ -50,7 +50,7 @@ def warn_of_long_warmup(cfg: DictConfig, lr_schedule: object, total_steps: int |
         )  # fmt: skip
 
 
-def _read_warmup(schedule_config: Any) -> dict[str, Any]:
+def _read_warmup_settings(schedule_config: Any) -> dict[str, Any]:
     """Return the `warmup_*` settings of `schedule_config`, the config of a learning rate schedule.
 
     Settings that the schedule's constructor accepts are left out, since it applies them itself.

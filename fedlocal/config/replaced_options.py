@@ -13,20 +13,20 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal._compat.added_keys import (
     PASSED_IF_ACCEPTED,
     PASSED_IF_REQUIRED,
-    is_added_key,
-    list_added_keys,
+    is_key_added_after_release,
+    list_keys_added_to_option,
 )
-from fedlocal._compat.recipes_v4 import to_legacy_path
+from fedlocal._compat.recipes_v4 import to_legacy_experiment_path
 from fedlocal._compat.recipes_v5 import CHANGED_SETTINGS
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES
-from fedlocal.config.natural_partition import get_task_overrides
+from fedlocal.config.natural_partition import get_unresolved_job_overrides
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.published import PUBLISHED
-from fedlocal.utils.run_warnings import get_logger, log_once
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)
 
@@ -49,10 +49,13 @@ class ConfigFile(NamedTuple):
     @property
     def is_recipe(self) -> bool:
         """Whether the file is a recipe: it has a block `published`, or a legacy version."""
-        return f"{PUBLISHED}.recipe" in self.settings or to_legacy_path(self.path) != self.path
+        return (
+            f"{PUBLISHED}.recipe" in self.settings
+            or to_legacy_experiment_path(self.path) != self.path
+        )
 
 
-def drop_added_keys(
+def hide_new_keys_from_custom_targets(
     cfg: DictConfig, overrides: Sequence[str], read_files: Callable[[], list[ConfigFile]]
 ) -> None:
     """Keep settings that newer fedlocal releases introduced from reaching a user's `_target_`.
@@ -66,21 +69,21 @@ def drop_added_keys(
         overrides: The overrides that it was composed from.
         read_files: Returns its files, in the order in which they were merged.
     """
-    if not can_have_replaced_options(cfg, overrides):
+    if not may_have_replaced_components(cfg, overrides):
         return
     files = read_files()
     setters = map_keys_to_files(files)
     unexpected = [key for file in files for key in _list_added_keys_to_drop(cfg, file, setters)]
-    for key, legacy_value in _find_changed_settings(cfg, files, setters):
-        if is_added_key(key):
+    for key, legacy_value in _find_legacy_defaults_to_restore(cfg, files, setters):
+        if is_key_added_after_release(key):
             # A recipe's `per_strategy` value is among the overrides.
             overrides = [one for one in overrides if override_key(one) != key]
             if not _is_required_by_target(cfg, key):
                 unexpected.append(key)
         else:
             OmegaConf.update(cfg, key, legacy_value)
-    for key in select_unused_keys(cfg, unexpected, overrides):
-        _warn_of_target_default(cfg, key, _read_settings(cfg).get(key))
+    for key in select_droppable_keys(cfg, unexpected, overrides):
+        _warn_if_target_default_differs(cfg, key, _flatten_unresolved_config(cfg).get(key))
         delete_key(cfg, key)
 
 
@@ -107,7 +110,7 @@ def drop_shadowed_per_strategy(
 
     def is_overridden(strategy: str, key: str) -> bool:
         position = positions.get(f"{PER_STRATEGY}.{strategy}.{key}", 0)
-        is_repaired = to_legacy_path(files[position].path) != files[position].path
+        is_repaired = to_legacy_experiment_path(files[position].path) != files[position].path
         return is_repaired and positions.get(key, 0) > position
 
     unresolved: Any = OmegaConf.to_container(cfg, resolve=False)
@@ -125,7 +128,7 @@ def drop_shadowed_per_strategy(
             full_key = f"{PER_STRATEGY}.{strategy}.{key}"
             is_given = is_set_by_override(key, overrides) or is_set_by_override(full_key, overrides)
             if not is_given and file.settings[key] != flat[key]:
-                log_once(
+                log_warning_once(
                     log,
                     f"in a new run, {key}={format_override_value(file.settings[key])}"
                     f" of {file.path}.yaml"
@@ -139,13 +142,15 @@ def map_keys_to_files(files: Sequence[ConfigFile]) -> dict[str, ConfigFile]:
     return {key: file for file in files for key in file.settings}
 
 
-def select_unused_keys(cfg: DictConfig, keys: Sequence[str], overrides: Sequence[str]) -> list[str]:
+def select_droppable_keys(
+    cfg: DictConfig, keys: Sequence[str], overrides: Sequence[str]
+) -> list[str]:
     """Return those of the dotted `keys` that can be removed from `cfg`, without duplicates.
 
     A key must stay if a command-line override sets it, or if a setting refers to it as `${key}`.
     """
     untyped = (key for key in dict.fromkeys(keys) if not is_set_by_override(key, overrides))
-    return [key for key in untyped if f"${{{key}}}" not in str(_read_settings(cfg))]
+    return [key for key in untyped if f"${{{key}}}" not in str(_flatten_unresolved_config(cfg))]
 
 
 def delete_key(cfg: DictConfig, key: str) -> None:
@@ -155,19 +160,19 @@ def delete_key(cfg: DictConfig, key: str) -> None:
         del node[name]
 
 
-def _read_settings(cfg: DictConfig) -> dict[str, Any]:
+def _flatten_unresolved_config(cfg: DictConfig) -> dict[str, Any]:
     """Return the unresolved settings by dotted key, without those of Hydra."""
     written: Any = OmegaConf.to_container(cfg, resolve=False)
     return flatten({key: value for key, value in written.items() if key != "hydra"})
 
 
-def can_have_replaced_options(cfg: DictConfig, overrides: Sequence[str]) -> bool:
+def may_have_replaced_components(cfg: DictConfig, overrides: Sequence[str]) -> bool:
     """Return whether `cfg` may hold settings meant for a component that the user has replaced.
 
     This is possible with an experiment file, a custom search path, or an overridden or user-defined
     `_target_`. If this quick test fails, callers need not reread the YAML files to find out.
     """
-    settings = _read_settings(cfg)
+    settings = _flatten_unresolved_config(cfg)
     targets = (str(value) for key, value in settings.items() if key.endswith(_TARGET))
     return (
         bool(cfg.hydra.runtime.choices.get("experiment"))
@@ -192,16 +197,16 @@ def _list_added_keys_to_drop(
     """
     for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED):
         is_passed = is_accepted_by_target if table is PASSED_IF_ACCEPTED else _is_required_by_target
-        for key in list_added_keys(file.path, table):
+        for key in list_keys_added_to_option(file.path, table):
             # The keys of a nested mapping are set one by one.
             inside = [one for name, one in file_by_key.items() if f"{name}.".startswith(f"{key}.")]
             is_default = {one.path for one in inside} == {file.path} and has_key(cfg, key)
-            if is_default and has_other_target(cfg, key.rpartition(".")[0], file):
+            if is_default and is_group_target_replaced(cfg, key.rpartition(".")[0], file):
                 if not is_passed(cfg, key):
                     yield key
 
 
-def _find_changed_settings(
+def _find_legacy_defaults_to_restore(
     cfg: DictConfig, files: Sequence[ConfigFile], file_by_key: Mapping[str, ConfigFile]
 ) -> Iterator[tuple[str, Any]]:
     """Yield (key, old value) for defaults that changed in 0.6 and reach a user's `_target_`.
@@ -221,13 +226,13 @@ def _find_changed_settings(
         if (
             not option_files
             or key not in file_by_key
-            or is_set_by_override(key, get_task_overrides(cfg))
+            or is_set_by_override(key, get_unresolved_job_overrides(cfg))
         ):
             continue
         is_default = has_key(cfg, key) and (
             file_by_key[key] in option_files or file_by_key[key].is_recipe
         )
-        if is_default and has_other_target(cfg, group, *option_files):
+        if is_default and is_group_target_replaced(cfg, group, *option_files):
             if OmegaConf.select(cfg, key) == current_value:
                 yield key, legacy_value
 
@@ -239,7 +244,7 @@ def has_key(cfg: DictConfig, key: str) -> bool:
     return isinstance(node, DictConfig) and name in node.keys()
 
 
-def has_other_target(cfg: DictConfig, group: str, *files: ConfigFile) -> bool:
+def is_group_target_replaced(cfg: DictConfig, group: str, *files: ConfigFile) -> bool:
     """Return whether the `_target_` of a config group differs from those that `files` give it.
 
     Two paths to the same object count as equal. Returns False if the comparison fails on an import.
@@ -293,15 +298,15 @@ def _is_required_by_target(cfg: DictConfig, key: str) -> bool:
     It does if its `_target_` has that parameter without a default, or takes `**kwargs` and has the
     name as a string constant in its code.
     """
-    if (parameter := _find_parameter(cfg, key)) is not None:
+    if (parameter := _find_target_parameter_for_key(cfg, key)) is not None:
         return parameter.default is Parameter.empty
-    target = _find_target(cfg, key)
+    target = _import_target_for_key(cfg, key)
     code = getattr(target.__init__ if isinstance(target, type) else target, "__code__", None)
     has_kwargs = code is not None and bool(code.co_flags & CO_VARKEYWORDS)
     return has_kwargs and key.rpartition(".")[2] in getattr(code, "co_consts", ())
 
 
-def _find_target(cfg: DictConfig, key: str) -> Any:
+def _import_target_for_key(cfg: DictConfig, key: str) -> Any:
     """Import the callable that receives a dotted key: `model._target_` for "model.norm".
 
     Returns None if it cannot be imported.
@@ -313,26 +318,28 @@ def _find_target(cfg: DictConfig, key: str) -> Any:
         return None
 
 
-def _find_parameter(cfg: DictConfig, key: str) -> Parameter | None:
+def _find_target_parameter_for_key(cfg: DictConfig, key: str) -> Parameter | None:
     """Return the parameter that a dotted key sets: `norm` of `model._target_` for "model.norm".
 
     Returns None if there is no such parameter, or if the signature is unavailable.
     """
     try:
-        return signature(_find_target(cfg, key)).parameters.get(key.rpartition(".")[2])
+        return signature(_import_target_for_key(cfg, key)).parameters.get(key.rpartition(".")[2])
     except (TypeError, ValueError):
         return None
 
 
-def _warn_of_target_default(cfg: DictConfig, key: str, yaml_default: Any) -> None:
+def _warn_if_target_default_differs(cfg: DictConfig, key: str, yaml_default: Any) -> None:
     """Warn if dropping the dotted `key` makes a user's `_target_` run with a different value.
 
     `yaml_default` is the built-in YAML default, which the default in the user's signature then
     replaces.
     """
-    if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != yaml_default:
+    if (
+        parameter := _find_target_parameter_for_key(cfg, key)
+    ) is not None and parameter.default != yaml_default:
         target = OmegaConf.select(cfg, f"{key.rpartition('.')[0]}.{_TARGET}")
-        log_once(
+        log_warning_once(
             log,
             f"in a new run, {target} keeps its own default {parameter.name}={parameter.default!r};"
             f" for the default of the option, give {key}={format_override_value(yaml_default)}",

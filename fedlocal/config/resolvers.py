@@ -19,7 +19,7 @@ SPECIAL_CHARACTERS = re.compile(r"[^\w.-]+")
 MAX_NAME_LENGTH = 80
 
 
-def choose_records_folder(run_folder: str) -> str | None:
+def choose_hydra_output_subdir(run_folder: str) -> str | None:
     """Return ".hydra", the subfolder for Hydra's config dumps; None if the run already exists.
 
     None turns the dumps off, so that the original ones in `run_folder` are not overwritten.
@@ -75,7 +75,7 @@ RESOLVERS: dict[str, Callable[..., Any]] = {
     "goal_metric": choose_default_goal_metric,
     "as_ending": format_folder_suffix,
     "search_direction": resolve_search_direction,
-    "records_folder": choose_records_folder,
+    "records_folder": choose_hydra_output_subdir,
 }
 _NAMESPACE = "fedlocal."
 # The beginning of a call of one of them. An odd number of backslashes escapes it.
@@ -103,16 +103,16 @@ def qualify_resolvers(cfg: DictConfig) -> None:
     ({'a': [{'b': '${fedlocal.div:1,${fedlocal.add:1,3}}'}]}, 0.25)
     """
     register_resolvers(_NAMESPACE)
-    _qualify_node(cfg, OmegaConf.to_container(cfg, resolve=False))
+    _qualify_resolvers_in_node(cfg, OmegaConf.to_container(cfg, resolve=False))
 
 
-def _qualify_node(node: DictConfig | ListConfig, unresolved: Any) -> None:
+def _qualify_resolvers_in_node(node: DictConfig | ListConfig, unresolved: Any) -> None:
     """Prefix the resolver calls in a node with "fedlocal.", recursively and in place.
 
     `unresolved` is the node as plain containers.
     """
     for key, value in unresolved.items() if isinstance(unresolved, dict) else enumerate(unresolved):
         if isinstance(value, dict | list):
-            _qualify_node(node[key], value)
+            _qualify_resolvers_in_node(node[key], value)
         elif isinstance(value, str) and _CALL.search(value):
             node[key] = _CALL.sub(rf"\1{_NAMESPACE}", value)

@@ -15,17 +15,19 @@ _RESIDUE_BITS = 8
 _DECIMAL_ERROR = 1e-24
 
 
-def round_setting(value: Any) -> Any:
+def remove_float_noise(value: Any) -> Any:
     """Remove floating-point noise from a config value, as in 0.30000000000000004 -> 0.3.
 
     Values that are not within rounding error of a short decimal are returned unchanged.
 
-    >>> [round_setting(value) for value in (0.1 + 0.2, 1 / 3, 1 - 1e-14, "a")]
+    >>> [remove_float_noise(value) for value in (0.1 + 0.2, 1 / 3, 1 - 1e-14, "a")]
     [0.3, 0.3333333333333333, 0.99999999999999, 'a']
     """
     if not isinstance(value, float) or value.is_integer():
         return value
-    if abs(value) < _LARGEST_RESIDUE and (_is_binary_residue(value) or _is_decimal_residue(value)):
+    if abs(value) < _LARGEST_RESIDUE and (
+        _is_zero_with_binary_roundoff(value) or _is_zero_with_decimal_roundoff(value)
+    ):
         return 0.0
     if float(f"{value:.14g}") == value:
         return value
@@ -33,7 +35,7 @@ def round_setting(value: Any) -> Any:
     return short if isclose(short, value, rel_tol=1e-13) else value
 
 
-def _is_binary_residue(value: float) -> bool:
+def _is_zero_with_binary_roundoff(value: float) -> bool:
     """Return whether a tiny number is a zero of Hydra's `range(...)` spoiled by binary rounding.
 
     Such an error is a few units in the last place of the range's step, so it has few significant
@@ -48,7 +50,7 @@ def _is_binary_residue(value: float) -> bool:
 
 
 @cache
-def _is_decimal_residue(value: float) -> bool:
+def _is_zero_with_decimal_roundoff(value: float) -> bool:
     """Return whether a tiny number is a zero of Hydra's `range(...)` spoiled by decimal rounding.
 
     Hydra adds the step with 28 decimal digits, so `range(-0.2,0.1,0.1)` gives 2.6e-29 instead of 0.
@@ -65,14 +67,14 @@ def _is_decimal_residue(value: float) -> bool:
     return False
 
 
-def round_override(override: str) -> str:
+def remove_float_noise_from_override(override: str) -> str:
     """Return a "key=value" override with floating-point noise removed from its value.
 
-    >>> round_override("lr=0.30000000000000004"), round_override("K=3")
+    >>> remove_float_noise_from_override("lr=0.30000000000000004"), remove_float_noise_from_override("K=3")
     ('lr=0.3', 'K=3')
     """
     key, _, text = override.partition("=")
     if "." not in text or not is_number(text):
         return override
-    rounded = round_setting(float(text))
+    rounded = remove_float_noise(float(text))
     return override if rounded == float(text) else f"{key}={rounded}"

@@ -5,19 +5,19 @@ from math import ceil
 from typing import Any
 
 from fedlocal.config.job import Job
-from fedlocal.data.clients import compute_assigned_mask
-from fedlocal.methods.simulation import get_scoring_decision
+from fedlocal.data.clients import compute_assigned_example_mask
+from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.extensions.attack import get_attack
-from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.memory_needs import (
-    find_group_runner,
+    find_streaming_runner_class,
+    list_individual_update_readers,
     list_old_state_readers,
-    list_single_update_readers,
 )
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.callbacks.progress_checks import list_snapshot_keepers
+from fedlocal.runs.callbacks.progress_checks import list_snapshot_keeping_callbacks
 from fedlocal.runs.results.devices import describe_devices
 from fedlocal.runtime.distributed import can_shard_clients
 from fedlocal.slots import Period
@@ -25,8 +25,8 @@ from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.period.around import Grace, PeriodWrapper
 from fedlocal.slots.period.divided import Divided
-from fedlocal.utils.escaping import escape_controls
-from fedlocal.utils.opt_in import find_opted_in_class
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.opt_in import find_method_owner_with_mixin
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import record_warning
@@ -51,14 +51,14 @@ def print_run_banner(job: Job, run_metadata: Mapping[str, Any]) -> None:
         "model": _describe_model(run_metadata["choices"], run_metadata["config"]["model"])
     }
     notes = (
-        *_advise_on_split(job),
-        *_describe_evaluations(job, choices),
-        *_describe_memory(job, choices),
-        get_scoring_decision(job.simulation).describe(),
+        *_describe_inferred_partition(job),
+        *_describe_evaluation_token_counts(job, choices),
+        *_explain_high_memory_use(job, choices),
+        get_scoring_settings(job.simulation).describe(),
     )
     _record_table_warnings(job)
-    for line in (*_describe_table(job), format_headline(job, choices), *notes):
-        print(escape_controls(line), flush=True)
+    for line in (*_describe_tabular_dataset(job), format_headline(job, choices), *notes):
+        print(escape_control_characters(line), flush=True)
 
 
 def print_sweep_banner(job: Job) -> None:
@@ -67,14 +67,14 @@ def print_sweep_banner(job: Job) -> None:
     The summary covers the preprocessing of tabular data, the device and how outputs are scored.
     """
     lines = (
-        *_describe_table(job, is_single_run=False),
-        *_advise_on_split(job),
+        *_describe_tabular_dataset(job, is_single_run=False),
+        *_describe_inferred_partition(job),
         describe_devices(job.simulation),
-        get_scoring_decision(job.simulation).describe(),
+        get_scoring_settings(job.simulation).describe(),
     )
     _record_table_warnings(job)
     for line in filter(NOTICES.is_new, lines):
-        print(escape_controls(line), flush=True)
+        print(escape_control_characters(line), flush=True)
 
 
 def _record_table_warnings(job: Job) -> None:
@@ -86,7 +86,7 @@ def _record_table_warnings(job: Job) -> None:
             record_warning(line)
 
 
-def _advise_on_split(job: Job) -> list[str]:
+def _describe_inferred_partition(job: Job) -> list[str]:
     """Return the banner line saying that the data's client ids chose the partition or client count.
 
     The list is empty if they did not.
@@ -106,7 +106,7 @@ def _describe_model(choices: Mapping[str, str], model_config: Mapping[str, Any])
     return f"pretrained {name}" if model_config.get("pretrained") is True else name
 
 
-def _describe_table(job: Job, is_single_run: bool = True) -> tuple[str, ...]:
+def _describe_tabular_dataset(job: Job, is_single_run: bool = True) -> tuple[str, ...]:
     """Return the banner lines on a tabular dataset and its preprocessing; () for other data.
 
     `is_single_run` is False in a sweep, whose jobs may partition the rows differently. Per-client
@@ -117,7 +117,7 @@ def _describe_table(job: Job, is_single_run: bool = True) -> tuple[str, ...]:
     return () if job.preparation is None else (*job.preparation.lines(), *overview)
 
 
-def _describe_evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
+def _describe_evaluation_token_counts(job: Job, choices: Mapping[str, str]) -> tuple[str, ...]:
     """Return a banner line with the number of evaluations and the tokens that each one covers.
 
     This applies only if `choices["dataset"]` is "tokens" or "instructions", which evaluate a subset
@@ -137,7 +137,7 @@ def _describe_evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ..
     )
 
 
-def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
+def _explain_high_memory_use(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
     """Yield banner lines that explain a large run's memory use; nothing for a small run.
 
     Each line names the components that force the run to hold all client updates at once, or extra
@@ -149,20 +149,22 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
     cohort_size = ceil(sim.participation * len(sim.clients))
     if not isinstance(sim, Simulation) or not is_too_large_to_stack(cohort_size, len(sim.start)):
         return
-    is_streamed = job.engine is None and (find_group_runner(sim) or can_shard_clients(sim))
+    is_streamed = job.engine is None and (
+        find_streaming_runner_class(sim) or can_shard_clients(sim)
+    )
     runtime = [] if is_streamed else [f"runtime={choices['runtime']}"]
-    if not has_cohorts(sim):
+    if not has_synchronous_rounds(sim):
         readers = ["timing=asynchronous"]
         runtime = []
     else:
-        readers = list_single_update_readers(sim) + runtime
+        readers = list_individual_update_readers(sim) + runtime
     if readers:
         yield (
             f"memory: a round holds the updates of all {cohort_size:,} clients"
             f" ({decimal(cohort_size * sim.start.nbytes)} and copies), for {', '.join(readers)}"
         )
     best = [] if sim.keep_best is None else ["checkpoint.best"]
-    callbacks = [f"the callback {name}" for name in list_snapshot_keepers(job.callbacks)]
+    callbacks = [f"the callback {name}" for name in list_snapshot_keeping_callbacks(job.callbacks)]
     state_bytes = sum(tensor.nbytes for tensor in leaves(sim.init_client_state()))
     if state_bytes and (readers := list_old_state_readers(sim) + callbacks + best + runtime):
         yield (
@@ -203,7 +205,7 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
     attack = get_attack(sim) if isinstance(sim, Simulation) else sim.protocol.attack
     if attack is not None:
         note += f"; {_describe_attack(attack, choices)}"
-    examples = format_count(int(compute_assigned_mask(sim.clients).sum()), "example", ",")
+    examples = format_count(int(compute_assigned_example_mask(sim.clients).sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
         f" {format_count(len(sim.clients), 'client')} by {split} partition, {strategy},"
@@ -228,7 +230,7 @@ def _describe_period(period: Period) -> str:
     if isinstance(period, ConstantPeriod):
         return f"H={period.period}"
     if isinstance(period, Epochs):
-        is_drawn = period.max_epochs is not None and find_opted_in_class(
+        is_drawn = period.max_epochs is not None and find_method_owner_with_mixin(
             period, "steps", DrawsEpochs
         )
         most = f" to {period.max_epochs}" if is_drawn else ""

@@ -8,21 +8,25 @@ from omegaconf import DictConfig
 from torch import Tensor, nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.config.components import build_companion, build_extensions, build_metrics
+from fedlocal.config.components import (
+    build_extensions,
+    build_metrics,
+    build_personalized_model_trainer,
+)
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.held_out_sets import to_optional_pair
-from fedlocal.config.model import find_forward, read_model_options
+from fedlocal.config.model import import_custom_forward, read_model_options
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.privacy_leaks import (
-    find_held_out_sets,
-    find_initial_weight_costs,
-    find_preprocessing_costs,
+    find_preprocessing_privacy_costs,
+    find_pretraining_privacy_costs,
+    find_splits_from_private_data,
 )
 from fedlocal.config.run_length import choose_round_limit
 from fedlocal.config.runtime import instantiate_clock
 from fedlocal.data.clients import Clients
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.custom import get_origin
+from fedlocal.data.loaders.custom import get_data_origin
 from fedlocal.methods.method import Method
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective import Loss, StepOptions
@@ -69,10 +73,10 @@ def build_problem(
         validation=validation,
         public=public,
         client_test=client_test,
-        learnt=[*find_preprocessing_costs(dataset), *find_initial_weight_costs(cfg)],
-        set_aside=find_held_out_sets(dataset, str(cfg.dataset._target_)),
-        forward=find_forward(cfg),
-        origin=get_origin(dataset),
+        learnt=[*find_preprocessing_privacy_costs(dataset), *find_pretraining_privacy_costs(cfg)],
+        set_aside=find_splits_from_private_data(dataset, str(cfg.dataset._target_)),
+        forward=import_custom_forward(cfg),
+        origin=get_data_origin(dataset),
     )
 
 
@@ -97,7 +101,9 @@ def build_algorithm(
         mixing=_instantiate_optional_group(cfg, "mixing"),
         sampling=_instantiate_optional_group(cfg, "sampling"),
         privacy=privacy,
-        companion=build_companion(cfg, strategy) if isinstance(strategy, Strategy) else None,
+        companion=build_personalized_model_trainer(cfg, strategy)
+        if isinstance(strategy, Strategy)
+        else None,
         protocol=protocol,
     )
 
@@ -131,7 +137,7 @@ def build_environment(cfg: DictConfig, runtime: Runtime, has_external_engine: bo
         clock=instantiate_clock(cfg),
         faults=instantiate_group("faults", cfg.faults),
         deadline=instantiate_group("deadline", cfg.deadline),
-        spill=_validate_spill_folder(cfg.spill, has_external_engine),
+        spill=_validate_offload_folder(cfg.spill, has_external_engine),
         guard=instantiate_group("guard", cfg.guard),
         attack=_instantiate_optional_group(cfg, "attack"),
         availability=_instantiate_optional_group(cfg, "availability"),
@@ -139,7 +145,9 @@ def build_environment(cfg: DictConfig, runtime: Runtime, has_external_engine: bo
     )
 
 
-def build_observation(cfg: DictConfig, checkpoint: Checkpointing, scoring: Scoring) -> Observation:
+def build_monitoring_settings(
+    cfg: DictConfig, checkpoint: Checkpointing, scoring: Scoring
+) -> Observation:
     """Build the `Observation`: what a run measures and saves, and its stopping goal.
 
     The evaluation schedule, diagnostics, goal and metrics come from `cfg`.
@@ -165,7 +173,7 @@ def _build_step_options(cfg: DictConfig) -> StepOptions:
     return StepOptions(augment, cfg.precision, cfg.clip_norm, cfg.accumulate)
 
 
-def _validate_spill_folder(folder: str | None, runs_on_flower: bool) -> str | None:
+def _validate_offload_folder(folder: str | None, runs_on_flower: bool) -> str | None:
     """Check and return `folder`, where client states are offloaded to disk; None disables this.
 
     Raises:

@@ -7,7 +7,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.rounds.cost_budget import is_budget_goal
 from fedlocal.slots.period.adacomm import AdaComm
-from fedlocal.slots.period.around import walk_periods
+from fedlocal.slots.period.around import iter_nested_periods
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.run_warnings import get_logger
 
@@ -26,7 +26,9 @@ def choose_round_limit(cfg: DictConfig, strategy: object, is_private: bool) -> i
         _warn_of_lr_schedule_length(cfg, f"the budget of {cfg.goal.metric}")
     if not cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds"):
         return cfg.rounds
-    needed = _count_rounds(strategy, cfg.steps) if isinstance(strategy, Strategy) else None
+    needed = (
+        _count_rounds_for_steps(strategy, cfg.steps) if isinstance(strategy, Strategy) else None
+    )
     limit = needed or max(cfg.steps, cfg.rounds)
     if limit != cfg.rounds:
         _warn_of_lr_schedule_length(cfg, "stop_at_steps=true")
@@ -44,14 +46,14 @@ def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
         return
     if is_budget_goal(cfg.get("goal")):
         return
-    if (needed := _count_rounds(strategy, cfg.steps)) not in (None, cfg.rounds):
+    if (needed := _count_rounds_for_steps(strategy, cfg.steps)) not in (None, cfg.rounds):
         log.warning(
             "%s takes %s local steps in the %s rounds counted from steps=%s and H=%s; rounds=%s"
             " takes %s", strategy.period, strategy.period.steps_in(cfg.rounds), cfg.rounds,
             cfg.steps, cfg.H, needed, cfg.steps,
         )  # fmt: skip
     elif cfg.steps > cfg.rounds > 1 and any(
-        type(x) is AdaComm for x in walk_periods(strategy.period)
+        type(x) is AdaComm for x in iter_nested_periods(strategy.period)
     ):
         log.warning(
             "AdaComm shortens its period, so its %s rounds may take far fewer local steps than"
@@ -73,7 +75,7 @@ def _warn_of_lr_schedule_length(cfg: DictConfig, cause: str) -> None:
             )  # fmt: skip
 
 
-def _count_rounds(strategy: Strategy, steps: int) -> int | None:
+def _count_rounds_for_steps(strategy: Strategy, steps: int) -> int | None:
     """Return the rounds that a strategy needs for `steps` local steps; None if not known ahead."""
     steps_in: Any = strategy.period.steps_in
     return None if steps_in(steps) is None else bisect_left(range(steps), steps, key=steps_in)

@@ -6,10 +6,10 @@ from typing import Any
 from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.type_checks import has_arrivals_option
+from fedlocal.config.type_checks import is_arrivals_key_builtin
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.clock.arrivals import RealClock, StoredClock
-from fedlocal.utils.run_warnings import get_logger, log_once
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)
 
@@ -17,7 +17,7 @@ log = get_logger(__name__)
 def instantiate_runtime(cfg: DictConfig) -> Any:
     """Instantiate the group `runtime`: an in-process runtime, or an engine such as Flower's."""
     group = cfg.runtime
-    if has_arrivals_option(group):
+    if is_arrivals_key_builtin(group):
         group = deepcopy(group)
         with open_dict(group):
             group.pop("arrivals", None)
@@ -33,10 +33,12 @@ def instantiate_clock(cfg: DictConfig) -> Clock:
         ValueError: Measured time is combined with a clock that replays a recorded order of updates.
     """
     clock = instantiate_group("clock", cfg.clock)
-    if cfg.runtime.get("arrivals") != "real" or not has_arrivals_option(cfg.runtime):
+    if cfg.runtime.get("arrivals") != "real" or not is_arrivals_key_builtin(cfg.runtime):
         return clock
     if isinstance(clock, StoredClock):
         raise ValueError("clock=arrivals follows a stored order; leave runtime.arrivals=real out")
     if clock != Clock():
-        log_once(log, "clock has no effect, because runtime.arrivals=real measures the times")
+        log_warning_once(
+            log, "clock has no effect, because runtime.arrivals=real measures the times"
+        )
     return RealClock()

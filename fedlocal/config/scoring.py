@@ -13,7 +13,7 @@ log = get_logger(__name__)
 _KEYS = [field.name for field in fields(Scoring)]
 
 
-def has_scoring(cfg: DictConfig) -> bool:
+def has_scoring_settings(cfg: DictConfig) -> bool:
     """Return whether `cfg.scoring` holds fedlocal's settings for scoring model outputs.
 
     It does if it is a mapping without `_target_`. Anything else is a user's own key of that name.
@@ -29,7 +29,7 @@ def build_scoring(cfg: DictConfig) -> Scoring:
         ValueError: A value is invalid. If another setting interpolates `${scoring...}`, the keys
             are instead taken as the user's own variables, and the defaults are returned.
     """
-    if not has_scoring(cfg):
+    if not has_scoring_settings(cfg):
         return Scoring()
     is_variable = "${scoring" in str(OmegaConf.to_container(cfg, resolve=False))
     for key in cfg.scoring:

@@ -13,7 +13,7 @@ from fedlocal.rounds.goal import Goal, KeepBest, find_budget
 _GRID_SAMPLER = "optuna.samplers.GridSampler"
 
 
-def use_goal_direction() -> None:
+def set_default_optuna_direction() -> None:
     """Make Hydra's Optuna sweeper maximize or minimize by default, as `goal.metric` requires.
 
     The sweeper would otherwise always minimize. An explicit `hydra.sweeper.direction` still wins.
@@ -50,13 +50,13 @@ def choose_search_direction(cfg: DictConfig, metric: str | None, mode: str) -> s
         metric = cfg.checkpoint.best
         mode = cfg.checkpoint.mode if metric else "auto"
     column = metric or Goal().column
-    metrics = _build_metrics(cfg) if mode == "auto" and cfg.get("metrics") else {}
+    metrics = _build_metrics_or_empty(cfg) if mode == "auto" and cfg.get("metrics") else {}
     # Every trial asks for goal.mode if the direction is unknown.
     is_larger = find_metric_direction(column, metrics) if mode == "auto" else mode == "max"
     return "maximize" if is_larger else "minimize"
 
 
-def _build_metrics(cfg: DictConfig) -> Mapping[str, object]:
+def _build_metrics_or_empty(cfg: DictConfig) -> Mapping[str, object]:
     """Return the configured metrics by name; {} if building them fails for any reason."""
     # Every command imports this file, and few need it.
     from fedlocal.config.components import build_metrics
@@ -68,7 +68,7 @@ def _build_metrics(cfg: DictConfig) -> Mapping[str, object]:
         return {}
 
 
-def allow_failed_grid_trials(sweeper: DictConfig) -> None:
+def tolerate_failed_last_grid_trial(sweeper: DictConfig) -> None:
     """Let a grid search end normally when its last trial has no result.
 
     After that trial Optuna's sampler stops the study, which raises an error outside of

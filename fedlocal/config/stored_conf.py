@@ -12,19 +12,19 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
-from fedlocal._compat.recipes_v5 import CHANGED_IN, restore_recipes
+from fedlocal._compat.recipes_v5 import CHANGED_IN, rebuild_legacy_experiment_files
 from fedlocal.config.users_names import CONF
 from fedlocal.config.yaml_files import CachedPackageSource, parse_config
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import (
     FORMAT,
     apply_legacy_settings,
-    check_format,
-    parse_release,
+    check_format_version,
+    parse_major_minor,
     update_target_paths,
 )
-from fedlocal.utils.reading import explain_parse_errors, read_text
-from fedlocal.utils.run_warnings import get_logger, log_once
+from fedlocal.utils.reading import read_text, wrap_parse_errors
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 from fedlocal.utils.version import __version__
 
 log = get_logger(__name__)
@@ -34,7 +34,7 @@ STORED_CONF_PREFIX = "+hydra.stored_conf="
 _PRIMARY = "config.yaml"
 
 
-def save_conf(path: Path, sweep_start_version: str) -> None:
+def save_config_snapshot(path: Path, sweep_start_version: str) -> None:
     """Save a snapshot of fedlocal's YAML config files (conf/) as one JSON file at `path`.
 
     A sweep composes its jobs from the snapshot, so that upgrading fedlocal does not change them.
@@ -46,8 +46,8 @@ def save_conf(path: Path, sweep_start_version: str) -> None:
         file.relative_to(root).as_posix(): read_text(file)
         for file in (root / _PRIMARY, *sorted(root.glob("*/**/[!.]*.yaml")))
     }
-    if parse_release(sweep_start_version) < CHANGED_IN:
-        texts |= restore_recipes(texts)
+    if parse_major_minor(sweep_start_version) < CHANGED_IN:
+        texts |= rebuild_legacy_experiment_files(texts)
     content = {
         "format": FORMAT,
         "fedlocal": __version__,
@@ -71,11 +71,11 @@ class StoredConf(CachedPackageSource):
     def __init__(self, file: Path) -> None:
         super().__init__("main", CONF)
         advice = "restore it, or delete it to use the installed defaults and recipes"
-        with explain_parse_errors(file, "the defaults and recipes of a sweep", advice):
+        with wrap_parse_errors(file, "the defaults and recipes of a sweep", advice):
             content = json.loads(file.read_bytes())
-            check_format(file, content["format"])
+            check_format_version(file, content["format"])
             self.texts: dict[str, str] = dict(content["files"])
-            self.began = parse_release(content["began"])
+            self.began = parse_major_minor(content["began"])
             self._file = file
             self._version = str(content["fedlocal"])
 
@@ -88,14 +88,14 @@ class StoredConf(CachedPackageSource):
         """Load a config file, from the copy if possible; warn if the installed file differs."""
         if (name := self._normalize_file_name(config_path)) not in self.texts:
             return super().load_config(config_path)
-        pickled, has_changed = _parse_stored_file(name, self.texts[name], self._version)
+        pickled, has_changed = _parse_and_migrate_saved_yaml(name, self.texts[name], self._version)
         if has_changed:
-            _warn_of_change(name, self._file)
+            _warn_of_outdated_snapshot(name, self._file)
         return pickle.loads(pickled)
 
 
 @cache
-def _parse_stored_file(name: str, text: str, version: str) -> tuple[bytes, bool]:
+def _parse_and_migrate_saved_yaml(name: str, text: str, version: str) -> tuple[bytes, bool]:
     """Parse a YAML file that fedlocal `version` stored, and migrate it to the current version.
 
     Returns:
@@ -124,9 +124,9 @@ def _upgrade_primary_config(saved_config: Any, installed_config: Any) -> Any:
     return merged | {"defaults": defaults, "hydra": installed_config["hydra"]}
 
 
-def _warn_of_change(config_name: str, snapshot_file: Path) -> None:
+def _warn_of_outdated_snapshot(config_name: str, snapshot_file: Path) -> None:
     """Warn once that conf/`config_name` differs from its version in the sweep's copy, `snapshot_file`."""
-    log_once(
+    log_warning_once(
         log,
         f"conf/{config_name} has changed since the sweep in {snapshot_file.parent} began; its jobs use the earlier"
         " file. For the present file, run the sweep in a new folder",

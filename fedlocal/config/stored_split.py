@@ -19,17 +19,22 @@ from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.build import build
-from fedlocal.config.data_function import REPLAY_KEY, Replay, has_data_function, silence_warnings
+from fedlocal.config.data_function import (
+    REPLAY_KEY,
+    Replay,
+    has_custom_dataset_loader,
+    silence_warnings,
+)
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.partitions_used import digest, label_histogram, load_npz
-from fedlocal.data.lazy.prefetch import stop_workers_on_exit
+from fedlocal.data.lazy.prefetch import prefetch_worker_scope
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.data_corrections import list_fixed_seeding_bugs
-from fedlocal.runs.checkpoints.fingerprint import Identity, digest_examples
+from fedlocal.runs.checkpoints.data_corrections import list_legacy_seeding_bugs
+from fedlocal.runs.checkpoints.fingerprint import Identity, digest_array_contents
 from fedlocal.runs.method_trainer import create_trainer
-from fedlocal.utils.formats import check_format, parse_release
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
+from fedlocal.utils.formats import check_format_version, parse_major_minor
+from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import CHECKPOINT, ORIGIN, PARTITION, SPLIT, SUMMARY, SWEEP
 from fedlocal.utils.run_warnings import get_logger
 
@@ -58,10 +63,16 @@ def restore_data_split(cfg: DictConfig, folder: Path) -> list[str]:
         ConfigError: A file of the run is damaged.
     """
     has_rounds = has_checkpoint(folder / CHECKPOINT) or (folder / SUMMARY).is_file()
-    if not (has_rounds and (folder / ORIGIN).is_file() and has_data_function(cfg.get("dataset"))):
+    if not (
+        has_rounds and (folder / ORIGIN).is_file() and has_custom_dataset_loader(cfg.get("dataset"))
+    ):
         return []
     try:
-        replay = _read_replay(folder) if (folder / SPLIT).exists() else _find_replay(cfg, folder)
+        replay = (
+            _read_legacy_loader_setup(folder)
+            if (folder / SPLIT).exists()
+            else _find_legacy_loader_setup(cfg, folder)
+        )
     except FileRefused as error:
         raise ConfigError(str(error)) from error
     if replay is None:
@@ -77,7 +88,7 @@ def is_partition_unchanged(job: Job, folder: Path) -> bool:
     Each client's example indices are compared, and its class counts if they were saved.
     """
     path = folder / PARTITION
-    with explain_parse_errors(path, "a partition", "run again in another folder"):
+    with wrap_parse_errors(path, "a partition", "run again in another folder"):
         if digest(load_npz(path)) != digest(job.partition):
             return False
         with np.load(path, allow_pickle=False) as arrays:
@@ -85,16 +96,16 @@ def is_partition_unchanged(job: Job, folder: Path) -> bool:
     return counts is None or np.array_equal(counts, label_histogram(job.partition, job.labels))
 
 
-def _read_replay(folder: Path) -> Replay | None:
+def _read_legacy_loader_setup(folder: Path) -> Replay | None:
     """Read from a run's `split.json` how to call the user's loader to get the run's data split.
 
     Returns None if the loader needs no special treatment, as in runs of the current release.
     """
-    with explain_parse_errors(
+    with wrap_parse_errors(
         folder / SPLIT, "the record of a split", "remove it to let the run find its rows"
     ):
         record = json.loads((folder / SPLIT).read_bytes())
-        check_format(folder / SPLIT, record["format"])
+        check_format_version(folder / SPLIT, record["format"])
         return None if record["replay"] is None else Replay(**record["replay"])
 
 
@@ -144,19 +155,19 @@ class _StoredRun:
         with open_dict(cfg):
             cfg.update(UNRECORDED)
             cfg.dataset[REPLAY_KEY] = replay and asdict(replay)
-        with silence_warnings(), stop_workers_on_exit():
+        with silence_warnings(), prefetch_worker_scope():
             try:
                 job = build(cfg)
             except ConfigError:
                 # Other rows may not fit the settings. Any other error occurs again in the run.
                 return _ReloadResult(_MatchLevel.NOTHING)
             match, data = self._compare_data(job)
-            return _ReloadResult(match, digest_examples(job.simulation.clients.y), data)
+            return _ReloadResult(match, digest_array_contents(job.simulation.clients.y), data)
 
     def _compare_data(self, job: Job) -> tuple[_MatchLevel, str]:
         """Return how closely a job's data match the stored run, and the digest of these data."""
         if (saved := self._read_identity()) is None:
-            with explain_parse_errors(self._folder / SUMMARY, "the summary of a run"):
+            with wrap_parse_errors(self._folder / SUMMARY, "the summary of a run"):
                 stored = read_json(self._folder / SUMMARY).get("data_sha256")
             # A finished run that cannot be compared is left as it is.
             data = stored and job.compute_data_digest() if job.compute_data_digest else stored
@@ -164,7 +175,7 @@ class _StoredRun:
         current = create_trainer(job.simulation).identify(saved)
         if current.data == saved.data:
             return _MatchLevel.EXAMPLES, current.data
-        if not saved.data or list_fixed_seeding_bugs(job.simulation, saved, current):
+        if not saved.data or list_legacy_seeding_bugs(job.simulation, saved, current):
             is_same = is_partition_unchanged(job, self._folder)
             return _MatchLevel.PARTITION if is_same else _MatchLevel.NOTHING, current.data
         return _MatchLevel.TARGETS if current.has_same_split(
@@ -182,7 +193,7 @@ class _StoredRun:
         return self._identity
 
 
-def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
+def _find_legacy_loader_setup(cfg: DictConfig, folder: Path) -> Replay | None:
     """Find how to call the user's loader so that it gives the data split of the run in `folder`.
 
     The search tries the seeding of older releases, and repeats the loader calls of earlier sweep
@@ -193,7 +204,7 @@ def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
     if ordinary.match is _MatchLevel.EXAMPLES:
         return None
     candidates = dict[str, Replay]()
-    for replay, trial in _try_replays(run, folder):
+    for replay, trial in _try_legacy_loader_setups(run, folder):
         if trial.match is _MatchLevel.EXAMPLES:
             candidates = {trial.targets: replay}
             break
@@ -212,7 +223,9 @@ def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
     return replay
 
 
-def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _ReloadResult]]:
+def _try_legacy_loader_setups(
+    run: _StoredRun, folder: Path
+) -> Iterator[tuple[Replay, _ReloadResult]]:
     """Reload the data of the saved run in `folder` in each way that an older release may have.
 
     The candidates differ in how the user's loader is seeded, and in which calls of earlier sweep
@@ -221,12 +234,10 @@ def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Reloa
     Yields:
         The candidate, and how closely its data match those of `run`.
     """
-    with explain_parse_errors(
-        folder / ORIGIN, "the origin of a run", "run again in another folder"
-    ):
+    with wrap_parse_errors(folder / ORIGIN, "the origin of a run", "run again in another folder"):
         origin = read_json(folder / ORIGIN)
-        release = parse_release(origin["versions"]["fedlocal"])
-        histories = _list_call_histories(folder, origin["config"]["dataset"])
+        release = parse_major_minor(origin["versions"]["fedlocal"])
+        histories = _list_possible_prior_loader_calls(folder, origin["config"]["dataset"])
     # A resume replaces the origin before it replaces the checkpoint.
     for name in ("0.6",) if release < (0, 7) else ("0.7", "0.6"):
         first = None
@@ -247,7 +258,7 @@ def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Reloa
             yield replay, trial
 
 
-def _list_call_histories(
+def _list_possible_prior_loader_calls(
     folder: Path, dataset_settings: dict[str, Any]
 ) -> list[list[dict[str, Any]]]:
     """List which calls of the user's loader may have preceded a sweep job's call in its process.
@@ -272,7 +283,7 @@ def _list_call_histories(
         settings = dataset_settings
         with suppress(OSError, ValueError, KeyError):
             settings = read_json(sibling / ORIGIN)["config"]["dataset"]
-        if has_data_function(settings):
+        if has_custom_dataset_loader(settings):
             calls.append(settings)
     # The process may have begun at any job. A job whose data decided K has called twice.
     return [[], *(calls[start:] for start in range(len(calls))), [*calls, dataset_settings]]

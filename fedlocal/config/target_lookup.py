@@ -55,7 +55,7 @@ def locate_target(group_key: str, path: str, key: str = "_target_") -> Any:
 
 
 @contextmanager
-def search_working_directory() -> Iterator[None]:
+def working_directory_on_sys_path() -> Iterator[None]:
     """Append the working directory to `sys.path` for a block, unless it is there already.
 
     Modules imported through that entry are unloaded afterwards, since a later working directory may
@@ -95,7 +95,7 @@ def _import_target_module(setting: str, module: str) -> ModuleType:
     )
     try:
         with nullcontext() if is_builtin or module in sys.modules else track_imports(module):
-            return _import_with_warnings(module)
+            return _import_and_record_warnings(module)
     except Exception as error:
         reason = describe_user_code_error(error) or str(error).partition("\n")[0]
         if isinstance(error, ModuleNotFoundError) and error.name == module:
@@ -110,7 +110,7 @@ def _import_target_module(setting: str, module: str) -> ModuleType:
         raise ValueError(f"{setting} cannot be imported: {reason}") from error
 
 
-def _import_with_warnings(module: str) -> ModuleType:
+def _import_and_record_warnings(module: str) -> ModuleType:
     """Import a module, and remember its import warnings for later jobs that use it."""
     with collect_warnings() as collected:
         if module not in sys.modules:

@@ -14,10 +14,10 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.arguments import SHARED_DATASET_KEYS, SHARED_MODEL_KEYS, WARMUP_KEYS
-from fedlocal.config.data_function import has_data_function
+from fedlocal.config.data_function import has_custom_dataset_loader
 from fedlocal.config.errors import suggest_key
 from fedlocal.config.target_lookup import locate_target
-from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client
+from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client_batch_size
 from fedlocal.methods.method import Method
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.checks import check_seed
@@ -49,7 +49,7 @@ SHARED_METHOD_KEYS = {"momentum": float, "nesterov": bool, "weight_decay": float
 TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
 
 
-def check_settings(cfg: DictConfig) -> None:
+def check_config_keys_and_types(cfg: DictConfig) -> None:
     """Check the types of the top-level settings, and the keys and types of every group.
 
     Raises:
@@ -60,9 +60,9 @@ def check_settings(cfg: DictConfig) -> None:
         if key == "K" and value is None:
             # The data decide.
             continue
-        if key == "batch_size" and is_per_client(value):
+        if key == "batch_size" and is_per_client_batch_size(value):
             check_batch_size(value)
-        elif not _has_type(value, int) or value < least:
+        elif not _matches_type_hint(value, int) or value < least:
             raise ValueError(
                 f"{key} must be a whole number >= {least}, got {value!r}; for example"
                 f" {key}={example}"
@@ -73,10 +73,10 @@ def check_settings(cfg: DictConfig) -> None:
     for key in sorted(OmegaConf.missing_keys(cfg)):
         raise ValueError(f"{key} must be given; add {key}=... to the command line")
     for key, value in cfg.items():
-        _check_group(str(key), value)
+        _check_node_keys_and_types(str(key), value)
 
 
-def _check_group(name: str, group: Any) -> None:
+def _check_node_keys_and_types(name: str, group: Any) -> None:
     """Raise ValueError if a config node's keys or value types do not fit its `_target_`.
 
     Nested nodes are checked recursively. `name` is the dotted key of the node `group`.
@@ -93,7 +93,7 @@ def _check_group(name: str, group: Any) -> None:
                 f"{name} has no setting {key}{near}; it takes {', '.join(hints) or 'none'}"
             )
         _check_type(f"{name}.{key}", group[key], hints.get(key, Any))
-        _check_group(f"{name}.{key}", group[key])
+        _check_node_keys_and_types(f"{name}.{key}", group[key])
 
 
 def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]:
@@ -112,16 +112,16 @@ def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]
             hints |= {key: kind for key, kind in SHARED_METHOD_KEYS.items() if key not in hints}
     if (
         group_key == "dataset"
-        and has_data_function(group)
+        and has_custom_dataset_loader(group)
         and not can_take_parameter(group_key, group, "seed")
     ):
         hints["seed"] = int | None
-    if group_key == "runtime" and has_arrivals_option(group):
+    if group_key == "runtime" and is_arrivals_key_builtin(group):
         hints["arrivals"] = Literal["simulated", "real"]
     return hints
 
 
-def has_arrivals_option(runtime_config: DictConfig) -> bool:
+def is_arrivals_key_builtin(runtime_config: DictConfig) -> bool:
     """Return whether fedlocal handles the key `runtime.arrivals` for this runtime's config.
 
     The key chooses simulated or real arrival times of client updates. It is handled for runtimes
@@ -170,9 +170,9 @@ def _collect_setting_types(group_key: str, group: DictConfig) -> dict[str, Any]:
     """
     if "_target_" not in group:
         return dict.fromkeys(_list_setting_keys(group), Any)
-    hints = _read_parameter_types(locate_target(group_key, group["_target_"])) | _get_seed_hint(
-        group_key, _list_setting_keys(group)
-    )
+    hints = _read_parameter_types(
+        locate_target(group_key, group["_target_"])
+    ) | _get_partition_seed_type_hint(group_key, _list_setting_keys(group))
     if group_key == "companion":
         # Null means the value of the method's local steps.
         hints |= {key: hints[key] | None for key in SGD_KEYS if key in hints}
@@ -200,7 +200,7 @@ def _collect_setting_types(group_key: str, group: DictConfig) -> dict[str, Any]:
     return hints
 
 
-def _get_seed_hint(group_key: str, keys: list[str]) -> dict[str, Any]:
+def _get_partition_seed_type_hint(group_key: str, keys: list[str]) -> dict[str, Any]:
     """Return the type hint of `seed`, by key, for a partition config whose `keys` include it.
 
     Returns {} for any other config node. The hint allows null, which means the seed of the run.
@@ -244,7 +244,7 @@ def _read_signature(target: Any) -> Mapping[str, Parameter]:
 
 def _check_type(key: str, value: Any, hint: Any) -> None:
     """Raise ValueError, naming the key and the allowed types, if a value does not fit a hint."""
-    if not _has_type(value, hint):
+    if not _matches_type_hint(value, hint):
         words = dict.fromkeys(_describe_type(kind) for kind in _list_allowed_types(hint))
         allowed = " or ".join(word for word in words if word) or "another kind of value"
         raise ValueError(
@@ -277,7 +277,7 @@ def _describe_type(type_hint: Any) -> str:
     return f"a list in which each item is {description}" if description else "a list"
 
 
-def _has_type(value: Any, hint: Any) -> bool:
+def _matches_type_hint(value: Any, hint: Any) -> bool:
     """Return whether a config value fits a type hint; an int fits float, and a str fits Path."""
     kinds = _list_allowed_types(hint)
     if Any in kinds:
@@ -287,7 +287,7 @@ def _has_type(value: Any, hint: Any) -> bool:
         return "_target_" in value or any(map(_is_mapping_type, kinds))
     if isinstance(value, Sequence) and not isinstance(value, str):
         items = [_get_item_type(kind) for kind in kinds if _get_item_type(kind)]
-        return any(all(_has_type(one, item) for one in value) for item in items)
+        return any(all(_matches_type_hint(one, item) for one in value) for item in items)
     accepted_by = {int: {int, float}, str: {str, Path}}
     return bool(accepted_by.get(type(value), {type(value)}) & set(kinds))
 

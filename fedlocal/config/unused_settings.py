@@ -58,7 +58,7 @@ SGD_TARGET = "fedlocal.config.client_optimizer.sgd"
 ADAMW_KEYS = ("strategy.betas", "strategy.eps")
 
 
-def find_unread_settings(cfg: DictConfig) -> dict[str, str]:
+def find_unused_lr_and_step_settings(cfg: DictConfig) -> dict[str, str]:
     """Find the settings of learning rate and local step counts that have no effect in a run.
 
     For example, `lr` is not read if `strategy.lr` has a value of its own.
@@ -79,7 +79,11 @@ def find_unread_settings(cfg: DictConfig) -> dict[str, str]:
     while texts:
         text = texts.pop()
         names = re.findall(r"[\w.]+", text) if "${" in text else []
-        read = {key for key in unread_keys if any(_can_refer_to(name, key) for name in names)}
+        read = {
+            key
+            for key in unread_keys
+            if any(_may_interpolation_read_key(name, key) for name in names)
+        }
         unread_keys -= read
         texts += [str(raw[key]) for key in read if key in raw]
     effective_keys = {key for key, value in raw.items() if value is not None} - unread_keys
@@ -106,14 +110,14 @@ def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
     return {key for key, other in replacements.items() if other}
 
 
-def _can_refer_to(interpolation: str, key: str) -> bool:
+def _may_interpolation_read_key(interpolation: str, key: str) -> bool:
     """Return whether the interpolation `${name}` may read the dotted `key` or a parent of it.
 
-    >>> _can_refer_to("strategy.lr", "strategy.lr")
+    >>> _may_interpolation_read_key("strategy.lr", "strategy.lr")
     True
-    >>> _can_refer_to("strategy.lr", "lr")
+    >>> _may_interpolation_read_key("strategy.lr", "lr")
     False
-    >>> _can_refer_to("..lr", "lr")
+    >>> _may_interpolation_read_key("..lr", "lr")
     True
     """
     relative = interpolation.startswith(".") and f".{key}".endswith(f".{interpolation.lstrip('.')}")
@@ -128,7 +132,7 @@ def warn_of_unread_settings(
     `choices` has the chosen option of each config group, for the messages.
     """
     overridden = {one.partition("=")[0].lstrip("+") for one in overrides}
-    for key, effective_key in find_unread_settings(cfg).items():
+    for key, effective_key in find_unused_lr_and_step_settings(cfg).items():
         value = OmegaConf.select(cfg, key) if key in overridden else None
         # Anything but a positive number is refused by a separate check.
         if not isinstance(value, int | float) or isinstance(value, bool) or not value > 0:
@@ -179,19 +183,19 @@ def find_effective_settings(cfg: DictConfig) -> dict[str, Any]:
     """
     effective = {
         key: OmegaConf.select(cfg, other) if key == "lr" and other else None
-        for key, other in find_unread_settings(cfg).items()
+        for key, other in find_unused_lr_and_step_settings(cfg).items()
         if key in INDIRECT_TOP_LEVEL_KEYS
     }
     # The number of processes that read streamed data changes no result.
     is_streamed = OmegaConf.select(cfg, "dataset.stream") is True
     return (
         effective | {"dataset.workers": None}
-        if is_streamed and _has_builtin_workers(cfg)
+        if is_streamed and _is_workers_key_builtin(cfg)
         else effective
     )
 
 
-def _has_builtin_workers(cfg: DictConfig) -> bool:
+def _is_workers_key_builtin(cfg: DictConfig) -> bool:
     """Return whether fedlocal, rather than a user's loader, interprets `dataset.workers`."""
     # Import late: `type_checks` imports torch, which `--help` must not wait for.
     from fedlocal.config.type_checks import can_take_parameter

@@ -7,7 +7,7 @@ from typing import Any
 
 from omegaconf import DictConfig, open_dict
 
-from fedlocal.config.client_optimizer import has_standard_optimizer
+from fedlocal.config.client_optimizer import is_sgd_or_adam_configured
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.rates import build_lr_schedule
 from fedlocal.config.target_lookup import locate_target
@@ -25,7 +25,7 @@ _STRATEGY_ONLY_GROUPS = ("correction", "outer_rate", "companion")
 _DEFAULTS = {"lr": ("lr", 0.1), "period": ("H", 10)}
 
 
-def check_constructor(cfg: DictConfig) -> None:
+def check_method_takes_lr_and_period(cfg: DictConfig) -> None:
     """Raise ValueError if the configured `Method` subclass does not accept `lr` and `period`.
 
     The command line always passes both: the learning rate, and the local steps per round (`H`).
@@ -55,7 +55,7 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
     if not is_method_class(_locate_strategy(cfg)):
         return None
     period = instantiate_group("period", cfg.get("period"), _convert_="all")
-    length = _convert_period(period)
+    length = _round_length_to_kwargs(period)
     try:
         method, settings = _construct_method(cfg.strategy, length)
     except TypeError as error:
@@ -63,7 +63,7 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
             f"strategy={cfg.strategy._target_} cannot be instantiated: {error}; give an argument as"
             " strategy.NAME=VALUE"
         ) from error
-    _warn_of_defaults(method)
+    _warn_of_overridden_defaults(method)
     if period is None and getattr(method, "epochs", None) and cfg.H != _DEFAULTS["period"][1]:
         warn(
             f"H={cfg.H} does not set the length of a round: {type(method).__name__} has"
@@ -71,7 +71,7 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
             stacklevel=2,
         )
     refused = {group: cfg.get(group) is not None for group in _STRATEGY_ONLY_GROUPS} | {
-        "inner": cfg.get("inner") is not None and not has_standard_optimizer(cfg),
+        "inner": cfg.get("inner") is not None and not is_sgd_or_adam_configured(cfg),
         "downlink": instantiate_group("downlink", cfg.downlink) != Identity(),
         "period": period is not None and not length,
         "runtime.secure_aggregation": cfg.runtime.get("secure_aggregation"),
@@ -132,7 +132,7 @@ def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
     """
     choice = (
         instantiate_group("inner", cfg.inner, _convert_="all")
-        if has_standard_optimizer(cfg)
+        if is_sgd_or_adam_configured(cfg)
         else None
     )
     if choice is None or choice.func is sgd:
@@ -148,7 +148,7 @@ def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
     return choice(1.0, "reset", weight_decay=plain.decay_of_loss)
 
 
-def _warn_of_defaults(method: Method) -> None:
+def _warn_of_overridden_defaults(method: Method) -> None:
     """Warn if a command-line default has overridden a default in the method's constructor.
 
     This concerns the learning rate `lr` and the local steps per round, `H`.
@@ -170,7 +170,7 @@ def _locate_strategy(cfg: DictConfig) -> Any:
     return locate_target("strategy", cfg.strategy._target_)
 
 
-def _convert_period(period: Any) -> dict[str, Any]:
+def _round_length_to_kwargs(period: Any) -> dict[str, Any]:
     """Convert a round length to a `Method` keyword argument, {"period": steps} or {"epochs": n}.
 
     Returns {} for None, and for any other schedule of local steps.

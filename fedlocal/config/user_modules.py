@@ -7,7 +7,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fedlocal.utils.user_code import get_module_file, get_package, is_fedlocal_module, is_user_file
+from fedlocal.utils.user_code import (
+    get_module_file,
+    get_top_level_package,
+    is_fedlocal_module,
+    is_user_file,
+)
 
 _tracked = set[str]()
 # The states in which the import of each top-level package left the generators that it changed.
@@ -26,25 +31,27 @@ def track_imports(import_path: str, is_import: bool = True) -> Iterator[None]:
             user's.
     """
     # Help and completion import this file, and need no torch.
-    from fedlocal.vectors.global_rng import get_global_states, select_changed_states
+    from fedlocal.vectors.global_rng import get_changed_rng_states, get_global_rng_states
 
-    root_package = get_package(import_path)
+    root_package = get_top_level_package(import_path)
     loaded_before = {*sys.modules}
-    rng_states = get_global_states()
+    rng_states = get_global_rng_states()
     yield
-    changed = select_changed_states(rng_states) if is_import else {}
+    changed = get_changed_rng_states(rng_states) if is_import else {}
     if is_import:
         _import_states[root_package] = (
             _import_states.get(root_package, {}) if root_package in loaded_before else {}
         ) | changed
     files = {
-        name: file for name in sys.modules.keys() - loaded_before if (file := _find_file(name))
+        name: file
+        for name in sys.modules.keys() - loaded_before
+        if (file := _find_external_module_file(name))
     }
     # Compiled code cannot be loaded twice, and a package that was loaded before is the program's.
-    compiled = {get_package(name) for name, file in files.items() if file.suffix != ".py"}
+    compiled = {get_top_level_package(name) for name, file in files.items() if file.suffix != ".py"}
     untracked_packages = compiled | (loaded_before - {root_package} - _tracked)
     for name, file in files.items():
-        package = get_package(name)
+        package = get_top_level_package(name)
         if package not in untracked_packages and (
             is_user_file(file, user_packages=()) or (package == root_package and changed)
         ):
@@ -56,10 +63,10 @@ def get_import_rng_states(import_path: str) -> dict[str, Any]:
 
     The result has an entry, by name, only for the random generators that the import changed.
     """
-    return _import_states.get(get_package(import_path), {})
+    return _import_states.get(get_top_level_package(import_path), {})
 
 
-def list_libraries() -> set[str]:
+def list_loaded_third_party_modules() -> set[str]:
     """Return the names of the loaded third-party modules.
 
     This excludes the standard library, fedlocal, and the user's modules that are reloaded per job.
@@ -67,7 +74,7 @@ def list_libraries() -> set[str]:
     return {name for name in sys.modules.keys() - _tracked if _is_external_module(name)}
 
 
-def unload_modules(target: str) -> dict[str, ModuleType]:
+def unload_user_modules(target: str) -> dict[str, ModuleType]:
     """Remove the user's modules from `sys.modules`, so that the next import runs them again.
 
     These are the modules that configurations have imported so far and, if it can be reloaded, the
@@ -99,7 +106,7 @@ def restore_modules(modules: Mapping[str, ModuleType]) -> None:
 
 
 @contextmanager
-def keep_modules() -> Iterator[None]:
+def preserve_sys_modules() -> Iterator[None]:
     """Restore the entries of `sys.modules` that a block removes or reloads, when the block ends."""
     modules = dict(sys.modules)
     try:
@@ -115,7 +122,7 @@ def _can_reload(name: str, target: str) -> bool:
     `__main__` nor in the middle of its import. A package qualifies only if it is the user's and
     exposes `target`.
     """
-    file = _find_file(name)
+    file = _find_external_module_file(name)
     if file is None or file.suffix != ".py" or name == "__main__":
         return False
     module = sys.modules[name]
@@ -127,7 +134,7 @@ def _can_reload(name: str, target: str) -> bool:
     return member in vars(module) and is_user_file(file, user_packages=())
 
 
-def _find_file(module_name: str) -> Path | None:
+def _find_external_module_file(module_name: str) -> Path | None:
     """Return a loaded module's file; None for modules of Python and of fedlocal."""
     if not _is_external_module(module_name):
         return None
@@ -137,7 +144,7 @@ def _find_file(module_name: str) -> Path | None:
 
 def _is_external_module(name: str) -> bool:
     """Return whether a loaded module has a file and is outside the stdlib and `fedlocal`."""
-    package = get_package(name)
+    package = get_top_level_package(name)
     if package in sys.stdlib_module_names or package == "fedlocal":
         return False
     return get_module_file(name) is not None

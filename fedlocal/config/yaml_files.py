@@ -55,7 +55,7 @@ class CachedPackageSource(ImportlibResourcesConfigSource):
         return pickle.loads(self._results[key])
 
 
-def replace_source(source: Any) -> Any:
+def to_fedlocal_config_source(source: Any) -> Any:
     """Return fedlocal's subclass in place of a Hydra config source for a folder or a package.
 
     The subclasses add text decoding, nesting limits and caching. Other sources are returned as is.

@@ -83,7 +83,7 @@ def as_tensor(values: Any, display_name: str) -> Tensor:
     return tensor.float() if tensor.dtype in _HALF_DTYPES else tensor
 
 
-def as_float_tensor(values: NDArray[Any], display_name: str) -> Tensor:
+def to_float_model_inputs(values: NDArray[Any], display_name: str) -> Tensor:
     """Convert model inputs that were read from a file to a floating-point tensor.
 
     uint8 values are taken as pixels and divided by 255. Other integers and float16 become float32,
@@ -125,7 +125,7 @@ def to_channels_first(x: NDArray[Any], display_name: str) -> NDArray[Any]:
     return np.ascontiguousarray(x.transpose(0, 3, 1, 2))
 
 
-def check_unmasked(values: Any, display_name: str) -> None:
+def reject_masked_arrays(values: Any, display_name: str) -> None:
     """Raise ValueError, naming `display_name`, if `values` is a NumPy masked array or a list with one."""
     rows = values if isinstance(values, list | tuple) else (values,)
     if any(isinstance(each, np.ma.MaskedArray) for each in rows):
@@ -161,7 +161,7 @@ def is_missing_value_error(error: ValueError, allows_nan: bool = False) -> bool:
     return _MASKED_MESSAGE in str(error) or (_NOT_FINITE_MESSAGE in str(error) and not allows_nan)
 
 
-def place_like(values: Tensor, like: Tensor, display_name: str) -> Tensor:
+def match_device_and_float_dtype(values: Tensor, like: Tensor, display_name: str) -> Tensor:
     """Move `values` to the device of `like`, and cast to its dtype if both are floating-point.
 
     `display_name` names the values in error messages.
@@ -187,7 +187,7 @@ def array_to_tensor(values: Any, display_name: str) -> Tensor:
     Raises:
         ValueError: Python objects, text, complex numbers, masks, lists of different lengths.
     """
-    check_unmasked(values, display_name)
+    reject_masked_arrays(values, display_name)
     if type(values).__module__.startswith("scipy.sparse"):
         raise ValueError(f"{display_name} is sparse; pass it dense: .toarray()")
     if isinstance(values, Mapping):

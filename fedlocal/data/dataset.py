@@ -16,7 +16,7 @@ from fedlocal.data.arrays import as_tensor, check_finite, format_dtype
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.terms import Term
-from fedlocal.utils.spelling import accept_field_aliases
+from fedlocal.utils.spelling import accept_american_field_names
 
 if TYPE_CHECKING:
     from fedlocal.data.tables.overview import Overview
@@ -42,7 +42,7 @@ def are_segmentation_masks(x: Tensor, y: Tensor) -> bool:
     return not y.is_floating_point() and y.dim() == 3 <= x.dim() and x.shape[-2:] == y.shape[1:]
 
 
-@accept_field_aliases
+@accept_american_field_names
 @dataclass(frozen=True, eq=False, repr=False)
 class Dataset:
     """A training set, with optional test and validation sets.
@@ -354,12 +354,12 @@ class CategorizedDataset(Dataset):
     categories: NDArray[np.int64] | None = None
 
 
-def get_categories(dataset: Dataset) -> NDArray[np.int64] | None:
+def get_example_categories(dataset: Dataset) -> NDArray[np.int64] | None:
     """Return the non-target labels (such as topics) to partition the training set by, or None."""
     return dataset.categories if isinstance(dataset, CategorizedDataset) else None
 
 
-def dataset_from_fields(loader_result: object, loader_name: str) -> Dataset:
+def coerce_loader_result(loader_result: object, loader_name: str) -> Dataset:
     """Validate a loader's result, and convert an object with the same fields to a `Dataset`.
 
     Args:
@@ -392,7 +392,9 @@ def dataset_from_fields(loader_result: object, loader_name: str) -> Dataset:
     return Dataset(str(getattr(loader_result, "name", loader_name)), **needed, **optional)
 
 
-def list_client_ids(client_ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:
+def list_distinct_client_ids(
+    client_ids: NDArray[np.int64], rows: NDArray[np.int64]
+) -> NDArray[np.int64]:
     """Return the sorted distinct values of `client_ids[rows]`, read in blocks to save memory."""
     parts = np.array_split(rows, 1 + (len(rows) >> 18))
     return np.unique(np.concatenate([np.unique(client_ids[part]) for part in parts]))

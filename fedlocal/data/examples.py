@@ -18,16 +18,16 @@ from fedlocal.data.arrays import (
     as_targets,
     as_tensor,
     format_dtype,
-    place_like,
+    match_device_and_float_dtype,
 )
 from fedlocal.data.hf_columns import (
     infer_column_selection,
-    is_hugging_face,
-    read_columns,
+    is_hf_dataset,
+    read_hf_inputs_and_targets,
     read_transformed_items,
 )
 from fedlocal.data.loaders.class_lists import warn_of_dataset_class_conflicts
-from fedlocal.data.memory_check import check_data_fit
+from fedlocal.data.memory_check import check_data_fits_in_memory
 from fedlocal.data.pixels import Pixels
 from fedlocal.utils.run_warnings import get_logger
 
@@ -40,7 +40,7 @@ class UnequalShapes(ValueError):
     """Raised when the examples of a dataset cannot be stacked because their shapes differ."""
 
 
-def convert_examples(
+def examples_to_tensors(
     examples: Any, display_name: str, pixels: Pixels | None = None
 ) -> tuple[Tensor, Tensor]:
     """Convert one set of examples to tensors and check them.
@@ -64,7 +64,7 @@ def convert_examples(
         ValueError: NaN or inf, no examples, different lengths, bytes without `pixels`, anything
             that is not an array of numbers.
 
-    >>> x, y = convert_examples((np.ones((2, 3)), np.array([True, False])), "client 0")
+    >>> x, y = examples_to_tensors((np.ones((2, 3)), np.array([True, False])), "client 0")
     >>> x.shape, x.dtype, y.tolist()
     (torch.Size([2, 3]), torch.float64, [1, 0])
     """
@@ -83,7 +83,7 @@ def convert_examples(
     return inputs, targets
 
 
-def list_client_datasets(client_datasets: Any) -> list[Any]:
+def validate_client_datasets(client_datasets: Any) -> list[Any]:
     """Validate the per-client training data that a user has passed, and return them as a list.
 
     A warning is logged if the clients' datasets give the same class index to different classes.
@@ -106,7 +106,7 @@ def list_client_datasets(client_datasets: Any) -> list[Any]:
             "clients is a DataLoader, and each of its batches would be a client; pass a list, for"
             f" each client {_ACCEPTED_FORMS}"
         )
-    single = isinstance(client_datasets, Dataset | Tensor | np.ndarray) or is_hugging_face(
+    single = isinstance(client_datasets, Dataset | Tensor | np.ndarray) or is_hf_dataset(
         client_datasets
     )
     if single or not isinstance(client_datasets, Iterable):
@@ -128,9 +128,9 @@ def list_client_datasets(client_datasets: Any) -> list[Any]:
     return listed
 
 
-def log_column_choice(dataset: Any, display_name: str) -> None:
+def log_hf_column_selection(dataset: Any, display_name: str) -> None:
     """Log the input and target columns of a Hugging Face `Dataset`; ignore other datasets."""
-    if not is_hugging_face(dataset):
+    if not is_hf_dataset(dataset):
         return
     columns = infer_column_selection(dataset, display_name)
     log.warning("columns of the clients: %s", columns)
@@ -181,13 +181,15 @@ def convert_like_training_data(
     """
     if targets.dim() == 1 and targets.is_floating_point() and train_targets.shape[1:] == (1,):
         targets = targets[:, None]
-    inputs = place_like(inputs, train_inputs, f"{name}: x")
-    targets = place_like(targets, train_targets, f"{name}: y")
+    inputs = match_device_and_float_dtype(inputs, train_inputs, f"{name}: x")
+    targets = match_device_and_float_dtype(targets, train_targets, f"{name}: y")
     check_compatible_examples([(train_inputs, train_targets), (inputs, targets)], ["clients", name])
     return inputs, targets
 
 
-def check_single_test_set(test_data: Any, train_inputs: Tensor, split_name: str = "test") -> None:
+def reject_list_of_test_sets(
+    test_data: Any, train_inputs: Tensor, split_name: str = "test"
+) -> None:
     """Raise ValueError if the user has passed a list of test sets where one is expected.
 
     Each (x, y) in a list would be misread as a single example. The mistake is recognized by a first
@@ -236,11 +238,11 @@ def extract_inputs_and_targets(dataset: Any, display_name: str) -> tuple[Any, An
             f"{display_name} is a DataLoader, whose sampler and collate_fn are not used here; pass the"
             " loaders to simulate itself"
         )
-    if is_hugging_face(dataset):
+    if is_hf_dataset(dataset):
         columns = infer_column_selection(dataset, display_name)
         items = read_transformed_items(dataset, columns, display_name)
         return (
-            read_columns(dataset, columns, display_name)
+            read_hf_inputs_and_targets(dataset, columns, display_name)
             if items is None
             else _stack_dataset(items, display_name)
         )
@@ -258,7 +260,7 @@ def extract_inputs_and_targets(dataset: Any, display_name: str) -> tuple[Any, An
 
 def _is_dataset_dict(value: Any) -> bool:
     """Return whether this is a `DatasetDict` of Hugging Face, such as train and test."""
-    return isinstance(value, Mapping) and any(map(is_hugging_face, value.values()))
+    return isinstance(value, Mapping) and any(map(is_hf_dataset, value.values()))
 
 
 def _stack_dataset(dataset: Any, display_name: str) -> tuple[Tensor, Tensor]:
@@ -268,7 +270,9 @@ def _stack_dataset(dataset: Any, display_name: str) -> tuple[Tensor, Tensor]:
     first = item_to_tensor_pair(dataset[0], display_name, 0)
     if not isinstance(dataset, list):
         # The examples and their stack exist at the same time.
-        check_data_fit(display_name, len(dataset), 2 * sum(part.nbytes for part in first))
+        check_data_fits_in_memory(
+            display_name, len(dataset), 2 * sum(part.nbytes for part in first)
+        )
     others = (
         item_to_tensor_pair(dataset[row], display_name, row) for row in range(1, len(dataset))
     )

@@ -5,8 +5,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.stratified_split import select_training_rows
-from fedlocal.data.windows.lazy_windows import select_subset
+from fedlocal.data.stratified_split import build_train_subset_fields
+from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, did_you_mean
 from fedlocal.utils.row_indices import find_true_indices
@@ -154,9 +154,9 @@ def split_off_test_set(dataset: Dataset, test_rows: IntArray, keeps_client_ids: 
         log.warning("the %d test examples of %s are not used", len(dataset.y_test), dataset.name)
     return replace(
         dataset,
-        **select_training_rows(dataset, train),
-        x_test=select_subset(dataset.x_train, test_rows),
-        y_test=select_subset(dataset.y_train, test_rows),
+        **build_train_subset_fields(dataset, train),
+        x_test=select_rows_keeping_lazy(dataset.x_train, test_rows),
+        y_test=select_rows_keeping_lazy(dataset.y_train, test_rows),
         test_client_ids=ids[test_rows] if keeps_client_ids and ids is not None else None,
         set_aside=(*dict.fromkeys([*dataset.set_aside, "test"]),),
         # The optimum is valid for the full dataset only.

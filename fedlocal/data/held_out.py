@@ -36,7 +36,7 @@ class HeldOut(NamedTuple):
         np.savez_compressed(path, client=clients, example=np.concatenate(self.rows))
 
 
-def list_tested_clients(client_test_sets: Sequence[Any], num_clients: int) -> list[int]:
+def list_clients_with_test_sets(client_test_sets: Sequence[Any], num_clients: int) -> list[int]:
     """Return the indices of the clients that have a local test set.
 
     `client_test_sets` has one entry per client: the client's test set, or None.
@@ -74,7 +74,7 @@ def hold_out_client_examples(
     Returns:
         The clients with only their training examples, and the held-out test examples.
     """
-    client_rows = [*map(_list_unique_rows, clients.chunks)]
+    client_rows = [*map(_merge_row_indices, clients.chunks)]
     is_held_out = _draw_held_out_mask(clients, client_rows, fraction, seed)
     num_holders = np.zeros(len(clients.x), np.min_scalar_type(len(clients)))
     for rows in client_rows:
@@ -83,13 +83,13 @@ def hold_out_client_examples(
     test_counts = [float(np.divide(1, num_holders[rows], dtype=float).sum()) for rows in test_rows]
     trained = replace(
         clients,
-        chunks=tuple(_drop_held_out(chunks, is_held_out) for chunks in clients.chunks),
+        chunks=tuple(_drop_held_out_rows(chunks, is_held_out) for chunks in clients.chunks),
         counts=clients.counts - test_counts,
     )
     return trained, HeldOut(clients.x, clients.y, test_rows)
 
 
-def _list_unique_rows(chunks: tuple[IntArray, ...]) -> IntArray:
+def _merge_row_indices(chunks: tuple[IntArray, ...]) -> IntArray:
     """Merge a client's arrays of example indices (`chunks`) into one sorted, distinct array.
 
     A single array that is already sorted and distinct is returned without a copy.
@@ -130,7 +130,7 @@ def _draw_held_out_mask(
     return is_held_out if ties is None else is_held_out[ties.groups]
 
 
-def _drop_held_out(
+def _drop_held_out_rows(
     index_arrays: tuple[IntArray, ...], is_held_out: NDArray[np.bool_]
 ) -> tuple[IntArray, ...]:
     """Remove test examples from a client's arrays of example indices (`index_arrays`).

@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.arrays import as_float_tensor
+from fedlocal.data.arrays import to_float_model_inputs
 from fedlocal.data.hf_images import read_image_column
 
 _TARGET_COLUMN_NAMES = ("label", "labels", "target", "y")
@@ -57,7 +57,7 @@ class ColumnSelection(NamedTuple):
         return f"target {self.target}, input {', '.join(self.inputs)}{left}"
 
 
-def is_hugging_face(dataset: Any) -> bool:
+def is_hf_dataset(dataset: Any) -> bool:
     """Return whether this is a `datasets.Dataset`."""
     return type(dataset).__module__.startswith("datasets.") and hasattr(dataset, "format")
 
@@ -85,7 +85,7 @@ def infer_column_selection(
     Raises:
         ValueError: The target or the inputs are ambiguous.
     """
-    kinds = _classify_columns(dataset)
+    kinds = _infer_column_kinds(dataset)
     listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())
     target = target or _infer_target_column(kinds)
     if target is None or target not in kinds:
@@ -105,28 +105,28 @@ def infer_column_selection(
 
 def find_target_column(dataset: Any) -> str | None:
     """Return the name of a Hugging Face dataset's target column; None if absent or ambiguous."""
-    return _infer_target_column(_classify_columns(dataset))
+    return _infer_target_column(_infer_column_kinds(dataset))
 
 
-def list_scalar_columns(dataset: Any, target: str | None) -> list[str]:
+def list_tabular_feature_columns(dataset: Any, target: str | None) -> list[str]:
     """Return the names of a Hugging Face table's number and string columns, except `target`.
 
     The list is empty if the data are not tabular, that is, if the model's input is a single column
     of images, texts or arrays.
     """
-    kinds = {key: kind for key, kind in _classify_columns(dataset).items() if key != target}
+    kinds = {key: kind for key, kind in _infer_column_kinds(dataset).items() if key != target}
     is_table = all(kinds[key] == "number" for key in _choose_input_columns(kinds))
     return [key for key in kinds if is_table and kinds[key] in ("number", "text")]
 
 
-def _classify_columns(dataset: Any) -> dict[str, str]:
+def _infer_column_kinds(dataset: Any) -> dict[str, str]:
     """Map the columns of a Hugging Face dataset to their kinds, such as "number" or "image".
 
     Columns that the dataset's format (`set_format`) hides are left out.
     """
     shown = dataset.format["columns"]
     return {
-        key: _classify_feature(value) for key, value in dataset.features.items() if key in shown
+        key: _infer_column_kind(value) for key, value in dataset.features.items() if key in shown
     }
 
 
@@ -173,7 +173,7 @@ def _choose_input_columns(
     return tuple(others) if are_scalars or is_single_column else ()
 
 
-def _classify_feature(hf_feature_type: Any) -> str:
+def _infer_column_kind(hf_feature_type: Any) -> str:
     """Classify a column by its feature type, such as "number", "text", "class" or "image"."""
     kind = type(hf_feature_type).__name__
     if kind in _LIST_FEATURE_TYPES:
@@ -183,7 +183,9 @@ def _classify_feature(hf_feature_type: Any) -> str:
     return {"ClassLabel": "class", "Image": "image"}.get(kind, kind)
 
 
-def read_columns(dataset: Any, columns: ColumnSelection, dataset_name: str) -> tuple[Any, Any]:
+def read_hf_inputs_and_targets(
+    dataset: Any, columns: ColumnSelection, dataset_name: str
+) -> tuple[Any, Any]:
     """Read a Hugging Face dataset as an input tensor [n, ...] and a target array [n, ...].
 
     `columns` says which columns are inputs and target, and `dataset_name` names the dataset in
@@ -193,7 +195,7 @@ def read_columns(dataset: Any, columns: ColumnSelection, dataset_name: str) -> t
         ValueError: The input or target is text, which cannot be encoded without the examples of all
             clients; or values are missing, differ in shape or are unsupported images.
     """
-    if _classify_feature(dataset.features[columns.target]) == "text":
+    if _infer_column_kind(dataset.features[columns.target]) == "text":
         raise ValueError(
             f"{dataset_name}: the target {columns.target} is text; before the examples are split among"
             f' clients, encode its classes as integers: .class_encode_column("{columns.target}")'
@@ -233,12 +235,12 @@ def read_input_columns(
     if first in _TOKEN_COLUMN_NAMES and arrays[0].dtype.kind in "iu":
         return torch.from_numpy(arrays[0].astype(np.int64))
     if columns.kind == "numbers":
-        return as_float_tensor(arrays[0], f"{display_name}: {first}")
+        return to_float_model_inputs(arrays[0], f"{display_name}: {first}")
     # Widen to int64, since uint8 would be treated as pixels.
     wide = (each if each.dtype.kind == "f" else each.astype(np.int64) for each in arrays)
     parts = zip(columns.inputs, wide, strict=True)
     return torch.cat(
-        [as_float_tensor(each[:, None], f"{display_name}: {key}") for key, each in parts], 1
+        [to_float_model_inputs(each[:, None], f"{display_name}: {key}") for key, each in parts], 1
     )
 
 
@@ -272,7 +274,7 @@ def read_column_array(dataset: Any, column: str, dataset_name: str) -> NDArray[A
         shape.append(int(lengths[0]) if len(lengths) else 0)
         values = values.flatten()
     array = values.to_numpy(zero_copy_only=False).reshape(shape)
-    return array.astype(str) if _classify_feature(dataset.features[column]) == "text" else array
+    return array.astype(str) if _infer_column_kind(dataset.features[column]) == "text" else array
 
 
 def read_transformed_items(

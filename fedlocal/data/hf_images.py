@@ -55,7 +55,7 @@ def read_image_column(
     return x
 
 
-def order_channels(x: Tensor, channels_last: bool | None, display_name: str) -> Tensor:
+def maybe_move_channels_first(x: Tensor, channels_last: bool | None, display_name: str) -> Tensor:
     """Permute images [n, H, W, C] to [n, C, H, W] if `channels_last` is True.
 
     If it is None and the shape looks channels-last, log a warning and change nothing.
@@ -112,7 +112,7 @@ def _stack_images(pil_images: Iterable[Any], display_name: str, image_size: int 
     """Stack PIL images as float32 [n, C, H, W] in 0..1, resized to a square of `image_size` if given."""
     images = []
     for row, image in enumerate(pil_images):
-        if image is None or image.mode not in _SUPPORTED_MODES or _is_transparent(image):
+        if image is None or image.mode not in _SUPPORTED_MODES or _has_transparent_pixels(image):
             found = "missing" if image is None else f"of mode {image.mode}"
             raise ValueError(_explain_bad_image(f"{display_name} in row {row}", found))
         plain = image.convert("L" if image.mode in _GRAYSCALE_MODES else "RGB")
@@ -131,7 +131,7 @@ def _stack_images(pil_images: Iterable[Any], display_name: str, image_size: int 
     return torch.from_numpy(np.ascontiguousarray(bytes_.transpose(0, 3, 1, 2))).float() / 255
 
 
-def _is_transparent(image: Any) -> bool:
+def _has_transparent_pixels(image: Any) -> bool:
     """Return whether a PIL image has any pixel that is not fully opaque."""
     if not image.has_transparency_data:
         return False

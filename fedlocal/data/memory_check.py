@@ -14,7 +14,7 @@ class DataTooLarge(ValueError):
     """The examples of a run do not fit into memory."""
 
 
-def check_data_fit(dataset_name: str, num_examples: int, bytes_per_example: int) -> None:
+def check_data_fits_in_memory(dataset_name: str, num_examples: int, bytes_per_example: int) -> None:
     """Raise DataTooLarge unless `num_examples` examples of `bytes_per_example` bytes fit into free memory.
 
     Swap counts as free memory, and sizes up to 64 MiB are not checked. `dataset_name` is the

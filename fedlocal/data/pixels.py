@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 
-def standardize_bytes(
+def standardize_uint8_images(
     images: NDArray[np.uint8], mean: Sequence[float], std: Sequence[float]
 ) -> Tensor:
     """Scale bytes to 0..1, then subtract `mean` and divide by `std`, channel by channel.

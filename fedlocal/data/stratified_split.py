@@ -7,12 +7,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.dataset import Dataset, get_categories
-from fedlocal.data.windows.lazy_windows import select_subset
+from fedlocal.data.dataset import Dataset, get_example_categories
+from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import (
     Rows,
-    encode_groups,
+    encode_and_count_groups,
     find_true_indices,
     iterate_row_slices,
     make_row_indices,
@@ -56,7 +56,7 @@ def _draw_test_mask(
 ) -> NDArray[np.bool_]:
     """Draw a random test set that is stratified by class, and return it as a Boolean mask, [n]."""
     check_test_fraction(test_fraction)
-    codes, counts = encode_groups(np.asarray(labels))
+    codes, counts = encode_and_count_groups(np.asarray(labels))
     share = counts * (math.ceil(test_fraction * len(labels)) / max(len(labels), 1))
     num_test = np.floor(share).astype(np.int64)
     missing = math.ceil(test_fraction * len(labels)) - int(num_test.sum())
@@ -107,7 +107,9 @@ def split_within_clients(
     return np.flatnonzero(~is_test), np.flatnonzero(is_test)
 
 
-def split_validation(dataset: Dataset, fraction: float, ignores_labels: bool = False) -> Dataset:
+def split_off_validation_set(
+    dataset: Dataset, fraction: float, ignores_labels: bool = False
+) -> Dataset:
     """Return the dataset with some of its training examples moved to a new validation set.
 
     The split does not depend on the run's seed. Examples of one group, such as a patient's visits,
@@ -163,25 +165,25 @@ def split_validation(dataset: Dataset, fraction: float, ignores_labels: bool = F
         raise ValueError(f"dataset.validation_fraction={fraction} leaves no example to train on")
     return replace(
         dataset,
-        **select_training_rows(dataset, train),
-        x_val=select_subset(dataset.x_train, validation),
-        y_val=select_subset(dataset.y_train, validation),
+        **build_train_subset_fields(dataset, train),
+        x_val=select_rows_keeping_lazy(dataset.x_train, validation),
+        y_val=select_rows_keeping_lazy(dataset.y_train, validation),
         set_aside=(*dataset.set_aside, "validation"),
         # The optimum is valid for the full dataset only.
         optimum=None,
     )
 
 
-def select_training_rows(dataset: Dataset, rows: Rows) -> dict[str, Any]:
+def build_train_subset_fields(dataset: Dataset, rows: Rows) -> dict[str, Any]:
     """Return the `Dataset` fields that restrict the training set to the examples at `rows`.
 
     The dict holds the inputs, the targets, and any client ids, categories and example groups, as
     keyword arguments for `dataclasses.replace`.
     """
-    columns = {"client_ids": dataset.client_ids, "categories": get_categories(dataset)}
+    columns = {"client_ids": dataset.client_ids, "categories": get_example_categories(dataset)}
     return {
-        "x_train": select_subset(dataset.x_train, rows),
-        "y_train": select_subset(dataset.y_train, rows),
+        "x_train": select_rows_keeping_lazy(dataset.x_train, rows),
+        "y_train": select_rows_keeping_lazy(dataset.y_train, rows),
         "ties": None if dataset.ties is None else dataset.ties.take(rows),
         **{key: column[rows] for key, column in columns.items() if column is not None},
     }
@@ -255,10 +257,10 @@ def subsample_dataset(
         groups = classes if ids is None else ids
         rows = _sample_stratified(rows, groups, max(1, round(limit * len(y) / total)), rng)
         if part == "train":
-            new_fields |= select_training_rows(dataset, rows)
+            new_fields |= build_train_subset_fields(dataset, rows)
             continue
         for name in (f"x_{part}", f"y_{part}"):
-            new_fields[name] = select_subset(getattr(dataset, name), rows)
+            new_fields[name] = select_rows_keeping_lazy(getattr(dataset, name), rows)
         if part == "test" and dataset.test_client_ids is not None:
             new_fields["test_client_ids"] = dataset.test_client_ids[rows]
     fewer = (
@@ -287,13 +289,13 @@ def _sample_stratified(
     if not len(rows):
         return rows
     rng.shuffle(rows)
-    codes = encode_groups(groups)[0][rows]
+    codes = encode_and_count_groups(groups)[0][rows]
     rows[:] = rows[np.argsort(codes, kind="stable")]
     sizes = np.bincount(codes)
-    return np.sort(rows[_mark_first_in_groups(sizes, min(count, len(rows)), rng)])
+    return np.sort(rows[_build_proportional_sample_mask(sizes, min(count, len(rows)), rng)])
 
 
-def _mark_first_in_groups(
+def _build_proportional_sample_mask(
     group_sizes: IntArray, num_selected: int, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
     """Select `num_selected` examples by taking about the same leading fraction of every group.

@@ -80,7 +80,9 @@ def detect_label_offset(labels: ArrayLike, num_classes: int | None) -> int:
     )
 
 
-def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y") -> None:
+def check_class_index_targets(
+    output_shape: Sequence[int], targets: Tensor, name: str = "y"
+) -> None:
     """Raise ValueError unless the targets are valid class indices for `losses.cross_entropy`.
 
     Args:
@@ -94,7 +96,7 @@ def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y")
         ValueError: One-hot rows, floating labels, another shape, a label that is not a class.
 
     >>> import torch
-    >>> check_targets((32, 10), torch.tensor([0, 9]))
+    >>> check_class_index_targets((32, 10), torch.tensor([0, 9]))
     """
     outputs = output_shape[-1]
     classes = max(output_shape[-1], 2)

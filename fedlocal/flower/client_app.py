@@ -10,9 +10,14 @@ from fedlocal.flower.client.node_request import (
     read_site_settings,
 )
 from fedlocal.flower.client.worker import call_in_worker, echo_worker_log
-from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
-from fedlocal.flower.limits.settings import read_limits
-from fedlocal.flower.refusals import REQUEST_FAILED, Refused, add_sender, encode_refusal
+from fedlocal.flower.inline_payloads import inline_payloads, restore_inlined_payloads
+from fedlocal.flower.limits.settings import read_privacy_limits
+from fedlocal.flower.refusals import (
+    REQUEST_FAILED,
+    Refused,
+    add_site_name_and_version,
+    encode_refusal,
+)
 from fedlocal.utils.run_warnings import collect_warnings
 
 app = ClientApp()
@@ -47,17 +52,18 @@ def _handle_message(kind: str, message: Message, context: Context) -> Message:
     """Handle a message, in the node's worker process if any, and store the node's new state."""
     site = read_site_settings(context)
     folder = find_worker_folder(context)
-    is_inline = restore_payloads(message.content)
+    is_inline = restore_inlined_payloads(message.content)
     try:
         request = build_node_request(kind, message, context)
     except Refused as error:
         return Message(
-            add_sender(encode_refusal(REQUEST_FAILED, str(error)), site.name), reply_to=message
+            add_site_name_and_version(encode_refusal(REQUEST_FAILED, str(error)), site.name),
+            reply_to=message,
         )
     # The worker reports on the node's data and on the models that it has written.
     with echo_worker_log(folder), collect_warnings() as collected:
         content, stored_records = call_in_worker(
-            folder, HANDLER_ENTRY_POINT, request, site, read_limits(context.node_config)
+            folder, HANDLER_ENTRY_POINT, request, site, read_privacy_limits(context.node_config)
         )
     if collected.messages and (outbox := find_warnings_folder(context)):
         from fedlocal.utils.warnings_file import append_warnings

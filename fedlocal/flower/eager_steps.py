@@ -8,12 +8,12 @@ flag stays at the node.
 from flwr.app import ConfigRecord, RecordDict
 
 from fedlocal.flower.node import Node
-from fedlocal.rounds.trace_status import TraceStatus, describe_affected_rounds
+from fedlocal.rounds.trace_status import TraceStatus, describe_faulty_trace_rounds
 
 _EAGER = "eager"
 
 
-def mark_eager(content: RecordDict, status: TraceStatus) -> None:
+def add_eager_fallback_flag(content: RecordDict, status: TraceStatus) -> None:
     """Add a flag to a message if its sender has fallen back from traced to eager training steps.
 
     Traced steps replay a recorded graph of the training step; eager steps run the Python code. The
@@ -25,7 +25,7 @@ def mark_eager(content: RecordDict, status: TraceStatus) -> None:
         )
 
 
-def report_trace_status(node: Node, request: RecordDict, reply: RecordDict) -> None:
+def flag_eager_fallback_in_reply(node: Node, request: RecordDict, reply: RecordDict) -> None:
     """Flag in a node's reply that the node has fallen back from traced to eager training steps.
 
     The flag is omitted if the `request` already has it. It is also omitted with differential
@@ -33,7 +33,7 @@ def report_trace_status(node: Node, request: RecordDict, reply: RecordDict) -> N
     """
     is_private = node.sim.account is not None or node.sim.objective.private is not None
     if not (_EAGER in request or node.is_masked or is_private):
-        mark_eager(reply, node.sim.tracing)
+        add_eager_fallback_flag(reply, node.sim.tracing)
 
 
 def adopt_server_trace_status(node: Node, request: RecordDict, round_number: int) -> None:
@@ -46,7 +46,7 @@ def adopt_server_trace_status(node: Node, request: RecordDict, round_number: int
     node.sim.tracing.begin_round(round_number, round_number == node.sim.rounds, server_reason)
 
 
-def adopt_node_trace_status(status: TraceStatus, reply: RecordDict, site: str) -> None:
+def adopt_node_eager_fallback(status: TraceStatus, reply: RecordDict, site: str) -> None:
     """Turn tracing off in the server's `status` if a site's reply says that tracing failed there.
 
     Traced steps replay a recorded graph of the training step; eager steps run the Python code.
@@ -56,4 +56,4 @@ def adopt_node_trace_status(status: TraceStatus, reply: RecordDict, site: str) -
         number = status.round_number
         affected = range(first, number + 1) if isinstance(first, int) and first > 0 else range(0)
         reason = f"tracing failed in round {number} at site {site} (see its log)"
-        status.stop(reason + describe_affected_rounds(affected), affected)
+        status.stop(reason + describe_faulty_trace_rounds(affected), affected)

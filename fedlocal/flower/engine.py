@@ -19,7 +19,7 @@ import tomli_w
 
 from fedlocal.flower.app_bundle import END_MARKER_VARIABLE
 from fedlocal.flower.isolation import build_isolated_env, create_flower_home, find_free_port
-from fedlocal.flower.process_groups import open_process_group
+from fedlocal.flower.process_groups import open_subprocess_group
 
 # Number of lines of a failed run's log in its error.
 LOG_TAIL_LINES = 40
@@ -83,7 +83,7 @@ class Engine:
 
     def federation_config(self) -> str:
         """Return the value of `flwr run --federation-config`."""
-        return _format_federation_config(self, count_actors(self))
+        return _format_federation_config(self, choose_num_ray_actors(self))
 
 
 @dataclass(frozen=True)
@@ -106,7 +106,7 @@ class PlacedEngine(Engine):
         return _format_federation_config(self, self.actors) + gpu_option
 
 
-def count_actors(engine: Engine) -> int:
+def choose_num_ray_actors(engine: Engine) -> int:
     """Return how many Ray actors fit on the usable CPU cores, from 1 to the number of nodes."""
     return max(1, min(engine.supernodes, _count_usable_cores() // int(engine.cpus)))
 
@@ -181,7 +181,10 @@ def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> 
     if isinstance(engine, PlacedEngine):
         env |= engine.environment
     connection = {"address": f"127.0.0.1:{port}", "insecure": True}
-    with open_process_group(home) as start, open(home / "engine.log", "w", encoding="utf-8") as log:
+    with (
+        open_subprocess_group(home) as start,
+        open(home / "engine.log", "w", encoding="utf-8") as log,
+    ):
         settings = tomli_w.dumps({"superlink": {"own": connection}})
         (home / "config.toml").write_text(settings, encoding="utf-8")
         options = {"stdout": log, "stderr": STDOUT, "env": env}

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_layout import EVENTS
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
@@ -21,7 +21,7 @@ _SITE_WARNINGS: dict[str, WarningLog] = {}
 
 def add_timestamp(text: str) -> str:
     """Escape a text to one line, and prefix it with the current UTC time."""
-    return f"{datetime.now(UTC).isoformat(timespec='seconds')}  {escape_controls(text)}"
+    return f"{datetime.now(UTC).isoformat(timespec='seconds')}  {escape_control_characters(text)}"
 
 
 def append_event(folder: Path | str | None, text: str) -> None:
@@ -60,7 +60,7 @@ def append_error(folder: Path | str | None, error: BaseException) -> None:
 
 
 @contextmanager
-def record_site_warnings(folder: str, is_new_run: bool) -> Iterator[None]:
+def capture_warnings_in_site_log(folder: str, is_new_run: bool) -> Iterator[None]:
     """Append the warnings issued in the `with` block to a site's event log, once per run each.
 
     Args:

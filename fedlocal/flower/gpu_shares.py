@@ -6,7 +6,7 @@ from math import ceil
 import torch
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.engine import Engine, PlacedEngine, count_actors
+from fedlocal.flower.engine import Engine, PlacedEngine, choose_num_ray_actors
 from fedlocal.flower.gpu_needs import GpuMemoryEstimate
 from fedlocal.runtime.group_size import GPU_SHARE
 from fedlocal.utils.device import MEMORY_SHARE_VARIABLE, count_gpus, get_gpu_memory_budget
@@ -45,12 +45,12 @@ def assign_gpus(
     Raises:
         ConfigError: The nodes cannot run with the given `gpus`.
     """
-    actors = count_actors(engine)
+    actors = choose_num_ray_actors(engine)
     num_gpus = count_gpus(device)
     gpus = engine.gpus
     process_share = float(os.environ.get(MEMORY_SHARE_VARIABLE, "1"))
     if not num_gpus or gpus == 0:
-        _check_no_gpu_settings(gpus, device_setting, device)
+        _check_settings_for_cpu_only_nodes(gpus, device_setting, device)
         # On a Mac all actors and the server use its one GPU.
         shared = (
             {MEMORY_SHARE_VARIABLE: str(process_share / (actors + 1))}
@@ -82,7 +82,7 @@ def assign_gpus(
     if needs is not None:
         memory_share = min(memory_share, _compute_memory_share(sharing, total_bytes, needs))
         if engine.gpus is not None and sharing > (
-            max_actors := _count_fitting_actors(total_bytes, needs)
+            max_actors := _compute_max_actors_per_gpu(total_bytes, needs)
         ):
             log.warning(
                 "runtime.gpus=%s puts %d workers on a GPU whose memory may hold only %d;"
@@ -99,7 +99,7 @@ def assign_gpus(
     return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, num_gpus, environment)
 
 
-def _count_fitting_actors(gpu_bytes: int, memory_estimate: GpuMemoryEstimate) -> int:
+def _compute_max_actors_per_gpu(gpu_bytes: int, memory_estimate: GpuMemoryEstimate) -> int:
     """Return how many Ray actors fit next to the server on a GPU of this size; at least 1."""
     return max(1, (gpu_bytes - memory_estimate.non_worker_bytes) // memory_estimate.worker_bytes)
 
@@ -112,7 +112,7 @@ def _limit_actors_by_memory(
     `gpu_bytes` is the GPU's memory in bytes. Without a memory estimate, there is no limit.
     """
     if memory_estimate is None or requested_actors <= (
-        max_actors := _count_fitting_actors(gpu_bytes, memory_estimate)
+        max_actors := _compute_max_actors_per_gpu(gpu_bytes, memory_estimate)
     ):
         return requested_actors
     log.warning(
@@ -164,7 +164,7 @@ def _compute_gpu_share(num_actors: int) -> float:
     )
 
 
-def _check_no_gpu_settings(
+def _check_settings_for_cpu_only_nodes(
     gpus_per_actor: float | None, device_setting: str, device: torch.device
 ) -> None:
     """Report conflicting GPU settings in a run whose simulated nodes get no GPU.

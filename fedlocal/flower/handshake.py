@@ -6,14 +6,14 @@ from typing import Any, NamedTuple
 
 from flwr.app import ConfigRecord, ConfigRecordValues, RecordDict
 
-from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.data.tables.machines.agreement import parse_data_format_json
 from fedlocal.flower.code_digest import digest_code
-from fedlocal.flower.noise_reports import read_noise_report
+from fedlocal.flower.noise_reports import read_dp_settings_from_summary
 from fedlocal.flower.records import RunSpec, encode_run_spec, parse_run_token
 from fedlocal.flower.refusals import RUN_MISMATCH, decode_refusal
 from fedlocal.flower.sites import UNKNOWN_DEVICE
 from fedlocal.flower.transport import Machine
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.version import __version__
 
 MAX_PARTITIONS = 100_000
@@ -85,7 +85,7 @@ def explain_version_mismatch(handshake: RecordDict) -> str:
     return "" if version in ("", __version__) else _format_version_mismatch(__version__, version)
 
 
-def add_known_sites(handshake: RecordDict, partitions: list[int]) -> None:
+def add_joined_site_ids(handshake: RecordDict, partitions: list[int]) -> None:
     """Add to a handshake the partition ids of the sites that have already joined with local data.
 
     The handshake is the server's first message to a node in a run. From the list, a node can tell
@@ -151,14 +151,16 @@ def decode_handshake_reply(node_id: int, content: RecordDict) -> HandshakeReply 
         cause, reason = refused
         if cause == RUN_MISMATCH and version != __version__:
             reason = _format_version_mismatch(version or "0.4 or earlier", __version__)
-        return HandshakeFailure(escape_controls(reason), cause == RUN_MISMATCH, name, version)
+        return HandshakeFailure(
+            escape_control_characters(reason), cause == RUN_MISMATCH, name, version
+        )
     try:
         fields = content.config_records["machine"]
-        machine = _read_machine(node_id, fields)
+        machine = _parse_node_description(node_id, fields)
         data_version = operator.index(fields.get("data-version", 0))  # type: ignore[arg-type]
     except (KeyError, TypeError, ValueError) as error:
         reason = f"its first reply (the handshake) cannot be read: {error}"
-        return HandshakeFailure(escape_controls(reason), False, name, version)
+        return HandshakeFailure(escape_control_characters(reason), False, name, version)
     device = _read_sanitized_text(fields, "device") or UNKNOWN_DEVICE
     keeps_models = bool(fields.get("keeps-models"))
     name = name or str(machine.partition)
@@ -173,7 +175,7 @@ def _format_version_mismatch(site_version: str, server_version: str) -> str:
     )
 
 
-def _read_machine(node_id: int, fields: Mapping[str, Any]) -> Machine:
+def _parse_node_description(node_id: int, fields: Mapping[str, Any]) -> Machine:
     """Build and validate the description of a node from the `fields` of its handshake reply.
 
     The description has the node's Flower id `node_id`, its partition, its number of examples, and a
@@ -189,11 +191,11 @@ def _read_machine(node_id: int, fields: Mapping[str, Any]) -> Machine:
     if not (0 <= partition < count <= MAX_PARTITIONS and examples >= 0):
         raise ValueError(f"partition {partition} of {count} with {examples} examples is invalid")
     outline = str(fields.get("outline", ""))
-    read_outline(outline)
-    read_noise_report(outline)
+    parse_data_format_json(outline)
+    read_dp_settings_from_summary(outline)
     return Machine(node_id, partition, count, examples, outline)
 
 
 def _read_sanitized_text(record: Mapping[str, Any], key: str) -> str:
     """Return `record[key]` as one printable line of limited length; "" if the key is missing."""
-    return escape_controls(" ".join(str(record.get(key, "")).split())[:MAX_TEXT_LENGTH])
+    return escape_control_characters(" ".join(str(record.get(key, "")).split())[:MAX_TEXT_LENGTH])

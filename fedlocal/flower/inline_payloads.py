@@ -21,7 +21,7 @@ def bytes_to_array(data: bytes) -> Array:
 def inline_payloads(content: RecordDict) -> None:
     """Move a message's byte payloads of up to 1 MiB from ArrayRecords to ConfigRecords, in place.
 
-    Flower transfers a small ConfigRecord faster. The receiver calls `restore_payloads` to undo
+    Flower transfers a small ConfigRecord faster. The receiver calls `restore_inlined_payloads` to undo
     this.
     """
     for name, record in [*content.array_records.items()]:
@@ -31,7 +31,7 @@ def inline_payloads(content: RecordDict) -> None:
             content[name] = ConfigRecord({PAYLOADS: record[PAYLOADS].data})
 
 
-def restore_payloads(content: RecordDict) -> bool:
+def restore_inlined_payloads(content: RecordDict) -> bool:
     """Move byte payloads that were sent as ConfigRecords for speed back into ArrayRecords.
 
     The message is changed in place. The result says whether it had any such payload.

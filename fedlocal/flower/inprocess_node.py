@@ -28,7 +28,7 @@ from flwr.clientapp import ClientApp
 from fedlocal.flower.app_bundle import to_plain_config
 from fedlocal.flower.flower_internals import set_id_from_content
 from fedlocal.flower.wire_numbers import ErrorCode
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 log = getLogger("flwr")
 
@@ -166,5 +166,5 @@ def isolate_random_state(*key: int) -> Iterator[None]:
     or draws would change which clients a strategy samples next.
     """
     seed = int(np.random.SeedSequence(key).generate_state(1)[0])
-    with seed_globals(seed):
+    with use_global_seed(seed):
         yield

@@ -32,10 +32,10 @@ def start_garbage_collector_thread(reuse: bool = False) -> None:
     """
     keep_one_heap()
     gc.freeze()
-    Thread(target=_collect_garbage, args=(_REUSE_SECONDS * reuse,), daemon=True).start()
+    Thread(target=_collect_garbage_forever, args=(_REUSE_SECONDS * reuse,), daemon=True).start()
 
 
-def _collect_garbage(release_interval: float) -> None:
+def _collect_garbage_forever(release_interval: float) -> None:
     """Collect garbage forever; return memory to the system at most once per `release_interval`."""
     process = psutil.Process()
     lowest_rss = 0

@@ -121,12 +121,12 @@ def decode_update(
         raise ValueError(f"the reply cannot be read: {error!r}") from error
 
 
-def encode_set_scores(scores: SetScores) -> bytes:
+def encode_scores_by_eval_set(scores: SetScores) -> bytes:
     """Serialize one client's scores on each evaluation set."""
     return encode_payload(EMPTY_PAYLOAD, **scores)
 
 
-def decode_set_scores(data: bytes) -> SetScores:
+def decode_scores_by_eval_set(data: bytes) -> SetScores:
     """Deserialize one client's scores by evaluation set; raise ValueError if they are damaged."""
     _, sets = decode_payload(data)
     try:

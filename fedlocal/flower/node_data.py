@@ -21,7 +21,7 @@ DATA = "data"
 _STAMPS = "file stamps"
 
 
-def encode_expected_data(num_examples: int, version: int) -> ConfigRecord:
+def encode_data_size_and_version(num_examples: int, version: int) -> ConfigRecord:
     """Encode the example count and the data version that the server expects of a site.
 
     The site refuses a request if its local data no longer match. `version` is 0 for the data with

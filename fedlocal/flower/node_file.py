@@ -9,8 +9,8 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, explain_parse_errors
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import FileRefused, wrap_parse_errors
 
 # The archive's JSON member with the config records.
 CONFIGS = "configs"
@@ -39,11 +39,11 @@ def save_records(records: RecordDict, path: Path) -> None:
     members[CONFIGS] = np.array(json.dumps(configs))
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     if not path.exists():
-        _remove_old_records(path.parent)
+        _delete_expired_state_files(path.parent)
     write_atomically(path, lambda draft: np.savez(draft, **members))
 
 
-def _remove_old_records(folder: Path) -> None:
+def _delete_expired_state_files(folder: Path) -> None:
     """Delete the .npz files in a node's state folder that were last modified over 30 days ago."""
     for file in folder.glob("*.npz"):
         if time() - file.stat().st_mtime > RETENTION_SECONDS:
@@ -65,12 +65,12 @@ def load_records(path: Path) -> RecordDict:
 def _read_records(path: Path) -> RecordDict:
     """Parse a node's .npz state file into Flower records; raise FileRefused if it is invalid."""
     with (
-        explain_parse_errors(path, "the state of a node"),
+        wrap_parse_errors(path, "the state of a node"),
         path.open("rb") as file,
         np.load(file) as archive,
     ):
         configs = json.loads(str(archive[CONFIGS]))
-        check_format(path, configs.pop(FORMAT_KEY, 0))
+        check_format_version(path, configs.pop(FORMAT_KEY, 0))
         arrays: dict[str, ArrayRecord] = {name: ArrayRecord() for name in configs.pop(ARRAYS)}
         for member_name in set(archive.files) - {CONFIGS}:
             name, _, key = member_name.partition("/")

@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING, Any
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from torch import Tensor, nn
 
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.records import TrainRequest, bytes_to_array, read_array_bytes
-from fedlocal.methods.simulation import get_scoring_decision
+from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.messages.formats import MessageFormat
 from fedlocal.rounds.messages.packing import Header, build_dense_layout, count_message_bytes, pack
 from fedlocal.rounds.messages.payload import unpack_checked_message
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_guarantee
+from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_dp_guarantee
 from fedlocal.runs.results.personalized_models import compute_personalized_models, load_model_params
-from fedlocal.runs.results.pretrained import compute_merged_deltas
+from fedlocal.runs.results.pretrained import compute_merged_lora_deltas
 from fedlocal.runs.results.run_result import copy_initial_model
 from fedlocal.runs.results.site_folder import SiteModelInfo, read_site_model_info, write_site_model
 from fedlocal.runs.scoring_record import (
     ScoringRecord,
 )
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION, SCORING
 from fedlocal.vectors.trees import Tree, take
 
@@ -40,7 +40,7 @@ GLOBAL_MODEL = "global-model"
 MAX_NAME_LENGTH = 60
 
 
-def encode_closing_records(
+def encode_run_end_notice(
     run_name: str, is_finished: bool, guarantee: Guarantee | None = None
 ) -> RecordDict:
     """Encode the records that tell a site that the run has ended, so that it saves the model.
@@ -67,7 +67,7 @@ def encode_global_model(
         buffers: The module's buffers averaged over the clients, such as BatchNorm statistics.
         round_index: The round of the message, which the receiver verifies.
     """
-    layout = _build_global_model_format(sim).layout
+    layout = _build_final_model_wire_format(sim).layout
     data = pack(Header(0, round_index), (params, buffers), layout, params.dtype)
     return RecordDict({GLOBAL_MODEL: ArrayRecord({GLOBAL_MODEL: bytes_to_array(data)})})
 
@@ -107,7 +107,7 @@ def save_final_models(
         (
             load_model_params(copy_initial_model(sim), layout, shared, parts),
             trained,
-            compute_merged_deltas(sim.objective.spec, sim.start, shared),
+            compute_merged_lora_deltas(sim.objective.spec, sim.start, shared),
         )
         for shared, parts in rows
     )
@@ -141,11 +141,13 @@ def write_models(
     plan = request.delivery.plan
     closing = content.config_records[CLOSING]
     folder = _choose_model_folder(node_folder / MODELS, str(closing["name"]), request.run)
-    config = _select_prediction_config(describe_run(compose(request.run_spec.overrides))["config"])
+    config = _select_prediction_config(
+        build_run_metadata(compose(request.run_spec.overrides))["config"]
+    )
     guarantee = None
     if "epsilon" in closing:
-        guarantee = UNPROTECTED if is_personalized else get_guarantee(closing)
-    scoring = ScoringRecord(get_scoring_decision(node.sim).scoring)
+        guarantee = UNPROTECTED if is_personalized else get_dp_guarantee(closing)
+    scoring = ScoringRecord(get_scoring_settings(node.sim).scoring)
     described = {PREPARATION: node.preprocessing, IMAGE_FORMAT: node.image_format, SCORING: scoring}
     inputs = {name: one.to_json() for name, one in described.items() if one is not None}
     members = plan.members.tolist()
@@ -164,7 +166,10 @@ def write_models(
         write_site_model(model_folder, *model, inputs, metadata, guarantee)
         if is_shared:
             break
-    print(escape_controls(f"the model after round {plan.round_index} is in {folder}"), flush=True)
+    print(
+        escape_control_characters(f"the model after round {plan.round_index} is in {folder}"),
+        flush=True,
+    )
 
 
 def _select_prediction_config(config: dict[str, Any]) -> dict[str, Any]:
@@ -176,7 +181,7 @@ def _select_prediction_config(config: dict[str, Any]) -> dict[str, Any]:
     return {"model": config["model"], "loss": config.get("loss"), "dataset": reading}
 
 
-def _build_global_model_format(sim: Simulation) -> MessageFormat:
+def _build_final_model_wire_format(sim: Simulation) -> MessageFormat:
     """Return the uncompressed wire format for the final global model's parameters and buffers."""
     sample = sim.start, sim.averaged_buffers
     layout = build_dense_layout(sample)
@@ -195,7 +200,7 @@ def _decode_global_model(
     array = content.array_records[GLOBAL_MODEL][GLOBAL_MODEL]
     data = read_array_bytes(array, len(array.data))
     _, (params, buffers) = unpack_checked_message(
-        _build_global_model_format(sim), data, 0, round_index, sim.start
+        _build_final_model_wire_format(sim), data, 0, round_index, sim.start
     )
     return params, LocalParts((), buffers)
 

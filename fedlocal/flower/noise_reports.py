@@ -15,7 +15,7 @@ BUDGET = "budget_left"
 MAX_NOISE_FACTOR = 2
 
 
-def add_noise_report(
+def add_dp_settings_to_summary(
     summary_json: str, site_noise: SiteNoise, remaining_budget: RemainingBudget | None
 ) -> str:
     """Return a site's JSON data summary with its DP-SGD settings and remaining budget added.
@@ -30,7 +30,9 @@ def add_noise_report(
     )
 
 
-def read_noise_report(summary_json: str) -> tuple[SiteNoise | None, RemainingBudget | None]:
+def read_dp_settings_from_summary(
+    summary_json: str,
+) -> tuple[SiteNoise | None, RemainingBudget | None]:
     """Read the DP-SGD settings and budget from the JSON data summary that a joining site sends.
 
     Returns:
@@ -52,7 +54,7 @@ def read_noise_report(summary_json: str) -> tuple[SiteNoise | None, RemainingBud
     return site_noise, remaining_budget
 
 
-def add_expected_noise(content: RecordDict, site_noise: SiteNoise) -> None:
+def add_expected_dp_settings(content: RecordDict, site_noise: SiteNoise) -> None:
     """Add to a request the DP-SGD noise multiplier and sampling rate that the site should use.
 
     The server's privacy accounting assumes these values.
@@ -60,7 +62,7 @@ def add_expected_noise(content: RecordDict, site_noise: SiteNoise) -> None:
     content[NOISE] = ConfigRecord(site_noise._asdict())
 
 
-def read_expected_noise(content: RecordDict) -> SiteNoise:
+def read_expected_dp_settings(content: RecordDict) -> SiteNoise:
     """Return the DP-SGD noise multiplier and sampling rate that the server expects of this site.
 
     Raises:

@@ -27,7 +27,7 @@ KILL_TIMEOUT_SECONDS = 10.0
 
 
 @contextmanager
-def open_process_group(folder: Path) -> Iterator[StartProgram]:
+def open_subprocess_group(folder: Path) -> Iterator[StartProgram]:
     """Yield a function that starts programs; none of them, nor their children, outlives the block.
 
     They are not in the terminal's foreground, so Ctrl-C reaches the starting process only.
@@ -69,7 +69,7 @@ def _kill_group(guard: Popen[bytes]) -> None:
         os.killpg(guard.pid, signal.SIGKILL)
 
 
-def _run_guard(folder: str) -> None:
+def _run_cleanup_guard(folder: str) -> None:
     """Wait for a byte or the end of stdin, then kill this process group and delete `folder`.
 
     This is the main function of the guard, a helper process that cleans up after its parent. The
@@ -98,4 +98,4 @@ def _is_group_alive(group: int) -> bool:
 
 
 if __name__ == "__main__":
-    _run_guard(sys.argv[1])
+    _run_cleanup_guard(sys.argv[1])

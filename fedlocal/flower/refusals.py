@@ -75,22 +75,22 @@ def encode_refusal(cause: str, text: str) -> RecordDict:
     return RecordDict({"refused": ConfigRecord({"cause": cause, "text": text})})
 
 
-def mark_data_fault(refusal: RecordDict) -> None:
+def flag_refusal_as_unreadable_data(refusal: RecordDict) -> None:
     """Flag a node's refusal reply as caused by unreadable local data, which waiting cannot fix."""
     refusal.config_records["refused"]["data-fault"] = True
 
 
-def is_data_fault(content: RecordDict) -> bool:
+def is_unreadable_data_refusal(content: RecordDict) -> bool:
     """Return whether a reply is a refusal because the site cannot read its data."""
     return bool(content.config_records.get("refused", {}).get("data-fault"))
 
 
-def mark_transient(refusal: RecordDict) -> None:
+def flag_refusal_as_transient(refusal: RecordDict) -> None:
     """Flag a node's refusal reply as having a temporary cause, such as a storage outage."""
     refusal.config_records["refused"]["transient"] = True
 
 
-def is_transient(content: RecordDict) -> bool:
+def is_transient_refusal(content: RecordDict) -> bool:
     """Return whether a reply is a refusal with a temporary cause, such as a storage outage."""
     return bool(content.config_records.get("refused", {}).get("transient"))
 
@@ -119,7 +119,7 @@ def log_and_redact_error(error: Exception) -> str:
     return f"it failed with {type(error).__name__}; the site's own log gives the reason"
 
 
-def add_sender(content: RecordDict, site: str) -> RecordDict:
+def add_site_name_and_version(content: RecordDict, site: str) -> RecordDict:
     """Add the site's name and fedlocal version to a node's reply in place; return the reply."""
     content["sender"] = ConfigRecord({"site": site, "version": __version__})
     return content

@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 
 # With two sites, each could subtract its own update from a masked sum.
 MIN_MASKED_SITES = 3
@@ -101,7 +101,7 @@ def format_public_key(key: ec.EllipticCurvePublicKey) -> str:
 
 def load_private_key(folder: Path) -> ec.EllipticCurvePrivateKey:
     """Read the private key node.key in a site's folder; raise FileRefused if it is damaged."""
-    with explain_parse_errors(folder / NODE_KEY, "a site's private key"):
+    with wrap_parse_errors(folder / NODE_KEY, "a site's private key"):
         key = serialization.load_ssh_private_key((folder / NODE_KEY).read_bytes(), None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise ValueError("it is not an ECDSA key")
@@ -125,13 +125,13 @@ def load_roster(path: Path) -> Roster:
     Raises:
         FileRefused: The file is damaged, or has the format of a newer fedlocal version.
     """
-    with explain_parse_errors(
+    with wrap_parse_errors(
         path, "a roster", "copy the file that `fedlocal-deploy admit` has written"
     ):
         content = read_json(path)
         if "sites" not in content:
             raise ValueError("it lists no sites")
-        check_format(path, content["format"])
+        check_format_version(path, content["format"])
         check_site_names([site["name"] for site in content["sites"]])
         keys = {site["name"]: site["key"] for site in content["sites"]}
         return Roster(keys, str(content["superlink"]), str(content["authority"]))

@@ -20,11 +20,11 @@ from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.runs.checkpoints.fingerprint import (
-    digest_examples,
-    digest_with_partition,
+    digest_array_contents,
+    digest_data_and_partition,
 )
 from fedlocal.runs.record.description import digest_values
-from fedlocal.runs.record.settings import list_client_settings, list_model_state
+from fedlocal.runs.record.settings import collect_initial_model_parts, get_local_training_settings
 from fedlocal.utils.version import __version__
 
 # Record of the handshake with the server's parts, and of a node with two digests that agree.
@@ -37,15 +37,21 @@ _TOLERANCES = {2: 1e-3, 4: 1e-5, 8: 1e-5}
 _MAX_LISTED_DIFFERENCES = 3
 
 
-def digest_shared_run(sim: AnySimulation) -> str:
+def digest_run_setup(sim: AnySimulation) -> str:
     """Hash the settings, initial model, data and version that the server and nodes must share."""
-    parts = list_client_settings(sim) | list_model_state(sim) | {"the version": __version__}
+    parts = (
+        get_local_training_settings(sim)
+        | collect_initial_model_parts(sim)
+        | {"the version": __version__}
+    )
     if examples := [*_get_training_tensors(sim).values()]:
-        parts["the data"] = digest_with_partition(examples, sim.clients, use_file_fingerprints=True)
+        parts["the data"] = digest_data_and_partition(
+            examples, sim.clients, use_file_fingerprints=True
+        )
     return digest_values(parts)
 
 
-def fingerprint_run_parts(sim: AnySimulation) -> str:
+def fingerprint_settings_and_tensors(sim: AnySimulation) -> str:
     """Return JSON with a fingerprint of each setting, model tensor and data tensor of a run.
 
     The server sends it to the nodes, which check that they have built the same run. Floating-point
@@ -53,7 +59,10 @@ def fingerprint_run_parts(sim: AnySimulation) -> str:
     differences. All other values are hashed.
     """
     return json.dumps(
-        {name: _fingerprint_part(part) for name, part in _collect_run_parts(sim).items()}
+        {
+            name: _fingerprint_setting_or_tensor(part)
+            for name, part in _collect_settings_and_tensors(sim).items()
+        }
     )
 
 
@@ -85,7 +94,7 @@ def explain_run_mismatch(
             f"this machine's run has the digest {node_digest[:12]},"
             f" the server's {server_digest[:12]}; {advice}"
         )
-    if names := find_differences(sim, str(content.config_records[PARTS][PARTS])):
+    if names := list_fingerprint_mismatches(sim, str(content.config_records[PARTS][PARTS])):
         more = f" and {len(names) - _MAX_LISTED_DIFFERENCES} more" * (
             len(names) > _MAX_LISTED_DIFFERENCES
         )
@@ -97,13 +106,13 @@ def explain_run_mismatch(
     return ""
 
 
-def find_differences(sim: AnySimulation, remote_json: str) -> list[str]:
+def list_fingerprint_mismatches(sim: AnySimulation, remote_json: str) -> list[str]:
     """List the names of the settings and tensors in which a run differs from another machine's.
 
     `remote_json` has that machine's fingerprint of each setting and tensor. Differences from
     floating-point rounding are ignored.
     """
-    local_parts = _collect_run_parts(sim)
+    local_parts = _collect_settings_and_tensors(sim)
     remote_parts = json.loads(remote_json)
     shared = local_parts.keys() & remote_parts.keys()
     return [
@@ -113,14 +122,20 @@ def find_differences(sim: AnySimulation, remote_json: str) -> list[str]:
     ]
 
 
-def _collect_run_parts(sim: AnySimulation) -> dict[str, Any]:
+def _collect_settings_and_tensors(sim: AnySimulation) -> dict[str, Any]:
     """Return the settings, model tensors and data that all machines must share, by name."""
-    parts = list_client_settings(sim) | list_model_state(sim) | _get_training_tensors(sim)
+    parts = (
+        get_local_training_settings(sim)
+        | collect_initial_model_parts(sim)
+        | _get_training_tensors(sim)
+    )
     if isinstance(account := sim.account, SiteAccount):
         # The node's objective has the noise that it has calibrated for itself.
         parts["privacy"] = account.facts["clip"], account.noise, account.calibration
     if sim.clients.here is None:
-        parts["the partition"] = digest_with_partition([], sim.clients, use_file_fingerprints=False)
+        parts["the partition"] = digest_data_and_partition(
+            [], sim.clients, use_file_fingerprints=False
+        )
     return parts | {"the version": __version__}
 
 
@@ -132,7 +147,7 @@ def _get_training_tensors(sim: AnySimulation) -> dict[str, Tensor]:
     return {"the inputs": source.x, "the targets": source.y}
 
 
-def _fingerprint_part(part: Any) -> tuple[str, list[list[float]]]:
+def _fingerprint_setting_or_tensor(part: Any) -> tuple[str, list[list[float]]]:
     """Summarize a setting or tensor for comparison between machines.
 
     Returns:
@@ -146,7 +161,9 @@ def _fingerprint_part(part: Any) -> tuple[str, list[list[float]]]:
     # Subclasses stand for files, whose digests need no arithmetic.
     is_plain = type(part) in (Tensor, nn.Parameter) and part.is_floating_point()
     if not is_plain or part.itemsize not in _TOLERANCES:
-        return fingerprint_windows(part) or digest_examples(part if part.dim() else part[None]), []
+        return fingerprint_windows(part) or digest_array_contents(
+            part if part.dim() else part[None]
+        ), []
     pieces = (rows.reshape(-1).cpu() for rows in split_into_blocks(part.detach()))
     sketch = [_sketch_block(block) for piece in pieces for block in piece.split(_SKETCH_BLOCK_SIZE)]
     return f"{part.dtype}{list(part.shape)}", sketch
@@ -182,7 +199,7 @@ def _matches_fingerprint(part: Any, digest: str, sketch: list[list[float]]) -> b
         sketch: The remote norms and random projections of a floating-point tensor, which must match
             up to rounding; empty for other values.
     """
-    local_digest, local_sketch = _fingerprint_part(part)
+    local_digest, local_sketch = _fingerprint_setting_or_tensor(part)
     if local_digest != digest or not local_sketch:
         return local_digest == digest
     differences = abs(np.subtract(local_sketch, sketch))

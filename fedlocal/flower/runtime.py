@@ -13,14 +13,14 @@ from typing import Any
 
 import torch
 
-from fedlocal.config.compose import is_command
+from fedlocal.config.compose import is_inside_hydra_job
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.flower.engine import Engine, EngineError, TooBusy, check_operating_system, run_app
 from fedlocal.flower.gpu_needs import estimate_gpu_memory
 from fedlocal.flower.gpu_shares import assign_gpus
-from fedlocal.flower.secure.maskable import check_maskable, check_site_count
+from fedlocal.flower.secure.maskable import check_site_count, check_supports_secure_aggregation
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.report.runs import read_rows
@@ -32,7 +32,7 @@ from fedlocal.runtime import Vmapped
 from fedlocal.tracking.stdout import ROUND
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.device import count_gpus
-from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.reading import read_modification_time
@@ -42,7 +42,7 @@ from fedlocal.utils.warnings_file import append_warnings, read_warnings
 
 # First line of an EngineError whose ServerApp has explained its failure.
 _EXPLAINED_FAILURE = re.compile(r"the Flower run has failed: (?:ConfigError|NodesMissing): (.*)")
-# A line of `report_attendance`.
+# A line of `report_site_participation`.
 _ATTENDANCE_LINE = re.compile(r"site \S+ sent \d+ of \d+ updates")
 
 
@@ -76,7 +76,7 @@ class FlowerEngine(Engine, DevicePlanner):
         if self.min_nodes is not None:
             check_integer("min_nodes", self.min_nodes, 1)
         # Only the command starts the engine; a ServerApp and nodes just read these settings.
-        if is_command():
+        if is_inside_hydra_job():
             check_operating_system()
 
     def _plan_node_devices(self, server: torch.device) -> list[torch.device]:
@@ -102,9 +102,9 @@ class FlowerEngine(Engine, DevicePlanner):
                 " only on Python 3.11 to 3.14, and runtime=vmapped runs without it"
             )
         if self.secure_aggregation:
-            check_maskable(job.strategy_simulation)
+            check_supports_secure_aggregation(job.strategy_simulation)
             check_site_count(job.strategy_simulation, self.supernodes, self.min_nodes)
-        check_clients_per_node(job.simulation, self.supernodes)
+        check_nodes_for_real_arrivals(job.simulation, self.supernodes)
         needs = estimate_gpu_memory(job.simulation, self.supernodes)
         engine = assign_gpus(self, about["config"]["device"], get_device(job.simulation), needs)
         config = {
@@ -120,7 +120,7 @@ class FlowerEngine(Engine, DevicePlanner):
         with (
             TemporaryDirectory() as app_folder,
             TemporaryDirectory() as keys,
-            _merge_warnings(folder, self.supernodes, is_private) as outboxes,
+            _collect_node_warnings(folder, self.supernodes, is_private) as outboxes,
         ):
             config["fedlocal-warnings"] = outboxes
             if self.secure_aggregation:
@@ -128,7 +128,7 @@ class FlowerEngine(Engine, DevicePlanner):
                 config["keys"] = keys
             app = write_app(Path(app_folder), "fedlocal", SERVER_APP, CLIENT_APP, config)
             try:
-                run_app(app, engine, partial(_print_relevant_line, shown_devices))
+                run_app(app, engine, partial(_print_log_line_if_relevant, shown_devices))
             except TooBusy as error:
                 raise ConfigError(str(error)) from error
             except EngineError as error:
@@ -141,7 +141,7 @@ class FlowerEngine(Engine, DevicePlanner):
 
 
 @contextmanager
-def _merge_warnings(folder: Path, num_nodes: int, is_private: bool) -> Iterator[str]:
+def _collect_node_warnings(folder: Path, num_nodes: int, is_private: bool) -> Iterator[str]:
     """Collect the simulated nodes' warnings, and add them to the run's warnings file on exit.
 
     The warnings of this process are added too. Nothing is added if the run wrote no metrics, or if
@@ -164,12 +164,14 @@ def _merge_warnings(folder: Path, num_nodes: int, is_private: bool) -> Iterator[
             yield parent
         finally:
             # The server leaves the folder unchanged if it holds a finished run, or another run.
-            if read_modification_time(folder / METRICS_CSV) != before and not is_in_use(folder):
+            if read_modification_time(folder / METRICS_CSV) != before and not is_folder_locked(
+                folder
+            ):
                 for messages in (get_warning_log().messages, *map(read_warnings, outboxes)):
                     append_warnings(folder, messages, is_private)
 
 
-def check_clients_per_node(sim: AnySimulation, num_nodes: int) -> None:
+def check_nodes_for_real_arrivals(sim: AnySimulation, num_nodes: int) -> None:
     """Raise ConfigError if `runtime.arrivals=real` is set without exactly one client per node.
 
     With that setting, an asynchronous server applies updates in the order in which they actually
@@ -187,7 +189,7 @@ def has_secure_aggregation(job: Job) -> bool:
     return isinstance(job.engine, FlowerEngine) and job.engine.secure_aggregation
 
 
-def _print_relevant_line(shown_devices: str, line: str) -> None:
+def _print_log_line_if_relevant(shown_devices: str, line: str) -> None:
     """Print a line of Flower's log only if it matters to the user.
 
     These are the lines about round progress, the number of updates per site, warnings and errors. A

@@ -14,12 +14,12 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARKER_VARIABLE
 from fedlocal.flower.event_log import record_warnings_and_errors
 from fedlocal.flower.message_memory import start_garbage_collector_thread
-from fedlocal.flower.server.server_run import RunLocation, serve_run
+from fedlocal.flower.server.server_run import RunLocation, run_job_on_flower
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
-from fedlocal.jobs.kept_settings import record_first_version
-from fedlocal.jobs.legacy_recipes import select_legacy_recipes
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.jobs.kept_settings import record_sweep_start_version
+from fedlocal.jobs.legacy_recipes import substitute_legacy_recipes
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_warnings import collect_warnings, has_output_handler
 
 app = ServerApp()
@@ -32,7 +32,7 @@ def main(grid: Grid, context: Context) -> None:
     Each line of the config's `overrides` holds the Hydra overrides of one job, which gets its own
     output folder.
     """
-    _install_warning_handler()
+    _install_log_handler()
     # Elsewhere the process may belong to a user's program.
     if MARKER_VARIABLE in os.environ:
         start_garbage_collector_thread()
@@ -40,7 +40,7 @@ def main(grid: Grid, context: Context) -> None:
     try:
         # Relative paths are those of the operator's command.
         with chdir(str(context.run_config.get("directory", "")) or "."):
-            _serve_jobs(grid, context.run_config)
+            _run_configured_jobs(grid, context.run_config)
     except Exception as error:
         # Flower's grid raises errors of its own and of its HTTP client.
         if type(error).__module__.partition(".")[0] not in ("flwr", "httpx"):
@@ -48,16 +48,16 @@ def main(grid: Grid, context: Context) -> None:
         raise ConnectionError(f"{SUPERLINK_FAILED}: {error}") from error
 
 
-def _serve_jobs(grid: Grid, config: UserConfig) -> None:
+def _run_configured_jobs(grid: Grid, config: UserConfig) -> None:
     """Run one job per line of the `overrides` setting, each in its own folder."""
     lines = str(config.get("overrides", "")).splitlines() or [""]
     folder = _resolve_run_folder(str(config.get("folder", "")))
     sweep = str(config.get("sweep", "")) or None
     sites = str(config.get("sites", "")).split()
-    print(escape_controls(f"run folder: {folder}"), flush=True)
+    print(escape_control_characters(f"run folder: {folder}"), flush=True)
     if len(lines) > 1:
         # Marks the folder of an earlier version as a sweep, whose new lines read their data alike.
-        record_first_version(folder)
+        record_sweep_start_version(folder)
     for index, line in enumerate(lines):
         job_folder = folder
         name = folder.name
@@ -67,7 +67,9 @@ def _serve_jobs(grid: Grid, config: UserConfig) -> None:
         job_folder.mkdir(parents=True, exist_ok=True)
         # Composing the line reports unbalanced quotes.
         with collect_warnings() as collected, suppress(ValueError):
-            if (resolved := select_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
+            if (resolved := substitute_legacy_recipes(shlex.split(line), folder)) != shlex.split(
+                line
+            ):
                 line = shlex.join(resolved)
         location = RunLocation(job_folder, name, sweep, sites, is_simulated="nodes" in config)
         # The line is not composed yet, and may select privacy.
@@ -75,11 +77,11 @@ def _serve_jobs(grid: Grid, config: UserConfig) -> None:
             collect_warnings(collected, is_private=True),
             record_warnings_and_errors(None if location.is_simulated else job_folder),
         ):
-            if not serve_run(grid, line, location):
+            if not run_job_on_flower(grid, line, location):
                 break
 
 
-def _install_warning_handler() -> None:
+def _install_log_handler() -> None:
     """Add a handler that prints fedlocal's log in Flower's format, unless one already prints it."""
     logger = logging.getLogger("fedlocal")
     if not has_output_handler(logger):

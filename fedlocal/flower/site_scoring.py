@@ -5,11 +5,11 @@ from dataclasses import asdict
 from typing import Any
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.data.tables.machines.agreement import parse_data_format_json
 from fedlocal.methods.simulation import (
     AnySimulation,
-    get_scoring_decision,
-    replace_scoring_decision,
+    get_scoring_settings,
+    replace_scoring_settings,
 )
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.settings import Scoring
@@ -24,7 +24,7 @@ def encode_inferred_scoring(sim: AnySimulation) -> dict[str, Any]:
     The settings say how model outputs are scored: the task, the kind of output and the ignored
     target. The result is {} if there was no model output to infer them from.
     """
-    decision = get_scoring_decision(sim)
+    decision = get_scoring_settings(sim)
     if decision.is_open:
         return {}
     return {"settings": asdict(decision.scoring), "corrects_0_7": decision.corrects_0_7}
@@ -39,7 +39,7 @@ def decode_inferred_scoring(data_summary_json: str) -> Decision | None:
     Raises:
         ValueError: The entry is invalid.
     """
-    if not (entry := read_outline(data_summary_json).get("scoring")):
+    if not (entry := parse_data_format_json(data_summary_json).get("scoring")):
         return None
     try:
         return Decision(Scoring(**entry["settings"]), corrects_0_7=bool(entry["corrects_0_7"]))
@@ -47,7 +47,7 @@ def decode_inferred_scoring(data_summary_json: str) -> Decision | None:
         raise ValueError("the scoring in its handshake cannot be read") from error
 
 
-def check_site_scoring(
+def check_scoring_settings_agree(
     sim: AnySimulation, configured: Scoring, data_summaries: Mapping[str, str]
 ) -> None:
     """Warn if the sites or the server infer different values for an unset scoring setting.
@@ -80,7 +80,7 @@ def check_site_scoring(
         return
 
 
-def adopt_site_scoring(
+def adopt_site_scoring_settings(
     sim: AnySimulation, configured: Scoring, data_summaries: Mapping[str, str]
 ) -> AnySimulation:
     """Return the simulation with the scoring settings, such as the task, that its sites inferred.
@@ -93,14 +93,14 @@ def adopt_site_scoring(
         data_summaries: The JSON data summary from each site's handshake, by site name.
     """
     decisions = _collect_inferred_scoring(sim, data_summaries).values()
-    agreeing = [one for one in decisions if _has_configured_values(one.scoring, configured)]
+    agreeing = [one for one in decisions if _matches_configured_scoring(one.scoring, configured)]
     if _has_evaluation_set(sim) or not agreeing:
         return sim
     adopted = max(agreeing, key=lambda one: one.scoring.ignore_index is not None)
-    return replace_scoring_decision(sim, adopted)
+    return replace_scoring_settings(sim, adopted)
 
 
-def _has_configured_values(scoring: Scoring, configured: Scoring) -> bool:
+def _matches_configured_scoring(scoring: Scoring, configured: Scoring) -> bool:
     """Return whether `scoring` agrees with every setting that is not None in `configured`.
 
     The stored settings of a disconnected site may predate a change of the configuration.
@@ -124,6 +124,6 @@ def _collect_inferred_scoring(
     decisions = {
         f"site {name}": decode_inferred_scoring(outline) for name, outline in data_summaries.items()
     }
-    if _has_evaluation_set(sim) and not get_scoring_decision(sim).is_open:
-        decisions["the server"] = get_scoring_decision(sim)
+    if _has_evaluation_set(sim) and not get_scoring_settings(sim).is_open:
+        decisions["the server"] = get_scoring_settings(sim)
     return {name: decision for name, decision in decisions.items() if decision is not None}

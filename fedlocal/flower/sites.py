@@ -11,8 +11,8 @@ from operator import index
 from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import SITES
 
 UNKNOWN_DEVICE = "an unknown device"
@@ -118,13 +118,13 @@ def load_sites(folder: Path) -> list[Site]:
     path = folder / SITES
     if not path.exists():
         return []
-    with explain_parse_errors(path, "the sites of a run"):
+    with wrap_parse_errors(path, "the sites of a run"):
         content = read_json(path)
-        check_format(path, content["format"])
+        check_format_version(path, content["format"])
         return [Site(**site) for site in content["sites"]]
 
 
-def load_payload_count(folder: Path, rounds_done: int) -> PayloadCount:
+def load_payload_byte_counts(folder: Path, rounds_done: int) -> PayloadCount:
     """Load the counts of bytes exchanged with the sites from sites.json in a run's folder.
 
     If none are stored, return zero counts that start after the `rounds_done` completed rounds.
@@ -133,7 +133,7 @@ def load_payload_count(folder: Path, rounds_done: int) -> PayloadCount:
         FileRefused: The file is damaged.
     """
     path = folder / SITES
-    with explain_parse_errors(path, "the sites of a run"):
+    with wrap_parse_errors(path, "the sites of a run"):
         stored = read_json(path).get("exchanged") if path.exists() else None
         if stored is None:
             return PayloadCount(first_round=rounds_done + 1)

@@ -16,10 +16,10 @@ from fedlocal.data.lazy.examples import LazyDataset
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.listings import find_example_file
 from fedlocal.data.lazy.stream import Stream
-from fedlocal.data.lazy.structures import digest_values
+from fedlocal.data.lazy.structures import hash_nested_values
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.runs.checkpoints.fingerprint import digest_examples
+from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
 from fedlocal.utils.arrays import IntArray
 
 # Stands for the stamp of an example that has entered no reply.
@@ -42,14 +42,18 @@ class UsedFileTracker:
         self.files = list[str]()
         self._masks = []
         for stream in streams:
-            self.files += [file for one in stream.examples.sets for file in _list_files(one)]
+            self.files += [
+                file for one in stream.examples.sets for file in _list_example_files(one)
+            ]
             if stream.prefetcher.was_taken is None:
                 stream.prefetcher.was_taken = np.zeros(len(stream.targets), bool)
             self._masks.append(stream.prefetcher.was_taken)
         self._row_digests = np.concatenate([*map(_get_row_digests, streams)])
-        values = digest_examples(*(x.rows if isinstance(x, StreamedInputs) else x for x in tensors))
+        values = digest_array_contents(
+            *(x.rows if isinstance(x, StreamedInputs) else x for x in tensors)
+        )
         samples = [(one.sample_digest, one.examples.digest_options()) for one in streams]
-        self.digest = digest_values(ascii((values, samples, [*map(basename, self.files)])))
+        self.digest = hash_nested_values(ascii((values, samples, [*map(basename, self.files)])))
 
     def add_stamps(self, stamps: IntArray) -> IntArray:
         """Return a copy of the file fingerprints `stamps` [n], with newly read files filled in."""
@@ -72,7 +76,7 @@ class UsedFileTracker:
 _TRACKERS = WeakKeyDictionary[AnySimulation, UsedFileTracker]()
 
 
-def track_files(sim: AnySimulation) -> UsedFileTracker | None:
+def get_or_create_file_tracker(sim: AnySimulation) -> UsedFileTracker | None:
     """Return the tracker of the data files that a run has read, creating it on the first call.
 
     Return None if the data are held in memory instead of streamed from files.
@@ -90,7 +94,7 @@ def _get_row_digests(stream: Stream) -> IntArray:
     return np.zeros(len(stream.targets), np.int64) if known is None else known
 
 
-def _list_files(source: LazyDataset) -> Sequence[str]:
+def _list_example_files(source: LazyDataset) -> Sequence[str]:
     """Return the file path of each example; "" where it is unknown."""
     if isinstance(source.items, ImageFiles):
         return source.items.files

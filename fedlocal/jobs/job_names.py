@@ -9,13 +9,13 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import ChoiceSweep, Override
 from omegaconf import OmegaConf
 
-from fedlocal.config.per_strategy import parse_strategy_setting, select_ordinary_overrides
+from fedlocal.config.per_strategy import drop_per_strategy_overrides, parse_strategy_setting
 from fedlocal.utils.run_layout import SWEEP
 from fedlocal.utils.spelling import to_stored_spelling
-from fedlocal.utils.used_settings import apply_used_settings
+from fedlocal.utils.used_settings import to_effective_overrides
 
 
-def format_log_name(folder: Path, metadata: dict[str, Any], sweep_name: str | None) -> str:
+def format_job_log_label(folder: Path, metadata: dict[str, Any], sweep_name: str | None) -> str:
     """Return the label of a run in log lines.
 
     A single run is labeled by its name, and a job of a sweep by the overrides that vary across it.
@@ -30,7 +30,7 @@ def format_log_name(folder: Path, metadata: dict[str, Any], sweep_name: str | No
     used = {key: value if key == "lr" else None for key, value in metadata["used"].items()}
     # A job on Flower also has the overrides that locate its configuration files.
     task = [one for one in metadata["overrides"] if not one.lstrip("+").startswith("hydra.")]
-    overrides = apply_used_settings(task, used)
+    overrides = to_effective_overrides(task, used)
     if name := metadata["config"].get("name"):
         others = [one for one in overrides if not one.lstrip("+").startswith("name=")]
         varying = format_varying_settings(str(folder.parent), others)
@@ -45,16 +45,18 @@ def format_varying_settings(sweep_folder: str, overrides: Sequence[str]) -> str:
     """
     file = (Path(sweep_folder) / SWEEP).absolute()
     # A search has no such file.
-    shared = _read_shared_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
+    shared = (
+        _read_unswept_override_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
+    )
     shared = shared - {setting.key for one in overrides if (setting := parse_strategy_setting(one))}
     varying = (
-        one for one in select_ordinary_overrides(overrides) if one.partition("=")[0] not in shared
+        one for one in drop_per_strategy_overrides(overrides) if one.partition("=")[0] not in shared
     )
     return " ".join(one.lstrip("+") for one in varying)
 
 
 @lru_cache(1)
-def _read_shared_keys(sweep_file: Path, mtime_ns: int) -> set[str]:
+def _read_unswept_override_keys(sweep_file: Path, mtime_ns: int) -> set[str]:
     """Return the override keys that have the same value in all jobs of a sweep.
 
     `sweep_file` is Hydra's record of the sweep. Its modification time `mtime_ns` is only part of

@@ -9,7 +9,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal._compat.added_keys import is_added_key
+from fedlocal._compat.added_keys import is_key_added_after_release
 from fedlocal._compat.recipes_v5 import CHANGED_IN, CHANGED_SETTINGS
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
@@ -20,7 +20,7 @@ from fedlocal.config.named_clients import (
     use_natural_partition,
 )
 from fedlocal.config.natural_partition import CSV_TARGET
-from fedlocal.config.protocol import record_protocol_changes
+from fedlocal.config.protocol import record_changes_from_paper
 from fedlocal.jobs.provenance import (
     SITE_REPORTED_KEYS,
     TARGET,
@@ -29,7 +29,7 @@ from fedlocal.jobs.provenance import (
     is_same_target,
     load_origin,
 )
-from fedlocal.jobs.same_command import has_value, is_same_command
+from fedlocal.jobs.same_command import has_equivalent_overrides, is_setting_equal_to
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import (
@@ -40,10 +40,10 @@ from fedlocal.utils.formats import (
     LOADER_VERSION_KEY,
     apply_legacy_settings,
     find_missing_legacy_settings,
-    has_legacy_client_tests,
-    parse_release,
+    parse_major_minor,
+    uses_legacy_client_test_sets,
 )
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, ORIGIN, PREPARATION, SWEEP
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.source_code import hash_fedlocal_sources
@@ -61,7 +61,7 @@ ON_NODES = "fedlocal.data.on_nodes"
 _VARYING_REFERENCE = re.compile(r"\$\{(rounds\}|steps\}|now:|hydra:)")
 
 
-def restore_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
+def restore_original_defaults(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
     """Restore in `cfg` the defaults that a resumed run began with; return them as overrides.
 
     Without this, extending a run or upgrading fedlocal could change a default in mid-run.
@@ -76,37 +76,39 @@ def restore_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) ->
     Raises:
         ConfigError: The folder's origin.json, which has the stored settings, cannot be read.
     """
-    stored = _read_origin(folder) if (folder / ORIGIN).is_file() else None
+    stored = _load_provenance_or_raise(folder) if (folder / ORIGIN).is_file() else None
     is_in_sweep = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
-    first_version = record_first_version(folder.parent) if is_in_sweep else None
-    if stored is None or not is_same_command(stored, cfg, overrides):
-        first = stored or (_load_first_origin(folder.parent) if is_in_sweep else None)
+    first_version = record_sweep_start_version(folder.parent) if is_in_sweep else None
+    if stored is None or not has_equivalent_overrides(stored, cfg, overrides):
+        first = stored or (_load_first_job_provenance(folder.parent) if is_in_sweep else None)
         return (
             []
             if first is None
-            else _restore_data_settings(cfg, overrides, folder, first, first_version)
+            else _restore_data_defaults(cfg, overrides, folder, first, first_version)
         )
     client_overrides = _pin_partition(cfg, flatten(stored.config))
     restorable = _select_stored_defaults(stored, overrides)
-    restorable |= _backfill_added_settings(stored, cfg, overrides)
+    restorable |= _find_legacy_values_of_new_keys(stored, cfg, overrides)
     restored = {
         key: value
         for key, value in restorable.items()
-        if not has_value(cfg, key, value) and _is_direct_key(cfg, key)
+        if not is_setting_equal_to(cfg, key, value) and _is_restorable_key(cfg, key)
     }
     derived_keys = {key for key in DERIVED_KEYS if OmegaConf.select(cfg, key) is None}
     if is_in_sweep:
-        is_legacy = first_version is not None and parse_release(first_version) < CHANGED_IN
-        # `_restore_data_settings` gives these to new jobs too.
-        shared = {LOADER_VERSION_KEY, *(_find_legacy_values(cfg, overrides) if is_legacy else ())}
+        is_legacy = first_version is not None and parse_major_minor(first_version) < CHANGED_IN
+        # `_restore_data_defaults` gives these to new jobs too.
+        shared = {LOADER_VERSION_KEY, *(_find_legacy_defaults(cfg, overrides) if is_legacy else ())}
         earlier = {key: restored[key] for key in restored if key not in derived_keys | shared}
-        _warn_of_mixed_jobs(cfg, earlier | _find_absent_groups(stored, cfg), folder.parent)
+        _warn_of_config_change_in_sweep(
+            cfg, earlier | _find_unset_config_groups(stored, cfg), folder.parent
+        )
     for key, value in restored.items():
         OmegaConf.update(cfg, key, value, force_add=True)
     lines = {key: f"{key}={format_override_value(value)}" for key, value in restored.items()}
     if reported := {key: line for key, line in lines.items() if key not in derived_keys}:
         log.warning("%s keeps %s, as it did at its start", folder, " ".join(reported.values()))
-        record_protocol_changes(cfg, reported)
+        record_changes_from_paper(cfg, reported)
     return [*client_overrides, *lines.values()]
 
 
@@ -119,21 +121,23 @@ def find_stored_preprocessing(
     command, or the file is missing or in the legacy format 3. Other datasets also give None.
     """
     # Help and completion import this file, and need no torch.
-    from fedlocal.data.tables.preparation import read_preparation
+    from fedlocal.data.tables.preparation import read_table_preprocessing
     from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
 
     path = folder / PREPARATION
     if cfg.dataset.get(TARGET) != CSV_TARGET or not has_checkpoint(folder / CHECKPOINT):
         return None
-    if not path.is_file() or not is_same_command(_read_origin(folder), cfg, overrides):
+    if not path.is_file() or not has_equivalent_overrides(
+        _load_provenance_or_raise(folder), cfg, overrides
+    ):
         return None
     try:
-        return path if read_preparation(path).layouts else None
+        return path if read_table_preprocessing(path).layouts else None
     except ValueError as error:
         raise ConfigError(str(error)) from error
 
 
-def _find_absent_groups(stored_origin: Origin, cfg: DictConfig) -> dict[str, str]:
+def _find_unset_config_groups(stored_origin: Origin, cfg: DictConfig) -> dict[str, str]:
     """Return {"<group>._target_": "none"} for each config group that the stored run left unset."""
     # Before 0.5, fedlocal still gained groups with a default option.
     groups = () if _is_legacy_version(stored_origin.versions["fedlocal"]) else map(str, cfg)
@@ -144,7 +148,7 @@ def _find_absent_groups(stored_origin: Origin, cfg: DictConfig) -> dict[str, str
     }
 
 
-def _warn_of_mixed_jobs(
+def _warn_of_config_change_in_sweep(
     cfg: DictConfig, stored_settings: Mapping[str, Any], sweep_folder: Path
 ) -> None:
     """Warn that a sweep mixes settings, because the config files changed after its first jobs.
@@ -170,7 +174,7 @@ def _warn_of_mixed_jobs(
         )
 
 
-def _restore_data_settings(
+def _restore_data_defaults(
     cfg: DictConfig,
     overrides: Sequence[str],
     folder: Path,
@@ -197,20 +201,20 @@ def _restore_data_settings(
         first_job_origin.versions["fedlocal"]
     )
     restored = _pin_partition(cfg, {}) if is_legacy else []
-    restored += _restore_added_keys(cfg, first_job_origin)
-    if parse_release(version) < CHANGED_IN:
-        for key, value in _find_legacy_values(cfg, overrides).items():
+    restored += _restore_custom_component_keys(cfg, first_job_origin)
+    if parse_major_minor(version) < CHANGED_IN:
+        for key, value in _find_legacy_defaults(cfg, overrides).items():
             OmegaConf.update(cfg, key, value)
             line = f"{key}={format_override_value(value)}"
             restored.append(line)
-            record_protocol_changes(cfg, {key: line})
+            record_changes_from_paper(cfg, {key: line})
             log.warning("%s uses %s, as fedlocal %s did", folder, line, version)
-    if has_legacy_client_tests(OmegaConf.to_container(cfg), version):
+    if uses_legacy_client_test_sets(OmegaConf.to_container(cfg), version):
         OmegaConf.update(cfg, f"partition.{LEGACY_CLIENT_TESTS_KEY}", True, force_add=True)
         restored.append(f"partition.{LEGACY_CLIENT_TESTS_KEY}=true")
     reading = None
     if LOADER_VERSION_KEY not in map(override_key, overrides):
-        reading = _find_loader_revision(cfg, first_job_origin, version)
+        reading = _find_inherited_loader_revision(cfg, first_job_origin, version)
     if reading in (None, OmegaConf.select(cfg, LOADER_VERSION_KEY)):
         return restored
     OmegaConf.update(cfg, LOADER_VERSION_KEY, reading)
@@ -224,7 +228,7 @@ def _restore_data_settings(
     return [*restored, f"{LOADER_VERSION_KEY}={reading}"]
 
 
-def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
+def _find_legacy_defaults(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
     """Return the old default, by dotted key, of each setting whose default a release has changed.
 
     `CHANGED_SETTINGS` lists them. Only those that have the new default in `cfg`, and that are not
@@ -241,7 +245,7 @@ def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, 
     }
 
 
-def _restore_added_keys(cfg: DictConfig, first_job_origin: Origin) -> list[str]:
+def _restore_custom_component_keys(cfg: DictConfig, first_job_origin: Origin) -> list[str]:
     """Copy into `cfg` the settings that an earlier job passed to the same user-defined component.
 
     This covers only keys that a release added to a built-in config option, such as `model.padding`,
@@ -255,7 +259,11 @@ def _restore_added_keys(cfg: DictConfig, first_job_origin: Origin) -> list[str]:
     present = _flatten_unresolved(cfg)
     overridden = set(map(override_key, first_job_origin.overrides))
     lines = list[str]()
-    for key in (key for key in stored if is_added_key(key) and key not in {*present, *overridden}):
+    for key in (
+        key
+        for key in stored
+        if is_key_added_after_release(key) and key not in {*present, *overridden}
+    ):
         target = f"{key.rpartition('.')[0]}.{TARGET}"
         stored_target = stored.get(target)
         if stored_target == present.get(target) and not str(stored_target).startswith(
@@ -292,25 +300,25 @@ def _pin_partition(cfg: DictConfig, stored_settings: Mapping[str, Any]) -> list[
     return lines
 
 
-def find_legacy_version(sweep_folder: Path) -> str | None:
+def find_legacy_sweep_version(sweep_folder: Path) -> str | None:
     """Return the fedlocal version that began a sweep if it is older than 0.5; otherwise None.
 
     If fedlocal has changed since the sweep began, that version is also saved in the sweep's folder.
     """
-    version = record_first_version(sweep_folder)
+    version = record_sweep_start_version(sweep_folder)
     return version if version is not None and _is_legacy_version(version) else None
 
 
-def record_first_version(sweep_folder: Path) -> str | None:
+def record_sweep_start_version(sweep_folder: Path) -> str | None:
     """Return the fedlocal version that began a sweep before an upgrade, and save it in a file.
 
     The file in the sweep's folder is needed because a resumed job overwrites its own stored
     version. Return None and save nothing if the sweep has no jobs, or began with the current code.
     """
     if (sweep_folder / BEGAN).is_file():
-        with explain_parse_errors(sweep_folder / BEGAN, "the version that began a sweep"):
+        with wrap_parse_errors(sweep_folder / BEGAN, "the version that began a sweep"):
             return str(read_json(sweep_folder / BEGAN)["fedlocal"])
-    if (first := _load_first_origin(sweep_folder)) is None or not _has_code_changed(first):
+    if (first := _load_first_job_provenance(sweep_folder)) is None or not _has_code_changed(first):
         return None
     version = first.versions["fedlocal"]
     write_atomically(
@@ -321,7 +329,7 @@ def record_first_version(sweep_folder: Path) -> str | None:
 
 def _is_legacy_version(version: str) -> bool:
     """Return whether a fedlocal version is older than 0.5."""
-    return parse_release(version) < (0, 5)
+    return parse_major_minor(version) < (0, 5)
 
 
 def _has_code_changed(origin: Origin) -> bool:
@@ -335,7 +343,7 @@ def _has_code_changed(origin: Origin) -> bool:
     )
 
 
-def _load_first_origin(sweep_folder: Path) -> Origin | None:
+def _load_first_job_provenance(sweep_folder: Path) -> Origin | None:
     """Load the stored settings and versions (origin.json) of the first job in a sweep's folder.
 
     This is job 0 if it has that file, and otherwise the first job with a readable one. Return None
@@ -349,7 +357,7 @@ def _load_first_origin(sweep_folder: Path) -> Origin | None:
     return None
 
 
-def _find_loader_revision(
+def _find_inherited_loader_revision(
     cfg: DictConfig, first_job_origin: Origin, fallback_version: str
 ) -> int | None:
     """Return the revision of the data loader, `dataset.reading`, that a new job should inherit.
@@ -375,7 +383,7 @@ def _find_loader_revision(
     return dataset.get("reading", current)
 
 
-def _read_origin(folder: Path) -> Origin:
+def _load_provenance_or_raise(folder: Path) -> Origin:
     """Load a run's stored settings and versions (origin.json); raise ConfigError on failure."""
     try:
         return load_origin(folder)
@@ -396,9 +404,9 @@ def _select_stored_defaults(stored_origin: Origin, overrides: Sequence[str]) -> 
     }
     if stored_origin.config.get("dataset", {}).get(TARGET) == ON_NODES:
         excluded |= {*SITE_REPORTED_KEYS}
-    same_length = _select_length_overrides(stored_origin.overrides) == _select_length_overrides(
-        overrides
-    )
+    same_length = _select_run_length_overrides(
+        stored_origin.overrides
+    ) == _select_run_length_overrides(overrides)
     return {
         key: value
         for key, value in flatten(stored_origin.config).items()
@@ -408,7 +416,7 @@ def _select_stored_defaults(stored_origin: Origin, overrides: Sequence[str]) -> 
     }
 
 
-def _backfill_added_settings(
+def _find_legacy_values_of_new_keys(
     stored_origin: Origin, cfg: DictConfig, overrides: Sequence[str]
 ) -> dict[str, Any]:
     """Return values that keep a stored run's behavior for settings that fedlocal added later.
@@ -419,7 +427,7 @@ def _backfill_added_settings(
     if not _has_code_changed(stored_origin):
         return {}
     present = _flatten_unresolved(cfg).keys() - set(map(override_key, overrides))
-    legacy = _find_legacy_values(cfg, overrides) | find_missing_legacy_settings(
+    legacy = _find_legacy_defaults(cfg, overrides) | find_missing_legacy_settings(
         stored_origin.config
     )
     lacking = present - flatten(stored_origin.config).keys()
@@ -431,12 +439,12 @@ def _flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:
     return flatten(OmegaConf.to_container(cfg, resolve=False))  # pyright: ignore[reportArgumentType]
 
 
-def _select_length_overrides(overrides: Sequence[str]) -> dict[str, str]:
+def _select_run_length_overrides(overrides: Sequence[str]) -> dict[str, str]:
     """Return the overrides of `rounds` and `steps`, by key."""
     return {override_key(one): one for one in overrides if override_key(one) in RUN_LENGTH_KEYS}
 
 
-def _is_direct_key(cfg: DictConfig, key: str) -> bool:
+def _is_restorable_key(cfg: DictConfig, key: str) -> bool:
     """Return whether a resumed run may write its stored value of a dotted key into `cfg`.
 
     It may in two cases. Either `cfg` contains the key, without following interpolations. Or a
@@ -444,5 +452,5 @@ def _is_direct_key(cfg: DictConfig, key: str) -> bool:
     """
     settings = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")
-    is_later = name in LEGACY_SETTING_NAMES or is_added_key(key)
+    is_later = name in LEGACY_SETTING_NAMES or is_key_added_after_release(key)
     return key in settings or (is_later and any(one.startswith(f"{group}.") for one in settings))

@@ -13,16 +13,16 @@ from hydra.types import RunMode
 from fedlocal._compat.recipes_v4 import (
     LEGACY_RECIPES_OVERRIDE,
     is_experiment_override,
-    is_legacy_override,
-    to_legacy_override,
-    to_legacy_path,
+    is_legacy_experiment_override,
+    to_legacy_experiment_override,
+    to_legacy_experiment_path,
 )
 from fedlocal.config.arguments import quote_for_hydra
-from fedlocal.config.hydra_state import borrow_hydra
-from fedlocal.config.per_strategy import select_ordinary_overrides
+from fedlocal.config.hydra_state import initialize_hydra_temporarily
+from fedlocal.config.per_strategy import drop_per_strategy_overrides
 from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.utils.escaping import is_number
-from fedlocal.utils.formats import parse_release
+from fedlocal.utils.formats import parse_major_minor
 from fedlocal.utils.run_layout import ORIGIN
 from fedlocal.utils.run_warnings import get_logger
 
@@ -33,7 +33,7 @@ _OUTPUT_DIR_PREFIXES = ("hydra.run.dir=", "hydra.sweep.dir=")
 _REPAIRED_IN = (0, 5)
 
 
-def select_legacy_recipes(arguments: Sequence[str], *output_folders: Path) -> list[str]:
+def substitute_legacy_recipes(arguments: Sequence[str], *output_folders: Path) -> list[str]:
     """Rewrite command-line arguments so that an old run resumes with its original recipe.
 
     A recipe is a built-in experiment config. Version 0.5 corrected some recipes and kept their
@@ -49,22 +49,22 @@ def select_legacy_recipes(arguments: Sequence[str], *output_folders: Path) -> li
         [x for x in updated if x.startswith(_OUTPUT_DIR_PREFIXES)]
     )
     for folder in (*output_folders, *(Path(str(one.value())) for one in folder_overrides)):
-        if (origin := next(_read_origins(folder), None)) is None:
+        if (origin := next(_read_provenance_records(folder), None)) is None:
             continue
-        legacy = [*map(to_legacy_override, updated)]
-        if legacy != updated and any(map(_has_legacy_recipe, _read_origins(folder))):
+        legacy = [*map(to_legacy_experiment_override, updated)]
+        if legacy != updated and any(map(_has_legacy_recipe, _read_provenance_records(folder))):
             updated = legacy
             chosen = " ".join(filter(is_experiment_override, updated))
             log.warning("%s continues with %s, the recipe that it began with", folder, chosen)
-        first_release = parse_release(origin.versions["fedlocal"])
+        first_release = parse_major_minor(origin.versions["fedlocal"])
         is_earlier = LEGACY_RECIPES_OVERRIDE in origin.overrides or first_release < _REPAIRED_IN
-        if is_earlier and (recipes := " and ".join(sorted({*_find_repaired_recipes(updated)}))):
+        if is_earlier and (recipes := " and ".join(sorted({*_find_legacy_recipe_names(updated)}))):
             log.warning("%s continues with %s, the recipe that it began with", folder, recipes)
             updated = _insert_override(updated, LEGACY_RECIPES_OVERRIDE)
     return updated
 
 
-def _read_origins(folder: Path) -> Iterator[Origin]:
+def _read_provenance_records(folder: Path) -> Iterator[Origin]:
     """Yield the stored settings and versions (origin.json) of each run in a folder.
 
     This covers the folder itself and its direct subfolders, which hold the jobs of a sweep. Damaged
@@ -78,7 +78,7 @@ def _read_origins(folder: Path) -> Iterator[Origin]:
 
 def _has_legacy_recipe(origin: Origin) -> bool:
     """Return whether a stored run selected the pre-0.5 version of a built-in experiment config."""
-    return any(map(is_legacy_override, origin.overrides))
+    return any(map(is_legacy_experiment_override, origin.overrides))
 
 
 def _insert_override(arguments: list[str], override: str) -> list[str]:
@@ -95,7 +95,7 @@ def _insert_override(arguments: list[str], override: str) -> list[str]:
     return [*arguments[:end], override, *arguments[end:]]
 
 
-def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
+def _find_legacy_recipe_names(arguments: Sequence[str]) -> Iterator[str]:
     """Find the experiment configs that a command uses and that version 0.5 has corrected.
 
     For each, yield the name under which its uncorrected version is kept. Configs that are included
@@ -105,17 +105,17 @@ def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
     parser.add_argument("--config-dir", "-cd")
     parser.add_argument("--config-name", "-cn", default="config")
     flags, others = parser.parse_known_args(arguments)
-    overrides = select_ordinary_overrides(
+    overrides = drop_per_strategy_overrides(
         [one for one in others if "=" in one and not one.startswith("-")]
     )
     if flags.config_dir:
         overrides.append(f"hydra.searchpath=[{quote_for_hydra(Path(flags.config_dir).absolute())}]")
     # Composing reports invalid arguments.
-    with borrow_hydra() as loader, suppress(HydraException, ValueError):
+    with initialize_hydra_temporarily() as loader, suppress(HydraException, ValueError):
         for job in _expand_group_sweeps(overrides, loader):
             defaults_list = loader.compute_defaults_list(flags.config_name, job, RunMode.MULTIRUN)
             for entry in defaults_list.defaults:
-                if (legacy := to_legacy_path(entry.config_path)) != entry.config_path:
+                if (legacy := to_legacy_experiment_path(entry.config_path)) != entry.config_path:
                     yield legacy.removeprefix("experiment/")
 
 

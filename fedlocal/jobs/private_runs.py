@@ -15,26 +15,30 @@ from fedlocal.jobs.provenance import (
     list_setting_changes,
     load_origin,
 )
-from fedlocal.jobs.stored_run import check_command, check_record, load_origins
+from fedlocal.jobs.stored_run import (
+    check_command_matches_stored_run,
+    check_layers_and_code_unchanged,
+    load_provenance_for_comparison,
+)
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.privacy.checks import is_on_nodes
-from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, apply_restarts
+from fedlocal.rounds.privacy.checks import runs_on_flower_nodes
+from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, apply_privacy_restarts
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import DEFAULT_NUM_CHECKPOINTS
 from fedlocal.runs.checkpoints.lost_rounds import (
-    bound_next_checkpoint,
+    bound_next_checkpoint_round,
     count_rounds_in_files,
     count_rounds_in_metrics,
-    find_next_checkpoint,
+    find_next_checkpoint_round,
 )
-from fedlocal.runs.checkpoints.private_resume import list_restarts
+from fedlocal.runs.checkpoints.private_resume import list_dp_noise_restarts
 from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.tracking.tensorboard import read_last_logged_round
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.source_code import identify_code
+from fedlocal.utils.source_code import get_version_with_source_hash
 
 log = get_logger(__name__)
 
@@ -42,7 +46,7 @@ log = get_logger(__name__)
 NO_PRIVACY_TARGET = "fedlocal.config.components.nothing"
 
 
-def find_lost_attempt(
+def find_interrupted_dp_run_version(
     folder: Path, job: Job, origin: Origin, record: RunRecord, unused_keys: Collection[str]
 ) -> str | None:
     """Detect an earlier attempt at a DP run that was interrupted before its first checkpoint.
@@ -63,11 +67,13 @@ def find_lost_attempt(
     Raises:
         ConfigError: The job differs from the attempt, whose rounds thus cannot be accounted for.
     """
-    if not (folder / ORIGIN).is_file() or not _is_private(load_origin(folder)):
+    if not (folder / ORIGIN).is_file() or not _uses_differential_privacy(load_origin(folder)):
         return None
-    previous, current = load_origins(folder, origin)
+    previous, current = load_provenance_for_comparison(folder, origin)
     if is_upgrade(previous, current) and previous.config["seed"] == origin.config["seed"]:
-        check_command(folder, origin, record, strict=job.checkpoint.strict, unused_keys=unused_keys)
+        check_command_matches_stored_run(
+            folder, origin, record, strict=job.checkpoint.strict, unused_keys=unused_keys
+        )
     elif list_setting_changes(previous, origin, unused_keys):
         log.warning(
             "%s held a private run with other settings; epsilon assumes that no result of that run"
@@ -76,11 +82,15 @@ def find_lost_attempt(
         )
         return None
     if count_rounds_in_metrics(folder) and (stored := load_record(folder)) is not None:
-        check_record(folder, stored, record)
-    return previous.versions["fedlocal"] if is_upgrade(previous, current) else identify_code()
+        check_layers_and_code_unchanged(folder, stored, record)
+    return (
+        previous.versions["fedlocal"]
+        if is_upgrade(previous, current)
+        else get_version_with_source_hash()
+    )
 
 
-def _is_private(origin: Origin) -> bool:
+def _uses_differential_privacy(origin: Origin) -> bool:
     """Return whether a run was configured with differential privacy."""
     privacy = origin.config.get("privacy")
     return bool(privacy) and not is_same_target(
@@ -88,7 +98,7 @@ def _is_private(origin: Origin) -> bool:
     )
 
 
-def estimate_last_rounds(
+def iter_last_round_estimates(
     folder: Path,
     sim: Simulation,
     previous_origin: Origin,
@@ -109,29 +119,29 @@ def estimate_last_rounds(
     """
     saved_rounds = len(progress.history)
     metric_rounds = count_rounds_in_metrics(folder)
-    restarts = list_restarts(progress)
+    restarts = list_dp_noise_restarts(progress)
     configured_rounds = previous_origin.config["rounds"]
     last_round = configured_rounds
     if all(previous_origin.config[key] == current_origin.config[key] for key in ("rounds", "goal")):
         # The privacy budget may have ended the run earlier.
-        last_round = apply_restarts(sim, restarts).rounds
+        last_round = apply_privacy_restarts(sim, restarts).rounds
     yield count_rounds_in_files(folder)
-    if is_on_nodes(sim):
+    if runs_on_flower_nodes(sim):
         # The server saves every round, whatever `checkpoint.every` says.
-        yield find_next_checkpoint(max(saved_rounds, metric_rounds), 1, last_round)
+        yield find_next_checkpoint_round(max(saved_rounds, metric_rounds), 1, last_round)
         return
     every = previous_origin.config["checkpoint"]["every"]
-    yield find_next_checkpoint(saved_rounds, every, last_round)
+    yield find_next_checkpoint_round(saved_rounds, every, last_round)
     most_requested = max(configured_rounds, _get_original_rounds(previous_origin))
-    max_rounds = apply_restarts(replace(sim, rounds=most_requested), restarts).rounds
-    for interval in _list_earlier_intervals(previous_origin):
-        yield find_next_checkpoint(saved_rounds, interval, max_rounds)
+    max_rounds = apply_privacy_restarts(replace(sim, rounds=most_requested), restarts).rounds
+    for interval in _list_past_checkpoint_intervals(previous_origin):
+        yield find_next_checkpoint_round(saved_rounds, interval, max_rounds)
     if metric_rounds > saved_rounds > 0 and (every == 0 or saved_rounds % every):
         # The last command did not save this round, so a command with an unknown schedule did.
-        yield bound_next_checkpoint(saved_rounds, max_rounds)
+        yield bound_next_checkpoint_round(saved_rounds, max_rounds)
     if (logged := read_last_logged_round(folder)) > metric_rounds:
         # An earlier command logged these rounds, and may have been in the next round.
-        yield find_next_checkpoint(logged, 1, max_rounds)
+        yield find_next_checkpoint_round(logged, 1, max_rounds)
 
 
 def _get_original_rounds(origin: Origin) -> int:
@@ -143,7 +153,7 @@ def _get_original_rounds(origin: Origin) -> int:
     return (not is_given and origin.config["privacy"].get("rounds")) or origin.config["rounds"]
 
 
-def _list_earlier_intervals(origin: Origin) -> list[int]:
+def _list_past_checkpoint_intervals(origin: Origin) -> list[int]:
     """Return the checkpoint intervals, in rounds, that a run may have had before its last resume.
 
     They are read from its stored overrides, to which every resume appends. If the run's length has
@@ -156,7 +166,7 @@ def _list_earlier_intervals(origin: Origin) -> list[int]:
     return [*intervals, ceil(original_rounds / DEFAULT_NUM_CHECKPOINTS)]
 
 
-def apply_recorded_restarts(folder: Path, job: Job) -> AnySimulation:
+def add_privacy_cost_of_restarts(folder: Path, job: Job) -> AnySimulation:
     """Return the job's simulation with the privacy cost of a finished run's restarts added.
 
     The restarts are read from summary.json in `folder`, and may reduce the rounds that the budget
@@ -165,6 +175,6 @@ def apply_recorded_restarts(folder: Path, job: Job) -> AnySimulation:
     if job.simulation.account is None:
         return job.simulation
     report = read_json(folder / SUMMARY).get("privacy") or {}
-    return apply_restarts(
+    return apply_privacy_restarts(
         job.strategy_simulation, [Restart(**each) for each in report.get(RESTARTS, ())]
     )

@@ -13,32 +13,32 @@ from types import MappingProxyType
 from typing import Any, NamedTuple, NoReturn
 
 from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_target
-from fedlocal._compat.recipes_v4 import restore_recipe_selection
+from fedlocal._compat.recipes_v4 import pin_experiment_to_release
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.runs.record.comparison import join_differences
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.flat_config import flatten, is_gpu_selection
+from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting
 from fedlocal.utils.formats import (
     FORMAT,
     LATER_DEFAULTS,
     apply_legacy_settings,
-    check_format,
+    check_format_version,
     infer_writer_version,
-    parse_release,
+    parse_major_minor,
 )
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import ORIGIN
 from fedlocal.utils.run_warnings import suppress_warnings, warn
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE, is_private
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE, uses_differential_privacy
 from fedlocal.utils.source_code import (
     FEDLOCAL_PACKAGES,
     hash_fedlocal_sources,
     hash_sources,
-    list_edited_files,
+    list_uncommitted_sources,
 )
-from fedlocal.utils.user_code import get_package
+from fedlocal.utils.user_code import get_top_level_package
 from fedlocal.utils.version import __version__
 
 # Key of the checksum of all other keys in the file.
@@ -79,7 +79,7 @@ class Origin(NamedTuple):
 
 def create_origin(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
     """Return the provenance of a run with this configuration and the currently installed code."""
-    packages = sorted({*map(get_package, list_targets(config))})
+    packages = sorted({*map(get_top_level_package, list_hydra_targets(config))})
     code = {
         **hash_fedlocal_sources(),
         **dict(pair for module in packages for pair in _hash_user_package(module)),
@@ -108,7 +108,9 @@ def save_origin(folder: Path, origin: Origin) -> None:
     content = {"format": FORMAT} | origin._asdict()
     text = json.dumps({CHECKSUM: _compute_checksum(content)} | content, indent=1)
     write_atomically(
-        folder / ORIGIN, text + "\n", OWNER_ONLY_MODE if is_private(origin.config) else None
+        folder / ORIGIN,
+        text + "\n",
+        OWNER_ONLY_MODE if uses_differential_privacy(origin.config) else None,
     )
 
 
@@ -121,9 +123,9 @@ def load_origin(folder: Path) -> Origin:
         ValueError: The file is missing, damaged, or of a later version.
     """
     path = folder / ORIGIN
-    with explain_parse_errors(path, "the origin of a run", "run again in another folder"):
+    with wrap_parse_errors(path, "the origin of a run", "run again in another folder"):
         content = read_json(path)
-        check_format(path, content.get("format", 0))
+        check_format_version(path, content.get("format", 0))
         checksum = content.pop(CHECKSUM, None)
         # Format 1 has no checksum.
         if (checksum or "format" in content) and checksum != _compute_checksum(content):
@@ -134,9 +136,9 @@ def load_origin(folder: Path) -> Origin:
         )
         origin = Origin(**content)
         config = apply_legacy_settings(origin.config, origin.versions["fedlocal"])
-        release = parse_release(origin.versions["fedlocal"])
+        release = parse_major_minor(origin.versions["fedlocal"])
         overrides = [
-            restore_recipe_selection(one, release) for one in _repair_null_overrides(origin)
+            pin_experiment_to_release(one, release) for one in _repair_null_overrides(origin)
         ]
         return origin._replace(config=config, overrides=overrides)
 
@@ -173,7 +175,7 @@ def check_same_run(
         ConfigError: They differ; the message lists the differences.
     """
     if is_upgrade(before, now):
-        before, now = _select_comparable_parts(before, now)
+        before, now = _filter_provenance_after_upgrade(before, now)
     settings = list_setting_changes(before, now, unread)
     code = list_code_changes(before, now)
     if settings:
@@ -187,12 +189,12 @@ def check_same_run(
             " changed; use another folder"
         )
     if code and strict:
-        refuse_changed_code(folder, code)
+        raise_changed_code_error(folder, code)
     if code:
         warn(f"{folder} is resumed with changed code: {join_differences(code)}", stacklevel=2)
 
 
-def refuse_changed_code(folder: Path, differences: list[str]) -> NoReturn:
+def raise_changed_code_error(folder: Path, differences: list[str]) -> NoReturn:
     """Raise a ConfigError saying that the run in `folder` cannot resume with changed code.
 
     `differences` describes each changed source file or package version, for the message.
@@ -203,7 +205,7 @@ def refuse_changed_code(folder: Path, differences: list[str]) -> NoReturn:
     )
 
 
-def omit_user_code(stored: Origin, current: Origin) -> tuple[Origin, Origin]:
+def omit_user_code_hashes(stored: Origin, current: Origin) -> tuple[Origin, Origin]:
     """Return both provenance records without the user's file hashes and the Python version.
 
     This is used before comparing them, if the run's `RunRecord` checks the user's code instead.
@@ -251,7 +253,7 @@ def _find_shadowing_files(origin: Origin) -> set[str]:
     }
 
 
-def _select_comparable_parts(stored: Origin, current: Origin) -> tuple[Origin, Origin]:
+def _filter_provenance_after_upgrade(stored: Origin, current: Origin) -> tuple[Origin, Origin]:
     """Reduce two provenance records to what must match when a run resumes after an upgrade.
 
     Package versions are dropped. So are settings that the stored run lacks, whose values keep the
@@ -264,7 +266,9 @@ def _select_comparable_parts(stored: Origin, current: Origin) -> tuple[Origin, O
     known = {*flatten(stored.config), *map(override_key, current.overrides), *LATER_DEFAULTS}
     config = {key: value for key, value in flatten(current.config).items() if key in known}
     is_same_version = stored.versions.get("fedlocal") == current.versions["fedlocal"]
-    edited = list_edited_files() | _find_shadowing_files(current) if is_same_version else set()
+    edited = (
+        list_uncommitted_sources() | _find_shadowing_files(current) if is_same_version else set()
+    )
 
     def select(code: Mapping[str, str]) -> dict[str, str]:
         return {
@@ -279,10 +283,10 @@ def _select_comparable_parts(stored: Origin, current: Origin) -> tuple[Origin, O
 
 def is_fixed_on_resume(key: str) -> bool:
     """Return whether the setting with this dotted key must stay the same when a run is resumed."""
-    return key in FIXED_KEYS or not (is_changeable_key(key) or key in FLOWER_WAIT_KEYS)
+    return key in FIXED_KEYS or not (is_listed_as_changeable(key) or key in FLOWER_WAIT_KEYS)
 
 
-def is_changeable_key(key: str) -> bool:
+def is_listed_as_changeable(key: str) -> bool:
     """Return whether `CHANGEABLE_KEYS` lists a dotted config key or its top-level group.
 
     These settings may change on resume, apart from exceptions that `is_fixed_on_resume` applies.
@@ -290,18 +294,20 @@ def is_changeable_key(key: str) -> bool:
     return key in CHANGEABLE_KEYS or key.partition(".")[0] in CHANGEABLE_KEYS
 
 
-def is_fixed_override(override: str) -> bool:
+def is_override_fixed_on_resume(override: str) -> bool:
     """Return whether a "key=value" override must stay the same when a run is resumed.
 
     The result is False if its setting may change on resume, or if it only selects a GPU.
     """
     key = override_key(override)
-    return is_fixed_on_resume(key) and not is_gpu_selection(key, override.partition("=")[2])
+    return is_fixed_on_resume(key) and not is_non_cpu_device_setting(
+        key, override.partition("=")[2]
+    )
 
 
 def select_fixed_overrides(origin: Origin) -> list[str]:
     """Return those of a run's command-line overrides that must stay the same on resume."""
-    return [one for one in origin.overrides if is_fixed_override(one)]
+    return [one for one in origin.overrides if is_override_fixed_on_resume(one)]
 
 
 def compute_code_sha256(origin: Origin) -> str:
@@ -315,12 +321,14 @@ def list_setting_changes(before: Origin, now: Origin, unread: Collection[str] = 
     The keys in `unread`, which the run does not use, and the choice of GPU are ignored.
     """
     changes = _list_changes(
-        _select_fixed_settings(before.config), _select_fixed_settings(now.config)
+        _select_settings_fixed_on_resume(before.config),
+        _select_settings_fixed_on_resume(now.config),
     )
     return [
         f"{key}: {old} -> {new}"
         for key, old, new in changes
-        if key not in unread and not (is_gpu_selection(key, old) and is_gpu_selection(key, new))
+        if key not in unread
+        and not (is_non_cpu_device_setting(key, old) and is_non_cpu_device_setting(key, new))
     ]
 
 
@@ -334,7 +342,7 @@ def list_code_changes(before: Origin, now: Origin) -> list[str]:
     ]
 
 
-def _select_fixed_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+def _select_settings_fixed_on_resume(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that a resumed run must keep, by their dotted keys."""
     settings = {**LATER_DEFAULTS, **flatten(config)}
     reported = SITE_REPORTED_KEYS if "dataset.own_client" in settings else ()
@@ -376,24 +384,24 @@ def is_same_target(key: str, old: Any, new: Any) -> bool:
             return False
 
 
-def list_targets(config: Mapping[str, Any]) -> list[str]:
+def list_hydra_targets(config: Mapping[str, Any]) -> list[str]:
     """Return the dotted paths of the classes and functions that a configuration names."""
     forward = str((config.get("model") or {}).get("forward"))
     named = {TARGET: forward} if re.fullmatch(r"[^\W\d]\w*(\.\w+)+", forward) else None
-    return [*_find_targets([config, named])]
+    return [*_iter_hydra_targets([config, named])]
 
 
-def _find_targets(value: Any) -> Iterator[str]:
+def _iter_hydra_targets(value: Any) -> Iterator[str]:
     """Yield every `_target_` path in nested mappings and lists."""
     if isinstance(value, Mapping):
         target = value.get(TARGET)
         if isinstance(target, str):
             yield qualify_target(target)
         for part in value.values():
-            yield from _find_targets(part)
+            yield from _iter_hydra_targets(part)
     elif isinstance(value, list):
         for part in value:
-            yield from _find_targets(part)
+            yield from _iter_hydra_targets(part)
 
 
 def _hash_user_package(module: str) -> Iterator[tuple[str, str]]:

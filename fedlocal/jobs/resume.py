@@ -8,16 +8,20 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.stored_split import is_partition_unchanged
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.jobs.kept_settings import record_first_version
+from fedlocal.jobs.kept_settings import record_sweep_start_version
 from fedlocal.jobs.private_runs import (
-    apply_recorded_restarts,
-    estimate_last_rounds,
-    find_lost_attempt,
+    add_privacy_cost_of_restarts,
+    find_interrupted_dp_run_version,
+    iter_last_round_estimates,
 )
 from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.jobs.run_files import DATA_DIGEST_KEY
-from fedlocal.jobs.stored_run import check_command, check_record, create_job_record
-from fedlocal.methods.simulation import get_scoring_decision
+from fedlocal.jobs.stored_run import (
+    check_command_matches_stored_run,
+    check_layers_and_code_unchanged,
+    create_job_record,
+)
+from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import Progress, has_reached_end
 from fedlocal.rounds.simulation import Simulation
@@ -25,18 +29,18 @@ from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import SETTINGS_DIFFERENCE, Identity
 from fedlocal.runs.method_trainer import create_trainer
-from fedlocal.runs.record.comparison import compare_code, join_differences, warn_of_reuse
+from fedlocal.runs.record.comparison import compare_code, join_differences, warn_of_outdated_results
 from fedlocal.runs.record.record import RunRecord, load_record
-from fedlocal.runs.results.result_files import read_divergence
-from fedlocal.runs.resume import ResumeRules, resume_run
+from fedlocal.runs.results.result_files import read_divergence_reason
+from fedlocal.runs.resume import ResumeRules, resume_or_start_run
 from fedlocal.runs.scoring_record import warn_of_outdated_scoring
 from fedlocal.runs.trainer import ActiveRun
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, SUMMARY
 from fedlocal.utils.run_warnings import collect_warnings
-from fedlocal.utils.source_code import identify_code
+from fedlocal.utils.source_code import get_version_with_source_hash
 from fedlocal.utils.warnings_file import append_warnings
 
 _REPAIR_ADVICE = "; checkpoint.strict=false accepts replaced files, but no added or removed ones"
@@ -70,16 +74,20 @@ def start_or_resume_job(
     stored = None
     if can_resume or is_finished:
         # Checked first: other code may be unable to read the checkpoint.
-        check_command(folder, origin, record, strict=job.checkpoint.strict, unused_keys=unused_keys)
+        check_command_matches_stored_run(
+            folder, origin, record, strict=job.checkpoint.strict, unused_keys=unused_keys
+        )
         stored = load_record(folder)
     if is_finished:
         # The rows decide, because a kept checkpoint may be older than the last round.
         rows = read_rows(folder)
-        if read_divergence(folder) or has_reached_end(apply_recorded_restarts(folder, job), rows):
+        if read_divergence_reason(folder) or has_reached_end(
+            add_privacy_cost_of_restarts(folder, job), rows
+        ):
             _check_data_unchanged(folder, job)
             if stored is not None:
-                check_record(folder, stored, record, may_train=False)
-            _store_reuse_warnings(folder, job, stored, record)
+                check_layers_and_code_unchanged(folder, stored, record, may_train=False)
+            _warn_of_outdated_results(folder, job, stored, record)
             return None, record
         if not can_resume:
             raise ConfigError(
@@ -88,16 +96,16 @@ def start_or_resume_job(
                 " checkpoint to resume from; checkpoint.keep=true would have kept the checkpoint"
             )
     if stored is not None:
-        check_record(folder, stored, record)
+        check_layers_and_code_unchanged(folder, stored, record)
     first_version = (
-        record_first_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
+        record_sweep_start_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
     )
     rules = _JobResumeRules(folder, stored, record, job=job, origin=origin, unread=unused_keys)
-    run = resume_run(create_trainer(job.simulation), rules, first_version)
+    run = resume_or_start_run(create_trainer(job.simulation), rules, first_version)
     return run, rules.update_record(len(run.progress.history))
 
 
-def _store_reuse_warnings(
+def _warn_of_outdated_results(
     folder: Path, job: Job, stored_record: RunRecord | None, current_record: RunRecord
 ) -> None:
     """Warn if a finished run is reused despite changed code, model, settings, data or scoring.
@@ -108,8 +116,8 @@ def _store_reuse_warnings(
     sim = job.simulation
     with collect_warnings() as collected:
         if stored_record is not None:
-            warn_of_reuse(folder, stored_record, current_record)
-        warn_of_outdated_scoring(folder, get_scoring_decision(sim))
+            warn_of_outdated_results(folder, stored_record, current_record)
+        warn_of_outdated_scoring(folder, get_scoring_settings(sim))
     is_private = isinstance(sim, Simulation) and sim.account is not None
     append_warnings(folder, collected.messages, is_private)
 
@@ -118,7 +126,7 @@ def _store_reuse_warnings(
 class _JobResumeRules(ResumeRules):
     """The checks and error messages for resuming a configured job from its folder.
 
-    They assume that `check_command` has already compared the configuration and the code.
+    They assume that `check_command_matches_stored_run` has already compared the configuration and the code.
 
     Attributes:
         job: The job that resumes the run.
@@ -148,7 +156,7 @@ class _JobResumeRules(ResumeRules):
         if difference == SETTINGS_DIFFERENCE and (changes := self.describe_changed_settings()):
             difference = f"values that follow from them ({changes})"
         reader = ""
-        if saved.version != identify_code():
+        if saved.version != get_version_with_source_hash():
             reader = f", or fedlocal {saved.version} read it differently"
             if self.job.preparation is not None:
                 reader += f" (now {'; '.join(self.job.preparation.lines()[:2])})"
@@ -169,8 +177,8 @@ class _JobResumeRules(ResumeRules):
         elif not has_same_settings:
             unknown = "; files that the model reads, if any, cannot be shown to be unchanged"
         return (
-            f"{escape_controls(str(self.folder))} was started with fedlocal {saved.version} and"
-            f" is resumed with {identify_code()}{unknown}"
+            f"{escape_control_characters(str(self.folder))} was started with fedlocal {saved.version} and"
+            f" is resumed with {get_version_with_source_hash()}{unknown}"
             f"{describe_changed_sampling(saved, self.job.simulation)}"
         )
 
@@ -189,11 +197,13 @@ class _JobResumeRules(ResumeRules):
         return True
 
     def find_lost_attempt(self) -> str | None:
-        return find_lost_attempt(self.folder, self.job, self.origin, self.record, self.unread)
+        return find_interrupted_dp_run_version(
+            self.folder, self.job, self.origin, self.record, self.unread
+        )
 
     def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
         before = load_origin(self.folder)
-        return max(estimate_last_rounds(self.folder, sim, before, self.origin, progress))
+        return max(iter_last_round_estimates(self.folder, sim, before, self.origin, progress))
 
 
 def _check_data_unchanged(folder: Path, job: Job) -> None:

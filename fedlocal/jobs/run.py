@@ -10,38 +10,42 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.compose import add_option_names
+from fedlocal.config.compose import build_config_for_trackers
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.run_banner import print_run_banner, print_sweep_banner
 from fedlocal.config.unused_settings import fill_step_counts
-from fedlocal.data.lazy.prefetch import stop_workers_on_exit
-from fedlocal.jobs.job_names import format_log_name
+from fedlocal.data.lazy.prefetch import prefetch_worker_scope
+from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.jobs.provenance import Origin, create_origin, save_origin
 from fedlocal.jobs.resume import start_or_resume_job
 from fedlocal.jobs.run_files import write_data_description, write_run_results
-from fedlocal.jobs.split_record import record_split
+from fedlocal.jobs.split_record import record_and_compare_user_data
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.simulation import get_scoring_decision
+from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.ranks.group import broadcast_from_rank_zero
 from fedlocal.runs.callbacks import MetricsFile
-from fedlocal.runs.callbacks.progress_checks import ValueChangeCheck
+from fedlocal.runs.callbacks.progress_checks import StaleTraceCheck
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import MethodTrainer
-from fedlocal.runs.rank_start import broadcast_run_start, broadcast_start_error, receive_run_start
+from fedlocal.runs.rank_start import (
+    broadcast_run_start,
+    forward_setup_errors_to_ranks,
+    receive_run_start,
+)
 from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import read_divergence
-from fedlocal.runs.scoring_record import attach_scoring, record_scoring
+from fedlocal.runs.results.result_files import read_divergence_reason
+from fedlocal.runs.scoring_record import attach_scoring_record, update_scoring_record
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.distributed import has_multiple_ranks
-from fedlocal.runtime.thread_count import set_thread_count
+from fedlocal.runtime.thread_count import auto_set_thread_count
 from fedlocal.tracking import Tracking
-from fedlocal.utils.atomic import remove_drafts, write_atomically
-from fedlocal.utils.determinism import use_cudnn_mode
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.atomic import remove_interrupted_writes, write_atomically
+from fedlocal.utils.determinism import use_cudnn_determinism
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 from fedlocal.utils.rank_error import RankError
@@ -87,12 +91,16 @@ def run_job(
         ConfigError: The folder holds another run.
         Interrupted: A signal arrived; the run has a checkpoint, or is a finished job of a sweep.
     """
-    with _lock_run(folder), use_cudnn_mode(job.deterministic), stop_workers_on_exit():
+    with (
+        _lock_run_folder(folder),
+        use_cudnn_determinism(job.deterministic),
+        prefetch_worker_scope(),
+    ):
         return _run_locked_job(job, folder, metadata, sweep, pending_signals)
 
 
 @contextmanager
-def _lock_run(folder: Path) -> Iterator[None]:
+def _lock_run_folder(folder: Path) -> Iterator[None]:
     """Hold the lock of a run's folder in a block, and convert expected failures to ConfigError.
 
     Temporary files that a killed process has left in the folder are removed first.
@@ -103,7 +111,7 @@ def _lock_run(folder: Path) -> Iterator[None]:
     """
     try:
         with lock_folder(folder):
-            remove_drafts(folder)
+            remove_interrupted_writes(folder)
             yield
     except (BlockingIOError, FileRefused, MethodError) as error:
         raise ConfigError(str(error)) from error
@@ -135,13 +143,13 @@ def _run_locked_job(
     """
     origin = create_origin(metadata["overrides"], metadata["config"])
     metadata = metadata | {"used": fill_step_counts(metadata["used"], job.simulation)}
-    set_thread_count(job.simulation)
-    with broadcast_start_error(job.simulation):
+    auto_set_thread_count(job.simulation)
+    with forward_setup_errors_to_ranks(job.simulation):
         run, record = start_or_resume_job(folder, job, origin, metadata["used"])
     if has_multiple_ranks(job.simulation):
         broadcast_run_start(run, job.callbacks, result_on_all_ranks=False)
     if run is None:
-        remove_checkpoint(job, folder)
+        remove_checkpoint_unless_kept(job, folder)
         return read_rows(folder)
     assert isinstance(run.trainer, SlotTrainer | MethodTrainer)
     job = replace(job, simulation=run.trainer.sim)
@@ -154,15 +162,15 @@ def _run_locked_job(
     else:
         print_sweep_banner(job)
     _write_initial_files(job, origin, record, folder, is_single_run=is_single_run)
-    scoring = record_scoring(
-        folder, get_scoring_decision(job.simulation), len(run.progress.history)
+    scoring = update_scoring_record(
+        folder, get_scoring_settings(job.simulation), len(run.progress.history)
     )
     tracking = Tracking(
-        job.trackers, folder, add_option_names(metadata), metadata["name"], sweep_name
+        job.trackers, folder, build_config_for_trackers(metadata), metadata["name"], sweep_name
     )
 
     def save_result(result: Result) -> None:
-        attach_scoring(result, scoring)
+        attach_scoring_record(result, scoring)
         tracking.summary = write_run_results(job, result, origin, metadata, folder, is_single_run)
 
     drive_run(
@@ -173,10 +181,10 @@ def _run_locked_job(
         recorders=[MetricsFile(folder / METRICS_CSV), tracking],
         save_result=save_result,
         pending_signals=pending_signals,
-        progress_label=format_log_name(folder, metadata, sweep_name),
+        progress_label=format_job_log_label(folder, metadata, sweep_name),
         estimates_duration=is_single_run,
     )
-    remove_checkpoint(job, folder)
+    remove_checkpoint_unless_kept(job, folder)
     if pending_signals and sweep_name is not None:
         # The signal arrived after the last round; the sweep must still end.
         raise Interrupted("after its last round", folder, pending_signals[0])
@@ -194,7 +202,7 @@ def _write_initial_files(
     # A run that is extended must not look finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
         (folder / name).unlink(missing_ok=True)
-    record_split(job, origin.config.get("dataset", {}), folder, is_single_run)
+    record_and_compare_user_data(job, origin.config.get("dataset", {}), folder, is_single_run)
     save_origin(folder, origin)
     save_record(folder, record)
     write_data_description(job, folder)
@@ -202,12 +210,12 @@ def _write_initial_files(
         write_atomically(folder / PUBLIC_TEMPLATE, job.public_template)
         if is_single_run:
             print(
-                f"{escape_controls(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in"
+                f"{escape_control_characters(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in"
                 " what is publicly known about them, and pass the file as dataset.preparation"
             )
 
 
-def check_ranks(job: Job) -> None:
+def check_torchrun_runtime(job: Job) -> None:
     """Raise ConfigError if a job that torchrun started does not use the distributed runtime."""
     if not has_multiple_ranks(job.simulation):
         raise ConfigError(
@@ -223,13 +231,13 @@ def run_follower_rank(job: Job) -> None:
         ConfigError: The run has one process, or rank 0 cannot start it.
         Interrupted: A signal arrived on some rank, and rank 0 has ended.
     """
-    check_ranks(job)
-    set_thread_count(job.simulation)
+    check_torchrun_runtime(job)
+    auto_set_thread_count(job.simulation)
     # Every process must leave tracing at the same moment.
-    checks = [each for each in job.callbacks if isinstance(each, ValueChangeCheck)]
+    checks = [each for each in job.callbacks if isinstance(each, StaleTraceCheck)]
     with (
-        use_cudnn_mode(job.deterministic),
-        stop_workers_on_exit(),
+        use_cudnn_determinism(job.deterministic),
+        prefetch_worker_scope(),
         defer_signals() as pending_signals,
     ):
         try:
@@ -246,14 +254,14 @@ def run_follower_rank(job: Job) -> None:
             raise
 
 
-def remove_checkpoint(job: Job, folder: Path) -> None:
+def remove_checkpoint_unless_kept(job: Job, folder: Path) -> None:
     """Delete the checkpoint of a finished run, unless `checkpoint.keep` says to keep it.
 
     If that is unset, a checkpoint below `MAX_KEPT_CHECKPOINT_BYTES` is kept, unless the run uses
     differential privacy or has diverged.
     """
     keep = job.checkpoint.keep
-    if keep is None and job.simulation.account is None and not read_divergence(folder):
+    if keep is None and job.simulation.account is None and not read_divergence_reason(folder):
         paths = (folder / CHECKPOINT).glob("*")
         sizes = [path.stat().st_size for path in paths if not path.name.startswith(UPDATE_PREFIX)]
         keep = sum(sizes) < MAX_KEPT_CHECKPOINT_BYTES

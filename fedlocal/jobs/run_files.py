@@ -8,7 +8,7 @@ import numpy as np
 
 from fedlocal.config.job import Job
 from fedlocal.config.partitions_used import digest, save_npz
-from fedlocal.config.protocol import complete_published_record
+from fedlocal.config.protocol import complete_paper_comparison
 from fedlocal.data.folds import Fold, Site
 from fedlocal.jobs.provenance import Origin, compute_code_sha256
 from fedlocal.methods.simulation import AnySimulation
@@ -19,13 +19,17 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.client_names import write_client_names
 from fedlocal.runs.results.coefficients import fit_coefficient_table
 from fedlocal.runs.results.devices import get_node_devices
-from fedlocal.runs.results.method_predictions import predict_with_method
-from fedlocal.runs.results.predictions import compute_predictions
+from fedlocal.runs.results.method_predictions import compute_method_test_predictions
+from fedlocal.runs.results.predictions import compute_test_predictions
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import format_csv, replace_non_finite, write_summary
+from fedlocal.runs.results.result_files import (
+    format_csv,
+    sanitize_and_flag_divergence,
+    write_checksums_and_summary,
+)
 from fedlocal.runs.results.retimed import explain_clock_dependence
 from fedlocal.runs.results.sites import summarize_sites
-from fedlocal.runs.results.training_protocol import get_protocol
+from fedlocal.runs.results.training_protocol import get_optimization_settings
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
@@ -88,9 +92,9 @@ def write_run_results(
     (folder / PREDICTIONS).unlink(missing_ok=True)
     site = str(job.test_part.client) if isinstance(job.test_part, Site) else ""
     if isinstance(sim, Simulation):
-        predictions = compute_predictions(sim, result, site)
+        predictions = compute_test_predictions(sim, result, site)
     else:
-        predictions = predict_with_method(sim, result, site)
+        predictions = compute_method_test_predictions(sim, result, site)
     if predictions is not None:
         write_atomically(folder / PREDICTIONS, predictions.save)
     if job.terms and sim.account is not None:
@@ -100,10 +104,10 @@ def write_run_results(
         )
     elif job.terms and (rows := fit_coefficient_table(sim.clients, job.terms)):
         write_atomically(folder / COEFFICIENTS, format_csv(rows))
-    summary = replace_non_finite(_build_summary(job, result, origin)) | metadata
+    summary = sanitize_and_flag_divergence(_build_summary(job, result, origin)) | metadata
     if PUBLISHED in metadata:
         tests = _count_test_examples(sim)
-        summary[PUBLISHED] = complete_published_record(
+        summary[PUBLISHED] = complete_paper_comparison(
             metadata[PUBLISHED], sim.clients.x.shape, tests
         )
     if is_single_run:
@@ -112,7 +116,7 @@ def write_run_results(
         write_atomically(
             folder / CURVES, partial(draw_training_curves, [Group(run.label, {}, (run,))]), mode
         )
-    write_summary(folder, summary)
+    write_checksums_and_summary(folder, summary)
     return summary
 
 
@@ -131,7 +135,7 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         # Reason why the run cannot be retimed under another clock; "" if it can.
         "clock_decided": explain_clock_dependence(sim),
         "client_weights": np.round(sim.clients.counts, 6).tolist(),
-        "protocol": get_protocol(result),
+        "protocol": get_optimization_settings(result),
         **summarize_workload(sim),
         "code_sha256": compute_code_sha256(origin),
         "versions": origin.versions,

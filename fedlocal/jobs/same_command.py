@@ -8,13 +8,15 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal._compat.recipes_v4 import LEGACY_RECIPES_OVERRIDE
 from fedlocal.config.baselines import override_key
 from fedlocal.config.named_clients import DATA_DERIVED_KEY
-from fedlocal.config.unused_settings import find_unread_settings
+from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
 from fedlocal.jobs.provenance import TARGET, Origin, is_same_target, select_fixed_overrides
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 
 
-def is_same_command(stored_origin: Origin, cfg: DictConfig, overrides: Sequence[str]) -> bool:
+def has_equivalent_overrides(
+    stored_origin: Origin, cfg: DictConfig, overrides: Sequence[str]
+) -> bool:
     """Return whether the current overrides give the same settings as those of the stored run.
 
     Settings that may change at resume, or that the run does not read, do not count.
@@ -24,8 +26,8 @@ def is_same_command(stored_origin: Origin, cfg: DictConfig, overrides: Sequence[
         cfg: Configuration of the present command.
         overrides: Its overrides.
     """
-    old = _index_overrides(stored_origin)
-    new = _index_overrides(stored_origin._replace(overrides=[*overrides]))
+    old = _map_fixed_overrides_by_key(stored_origin)
+    new = _map_fixed_overrides_by_key(stored_origin._replace(overrides=[*overrides]))
     keys = {key for key in old | new if old.get(key) != new.get(key)}
     if not keys:
         return True
@@ -34,11 +36,12 @@ def is_same_command(stored_origin: Origin, cfg: DictConfig, overrides: Sequence[
         return False
     stored = {**LATER_DEFAULTS, **flatten(stored_origin.config)}
     return all(
-        _has_stored_value(cfg, key, stored) for key in keys - find_unread_settings(cfg).keys()
+        _matches_stored_setting(cfg, key, stored)
+        for key in keys - find_unused_lr_and_step_settings(cfg).keys()
     )
 
 
-def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
+def is_setting_equal_to(cfg: DictConfig, key: str, value: Any) -> bool:
     """Return whether the setting `key` equals `value`; a renamed `_target_` counts as equal."""
     current = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
     return repr(current) == repr(value) or (
@@ -46,7 +49,7 @@ def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
     )
 
 
-def _index_overrides(origin: Origin) -> dict[str, str]:
+def _map_fixed_overrides_by_key(origin: Origin) -> dict[str, str]:
     """Return a run's Hydra overrides by config key, omitting those that may change on resume.
 
     If a key is overridden several times, the last override is kept, as it is the effective one.
@@ -58,11 +61,13 @@ def _index_overrides(origin: Origin) -> dict[str, str]:
     }
 
 
-def _has_stored_value(cfg: DictConfig, key: str, stored_settings: Mapping[str, Any]) -> bool:
+def _matches_stored_setting(cfg: DictConfig, key: str, stored_settings: Mapping[str, Any]) -> bool:
     """Return whether `cfg` agrees with a stored run on `key` and on all settings nested under it.
 
     `stored_settings` holds that run's settings by dotted key. The result is False if it lacks
     `key`.
     """
     names = [name for name in stored_settings if f"{name}.".startswith(f"{key}.")]
-    return bool(names) and all(has_value(cfg, name, stored_settings[name]) for name in names)
+    return bool(names) and all(
+        is_setting_equal_to(cfg, name, stored_settings[name]) for name in names
+    )

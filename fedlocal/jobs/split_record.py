@@ -11,18 +11,18 @@ from typing import Any
 from fedlocal.config.job import Job
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.jobs.run_files import DATA_DIGEST_KEY
-from fedlocal.runs.checkpoints.fingerprint import digest_examples
+from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.outputs import NOTICES
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import ORIGIN, SPLIT, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 
-def record_split(
+def record_and_compare_user_data(
     job: Job, dataset_settings: Mapping[str, Any], folder: Path, is_single_run: bool
 ) -> None:
     """Save how a user's data function produced a job's data, and compare the data within a sweep.
@@ -38,7 +38,7 @@ def record_split(
     """
     if job.data_function is None:
         return
-    settings = _digest_settings(dataset_settings)
+    settings = _digest_dataset_settings(dataset_settings)
     digests = {} if is_single_run else _digest_data(job)
     is_private = job.simulation.account is not None
     record = {
@@ -52,8 +52,8 @@ def record_split(
     write_atomically(folder / SPLIT, json.dumps(record, indent=1) + "\n")
     if is_single_run:
         return
-    differs_in_command = _has_mismatch_in_command(settings, digests)
-    if differs_in_command or _has_stored_mismatch(folder, settings, digests):
+    differs_in_command = _record_and_detect_data_mismatch(settings, digests)
+    if differs_in_command or _has_sibling_job_data_mismatch(folder, settings, digests):
         log.warning(
             "jobs in %s have equal dataset settings but get different data from %s, so their scores"
             " are not comparable. Give a seed to each generator that its file creates, such as"
@@ -63,7 +63,7 @@ def record_split(
         )
 
 
-def _digest_settings(dataset_settings: Mapping[str, Any]) -> str:
+def _digest_dataset_settings(dataset_settings: Mapping[str, Any]) -> str:
     """Return the SHA-256 of the dataset settings, ignoring `workers`."""
     settings = {key: value for key, value in dataset_settings.items() if key != "workers"}
     return sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
@@ -80,14 +80,14 @@ def _digest_data(job: Job) -> dict[str, str]:
     form = type(sim.clients.x).__name__
     if job.compute_data_digest is not None:
         return {form: job.compute_data_digest()}
-    digests = {f"{form} labels": digest_examples(job.labels)}
+    digests = {f"{form} labels": digest_array_contents(job.labels)}
     if job.preparation is None:
         seed = f" with seed {sim.seed}" if sim.origin.is_redrawn else ""
-        digests[f"{form} {sim.clients.x.dtype}{seed}"] = digest_examples(sim.clients.x)
+        digests[f"{form} {sim.clients.x.dtype}{seed}"] = digest_array_contents(sim.clients.x)
     return digests
 
 
-def _has_mismatch_in_command(settings_hash: str, data_hashes: Mapping[str, str]) -> bool:
+def _record_and_detect_data_mismatch(settings_hash: str, data_hashes: Mapping[str, str]) -> bool:
     """Return whether an earlier job of this command had equal dataset settings but different data.
 
     `settings_hash` identifies the dataset settings, and `data_hashes` are the hashes of the data.
@@ -101,7 +101,9 @@ def _has_mismatch_in_command(settings_hash: str, data_hashes: Mapping[str, str])
     return any(differences)
 
 
-def _has_stored_mismatch(folder: Path, settings_hash: str, data_hashes: Mapping[str, str]) -> bool:
+def _has_sibling_job_data_mismatch(
+    folder: Path, settings_hash: str, data_hashes: Mapping[str, str]
+) -> bool:
     """Return whether another job of the sweep has stored equal dataset settings but other data.
 
     Args:
@@ -113,8 +115,10 @@ def _has_stored_mismatch(folder: Path, settings_hash: str, data_hashes: Mapping[
     unchecked = dict(data_hashes)
     for other in sorted(folder.parent.iterdir()):
         # A job reports its own damaged files.
-        with suppress(OSError, ValueError), explain_parse_errors(other, "the folder of a job"):
-            stored = {} if other == folder else _read_digests(other, settings_hash, data_hashes)
+        with suppress(OSError, ValueError), wrap_parse_errors(other, "the folder of a job"):
+            stored = (
+                {} if other == folder else _read_job_data_hashes(other, settings_hash, data_hashes)
+            )
             if any(unchecked.pop(key, value) != value for key, value in stored.items()):
                 return True
         if not unchecked:
@@ -122,7 +126,9 @@ def _has_stored_mismatch(folder: Path, settings_hash: str, data_hashes: Mapping[
     return False
 
 
-def _read_digests(folder: Path, settings_hash: str, hash_kinds: Collection[str]) -> dict[str, str]:
+def _read_job_data_hashes(
+    folder: Path, settings_hash: str, hash_kinds: Collection[str]
+) -> dict[str, str]:
     """Read the hashes of the data that another job of the sweep used; {} if not comparable.
 
     Args:
@@ -137,7 +143,7 @@ def _read_digests(folder: Path, settings_hash: str, hash_kinds: Collection[str])
     if not (folder / ORIGIN).is_file():
         return {}
     dataset = load_origin(folder).config["dataset"]
-    if _digest_settings(dataset) != settings_hash:
+    if _digest_dataset_settings(dataset) != settings_hash:
         return {}
     form = "StreamedInputs" if dataset.get("stream") else "Tensor"
     if (digest := read_json(folder / SUMMARY).get(DATA_DIGEST_KEY)) and form in hash_kinds:

@@ -9,16 +9,16 @@ from fedlocal.jobs.provenance import (
     TARGET,
     Origin,
     check_same_run,
-    list_targets,
+    list_hydra_targets,
     load_origin,
-    omit_user_code,
-    refuse_changed_code,
+    omit_user_code_hashes,
+    raise_changed_code_error,
 )
 from fedlocal.runs.record.comparison import compare_code, explain_resume_refusal
-from fedlocal.runs.record.description import create_record
+from fedlocal.runs.record.description import create_run_record
 from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.utils.run_layout import RECORD
-from fedlocal.utils.user_code import get_package
+from fedlocal.utils.user_code import get_top_level_package
 
 
 def create_job_record(job: Job, origin: Origin, scans_weights_and_data: bool = True) -> RunRecord:
@@ -28,21 +28,23 @@ def create_job_record(job: Job, origin: Origin, scans_weights_and_data: bool = T
     weights and data are skipped.
     """
     strategy = origin.config.get("strategy", {}).get(TARGET, "")
-    targets = list_targets(origin.config)
-    return create_record(job.simulation, job.network, targets, strategy, scans_weights_and_data)
+    targets = list_hydra_targets(origin.config)
+    return create_run_record(job.simulation, job.network, targets, strategy, scans_weights_and_data)
 
 
-def load_origins(folder: Path, current: Origin) -> tuple[Origin, Origin]:
+def load_provenance_for_comparison(folder: Path, current: Origin) -> tuple[Origin, Origin]:
     """Load the provenance of the run in `folder`, and return (stored, `current`) for comparison.
 
     If the folder has a `RunRecord`, which checks the user's code separately, the user's file hashes
     and the Python version are removed from both.
     """
     stored = load_origin(folder)
-    return omit_user_code(stored, current) if (folder / RECORD).is_file() else (stored, current)
+    return (
+        omit_user_code_hashes(stored, current) if (folder / RECORD).is_file() else (stored, current)
+    )
 
 
-def check_command(
+def check_command_matches_stored_run(
     folder: Path, origin: Origin, record: RunRecord, strict: bool, unused_keys: Collection[str]
 ) -> None:
     """Check that the current command has the settings and code of the run that it would resume.
@@ -58,16 +60,23 @@ def check_command(
     Raises:
         ConfigError: The folder holds another run.
     """
-    stored, present = load_origins(folder, origin)
+    stored, present = load_provenance_for_comparison(folder, origin)
     check_same_run(folder, before=stored, now=present, strict=strict, unread=unused_keys)
     if strict and (stored_record := load_record(folder)) is not None:
-        packages = {*map(get_package, list_targets(stored.config) + list_targets(origin.config))}
+        packages = {
+            *map(
+                get_top_level_package,
+                list_hydra_targets(stored.config) + list_hydra_targets(origin.config),
+            )
+        }
         files = [name for name in compare_code(stored_record, record) if name.endswith(".py")]
-        if edited := [name for name in files if get_package(name.replace("/", ".")) in packages]:
-            refuse_changed_code(folder, [f"code of {name}" for name in edited])
+        if edited := [
+            name for name in files if get_top_level_package(name.replace("/", ".")) in packages
+        ]:
+            raise_changed_code_error(folder, [f"code of {name}" for name in edited])
 
 
-def check_record(
+def check_layers_and_code_unchanged(
     folder: Path, stored_record: RunRecord, current_record: RunRecord, may_train: bool = True
 ) -> None:
     """Raise ConfigError if changed model layers or code forbid using the stored run.

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.flags import Flag, compare_elements, read_flags
+from fedlocal.methods.flags import Flag, convert_to_python_bools, have_equal_elements
 from fedlocal.methods.logs import AVERAGED_REPLIES
 from fedlocal.methods.packing import is_dense
 from fedlocal.methods.participants import Server, get_aggregation_weights
@@ -38,7 +38,7 @@ class _RunningMean:
         self._total.add_(value, alpha=weight)
         self._weight += weight
         if self.is_constant is not False:
-            self.is_constant &= compare_elements(value, widen_to_float32(self._target))
+            self.is_constant &= have_equal_elements(value, widen_to_float32(self._target))
 
     def write_to_model(self) -> None:
         """Copy the mean into the global model's tensor, rounded for an integer dtype."""
@@ -47,7 +47,7 @@ class _RunningMean:
 
 
 @torch.no_grad()
-def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
+def average_into_global_model(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
     """Set the global model to the weighted mean of the clients' `state_dict`s, as FedAvg does.
 
     `replies` holds (client id, `state_dict`) pairs. A reply may be partial or None, so each entry
@@ -70,7 +70,7 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
             if name not in means:
                 means[name] = _RunningMean(entries[name])
             means[name].add(value, float(weights[client]) / total_weight)
-    constant_flags = read_flags(mean.is_constant for mean in means.values())
+    constant_flags = convert_to_python_bools(mean.is_constant for mean in means.values())
     for mean, is_constant in zip(means.values(), constant_flags, strict=True):
         if not is_constant:
             mean.write_to_model()

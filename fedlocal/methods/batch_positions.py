@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from fedlocal.methods.protocol_state import read_protocol_state
+from fedlocal.methods.protocol_state import read_internal_state
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.utils.arrays import IntArray
 
@@ -20,11 +20,11 @@ def read_batch_positions(sim: MethodSimulation, state: MethodState) -> IntArray 
     """
     if sim.batch_order == "round":
         return None
-    protocol_state = read_protocol_state(state.server, sim.device)
+    protocol_state = read_internal_state(state.server, sim.device)
     return protocol_state[-1] if protocol_state else np.zeros(len(sim.clients), np.int64)
 
 
-def compute_next_positions(
+def compute_next_batch_positions(
     sim: MethodSimulation, state: MethodState, batches_taken: Mapping[int, int]
 ) -> list[IntArray]:
     """Return each client's total number of consumed batches after this round.

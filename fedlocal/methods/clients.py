@@ -10,17 +10,21 @@ from torch import nn
 from fedlocal.data.clients.sequences import BatchSequences
 from fedlocal.methods.batch_positions import read_batch_positions
 from fedlocal.methods.batches import BatchCursor, BatchDrawer, reject_custom_loader
-from fedlocal.methods.evaluation import score_client
+from fedlocal.methods.evaluation import evaluate_client_model
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import TAKEN_BATCHES, UNCOUNTED_STEPS
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.model_watch import ClientModelWatch
-from fedlocal.methods.module_values import enter_train_mode, list_eval_layers, list_tensors
+from fedlocal.methods.module_values import (
+    enter_train_mode,
+    list_layers_kept_in_eval_mode,
+    list_tensors,
+)
 from fedlocal.methods.optimizers import ClientOptimizer, apply_lr_schedule
 from fedlocal.methods.packing import Packed, pack, unpack, unpack_read_only, unpack_view
-from fedlocal.methods.participants import Client, get_logs
-from fedlocal.methods.protocol_state import read_protocol_state
-from fedlocal.methods.reset_watch import ResetWatch
+from fedlocal.methods.participants import Client, get_logged_metrics
+from fedlocal.methods.protocol_state import read_internal_state
+from fedlocal.methods.reset_watch import LostModelStateWatch
 from fedlocal.methods.simulation import (
     MethodPopulation,
     MethodSimulation,
@@ -30,7 +34,7 @@ from fedlocal.methods.simulation import (
 )
 from fedlocal.methods.state_store import StateStore
 from fedlocal.methods.step_schedule import RoundSteps, StepSchedule
-from fedlocal.methods.training_watch import TrainingWatch
+from fedlocal.methods.training_watch import TrainHookMisuseWatch
 from fedlocal.methods.working_model import WorkingModel
 
 # The stored state of each client; None for one that is as `setup_client` left it.
@@ -87,8 +91,8 @@ class ClientRunner:
     def __init__(self, sim: MethodSimulation, is_local: bool = False) -> None:
         self._is_local = is_local
         self._sim = sim
-        self._reset_watch = ResetWatch(sim)
-        self._training_watch = TrainingWatch(sim)
+        self._reset_watch = LostModelStateWatch(sim)
+        self._training_watch = TrainHookMisuseWatch(sim)
         self._setups: dict[int, _ClientSetup] = {}
         self._sequences = BatchSequences(
             sim.clients, sim.data.batch_size, sim.batch_order, sim.seed
@@ -152,11 +156,11 @@ class ClientRunner:
                 client_id, reply, message=message, stored=stored, schedule=schedule
             )
             reply = pack(reply, "the reply", sim.constants)
-            logs = get_logs(client).compute_means() | watch.report() | schedule.report()
+            logs = get_logged_metrics(client).compute_means() | watch.report() | schedule.report()
             logs |= self._training_watch.report(
                 schedule, model, message, has_state=stored is not None
             )
-            logs |= _report_taken_batches(
+            logs |= _build_batch_count_log_entry(
                 drawer, position, has_uncounted_steps=UNCOUNTED_STEPS in logs
             )
 
@@ -183,8 +187,8 @@ class ClientRunner:
         call = HookCall("evaluate", number, client_id)
         with sim.hooks.locate_errors(call):
             if model is None:
-                return score_client(sim, call, lambda: self.load(client_id, stored)[0])
-            return score_client(sim, call, lambda: self.load_global_model(model))
+                return evaluate_client_model(sim, call, lambda: self.load(client_id, stored)[0])
+            return evaluate_client_model(sim, call, lambda: self.load_global_model(model))
 
     def load(self, client_id: int, stored: Packed | None) -> tuple[nn.Module, dict[Any, Any]]:
         """Return a client's restored model and `client.state`, both valid until the next call."""
@@ -213,7 +217,7 @@ class ClientRunner:
         update = link.compute_update(reply, unpack_view(message, sim.constants))
         if not link.is_compressed:
             return reply, None
-        state = read_protocol_state(stored, sim.device)
+        state = read_internal_state(stored, sim.device)
         count = schedule.num_steps
         if state is None:
             state = link.uplink.init(link.start)
@@ -256,7 +260,7 @@ class ClientRunner:
                 sim.hooks.run(call, self._create_client_view(call, model.train(), state, schedule))
             working = None if sim.keeps_models else self._working_model.record_setup()
             store = StateStore(sim, "client", state, working or model)
-            eval_layers = list_eval_layers(model)
+            eval_layers = list_layers_kept_in_eval_mode(model)
             optimizers = [*schedule.records]
             used_drawer = drawer if drawer.has_given_data else None
             return _ClientSetup(
@@ -308,7 +312,7 @@ class ClientRunner:
         return WorkingModel(module, dict(list_tensors(self._sim.model)))
 
 
-def _report_taken_batches(
+def _build_batch_count_log_entry(
     drawer: BatchDrawer, start_position: int, has_uncounted_steps: bool
 ) -> dict[str, float]:
     """Return a log entry that tells the server how many batches a client consumed in `train`.

@@ -23,7 +23,7 @@ _FACTORIES = {kind.__name__: kind for kind in (int, float, *_CLASSES.values())}
 _NAMED_TUPLES = WeakValueDictionary[str, type]()
 
 
-def describe_container(value: Any) -> list[Any] | None:
+def describe_container_type(value: Any) -> list[Any] | None:
     """Describe a container's type in JSON, as in ["list"] or ["deque", maxlen].
 
     The list holds the type's name and what is needed to rebuild it. Return None if the type is not
@@ -44,7 +44,7 @@ def describe_container(value: Any) -> list[Any] | None:
 def create_container(description: list[Any], items: list[Any]) -> Any:
     """Build a container of `items` from a type description such as ["list"] or ["deque", maxlen].
 
-    `describe_container` writes such descriptions. The items of a dict are (key, value) pairs.
+    `describe_container_type` writes such descriptions. The items of a dict are (key, value) pairs.
     """
     match description:
         case ["namedtuple", name, fields]:
@@ -62,7 +62,7 @@ def list_items(container: Any) -> list[Any]:
     return [*(container.items() if isinstance(container, dict) else container)]
 
 
-def fill_container(container: Any, items: list[Any]) -> None:
+def replace_container_items(container: Any, items: list[Any]) -> None:
     """Replace the items of a mutable container."""
     container.clear()
     if isinstance(container, dict):

@@ -10,14 +10,14 @@ import torch
 
 from fedlocal.utils.torch_private import (
     Accessors,
-    list_context_accessors,
+    list_torch_state_accessors,
     reset_autocast_nesting,
     restore_autocast_nesting,
 )
 
 
 @contextmanager
-def reset_torch_modes(device: torch.device) -> Iterator[None]:
+def use_default_torch_modes(device: torch.device) -> Iterator[None]:
     """Enable gradients, and disable inference mode and autocast, within the block."""
     with ExitStack() as stack:
         if torch.is_inference_mode_enabled():
@@ -40,7 +40,7 @@ class ContextSnapshot:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._settings = _list_setting_accessors(device.type)
+        self._settings = _list_torch_setting_accessors(device.type)
         self._values = self._read_settings()
         self._variables = copy_context()
 
@@ -51,7 +51,7 @@ class ContextSnapshot:
                 if (inner := get()) != outer:
                     put(outer)
                     stack.callback(put, inner)
-            stack.enter_context(reset_torch_modes(self._device))
+            stack.enter_context(use_default_torch_modes(self._device))
             result = self._variables.run(function)
             # A global flag that one client sets holds for the next, as in a plain loop.
             self._values = self._read_settings()
@@ -62,7 +62,7 @@ class ContextSnapshot:
         return [get() for get, _ in self._settings]
 
 
-def _list_setting_accessors(device_type: str) -> list[Accessors]:
+def _list_torch_setting_accessors(device_type: str) -> list[Accessors]:
     """Return (getter, setter) for each global torch setting that a context manager may change.
 
     Examples are the cuDNN flags and the autocast dtype of the device type `device_type`.
@@ -73,7 +73,7 @@ def _list_setting_accessors(device_type: str) -> list[Accessors]:
     flags = [(cudnn, name) for name in ("enabled", "benchmark", "deterministic")]
     flags += [(mkldnn, "enabled"), (mkldnn, "deterministic")]
     return [
-        *list_context_accessors(),
+        *list_torch_state_accessors(),
         (torch.get_default_dtype, torch.set_default_dtype),
         (
             partial(torch.get_autocast_dtype, device_type),

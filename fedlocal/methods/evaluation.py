@@ -33,13 +33,15 @@ _L2_TERM = "_l2_term"
 
 def score_global_model(sim: MethodSimulation, round_number: int, load_model: LoadModel) -> Columns:
     """Evaluate the global model, which `load_model` returns, and return its metric columns."""
-    sets = {"train": sim.train, **_list_shared_sets(sim)}
+    sets = {"train": sim.train, **_get_global_evaluation_sets(sim)}
     call = HookCall("evaluate", round_number)
     with sim.hooks.locate_errors(call):
-        return _convert_to_columns(_score_sets(sim, call, load_model, sets))
+        return _flatten_scores_to_columns(_evaluate_on_datasets(sim, call, load_model, sets))
 
 
-def score_client(sim: MethodSimulation, call: HookCall, load_model: LoadModel) -> SetScores:
+def evaluate_client_model(
+    sim: MethodSimulation, call: HookCall, load_model: LoadModel
+) -> SetScores:
     """Evaluate the model from `load_model` for the client `call.client`; return scores by set.
 
     The model is scored on the client's own test set, if any. If clients keep personal models, it is
@@ -48,17 +50,21 @@ def score_client(sim: MethodSimulation, call: HookCall, load_model: LoadModel) -
     client = call.client or 0
     sets = dict[str, ExampleSet | None]()
     if sim.keeps_models:
-        sets = {"train": _select_train_examples(sim, client), **_list_shared_sets(sim)}
+        sets = {
+            "train": _select_train_loss_examples(sim, client),
+            **_get_global_evaluation_sets(sim),
+        }
     if sim.client_test is not None and client in sim.client_ids:
         rows = sim.client_test.rows[client]
         sets["client"] = ExampleSet(sim.client_test_source, rows) if len(rows) else None
-    return _score_sets(sim, call, load_model, sets)
+    return _evaluate_on_datasets(sim, call, load_model, sets)
 
 
 def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]) -> Columns:
     """Average the personal models' metrics over clients; `train_*` are weighted by examples."""
     client_columns = {
-        client: _convert_to_columns(client_values) for client, client_values in scores.items()
+        client: _flatten_scores_to_columns(client_values)
+        for client, client_values in scores.items()
     }
     weighted = average_over_clients(client_columns, sim.clients.counts)
     means = average_over_clients(client_columns)
@@ -87,7 +93,7 @@ def _is_perplexity_exp_loss(scores: Scores) -> bool:
     return isclose(perplexity, compute_perplexity(loss), rel_tol=1e-5)
 
 
-def find_direction(sim: MethodSimulation, metric_name: str) -> bool | None:
+def is_higher_better(sim: MethodSimulation, metric_name: str) -> bool | None:
     """Return True if higher values of the metric `metric_name` are better, and False if lower ones are.
 
     `metric_name` may also be a column name such as "test_accuracy". Return None if it is unknown.
@@ -97,12 +103,12 @@ def find_direction(sim: MethodSimulation, metric_name: str) -> bool | None:
     return sim.metrics.find_direction(metric_name)
 
 
-def _list_shared_sets(sim: MethodSimulation) -> dict[str, ExampleSet | None]:
+def _get_global_evaluation_sets(sim: MethodSimulation) -> dict[str, ExampleSet | None]:
     """Return the evaluation sets that belong to no client: test, validation and backdoor."""
     return {"test": sim.test, "validation": sim.validation, "attack": sim.triggered}
 
 
-def _score_sets(
+def _evaluate_on_datasets(
     sim: MethodSimulation,
     call: HookCall,
     load_model: LoadModel,
@@ -110,13 +116,13 @@ def _score_sets(
 ) -> SetScores:
     """Evaluate the model from `load_model` on each set that is not None; return scores by set."""
     return {
-        name: _score_set(sim, call, load_model, set_name=name, examples=examples)
+        name: _evaluate_on_dataset(sim, call, load_model, set_name=name, examples=examples)
         for name, examples in sets.items()
         if examples is not None
     }
 
 
-def _score_set(
+def _evaluate_on_dataset(
     sim: MethodSimulation,
     call: HookCall,
     load_model: LoadModel,
@@ -194,7 +200,7 @@ def convert_scores_to_floats(result: Any) -> Scores:
     }
 
 
-def _convert_to_columns(scores: SetScores) -> Columns:
+def _flatten_scores_to_columns(scores: SetScores) -> Columns:
     """Flatten the scores of each evaluation set into one dict with keys such as `test_accuracy`.
 
     The training set gives only its loss and objective, and the backdoor set the attack's success
@@ -215,7 +221,7 @@ def _convert_to_columns(scores: SetScores) -> Columns:
     return columns
 
 
-def _select_train_examples(sim: MethodSimulation, client: int) -> ExampleSet | None:
+def _select_train_loss_examples(sim: MethodSimulation, client: int) -> ExampleSet | None:
     """Return those of a client's examples that are in the set for measuring the training loss.
 
     If none is, the client's first example is used. Return None if the run has no such set.

@@ -11,7 +11,7 @@ from torch import Tensor
 Flag = bool | Tensor
 
 
-def read_flags(flags: Iterable[Flag]) -> list[bool]:
+def convert_to_python_bools(flags: Iterable[Flag]) -> list[bool]:
     """Convert booleans and scalar bool tensors to Python bools, in one transfer to the host."""
     flags = [*flags]
     unread = [flag for flag in flags if isinstance(flag, Tensor)]
@@ -19,7 +19,7 @@ def read_flags(flags: Iterable[Flag]) -> list[bool]:
     return [next(values) if isinstance(flag, Tensor) else flag for flag in flags]
 
 
-def compare_elements(a: Tensor, b: Tensor) -> Flag:
+def have_equal_elements(a: Tensor, b: Tensor) -> Flag:
     """Return whether two dense tensors on the same device have equal shapes and elements.
 
     On a GPU the result may be a scalar bool tensor, which avoids synchronizing with the host.
@@ -29,7 +29,7 @@ def compare_elements(a: Tensor, b: Tensor) -> Flag:
     return a.shape == b.shape and (a == b).all()
 
 
-def compare_tensors(value: Any, tensor: Tensor | None) -> Flag:
+def is_identical_tensor(value: Any, tensor: Tensor | None) -> Flag:
     """Return whether `value` is a tensor with the same device, dtype and elements as `tensor`.
 
     On a GPU the result may be a scalar bool tensor, which avoids synchronizing with the host.
@@ -39,9 +39,11 @@ def compare_tensors(value: Any, tensor: Tensor | None) -> Flag:
     if value.layout != torch.strided:
         a = value.to_sparse_coo().coalesce()
         b = tensor.to_sparse_coo().coalesce()
-        return compare_tensors(a.indices(), b.indices()) & compare_tensors(a.values(), b.values())
+        return is_identical_tensor(a.indices(), b.indices()) & is_identical_tensor(
+            a.values(), b.values()
+        )
     is_alike = (value.device, value.dtype) == (tensor.device, tensor.dtype)
-    return is_alike and compare_elements(value, tensor)
+    return is_alike and have_equal_elements(value, tensor)
 
 
 def compute_finite_flag(tensor: Tensor) -> Flag:

@@ -7,17 +7,17 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from fedlocal.methods.contexts import reset_torch_modes
+from fedlocal.methods.contexts import use_default_torch_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.method import Method, overrides_hook
-from fedlocal.methods.rate_reads import report_lr_reads
+from fedlocal.methods.rate_reads import listen_for_lr_reads
 from fedlocal.objective.network.quantized_base import QuantizedBase
-from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
 from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.snapshot import Snapshot
-from fedlocal.utils.torch_private import count_writes
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.utils.torch_private import count_inplace_writes
+from fedlocal.vectors.global_rng import use_global_seed
 from fedlocal.vectors.rng import Purpose, create_generator
 
 # The position of a hook selects its random numbers, so only append.
@@ -77,13 +77,15 @@ class HookRunner:
         seed = self._derive_seed(call)
         device_seeding = nullcontext()
         if self._device.type != "cpu":
-            device_seeding = seed_generators(torch.tensor(seed, device="cpu"), self._device)
+            device_seeding = use_seeded_global_generators(
+                torch.tensor(seed, device="cpu"), self._device
+            )
         writes_before = self._count_public_writes()
         with (
-            reset_torch_modes(self._device),
-            seed_globals(seed),
+            use_default_torch_modes(self._device),
+            use_global_seed(seed),
             device_seeding,
-            report_lr_reads(self._record_lr_read),
+            listen_for_lr_reads(self._record_lr_read),
             torch.set_grad_enabled(call.hook != "evaluate"),
         ):
             result = getattr(self._method, call.hook)(*arguments)
@@ -110,7 +112,7 @@ class HookRunner:
         """Add the hook, client and round to an error raised in the block, unless it has them."""
         try:
             # A client trains inside `aggregate`, where fedlocal's reads of `lr` must not count.
-            with report_lr_reads(None):
+            with listen_for_lr_reads(None):
                 yield
         except Exception as error:
             if not getattr(error, "is_located", False):
@@ -129,7 +131,7 @@ class HookRunner:
 
     def _count_public_writes(self) -> int:
         """Return the number of in-place writes to the public data; 0 unless it is a tensor."""
-        return count_writes(self._public) if isinstance(self._public, torch.Tensor) else 0
+        return count_inplace_writes(self._public) if isinstance(self._public, torch.Tensor) else 0
 
     def _describe_call(self, call: HookCall) -> str:
         """Return a location for error messages, such as "MyMethod.train, client 3, round 2"."""

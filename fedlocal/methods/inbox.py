@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from fedlocal.methods.logs import DIAGNOSTICS, MEAN_LR, MISSING_EXAMPLES, TAKEN_BATCHES
-from fedlocal.methods.messages import count_bytes, is_finite
+from fedlocal.methods.messages import count_message_bytes, is_finite
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.model_watch import GlobalModelWatch
 from fedlocal.methods.packing import (
@@ -21,7 +21,7 @@ from fedlocal.methods.packing import (
     unpack_read_only,
     unpack_view,
 )
-from fedlocal.methods.protocol import is_update_attack
+from fedlocal.methods.protocol import is_model_poisoning_attack
 from fedlocal.methods.simulation import MethodSimulation, Update
 from fedlocal.methods.updates import UpdateLink
 from fedlocal.objective.widening import widen_to_float32
@@ -82,7 +82,7 @@ class Inbox:
         )
         for client, reply, steps, logs, stored in self._apply_attack(ids, updates):
             self.steps[client] = steps
-            self.nbytes[client] = count_bytes(reply, sim.like.dtype)
+            self.nbytes[client] = count_message_bytes(reply, sim.like.dtype)
             self._extract_diagnostics(client, logs)
             if link is not None and link.is_compressed:
                 # The compressed bytes have a header of their own.
@@ -122,7 +122,7 @@ class Inbox:
         round_index = self.round_index
         cohort = np.array(ids)
         attack = cast(UpdateAttack, sim.protocol.attack)
-        if link is None or not is_update_attack(attack):
+        if link is None or not is_model_poisoning_attack(attack):
             return updates
         is_byzantine = compute_forger_mask(attack, cohort, round_index)
         if not is_byzantine.any():

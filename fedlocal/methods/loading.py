@@ -72,13 +72,13 @@ class _EpochSampler(Sampler[int]):
         yield from _get_current_drawer(self._drawer).draw_order().tolist()
 
 
-def is_client_data(value: Any) -> bool:
+def is_client_loader_or_dataset(value: Any) -> bool:
     """Return whether a value is a `ClientLoader`, a `ClientDataset` or a `Subset` of one.
 
     These have no state to save, so a method may keep them in `client.state`.
     """
     if type(value) is Subset:
-        return is_client_data(value.dataset)
+        return is_client_loader_or_dataset(value.dataset)
     return isinstance(value, ClientDataset | ClientLoader)
 
 

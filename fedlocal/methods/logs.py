@@ -55,7 +55,7 @@ DIAGNOSTICS = {
 }
 
 
-class Logs:
+class RoundMetricLog:
     """Collects the metric values that one client or the server logs in a round."""
 
     def __init__(self) -> None:

@@ -8,7 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.flags import Flag, compare_tensors, compute_finite_flag, read_flags
+from fedlocal.methods.flags import (
+    Flag,
+    compute_finite_flag,
+    convert_to_python_bools,
+    is_identical_tensor,
+)
 from fedlocal.methods.packing import Constants, Packed, copy_tensor
 from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.messages.packing import OVERHEAD
@@ -33,7 +38,7 @@ def find_constant_tensors(model: nn.Module) -> Constants:
     return constants
 
 
-def count_bytes(message: Packed, dtype: torch.dtype) -> int:
+def count_message_bytes(message: Packed, dtype: torch.dtype) -> int:
     """Return the number of bytes that a message counts as in the run's communication cost.
 
     As for built-in strategies, this is a fixed header plus the tensors, strings and numbers. Dict
@@ -55,7 +60,7 @@ def is_finite(message: Packed) -> bool:
     values = _list_plain_values(json.loads(message.structure))
     numbers = (value for value in values if isinstance(value, float))
     return all(map(isfinite, numbers)) and all(
-        read_flags(map(compute_finite_flag, message.tensors))
+        convert_to_python_bools(map(compute_finite_flag, message.tensors))
     )
 
 
@@ -71,8 +76,8 @@ class Outbox:
     def copy_message(self, message: Packed) -> Packed:
         """Return a copy of a message; tensors equal to the previous message's reuse its copies."""
         tensors = {(position, one.shape): one for position, one in enumerate(message.tensors)}
-        repeated = read_flags(
-            _is_repeated(t, self._latest_copies.get(key)) for key, t in tensors.items()
+        repeated = convert_to_python_bools(
+            _equals_previous_tensor(t, self._latest_copies.get(key)) for key, t in tensors.items()
         )
         for (key, tensor), is_repeated in zip(tensors.items(), repeated, strict=True):
             if not is_repeated:
@@ -80,12 +85,12 @@ class Outbox:
         return message._replace(tensors=tuple(self._latest_copies[key] for key in tensors))
 
 
-def _is_repeated(tensor: Tensor, previous: Tensor | None) -> Flag:
+def _equals_previous_tensor(tensor: Tensor, previous: Tensor | None) -> Flag:
     """Return whether a tensor equals `previous`, its counterpart in an earlier message."""
     if previous is not None and _is_cpu_float32(tensor) and _is_cpu_float32(previous):
         # Unlike `torch.equal`, NumPy compares with vector instructions.
         return bool((tensor.numpy(force=True) == previous.numpy(force=True)).all())
-    return compare_tensors(tensor, previous)
+    return is_identical_tensor(tensor, previous)
 
 
 def _is_cpu_float32(tensor: Tensor) -> bool:

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.averaging import average_replies
+from fedlocal.methods.averaging import average_into_global_model
 from fedlocal.methods.optimizers import create_optimizer, densify_gradients
-from fedlocal.methods.participants import Client, Server, find_client_schedule
-from fedlocal.methods.rate_reads import get_tracked_attribute
+from fedlocal.methods.participants import Client, Server, find_client_lr_schedule
+from fedlocal.methods.rate_reads import getattr_tracking_lr_reads
 from fedlocal.methods.scoring import evaluate_batches
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.quantized import get_state_without_quantized
 from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
-from fedlocal.objective.widening import call_widened
+from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.utils.run_warnings import warn
-from fedlocal.utils.user_code import register_method_package
+from fedlocal.utils.user_code import mark_package_as_user_code
 
 
 @dataclass(eq=False)
@@ -61,12 +61,12 @@ class Method:
 
     # Hidden from type checkers, which would otherwise accept any attribute.
     if not TYPE_CHECKING:
-        __getattribute__ = get_tracked_attribute
+        __getattribute__ = getattr_tracking_lr_reads
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Count the subclass's package as the user's code, even if it is installed."""
         super().__init_subclass__(**keywords)
-        register_method_package(cls.__module__)
+        mark_package_as_user_code(cls.__module__)
 
     def setup_server(self, server: Server) -> None:
         """Fill `server.state` before the first round, and again when a run resumes.
@@ -95,7 +95,7 @@ class Method:
             server: The server, before this round's `aggregate`.
             client_id: The receiver.
         """
-        return None if server.model is None else _read_weights(self, server.model)
+        return None if server.model is None else _get_state_dict_to_send(self, server.model)
 
     def train(self, client: Client, message: Any) -> Any:
         """Train one client, and return its reply.
@@ -111,7 +111,7 @@ class Method:
         model = client.model
         if message is not None:
             model.load_state_dict(message)
-        if (schedule := find_client_schedule(client)) is None:
+        if (schedule := find_client_lr_schedule(client)) is None:
             warn(
                 "the default train got a substitute for a client outside of a client's hook, so it"
                 " uses plain SGD at self.lr, without the run's optimizer settings and forward",
@@ -123,7 +123,7 @@ class Method:
             with schedule.activate():
                 optimizer = create_optimizer(model.parameters(), self.lr)
                 _run_local_steps(client, optimizer, schedule.drawer.task)
-        return None if message is None else _read_weights(self, model)
+        return None if message is None else _get_state_dict_to_send(self, model)
 
     def aggregate(self, server: Server, replies: Iterable[tuple[int, Any]]) -> None:
         """Update `server.model` and `server.state` in place.
@@ -136,7 +136,7 @@ class Method:
             replies: The pairs (client id, reply) in the order of the ids. Iterate over them once:
                 a running sum needs the memory of one reply, and `dict(replies)` keeps all.
         """
-        count = average_replies(server, replies)
+        count = average_into_global_model(server, replies)
         if not count and server.model is not None and not self.keeps_models:
             warn(
                 f"no reply of {type(self).__name__}.train has weights, so the global model stays as"
@@ -159,7 +159,7 @@ class Method:
         return evaluate_batches(model, batches)
 
 
-def _read_weights(method: Method, model: nn.Module) -> dict[str, Any]:
+def _get_state_dict_to_send(method: Method, model: nn.Module) -> dict[str, Any]:
     """Return the model's `state_dict` for a message between the server and a client.
 
     Quantized weights, which never change, are omitted unless the method overrides `broadcast`,
@@ -169,15 +169,17 @@ def _read_weights(method: Method, model: nn.Module) -> dict[str, Any]:
     return model.state_dict() if has_custom_hooks else get_state_without_quantized(model)
 
 
-def _compute_gradients(client: Client, task: Task, batch: Any) -> Tensor:
+def _run_forward_backward(client: Client, task: Task, batch: Any) -> Tensor:
     """Run the forward and backward pass on a batch, and return the detached loss."""
     if task.micro_batches == 1:
-        loss = call_widened(client.loss, *task.run(client.model, batch))
+        loss = call_in_at_least_float32(client.loss, *task.run(client.model, batch))
         loss.backward()
         return loss.detach()
 
     def compute_loss(micro_batch: Any) -> Tensor:
-        return call_widened(client.loss, *task.compute_tensors(client.model, micro_batch))
+        return call_in_at_least_float32(
+            client.loss, *task.compute_tensors(client.model, micro_batch)
+        )
 
     return backward_in_micro_batches(
         compute_loss, batch, task.micro_batches, client.model.parameters()
@@ -189,7 +191,7 @@ def _run_local_steps(client: Client, optimizer: torch.optim.Optimizer, task: Tas
     losses = []
     for batch in client.batches():
         optimizer.zero_grad()
-        losses.append(_compute_gradients(client, task, batch))
+        losses.append(_run_forward_backward(client, task, batch))
         densify_gradients(optimizer)
         optimizer.step()
     client.log(loss=torch.stack(losses).mean())
@@ -201,7 +203,7 @@ def overrides_hook(method: Method, *hooks: str) -> bool:
     return any(function is not getattr(Method, hook) for hook, function in functions.items())
 
 
-def has_model_replies(method: Method) -> bool:
+def are_replies_trained_models(method: Method) -> bool:
     """Return whether each client's reply is known to be its trained copy of the global model.
 
     This holds if the method keeps no personal models, and uses the default `broadcast` and at least

@@ -3,12 +3,12 @@
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.flags import compare_tensors, read_flags
+from fedlocal.methods.flags import convert_to_python_bools, is_identical_tensor
 from fedlocal.methods.logs import UNFROZE_PARAMETERS, UPDATED_STATISTICS
-from fedlocal.methods.module_structure import summarize_structure
+from fedlocal.methods.module_structure import summarize_module_structure
 from fedlocal.methods.packing import Packed, are_equal
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.utils.torch_private import get_tensor_dicts
+from fedlocal.utils.torch_private import get_parameter_and_buffer_dicts
 
 
 class ClientModelWatch:
@@ -16,7 +16,7 @@ class ClientModelWatch:
 
     def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
         self._model = model
-        self._statistics = _read_running_means(model)
+        self._statistics = _concatenate_norm_running_means(model)
         named = model.named_parameters()
         self._frozen = [
             one for name, one in named if name in sim.constants or not one.requires_grad
@@ -26,7 +26,7 @@ class ClientModelWatch:
         """Return a log entry for `UPDATED_STATISTICS` and `UNFROZE_PARAMETERS`, if each applies."""
         diagnostics = {
             UPDATED_STATISTICS: len(self._statistics)
-            and not are_equal(_read_running_means(self._model), self._statistics),
+            and not are_equal(_concatenate_norm_running_means(self._model), self._statistics),
             UNFROZE_PARAMETERS: any(
                 one.requires_grad or one.grad is not None for one in self._frozen
             ),
@@ -45,7 +45,7 @@ class GlobalModelWatch:
     def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
         self._sim = sim
         self._model = model
-        self._statistics = _read_running_means(model)
+        self._statistics = _concatenate_norm_running_means(model)
         self._checksums = _compute_checksums(model) if len(self._statistics) else []
         self._frozen = {
             name: sim.constants[name] if are_equal(one, sim.constants.get(name)) else one.clone()
@@ -80,8 +80,8 @@ class GlobalModelWatch:
 
     def _warn_of_changed_layers(self, initial_model: nn.Module) -> None:
         """Warn if `setup_server` changed a layer, since clients evaluate in the initial model."""
-        current = summarize_structure(self._model)
-        initial = summarize_structure(initial_model)
+        current = summarize_module_structure(self._model)
+        initial = summarize_module_structure(initial_model)
         changes = (key for key in current if "layer" in key and current[key] != initial.get(key))
         if change := next(changes, ""):
             self._sim.hooks.warn_once(
@@ -93,7 +93,7 @@ class GlobalModelWatch:
     def _warn_of_stale_statistics(self, diagnostics: set[str]) -> None:
         """Warn if the global model is trained but keeps its initial BatchNorm statistics."""
         is_stale = UPDATED_STATISTICS in diagnostics and are_equal(
-            _read_running_means(self._model), self._statistics
+            _concatenate_norm_running_means(self._model), self._statistics
         )
         if is_stale and self._checksums and _compute_checksums(self._model) != self._checksums:
             self._sim.hooks.warn_once(
@@ -135,7 +135,9 @@ class GlobalModelWatch:
         """Return the names of the frozen parameters whose values have changed since setup."""
         named = self._model.named_parameters() if self._frozen else ()
         frozen = {n: one for n, one in named if n in self._frozen and not one.requires_grad}
-        same = read_flags(compare_tensors(one, self._frozen[name]) for name, one in frozen.items())
+        same = convert_to_python_bools(
+            is_identical_tensor(one, self._frozen[name]) for name, one in frozen.items()
+        )
         return [name for name, is_same in zip(frozen, same, strict=True) if not is_same]
 
     def _find_sent_frozen_parameter(self, message: Packed) -> str:
@@ -159,9 +161,11 @@ def _list_loss_buffers(loss: object) -> list[tuple[str, Tensor]]:
     return [*loss.named_buffers()] if isinstance(loss, nn.Module) else []
 
 
-def _read_running_means(model: nn.Module) -> Tensor:
+def _concatenate_norm_running_means(model: nn.Module) -> Tensor:
     """Return the running means of all normalization layers as one new vector."""
-    means = (get_tensor_dicts(layer)[1].get("running_mean") for layer in model.modules())
+    means = (
+        get_parameter_and_buffer_dicts(layer)[1].get("running_mean") for layer in model.modules()
+    )
     vectors = [one.detach().flatten() for one in means if isinstance(one, Tensor)]
     return torch.cat(vectors) if vectors else torch.empty(0)
 

@@ -6,8 +6,13 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import MUTABLE_TYPES, PRIMITIVE_TYPES, fill_container, list_items
-from fedlocal.utils.torch_private import get_gradient_hooks, get_tensor_dicts
+from fedlocal.methods.containers import (
+    MUTABLE_TYPES,
+    PRIMITIVE_TYPES,
+    list_items,
+    replace_container_items,
+)
+from fedlocal.utils.torch_private import get_gradient_hooks, get_parameter_and_buffer_dicts
 
 # The private attributes of every module: its parameters, buffers, layers and hooks.
 TORCH_INTERNAL_ATTRIBUTES = {key for key in vars(nn.Module()) if key.startswith("_")}
@@ -41,7 +46,7 @@ class StructureSnapshot:
         vars(self.owner).update(self.attributes)
         for container in self._list_containers():
             if (container or id(container) in self._items) and self._has_changed_items(container):
-                fill_container(container, self._items.get(id(container), []))
+                replace_container_items(container, self._items.get(id(container), []))
 
     def has_changed(self) -> bool:
         """Return whether the layer or parameter differs from the snapshot."""
@@ -87,7 +92,7 @@ def _is_different(a: Any, b: Any) -> bool:
     return a is not b and not (type(a) is type(b) and type(a) in PRIMITIVE_TYPES and a == b)
 
 
-def is_hook_table(attribute_name: str, value: Any) -> bool:
+def is_torch_hook_dict(attribute_name: str, value: Any) -> bool:
     """Return whether the attribute `attribute_name` is one of torch's hook dicts, such as `_forward_hooks`.
 
     The keys of such a dict differ between processes.
@@ -95,9 +100,9 @@ def is_hook_table(attribute_name: str, value: Any) -> bool:
     return isinstance(value, dict) and attribute_name.startswith("_") and "_hooks" in attribute_name
 
 
-def list_hooks(owner: Any) -> list[Any]:
+def list_torch_hooks(owner: Any) -> list[Any]:
     """Return the hooks of a layer, an optimizer or a tensor."""
-    tables = [value for key, value in vars(owner).items() if is_hook_table(key, value)]
+    tables = [value for key, value in vars(owner).items() if is_torch_hook_dict(key, value)]
     if isinstance(owner, Tensor):
         tables += get_gradient_hooks(owner)
     return [hook for table in tables if table for hook in table.values()]
@@ -110,13 +115,13 @@ def has_default_state_handling(module: nn.Module) -> bool:
     custom = [kind for kind in classes if not kind.__module__.startswith("torch.nn.modules.")]
     entries = (entry for owner in (*layers, *custom) for entry in vars(owner).items())
     return all(
-        is_hook_table(key, value) and not value
+        is_torch_hook_dict(key, value) and not value
         for key, value in entries
         if _STATE_MEMBER_PATTERN.search(key)
     )
 
 
-def summarize_structure(module: nn.Module) -> dict[str, Any]:
+def summarize_module_structure(module: nn.Module) -> dict[str, Any]:
     """Return a module's layer classes, parameter dtypes and numbers of hooks.
 
     Saved states do not include these, so two summaries are compared to detect a change that would
@@ -129,17 +134,17 @@ def summarize_structure(module: nn.Module) -> dict[str, Any]:
         else:
             name = f"layer {name}" if name else "the outermost layer"
             outline[f"the class of {name}"] = type(part).__name__
-        outline[f"the hooks of {name}"] = len(list_hooks(part))
+        outline[f"the hooks of {name}"] = len(list_torch_hooks(part))
     return outline
 
 
-def list_module_attributes(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
+def iter_attribute_locations(module: nn.Module) -> Iterator[tuple[str, dict[str, Any], str]]:
     """Yield the location of each parameter, buffer and custom attribute in a module's layers.
 
     A location is (dotted name, dict, key), where `dict[key]` holds the value.
     """
     for name, part in (*module.named_modules(), *module.named_parameters()):
-        tensor_tables = get_tensor_dicts(part) if isinstance(part, nn.Module) else ()
+        tensor_tables = get_parameter_and_buffer_dicts(part) if isinstance(part, nn.Module) else ()
         for table in (vars(part), *tensor_tables):
             keys = (
                 key for key in table if key not in TORCH_INTERNAL_ATTRIBUTES and key != "training"

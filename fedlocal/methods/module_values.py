@@ -12,23 +12,23 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.module_structure import StructureSnapshot, summarize_structure
+from fedlocal.methods.module_structure import StructureSnapshot, summarize_module_structure
 from fedlocal.methods.packing import are_equal, can_pack
 from fedlocal.objective.network.quantized import find_8_bit_states, is_quantized
 from fedlocal.objective.network.quantized_base import QuantizedBase
 
-# The tensors, `requires_grad` flags and changed attributes of a module; see `ModuleValues.read`.
+# The tensors, `requires_grad` flags and changed attributes of a module; see `ModuleStateRestorer.read`.
 Values = dict[str, Any]
 
 
-class ModuleValues:
+class ModuleStateRestorer:
     """Reads a module's tensors and attributes, and later resets the module to such values.
 
     A reset also restores the layers and hooks that the module had when this object was created, so
     that one client's changes do not reach the next client.
     """
 
-    def __init__(self, module: nn.Module, base: "ModuleValues | None" = None) -> None:
+    def __init__(self, module: nn.Module, base: "ModuleStateRestorer | None" = None) -> None:
         """Record the module, and reuse the records of `base` for unchanged layers."""
         base_parts = () if base is None else base._snapshots.values()
         unchanged = {id(part.owner): part for part in base_parts if not part.has_changed()}
@@ -37,12 +37,12 @@ class ModuleValues:
             name: unchanged.get(id(one)) or StructureSnapshot(one) for name, one in named
         }
         self._module = module
-        self._outline = summarize_structure(module)
+        self._outline = summarize_module_structure(module)
         self._memory = {
             name: (tensor, tensor.data) for name, tensor in _list_writable_tensors(module)
         }
         self._quantized_base = QuantizedBase(module)
-        self._shapes = _collect_shapes(module)
+        self._shapes = _collect_parameter_shapes(module)
 
     def read(self, path: str) -> Values:
         """Return the tensors, without copying them, and the attributes that have changed.
@@ -51,7 +51,7 @@ class ModuleValues:
             MethodError: The module has other parameters than it had; `path` is its name.
             HookError: A quantized parameter has changed. These parameters are not returned.
         """
-        self._check_shapes(_collect_shapes(self._module), path)
+        self._check_shapes(_collect_parameter_shapes(self._module), path)
         self._quantized_base.check(path)
         attributes = {
             name: {
@@ -136,9 +136,11 @@ class ModuleValues:
                 is_setting = is_setting and value is not part.attributes.get(key)
                 # Lightning notes the device whenever it moves a module.
                 is_setting = is_setting and not isinstance(value, torch.device)
-                if is_setting and not (isinstance(value, Tensor | list) or _is_plain_value(value)):
+                if is_setting and not (
+                    isinstance(value, Tensor | list) or _is_serializable_data(value)
+                ):
                     return "the attribute " + f"{name}.{key}".lstrip(".")
-        current = summarize_structure(self._module)
+        current = summarize_module_structure(self._module)
         recorded = self._outline
         return next(
             (key for key in (*current, *recorded) if current.get(key) != recorded.get(key)), ""
@@ -171,7 +173,7 @@ class ModuleValues:
             )
 
 
-def list_eval_layers(module: nn.Module | None) -> list[nn.Module]:
+def list_layers_kept_in_eval_mode(module: nn.Module | None) -> list[nn.Module]:
     """Return the layers that are in eval mode although the whole module is in train mode."""
     layers = module.modules() if module is not None and module.training else ()
     return [layer for layer in layers if not layer.training]
@@ -191,10 +193,12 @@ def _can_store_attribute(value: Any, owner: Any) -> bool:
     with its parameters and buffers.
     """
     # `list_tensors` yields the tensors of layers.
-    return _is_plain_value(value) and (isinstance(owner, Tensor) or not isinstance(value, Tensor))
+    return _is_serializable_data(value) and (
+        isinstance(owner, Tensor) or not isinstance(value, Tensor)
+    )
 
 
-def _is_plain_value(value: Any) -> bool:
+def _is_serializable_data(value: Any) -> bool:
     """Return whether a value is serializable data that does not directly contain a parameter."""
     if isinstance(value, np.ndarray):
         return value.dtype.kind in "biufc"
@@ -205,7 +209,7 @@ def _is_plain_value(value: Any) -> bool:
     return can_pack([*value] if isinstance(value, set) else value)
 
 
-def _collect_shapes(module: nn.Module) -> dict[str, torch.Size]:
+def _collect_parameter_shapes(module: nn.Module) -> dict[str, torch.Size]:
     """Return the shape of each unquantized parameter by name."""
     return {name: parameter.shape for name, parameter in _list_unquantized_parameters(module)}
 

@@ -7,7 +7,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-class ObjectiveColumn:
+class ObjectiveColumnResolver:
     """Resolves the name clash when a user's method logs a metric called `train_objective`.
 
     That column normally holds the evaluated training loss plus the L2 penalty. Once a hook logs the

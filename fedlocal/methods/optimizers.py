@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.flags import compute_finite_flag, read_flags
-from fedlocal.methods.step_schedule import find_schedule, get_schedule
+from fedlocal.methods.flags import compute_finite_flag, convert_to_python_bools
+from fedlocal.methods.step_schedule import find_active_lr_schedule, get_active_lr_schedule
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.slots import Rate
 from fedlocal.slots.inner import Adam, AdamW, Momentum
@@ -30,7 +30,7 @@ class ClientOptimizer(torch.optim.Optimizer):
     @torch.no_grad()
     def clip(self) -> None:
         """Clip the joint norm of the gradients to `clip_norm` now, and not in the next `step`."""
-        schedule = get_schedule()
+        schedule = get_active_lr_schedule()
         schedule.get_record(self).is_clipped = True
         if (limit := schedule.protocol.clip_norm) is None:
             return
@@ -52,7 +52,7 @@ class ClientOptimizer(torch.optim.Optimizer):
                 "optimizer.step_sum needs SGD, since Adam's steps are no multiples of the"
                 " gradients; leave inner= out"
             )
-        if isnan(total := get_schedule().get_record(self).step_sum):
+        if isnan(total := get_active_lr_schedule().get_record(self).step_sum):
             raise MethodError(
                 "optimizer.step_sum needs one learning rate and momentum for all parameter groups;"
                 " create an optimizer for each group"
@@ -63,14 +63,14 @@ class ClientOptimizer(torch.optim.Optimizer):
         """Clip the gradients unless `clip` has, take a step, and advance the learning rate."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        schedule = get_schedule()
+        schedule = get_active_lr_schedule()
         record = schedule.get_record(self)
         if not record.is_clipped and schedule.protocol.clip_norm is not None:
             self.clip()
         apply_lr_schedule(self)
         if isinstance(self, torch.optim.SGD):
             effective_lrs = {
-                _advance_velocity(group, bool(self.state)) for group in self.param_groups
+                _advance_effective_lr(group, bool(self.state)) for group in self.param_groups
             }
             record.step_sum += effective_lrs.pop() if len(effective_lrs) == 1 else nan
         step: Any = super().step
@@ -88,8 +88,10 @@ class ClientOptimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients, and note an overflow before the round's first step."""
-        if (schedule := find_schedule()) and not schedule.stepped_lrs:
-            schedule.has_overflow |= any(has_overflow(one["params"]) for one in self.param_groups)
+        if (schedule := find_active_lr_schedule()) and not schedule.stepped_lrs:
+            schedule.has_overflow |= any(
+                has_non_finite_gradient(one["params"]) for one in self.param_groups
+            )
         super().zero_grad(set_to_none)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -120,7 +122,7 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
         method_lr: The calling method's `lr`. It is used only if it differs from that of the run's
             method, as when a hook calls the default `train` on a modified copy of the method.
     """
-    schedule = get_schedule()
+    schedule = get_active_lr_schedule()
     inner = schedule.protocol.inner
     first_lr = schedule.get_lr(0)
     lr = first_lr if method_lr is None or method_lr == schedule.method_lr else method_lr
@@ -154,7 +156,7 @@ def apply_lr_schedule(optimizer: ClientOptimizer) -> None:
 
     A group whose learning rate was set to a multiple of `client.lr` keeps that factor.
     """
-    schedule = get_schedule()
+    schedule = get_active_lr_schedule()
     scheduled_lr = schedule.get_lr(schedule.get_record(optimizer).position)
     if not isinstance(schedule.lr, Rate):
         return
@@ -172,10 +174,10 @@ def apply_lr_schedule(optimizer: ClientOptimizer) -> None:
     optimizer.defaults["lr"] = scheduled_lr
 
 
-def has_overflow(parameters: Iterable[Tensor]) -> bool:
+def has_non_finite_gradient(parameters: Iterable[Tensor]) -> bool:
     """Return whether a gradient is not finite, so that a `GradScaler` would skip its step."""
     gradients = (one.grad for one in parameters if one.grad is not None and not one.grad.is_sparse)
-    return not all(read_flags(map(compute_finite_flag, gradients)))
+    return not all(convert_to_python_bools(map(compute_finite_flag, gradients)))
 
 
 def densify_gradients(optimizer: torch.optim.Optimizer) -> None:
@@ -193,7 +195,7 @@ def densify_gradients(optimizer: torch.optim.Optimizer) -> None:
                     )
 
 
-def _advance_velocity(param_group: dict[str, Any], has_momentum_state: bool) -> float:
+def _advance_effective_lr(param_group: dict[str, Any], has_momentum_state: bool) -> float:
     """Return the next SGD step's effective learning rate, which includes the effect of momentum.
 
     That rate is how far the step would move an imaginary parameter whose gradient is always 1.

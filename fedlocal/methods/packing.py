@@ -16,9 +16,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.methods.containers import create_container, describe_container
+from fedlocal.methods.containers import create_container, describe_container_type
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.flags import compare_tensors, read_flags
+from fedlocal.methods.flags import convert_to_python_bools, is_identical_tensor
 
 _ALLOWED_TYPES_HINT = (
     "only dicts, lists and tuples of tensors, numbers, strings and None are allowed"
@@ -102,7 +102,9 @@ class Packer:
             return self.add_tensor(value)
         if isinstance(value, dict):
             items = [*value.items()]
-            same = read_flags(compare_tensors(one, self.constants.get(key)) for key, one in items)
+            same = convert_to_python_bools(
+                is_identical_tensor(one, self.constants.get(key)) for key, one in items
+            )
             kind = "dict"
             parts = [
                 [key, ["constant", key]] if is_constant else self._convert_entry(key, one, path)
@@ -115,7 +117,7 @@ class Packer:
             ]
         else:
             raise MethodError(f"{path} is {self.describe_unsupported(value)}")
-        structure = [kind, parts, describe_container(value) or [kind]]
+        structure = [kind, parts, describe_container_type(value) or [kind]]
         if type(value) is OrderedDict and vars(value):
             with suppress(TypeError):
                 structure.append(json.dumps(vars(value)))
@@ -182,8 +184,8 @@ def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device
     `constants` supplies the frozen tensors that the message refers to by name. Quantized weights
     among them are shared instead of copied.
     """
-    return rebuild_value(
-        json.loads(packed.structure), create_leaf_readers(packed, constants, device)
+    return rebuild_packed_value(
+        json.loads(packed.structure), create_reference_resolvers(packed, constants, device)
     )
 
 
@@ -203,10 +205,10 @@ def unpack_view(packed: Packed, constants: Mapping[str, Tensor]) -> Any:
     `constants` supplies the frozen tensors that the message refers to by name.
     """
     leaves = {"tensor": packed.tensors.__getitem__, "constant": constants.__getitem__}
-    return rebuild_value(json.loads(packed.structure), leaves)
+    return rebuild_packed_value(json.loads(packed.structure), leaves)
 
 
-def create_leaf_readers(
+def create_reference_resolvers(
     packed: Packed,
     constants: Mapping[str, Tensor],
     device: torch.device,
@@ -232,7 +234,7 @@ def create_leaf_readers(
     }
 
 
-def rebuild_value(structure: Any, resolvers: Mapping[str, Callable[[Any], Any]]) -> Any:
+def rebuild_packed_value(structure: Any, resolvers: Mapping[str, Callable[[Any], Any]]) -> Any:
     """Rebuild nested dicts, lists and tuples from the parsed JSON structure of a packed value.
 
     A reference such as ["tensor", 3] is replaced by `leaves["tensor"](3)`.
@@ -241,9 +243,9 @@ def rebuild_value(structure: Any, resolvers: Mapping[str, Callable[[Any], Any]])
         return structure
     kind, content, *details = structure
     if kind == "dict":
-        items = [(key, rebuild_value(part, resolvers)) for key, part in content]
+        items = [(key, rebuild_packed_value(part, resolvers)) for key, part in content]
     elif kind in ("list", "tuple"):
-        items = [rebuild_value(part, resolvers) for part in content]
+        items = [rebuild_packed_value(part, resolvers) for part in content]
     else:
         return resolvers[kind](content)
     container = create_container(details[0] if details else [kind], items)
@@ -269,4 +271,4 @@ def copy_tensor(tensor: Tensor, device: torch.device | None = None) -> Tensor:
 
 def are_equal(value: Any, tensor: Tensor | None) -> bool:
     """Return whether `value` is a tensor with the same device, dtype and elements as `tensor`."""
-    return bool(compare_tensors(value, tensor))
+    return bool(is_identical_tensor(value, tensor))

@@ -11,9 +11,13 @@ from torch import Tensor, nn
 from fedlocal.methods.batches import RoundBatches
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.loading import ClientDataset, ClientLoader
-from fedlocal.methods.logs import Logs
+from fedlocal.methods.logs import RoundMetricLog
 from fedlocal.methods.optimizers import ClientOptimizer, create_optimizer
-from fedlocal.methods.step_schedule import StepSchedule, find_schedule, get_schedule
+from fedlocal.methods.step_schedule import (
+    StepSchedule,
+    find_active_lr_schedule,
+    get_active_lr_schedule,
+)
 from fedlocal.utils.arrays import FloatArray
 
 
@@ -49,7 +53,7 @@ class Client:
     public: Any
     _create_model: Callable[[int], nn.Module]
     _schedule: StepSchedule
-    _logs: Logs = field(default_factory=Logs)
+    _logs: RoundMetricLog = field(default_factory=RoundMetricLog)
 
     def batches(self, *, all_examples: bool = False) -> RoundBatches:
         """Return an iterator over the round's batches, on the device and augmented.
@@ -109,7 +113,7 @@ class Client:
     @property
     def lr(self) -> float:
         """The learning rate of the current step, which follows the run's schedule."""
-        return get_schedule().query_current_lr()
+        return get_active_lr_schedule().query_current_lr()
 
     def new_model(self, client_id: int) -> nn.Module:
         """Return a new model of any client, as `Server.new_model` does.
@@ -166,7 +170,7 @@ class Server:
     public: Any
     _create_model: Callable[[int], nn.Module]
     _weights: FloatArray
-    _logs: Logs = field(default_factory=Logs)
+    _logs: RoundMetricLog = field(default_factory=RoundMetricLog)
 
     def new_model(self, client_id: int) -> nn.Module:
         """Return a new model with a client's architecture and initial weights, on the device.
@@ -199,17 +203,17 @@ def get_aggregation_weights(server: Server) -> FloatArray:
     return server._weights
 
 
-def find_client_schedule(client: Client) -> StepSchedule | None:
+def find_client_lr_schedule(client: Client) -> StepSchedule | None:
     """Return the learning rate schedule for a client's local steps, or None if there is none.
 
     User code may pass its own stand-in object for a `Client`. That object has no schedule, so the
     schedule of the currently running client hook is returned; outside of a hook, None.
     """
     schedule = getattr(client, "_schedule", None)
-    return schedule if isinstance(schedule, StepSchedule) else find_schedule()
+    return schedule if isinstance(schedule, StepSchedule) else find_active_lr_schedule()
 
 
-def get_logs(participant: Client | Server) -> Logs:
+def get_logged_metrics(participant: Client | Server) -> RoundMetricLog:
     """Return the metrics that hooks have recorded with `client.log` or `server.log`."""
     return participant._logs
 

@@ -8,7 +8,7 @@ from fedlocal.rounds.attacks import Attack, Backdoor, UpdateAttack
 from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.slots import Compressor, Period, Rate, Sampling, Strategy
 from fedlocal.slots.compress import Identity
-from fedlocal.slots.coupled_decay import sum_coupled_decay
+from fedlocal.slots.coupled_decay import sum_l2_weight_decay
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.mixing.base import Weights
 from fedlocal.slots.period import ConstantPeriod
@@ -53,7 +53,7 @@ class RunProtocol:
     @property
     def coupled_decay(self) -> float:
         """The client optimizer's weight decay, if it is the gradient of an L2 term; else 0."""
-        return sum_coupled_decay(Strategy(self.inner, ConstantPeriod(1)))
+        return sum_l2_weight_decay(Strategy(self.inner, ConstantPeriod(1)))
 
     def list_changes(self) -> dict[str, Any]:
         """Return the settings that differ from their defaults."""
@@ -79,7 +79,7 @@ class RunProtocol:
         return self.attack is None or client not in (self.attack.clients or ())
 
 
-def is_update_attack(attack: Attack | None) -> bool:
+def is_model_poisoning_attack(attack: Attack | None) -> bool:
     """Return whether an attack manipulates the model updates that its clients send.
 
     Other attacks poison only the training data. The built-in backdoor attack manipulates updates

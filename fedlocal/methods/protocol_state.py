@@ -11,7 +11,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.methods.packing import Packed, Packer, create_leaf_readers, rebuild_value
+from fedlocal.methods.packing import (
+    Packed,
+    Packer,
+    create_reference_resolvers,
+    rebuild_packed_value,
+)
 
 _GRAPH_KEY = "protocol"
 
@@ -29,7 +34,7 @@ class _ArrayPacker(Packer):
         return super()._convert_value(value, path)
 
 
-def add_protocol_state(
+def append_internal_state(
     state_graph: dict[str, Any], tensors: tuple[Tensor, ...], internal_state: Any
 ) -> tuple[Tensor, ...]:
     """Append internal state, such as a compressor's residual, to a saved client or server state.
@@ -49,7 +54,7 @@ def add_protocol_state(
     return *tensors, *packer.finish(None).tensors
 
 
-def read_protocol_state(packed_state: Packed | None, device: torch.device) -> Any:
+def read_internal_state(packed_state: Packed | None, device: torch.device) -> Any:
     """Extract fedlocal's internal state from a client's or the server's serialized state.
 
     The internal state is hidden from the user's hooks; an example is a compressor's error feedback
@@ -62,5 +67,7 @@ def read_protocol_state(packed_state: Packed | None, device: torch.device) -> An
         return None
     first_tensor, structure = graph[_GRAPH_KEY]
     protocol_part = packed_state._replace(tensors=packed_state.tensors[first_tensor:])
-    readers = create_leaf_readers(protocol_part, {}, device)
-    return rebuild_value(structure, readers | {"array": lambda at: readers["cpu"](at).numpy()})
+    readers = create_reference_resolvers(protocol_part, {}, device)
+    return rebuild_packed_value(
+        structure, readers | {"array": lambda at: readers["cpu"](at).numpy()}
+    )

@@ -12,15 +12,15 @@ import torch
 from torch import nn
 
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.module_structure import list_module_attributes
+from fedlocal.methods.module_structure import iter_attribute_locations
 from fedlocal.methods.packing import Packed, is_dense
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.objective.network.attributes import omit_metric_state
+from fedlocal.objective.network.attributes import exclude_torchmetrics_paths
 from fedlocal.objective.widening import widen_to_float32
-from fedlocal.utils.torch_private import count_writes
+from fedlocal.utils.torch_private import count_inplace_writes
 
 
-class ResetWatch:
+class LostModelStateWatch:
     """Warns if `train` relies on model state that is reset between rounds.
 
     That state is attributes such as step counters, `requires_grad` flags, and leftover gradients.
@@ -88,9 +88,12 @@ class ResetWatch:
             return
         for name, param in parameters:
             if is_dense(param.grad):
-                is_same = param.grad is self._gradient() and count_writes(param.grad) > self._writes
+                is_same = (
+                    param.grad is self._gradient()
+                    and count_inplace_writes(param.grad) > self._writes
+                )
                 self._gradient = ref(param.grad)
-                self._writes = count_writes(param.grad)
+                self._writes = count_inplace_writes(param.grad)
                 self._accumulating_name = name if is_same else None
 
     def _warn_of_reset_attributes(self) -> None:
@@ -99,7 +102,7 @@ class ResetWatch:
         for name in second_round[-1]:
             first = [sample.get(name, 0) for sample in first_round]
             second = [sample.get(name, 0) for sample in second_round]
-            if _is_restarted_state(first, second):
+            if _is_attribute_reset_each_round(first, second):
                 self._warn_of_reset(name)
 
     def _warn_of_reset_requires_grad(
@@ -146,7 +149,9 @@ class ResetWatch:
             yield
 
 
-def _is_restarted_state(first_round_values: list[Any], later_round_values: list[Any]) -> bool:
+def _is_attribute_reset_each_round(
+    first_round_values: list[Any], later_round_values: list[Any]
+) -> bool:
     """Return whether a model attribute changes in training but starts over in the next round.
 
     This heuristic recognizes state, such as a step counter, that is lost when the model is reset.
@@ -185,7 +190,7 @@ def _snapshot_transient_attributes(
     buffers = dict(model.named_buffers())
     attributes = dict[str, Any]()
     layers = dict(model.named_modules())
-    for name, table, key in list_module_attributes(model):
+    for name, table, key in iter_attribute_locations(model):
         if name in stored_names or name in state_dict:
             continue
         value = table[key]
@@ -199,7 +204,7 @@ def _snapshot_transient_attributes(
             attributes[name] = value.shape, repr(norm)
     return {
         name: attributes[name]
-        for name in omit_metric_state(model, attributes, keeps_aggregates=True)
+        for name in exclude_torchmetrics_paths(model, attributes, keeps_aggregates=True)
     }
 
 

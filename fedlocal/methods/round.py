@@ -7,9 +7,9 @@ import numpy as np
 from torch import nn
 
 from fedlocal._compat.member_clashes import view_as_base
-from fedlocal.methods.batch_positions import compute_next_positions
+from fedlocal.methods.batch_positions import compute_next_batch_positions
 from fedlocal.methods.evaluation import average_client_scores, score_global_model
-from fedlocal.methods.flags import compute_finite_flag, read_flags
+from fedlocal.methods.flags import compute_finite_flag, convert_to_python_bools
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.inbox import Inbox
 from fedlocal.methods.logs import (
@@ -20,19 +20,19 @@ from fedlocal.methods.logs import (
     SCHEDULED_STEPS,
     average_over_clients,
 )
-from fedlocal.methods.messages import count_bytes
+from fedlocal.methods.messages import count_message_bytes
 from fedlocal.methods.packing import Packed, unpack_view
-from fedlocal.methods.protocol_state import read_protocol_state
+from fedlocal.methods.protocol_state import read_internal_state
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.methods.step_schedule import RoundSteps
-from fedlocal.rounds.client_columns import Columns, summarize_clients
+from fedlocal.rounds.client_columns import Columns, summarize_client_scores
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.rounds.extensions.guard import MAX_LISTED_CLIENTS
 from fedlocal.rounds.goal import has_spent_budget
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import LOCAL_LOSS, Row, is_early_stop, is_evaluation_due
+from fedlocal.rounds.metrics import LOCAL_LOSS, Row, has_diverged_or_hit_limit, is_evaluation_due
 from fedlocal.slots import Rate
 from fedlocal.slots.sampling.base import Candidates
 from fedlocal.utils.arrays import IntArray
@@ -72,9 +72,9 @@ def run_round(
     training_end = read_synchronized_time(sim.device)
 
     evaluation_columns: Columns = {}
-    is_last = is_early_stop(next_state, sim.max_steps, sim.goal)
+    is_last = has_diverged_or_hit_limit(next_state, sim.max_steps, sim.goal)
     if is_last or is_evaluation_due(sim.evaluate, next_state.round_index, sim.rounds):
-        next_state, evaluation_columns = evaluate_state(sim, server, next_state)
+        next_state, evaluation_columns = evaluate_current_models(sim, server, next_state)
     end_time = read_synchronized_time(sim.device)
 
     next_state = next_state._replace(
@@ -119,7 +119,7 @@ def _create_metrics_row(
     }
 
 
-def evaluate_state(
+def evaluate_current_models(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns]:
     """Evaluate the global and personal models in the current state of a `fedlocal.Method`'s run.
@@ -166,7 +166,7 @@ def _score_models(
     test_scores = {
         client: by_set["client"] for client, by_set in scores.items() if "client" in by_set
     }
-    columns |= summarize_clients(sim.metrics, [*test_scores.values()])
+    columns |= summarize_client_scores(sim.metrics, [*test_scores.values()])
     return state._replace(client_scores=test_scores), columns
 
 
@@ -182,7 +182,7 @@ def _train_round(
     round_index = state.round_index
     round_number = round_index + 1
     num_clients = len(sim.clients)
-    protocol_state = _load_protocol_state(sim, state)
+    protocol_state = _load_internal_server_state(sim, state)
     availability = sim.protocol.availability
     available = availability.available(
         protocol_state.availability,
@@ -202,11 +202,11 @@ def _train_round(
     )
 
     # Record the round's costs and metrics.
-    record = _create_ledger_record(sim, messages, inbox)
+    record = _create_round_cost_record(sim, messages, inbox)
     if not len(available):
         wait_seconds = availability.wait(num_clients, state.sim_seconds)
         record = record._replace(duration_bounds=(wait_seconds, inf))
-    columns = _collect_training_columns(sim, server, inbox, is_first_training_round=not state.steps)
+    columns = _collect_training_metrics(sim, server, inbox, is_first_training_round=not state.steps)
     has_default_availability = availability == Availability()
     if not has_default_availability:
         columns["available"] = len(available)
@@ -217,9 +217,11 @@ def _train_round(
         availability=availability.advance(protocol_state.availability, sim.seed, round_number),
         attack=inbox.attack_state,
     )
-    batch_positions = compute_next_positions(sim, state, inbox.taken_batches)
+    batch_positions = compute_next_batch_positions(sim, state, inbox.taken_batches)
     sim_seconds = state.sim_seconds + sim.timer.seconds(record, sim.seed)
-    protocol_entries = [*protocol_state, *batch_positions] if _needs_protocol_state(sim) else None
+    protocol_entries = (
+        [*protocol_state, *batch_positions] if _needs_internal_server_state(sim) else None
+    )
     next_state = state._replace(
         round_index=round_number,
         server=server.save(HookCall("aggregate", round_number), protocol_entries),
@@ -237,7 +239,7 @@ def _train_round(
     return next_state, columns, record
 
 
-def _needs_protocol_state(sim: MethodSimulation) -> bool:
+def _needs_internal_server_state(sim: MethodSimulation) -> bool:
     """Return whether the server must save internal state, hidden from hooks, between rounds.
 
     An example is the position in the learning rate schedule. Such state is saved if the run has a
@@ -248,13 +250,15 @@ def _needs_protocol_state(sim: MethodSimulation) -> bool:
     )
 
 
-def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _ProtocolState:
+def _load_internal_server_state(sim: MethodSimulation, state: MethodState) -> _ProtocolState:
     """Load the server's internal state from `state`, or create it if none has been saved.
 
     It consists of the position in the learning rate schedule, the state of the client availability
     model, and the state of the attack.
     """
-    if _needs_protocol_state(sim) and (stored := read_protocol_state(state.server, sim.device)):
+    if _needs_internal_server_state(sim) and (
+        stored := read_internal_state(state.server, sim.device)
+    ):
         return _ProtocolState(*stored[: len(_ProtocolState._fields)])
     availability = sim.protocol.availability.init(len(sim.clients), sim.seed)
     return _ProtocolState(first_step=state.steps, availability=availability, attack=())
@@ -325,7 +329,7 @@ def _train_and_aggregate(
     return inbox
 
 
-def _create_ledger_record(
+def _create_round_cost_record(
     sim: MethodSimulation, messages: dict[int, Packed], inbox: Inbox
 ) -> RoundRecord:
     """Return a round's costs: the local steps and transferred bytes of each selected client.
@@ -333,7 +337,7 @@ def _create_ledger_record(
     `messages` holds what the server sent, by client id, and `inbox` describes the replies. A client
     that did not reply has 0 steps and 0 uplink bytes.
     """
-    downlink_bytes = [count_bytes(message, sim.like.dtype) for message in messages.values()]
+    downlink_bytes = [count_message_bytes(message, sim.like.dtype) for message in messages.values()]
     return RoundRecord(
         round_index=inbox.round_index,
         clients=np.array([*messages], np.int64),
@@ -343,7 +347,7 @@ def _create_ledger_record(
     )
 
 
-def _collect_training_columns(
+def _collect_training_metrics(
     sim: MethodSimulation, server: ServerRunner, inbox: Inbox, is_first_training_round: bool
 ) -> Columns:
     """Return a round's training metrics by column name, and check for ignored run settings.
@@ -399,7 +403,9 @@ def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inb
         return ""
     parameters = server.model.parameters()
     if all(
-        read_flags(compute_finite_flag(one.detach()) for one in parameters if one.requires_grad)
+        convert_to_python_bools(
+            compute_finite_flag(one.detach()) for one in parameters if one.requires_grad
+        )
     ):
         return ""
     return "the replies are finite, but server.model is not; check aggregate"

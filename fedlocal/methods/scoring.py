@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.objective.widening import call_widened, widen_to_float32
+from fedlocal.objective.widening import call_in_at_least_float32, widen_to_float32
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
 
@@ -39,7 +39,7 @@ class WidenedLoss(partial[Tensor]):
     def __call__(self, *arguments: Any, **options: Any) -> Tensor:
         """Return the loss."""
         loss = partial(self.func, **{name: widen_to_float32(one) for name, one in options.items()})
-        return call_widened(loss, *arguments) if arguments else loss()
+        return call_in_at_least_float32(loss, *arguments) if arguments else loss()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.func, name)

@@ -11,13 +11,17 @@ from torch import nn
 from fedlocal.methods.contexts import ContextSnapshot
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.logs import Logs
+from fedlocal.methods.logs import RoundMetricLog
 from fedlocal.methods.messages import Outbox
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.model_watch import GlobalModelWatch
 from fedlocal.methods.module_structure import has_default_state_handling
-from fedlocal.methods.module_values import ModuleValues, enter_train_mode, list_eval_layers
-from fedlocal.methods.objective_column import ObjectiveColumn
+from fedlocal.methods.module_values import (
+    ModuleStateRestorer,
+    enter_train_mode,
+    list_layers_kept_in_eval_mode,
+)
+from fedlocal.methods.objective_column import ObjectiveColumnResolver
 from fedlocal.methods.packing import Packed, are_equal, can_pack, pack
 from fedlocal.methods.participants import Server
 from fedlocal.methods.protocol_use import UnusedSettingsWatch
@@ -45,7 +49,7 @@ class ServerRunner:
         self._sim = sim
         self._sizes = tuple(sim.clients.sizes.tolist())
         self._state = dict[Any, Any]()
-        self._logs = Logs()
+        self._logs = RoundMetricLog()
         initial_model = None if sim.model is None else sim.create_model(0)
         self.model = initial_model
         self._eval_layers: list[nn.Module] = []
@@ -59,17 +63,17 @@ class ServerRunner:
             is_replaced = self.model is not initial_model
             self.has_global_model = self.model is not None and (is_replaced or not sim.keeps_models)
             self._store = StateStore(sim, "server", self._state, self.model)
-            self._model_values = None if self.model is None else ModuleValues(self.model)
-        self._eval_layers = list_eval_layers(self.model)
+            self._model_values = None if self.model is None else ModuleStateRestorer(self.model)
+        self._eval_layers = list_layers_kept_in_eval_mode(self.model)
         self.protocol_watch = UnusedSettingsWatch(sim)
-        self.objective_column = ObjectiveColumn()
+        self.objective_column = ObjectiveColumnResolver()
         watched_model = cast(nn.Module, self.model) if self.has_global_model else nn.Module()
         self.watch = GlobalModelWatch(sim, watched_model)
 
     def load(self, stored: Packed) -> dict[Any, Any]:
         """Restore `server.model` and `server.state`, clear the logs, and return `server.state`."""
         self._state = self._store.load(stored)
-        self._logs = Logs()
+        self._logs = RoundMetricLog()
         return self._state
 
     def save(self, call: HookCall, carried: Any = None) -> Packed:

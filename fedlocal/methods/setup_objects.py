@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.containers import MUTABLE_TYPES, PRIMITIVE_TYPES
-from fedlocal.methods.module_structure import is_hook_table, list_hooks
+from fedlocal.methods.module_structure import is_torch_hook_dict, list_torch_hooks
 from fedlocal.methods.participants import Client, Server
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.utils.user_code import is_user_module
@@ -28,7 +28,7 @@ NamedObjects = Iterable[tuple[str, Any]]
 _NUM_COMPARED_ELEMENTS = 1 << 12
 
 
-class SetupObjects:
+class SetupObjectIndex:
     """An index, by access path, of the objects that `setup_client` or `setup_server` created.
 
     It covers everything reachable from the (path, object) pairs given to the constructor. A resumed
@@ -60,12 +60,12 @@ class SetupObjects:
             self.by_path[path] = value
             self.paths[id(value)] = path
             if id(value) not in self.opaque_ids:
-                queue.extend(_list_children(value, path))
+                queue.extend(_iter_referenced_objects(value, path))
                 if isinstance(value, Tensor):
                     self.memory[path] = value.data
-                elif attributes := read_attributes(value):
+                elif attributes := read_attributes_to_save(value):
                     self.attribute_names[path] = {*attributes}
-                elif attributes is None and _is_third_party(value):
+                elif attributes is None and _is_external_class_instance(value):
                     public = SimpleNamespace(**_read_public_attributes(value))
                     self._watched[id(value)] = (
                         public,
@@ -79,13 +79,13 @@ class SetupObjects:
         A third-party object is stored only once one of its public attributes has changed.
         """
         if id(value) not in self._watched:
-            return read_attributes(value)
+            return read_attributes_to_save(value)
         public, snapshot = self._watched[id(value)]
         vars(public).update(_read_public_attributes(value))
         return dict(vars(value)) if snapshot.find_change() else None
 
 
-def find_shared_objects(method: Any, *others: Any) -> SetupObjects:
+def index_shared_objects(method: Any, *others: Any) -> SetupObjectIndex:
     """Index the objects that belong to no single client, and so are left out of saved states.
 
     Args:
@@ -99,7 +99,7 @@ def find_shared_objects(method: Any, *others: Any) -> SetupObjects:
     roots = (method, *others, *members, *variables)
     # Globals may be whole datasets, so their contents are not visited.
     opaque_ids = {*map(id, variables)} - {id(method)}
-    return SetupObjects(((str(index), one) for index, one in enumerate(roots)), opaque_ids)
+    return SetupObjectIndex(((str(index), one) for index, one in enumerate(roots)), opaque_ids)
 
 
 def has_state_dict(value: Any) -> bool:
@@ -110,7 +110,7 @@ def has_state_dict(value: Any) -> bool:
     return False
 
 
-def read_attributes(value: Any) -> dict[str, Any] | None:
+def read_attributes_to_save(value: Any) -> dict[str, Any] | None:
     """Return the attributes of an object that are saved with a client's or the server's state.
 
     Slots are included, and torch's hook tables are not. The result is None for objects that are not
@@ -129,11 +129,11 @@ def read_attributes(value: Any) -> dict[str, Any] | None:
         slots = (key for key, one in vars(base).items() if isinstance(one, MemberDescriptorType))
         attributes |= {key: getattr(value, key) for key in slots if hasattr(value, key)}
     if isinstance(value, nn.Module | torch.optim.Optimizer):
-        return {key: one for key, one in attributes.items() if not is_hook_table(key, one)}
+        return {key: one for key, one in attributes.items() if not is_torch_hook_dict(key, one)}
     return attributes if attributes or hasattr(value, "__dict__") else None
 
 
-def list_named_items(container: Any, access_path: str) -> Iterator[tuple[str, Any]]:
+def iter_items_with_paths(container: Any, access_path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, item) for each item of the container at `access_path`, as in "state['key']"."""
     keys = container if isinstance(container, dict) else range(len(container))
     values = container.values() if isinstance(container, dict) else container
@@ -142,14 +142,18 @@ def list_named_items(container: Any, access_path: str) -> Iterator[tuple[str, An
         yield f"{access_path}[{label!r}]", value
 
 
-def list_named_hooks(owner: Any, access_path: str) -> list[tuple[str, Any]]:
+def list_hooks_with_paths(owner: Any, access_path: str) -> list[tuple[str, Any]]:
     """Return (path, hook) for the torch hooks of a module, optimizer or tensor; otherwise [].
 
     `access_path` is the expression that leads to `owner`; the hooks get the paths
     "<path>.hooks[i]".
     """
     has_hooks = isinstance(owner, nn.Module | torch.optim.Optimizer | Tensor)
-    return [*list_named_items(list_hooks(owner), f"{access_path}.hooks")] if has_hooks else []
+    return (
+        [*iter_items_with_paths(list_torch_hooks(owner), f"{access_path}.hooks")]
+        if has_hooks
+        else []
+    )
 
 
 def list_captured_objects(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
@@ -162,23 +166,23 @@ def list_captured_objects(value: Any, access_path: str) -> Iterator[tuple[str, A
         yield f"{access_path}.__self__", value.__self__
         yield f"{access_path}.__func__", value.__func__
     elif isinstance(value, partial):
-        yield from list_named_items(
+        yield from iter_items_with_paths(
             (value.func, *value.args, *value.keywords.values()), access_path
         )
     elif isinstance(value, FunctionType) and not _is_library_code(value):
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         yield from ((f"{access_path}.{name}", cell) for name, cell in cells)
-        yield from list_named_items(value.__defaults__ or (), access_path)
+        yield from iter_items_with_paths(value.__defaults__ or (), access_path)
 
 
-def _list_children(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
+def _iter_referenced_objects(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
     """Yield (path, object) for a value's items, attributes, captured variables and hooks.
 
     Each yielded path extends `access_path`, the expression that leads to `value`, as in
     "<path>.name".
     """
     if isinstance(value, MUTABLE_TYPES | tuple):
-        yield from list_named_items(value, access_path)
+        yield from iter_items_with_paths(value, access_path)
         if isinstance(value, defaultdict):
             yield f"{access_path}.default_factory", value.default_factory
     elif isinstance(value, Client | Server):
@@ -187,11 +191,12 @@ def _list_children(value: Any, access_path: str) -> Iterator[tuple[str, Any]]:
         yield from ((f"{access_path}.{member.name}", member) for member in type(value))
     else:
         yield from (
-            (f"{access_path}.{key}", one) for key, one in (read_attributes(value) or {}).items()
+            (f"{access_path}.{key}", one)
+            for key, one in (read_attributes_to_save(value) or {}).items()
         )
         yield from (
             *list_captured_objects(value, access_path),
-            *list_named_hooks(value, access_path),
+            *list_hooks_with_paths(value, access_path),
         )
 
 
@@ -201,7 +206,7 @@ def _read_public_attributes(value: Any) -> dict[str, Any]:
     return {key: one for key, one in vars(value).items() if not str(key).startswith("_")}
 
 
-def _is_third_party(value: Any) -> bool:
+def _is_external_class_instance(value: Any) -> bool:
     """Return whether an object's class comes from user code or a third-party package.
 
     The standard library, torch and fedlocal do not count. The result is also False for classes,

@@ -19,11 +19,11 @@ from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookRunner
 from fedlocal.methods.messages import find_constant_tensors
-from fedlocal.methods.method import Method, has_model_replies
+from fedlocal.methods.method import Method, are_replies_trained_models
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.methods.scoring import WidenedLoss
-from fedlocal.methods.setup_objects import SetupObjects, find_shared_objects
+from fedlocal.methods.setup_objects import SetupObjectIndex, index_shared_objects
 from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.methods.updates import UpdateLink
 from fedlocal.objective.scoring.decision import OPEN_DECISION, Decision
@@ -236,10 +236,10 @@ class MethodSimulation:
         return WidenedLoss(self.loss) if is_built_in else self.loss
 
     @cached_property
-    def shared_objects(self) -> SetupObjects:
+    def shared_objects(self) -> SetupObjectIndex:
         """The objects that belong to no participant, such as the closures of the model's hooks."""
         model = self.create_model(0) if self.model is None else self.model
-        return find_shared_objects(self.method, self.public, self.client_loss, model)
+        return index_shared_objects(self.method, self.public, self.client_loss, model)
 
     @cached_property
     def constants(self) -> dict[str, Tensor]:
@@ -249,7 +249,7 @@ class MethodSimulation:
     @cached_property
     def reply_parameter_names(self) -> list[str]:
         """The names of the trained parameters that each reply has; [] unless replies are models."""
-        if self.model is None or not has_model_replies(self.method):
+        if self.model is None or not are_replies_trained_models(self.method):
             return []
         return [name for name, one in self.model.named_parameters() if one.requires_grad]
 
@@ -281,12 +281,12 @@ def get_device(sim: AnySimulation) -> torch.device:
     return sim.device if isinstance(sim, MethodSimulation) else sim.start.device
 
 
-def get_scoring_decision(sim: AnySimulation) -> Decision:
+def get_scoring_settings(sim: AnySimulation) -> Decision:
     """Return how a run scores model outputs: the kind of task, class axis and ignored target."""
     return sim.decision if isinstance(sim, MethodSimulation) else sim.objective.decision
 
 
-def replace_scoring_decision(sim: AnySimulation, decision: Decision) -> AnySimulation:
+def replace_scoring_settings(sim: AnySimulation, decision: Decision) -> AnySimulation:
     """Return a copy of a simulation that scores model outputs as `decision` specifies.
 
     A `Decision` holds the kind of task, such as classification, the class axis and the ignored

@@ -8,13 +8,17 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from fedlocal.methods.containers import MUTABLE_TYPES, describe_container
-from fedlocal.methods.loading import is_client_data
-from fedlocal.methods.setup_objects import has_state_dict, list_named_items, read_attributes
+from fedlocal.methods.containers import MUTABLE_TYPES, describe_container_type
+from fedlocal.methods.loading import is_client_loader_or_dataset
+from fedlocal.methods.setup_objects import (
+    has_state_dict,
+    iter_items_with_paths,
+    read_attributes_to_save,
+)
 from fedlocal.methods.state_writer import read_rng_state
 
 
-def needs_setup(value: Any) -> bool:
+def must_be_created_in_setup(value: Any) -> bool:
     """Return whether a value in `client.state` or `server.state` must come from a setup hook.
 
     Plain data can be rebuilt from a saved state. Functions, random generators, the client's data
@@ -22,12 +26,12 @@ def needs_setup(value: Any) -> bool:
     them.
     """
     if isinstance(value, MUTABLE_TYPES):
-        return describe_container(value) is None
-    if is_client_data(value):
+        return describe_container_type(value) is None
+    if is_client_loader_or_dataset(value):
         return True
     if isinstance(value, FunctionType | RemovableHandle) or read_rng_state(value) is not None:
         return True
-    return not isinstance(value, tuple) and read_attributes(value) is not None
+    return not isinstance(value, tuple) and read_attributes_to_save(value) is not None
 
 
 def select_stateful_objects(entries: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -55,5 +59,5 @@ def list_nested_values(
         seen_ids.add(id(value))
         yield access_path, value
         if isinstance(value, MUTABLE_TYPES | tuple):
-            for item_path, item in list_named_items(value, access_path):
+            for item_path, item in iter_items_with_paths(value, access_path):
                 yield from list_nested_values(item, item_path, seen_ids)

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from fedlocal.methods.containers import (
     MUTABLE_TYPES,
     create_container,
-    describe_container,
-    fill_container,
+    describe_container_type,
+    replace_container_items,
 )
 from fedlocal.methods.packing import are_equal
-from fedlocal.methods.setup_objects import SetupObjects, read_attributes
+from fedlocal.methods.setup_objects import SetupObjectIndex, read_attributes_to_save
 from fedlocal.methods.state_writer import Node
 
 _DTYPES = {name: one for name, one in vars(torch).items() if isinstance(one, torch.dtype)}
@@ -46,7 +46,7 @@ class StateReader:
     """
 
     nodes: list[Node]
-    setup_objects: SetupObjects
+    setup_objects: SetupObjectIndex
     unpack: Callable[[Any], Tensor]
     unstored: Mapping[str, Any]
     returns_copies: bool = False
@@ -153,7 +153,7 @@ class StateReader:
         items = [*map(self.read, node["items"])]
         if "keys" in node:
             items = [*zip(map(self.read, node["keys"]), items, strict=True)]
-        fill_container(container, items)
+        replace_container_items(container, items)
         if "factory" in node and isinstance(container, defaultdict):
             container.default_factory = self.read(node["factory"])
         if hasattr(container, "__dict__"):
@@ -165,7 +165,7 @@ class StateReader:
         if node["kind"] == "generator":
             _set_rng_state(target, self.read(node["state"]))
         if node["kind"] == "object":
-            for key in (read_attributes(target) or {}).keys() - node["attributes"].keys():
+            for key in (read_attributes_to_save(target) or {}).keys() - node["attributes"].keys():
                 # A private attribute may be one that another version of torch has added.
                 if not (
                     key.startswith("_")
@@ -204,7 +204,7 @@ def load_legacy_state_dict(target: Any, content: Any) -> None:
     def convert(value: Any, template: Any) -> Any:
         if isinstance(value, dict) and isinstance(template, dict):
             items = [(key, convert(one, template.get(key))) for key, one in value.items()]
-            return create_container(describe_container(template) or ["dict"], items)
+            return create_container(describe_container_type(template) or ["dict"], items)
         is_alike = (
             isinstance(value, list) and isinstance(template, list) and len(value) == len(template)
         )

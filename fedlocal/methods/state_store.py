@@ -16,21 +16,25 @@ from torch import Tensor, nn
 
 from fedlocal.methods.containers import PRIMITIVE_TYPES
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.module_structure import list_module_attributes
-from fedlocal.methods.module_values import ModuleValues, list_tensors
+from fedlocal.methods.module_structure import iter_attribute_locations
+from fedlocal.methods.module_values import ModuleStateRestorer, list_tensors
 from fedlocal.methods.packing import (
     Packed,
     Packer,
     can_pack,
     copy_tensor,
-    create_leaf_readers,
+    create_reference_resolvers,
     is_dense,
-    rebuild_value,
+    rebuild_packed_value,
 )
-from fedlocal.methods.protocol_state import add_protocol_state
-from fedlocal.methods.setup_objects import SetupObjects, list_named_hooks
+from fedlocal.methods.protocol_state import append_internal_state
+from fedlocal.methods.setup_objects import SetupObjectIndex, list_hooks_with_paths
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.methods.state_entries import list_nested_values, needs_setup, select_stateful_objects
+from fedlocal.methods.state_entries import (
+    list_nested_values,
+    must_be_created_in_setup,
+    select_stateful_objects,
+)
 from fedlocal.methods.state_reader import MissingObjectError, StateReader, load_legacy_state_dict
 from fedlocal.methods.state_writer import StateWriter
 from fedlocal.methods.working_model import WorkingModel
@@ -62,7 +66,7 @@ class StateStore:
             path: one for path, one in self._objects.items() if isinstance(one, nn.Module)
         }
         self._module_values = {
-            path: ModuleValues(one) for path, one in self._persistent_modules.items()
+            path: ModuleStateRestorer(one) for path, one in self._persistent_modules.items()
         }
         self._modules = dict(self._persistent_modules)
         self._added_attributes = {}
@@ -70,7 +74,7 @@ class StateStore:
             self._modules["client.model"] = model.module
             self._added_attributes = model.added_attributes
         roots: list[tuple[str, Any]] = [*self._objects.items()]
-        roots += ((path, value) for path, value in entries if needs_setup(value))
+        roots += ((path, value) for path, value in entries if must_be_created_in_setup(value))
         if isinstance(model, WorkingModel) and not roots:
             model.setup_index = model.setup_index or self._index_setup_objects(roots)
             self._setup_objects, self._roots = model.setup_index
@@ -101,12 +105,12 @@ class StateStore:
             return self._empty_state
         graph, tensors, self._unstored = self._serialize_state(state)
         graph = graph | notes
-        tensors = add_protocol_state(graph, tensors, carried)
+        tensors = append_internal_state(graph, tensors, carried)
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
         if self._unstored.keys() - self._is_lost.keys():
             self._record_lost_objects(state, stored)
         if lost := [path for path in self._unstored if self._is_lost[path]]:
-            self._sim.hooks.warn_once(f"{self._role} lost", _describe_lost_objects(lost))
+            self._sim.hooks.warn_once(f"{self._role} lost", _describe_unserializable_objects(lost))
             stored = stored._replace(structure=json.dumps(graph | {"lost": lost, "id": self._id}))
         self._last_saved = stored if self._objects or self._unstored else None
         self._empty_state = stored if is_empty else None
@@ -204,7 +208,7 @@ class StateStore:
         for path, value in self._objects.items():
             if isinstance(value, nn.Module):
                 values = self._module_values[path].read(path)
-                extras = values["attributes"], _read_gradients(value, path)
+                extras = values["attributes"], _read_gradients_to_save(value, path)
                 graph["extras"].append([writer.add(part, path) for part in extras])
                 content = packer.add(values | {"attributes": {}}, path)
             elif isinstance(value, Tensor):
@@ -288,10 +292,13 @@ class StateStore:
         sim = self._sim
         objects = [*self._objects.values()]
         return partial(
-            rebuild_value, resolvers=create_leaf_readers(stored, sim.constants, sim.device, objects)
+            rebuild_packed_value,
+            resolvers=create_reference_resolvers(stored, sim.constants, sim.device, objects),
         )
 
-    def _index_setup_objects(self, roots: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:
+    def _index_setup_objects(
+        self, roots: list[tuple[str, Any]]
+    ) -> tuple[SetupObjectIndex, list[Any]]:
         """Return all objects that setup has built, and the roots from which they are reachable."""
         shared = self._sim.shared_objects.paths.keys() - {id(one) for _, one in roots}
         added = [
@@ -303,11 +310,11 @@ class StateStore:
             for name, one in (*module.named_modules(), *list_tensors(module)):
                 part_path = f"{path}.{name}".rstrip(".")
                 parts.append((part_path, one))
-                roots += list_named_hooks(one, part_path)
+                roots += list_hooks_with_paths(one, part_path)
         for path, module in self._persistent_modules.items():
             values = (
                 (f"{path}.{name}", table[key])
-                for name, table, key in list_module_attributes(module)
+                for name, table, key in iter_attribute_locations(module)
             )
             roots += (
                 (name, one)
@@ -315,17 +322,17 @@ class StateStore:
                 if not isinstance(one, (*PRIMITIVE_TYPES, Tensor))
             )
         fixed = {id(one) for _, one in parts} - {id(one) for _, one in added if is_dense(one)}
-        return SetupObjects([*parts, *roots, *added], fixed | shared), roots
+        return SetupObjectIndex([*parts, *roots, *added], fixed | shared), roots
 
 
 def check_state_complete(packed_state: Packed) -> None:
     """Raise MethodError if a saved state omits unserializable objects that resuming needs."""
     graph = json.loads(packed_state.structure) if '"lost"' in packed_state.structure else {}
     if "lost" in graph:
-        raise MethodError(_describe_lost_objects(graph["lost"]))
+        raise MethodError(_describe_unserializable_objects(graph["lost"]))
 
 
-def _describe_lost_objects(access_paths: list[str]) -> str:
+def _describe_unserializable_objects(access_paths: list[str]) -> str:
     """Return the message that the objects at these paths cannot be stored and prevent resuming."""
     return (
         f"{', '.join(access_paths[:3])} cannot be stored, so the run cannot resume or move to another"
@@ -333,7 +340,7 @@ def _describe_lost_objects(access_paths: list[str]) -> str:
     )
 
 
-def _read_gradients(module: nn.Module, access_path: str) -> dict[str, Any]:
+def _read_gradients_to_save(module: nn.Module, access_path: str) -> dict[str, Any]:
     """Return the dense `.grad` tensors of a module by parameter name, for saving between rounds.
 
     `access_path` names the module. For "client.model" the result is empty, because saving its

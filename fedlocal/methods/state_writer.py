@@ -14,14 +14,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import MUTABLE_TYPES, PRIMITIVE_TYPES, describe_container
+from fedlocal.methods.containers import MUTABLE_TYPES, PRIMITIVE_TYPES, describe_container_type
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.packing import Packer, can_pack, is_dense
 from fedlocal.methods.setup_objects import (
-    SetupObjects,
+    SetupObjectIndex,
+    iter_items_with_paths,
     list_captured_objects,
-    list_named_hooks,
-    list_named_items,
+    list_hooks_with_paths,
 )
 from fedlocal.objective.network.quantized import is_quantized
 
@@ -56,7 +56,7 @@ class StateWriter:
         unstored: The objects that cannot be stored, by path.
     """
 
-    def __init__(self, setup_objects: SetupObjects, packer: Packer) -> None:
+    def __init__(self, setup_objects: SetupObjectIndex, packer: Packer) -> None:
         self._setup_objects = setup_objects
         self._packer = packer
         self.nodes = list[Node]()
@@ -167,7 +167,7 @@ class StateWriter:
     def _describe_value(self, value: Any, path: str, is_entry: bool) -> Node:
         """Return the node of any value except a dense tensor, or record the value as unstored."""
         is_known = id(value) in self._setup_objects.paths
-        form = describe_container(value)
+        form = describe_container_type(value)
         if (
             not form
             and type(value) is defaultdict
@@ -200,7 +200,7 @@ class StateWriter:
 
     def _describe_items(self, container: Any, path: str, is_entry: bool) -> Node:
         """Return the node of a container, with references to its items and to a dict's keys."""
-        named = list_named_items(container, path)
+        named = iter_items_with_paths(container, path)
         if not isinstance(container, dict):
             return Node(kind="items", items=[self.add(one, at, is_entry) for at, one in named])
         values = zip(container, named, strict=True)
@@ -216,7 +216,7 @@ class StateWriter:
 
     def _describe_object(self, value: Any, path: str) -> Node | None:
         """Return the node of an object from setup; None for an iterator that cannot be stored."""
-        inner = (*list_captured_objects(value, path), *list_named_hooks(value, path))
+        inner = (*list_captured_objects(value, path), *list_hooks_with_paths(value, path))
         node = Node(kind="reference", inner=[self.add(one, at) for at, one in inner])
         if (attributes := self._setup_objects.read_attributes_to_store(value)) is not None:
             references = self._describe_attributes(attributes, path)

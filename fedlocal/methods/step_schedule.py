@@ -215,13 +215,13 @@ class StepSchedule:
         return self.lr.at(self.steps.round_index, self.steps.first_step, self.steps.max_steps)
 
 
-def find_schedule() -> StepSchedule | None:
+def find_active_lr_schedule() -> StepSchedule | None:
     """Return the learning rate schedule of the client hook running in this thread, or None."""
     return _ACTIVE_SCHEDULE.get(None)
 
 
-def get_schedule() -> StepSchedule:
+def get_active_lr_schedule() -> StepSchedule:
     """Return the learning rate schedule of the running client hook; raise MethodError if none."""
-    if (schedule := find_schedule()) is None:
+    if (schedule := find_active_lr_schedule()) is None:
         raise MethodError("client.lr and client.optimizer() work only in setup_client and train")
     return schedule

@@ -9,7 +9,7 @@ from torch.utils.data import get_worker_info
 
 from fedlocal.data.lazy.examples import BatchRequest
 from fedlocal.data.lazy.sources import ExampleDataset, ExampleSet
-from fedlocal.data.lazy.structures import is_plain_pair
+from fedlocal.data.lazy.structures import is_flat_xy_pair
 from fedlocal.methods.errors import MethodError
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.steps.batch_reader import augment_batch
@@ -50,7 +50,7 @@ class TrainingDataset(ExampleDataset):
 
     def _augment_item(self, item: Any, rng: np.random.Generator) -> tuple[Tensor, Any]:
         """Augment one (image, target) pair; a dense target, such as a mask, is transformed too."""
-        if not is_plain_pair(item) or not isinstance(item[0], Tensor):
+        if not is_flat_xy_pair(item) or not isinstance(item[0], Tensor):
             raise MethodError(
                 f"augment={self._augment} needs examples (image, target) with a tensor as the"
                 " image; iterate over client.loader(), or transform the examples in their Dataset"

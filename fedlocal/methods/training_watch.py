@@ -16,13 +16,13 @@ from fedlocal.methods.logs import (
     SKIPPED_ALL_STEPS,
     UNCOUNTED_STEPS,
 )
-from fedlocal.methods.optimizers import has_overflow
+from fedlocal.methods.optimizers import has_non_finite_gradient
 from fedlocal.methods.packing import Packed, is_dense, unpack_view
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.methods.step_schedule import StepSchedule, find_schedule
+from fedlocal.methods.step_schedule import StepSchedule, find_active_lr_schedule
 
 
-class TrainingWatch:
+class TrainHookMisuseWatch:
     """Detects a `train` hook that ignores the run's data or learning rate, or miscounts steps.
 
     A user's hook may, for example, load its own dataset, so that the configured partition has no
@@ -41,7 +41,7 @@ class TrainingWatch:
         """Count the optimizer steps in the block, and record any use of the run's data and lr."""
 
         def note_step(optimizer: Optimizer, *_: Any) -> None:
-            if find_schedule() is schedule:
+            if find_active_lr_schedule() is schedule:
                 self._optimizer_steps += 1
                 # The method's constructor may have copied the rate.
                 self._has_used_lr = self._has_used_lr or _has_initial_lr(
@@ -83,7 +83,7 @@ class TrainingWatch:
         if schedule.has_optimizer and drawer.steps and not self._optimizer_steps:
             diagnostics[SKIPPED_ALL_STEPS] = (
                 schedule.has_overflow
-                or has_overflow(model.parameters())
+                or has_non_finite_gradient(model.parameters())
                 or self._has_new_weights(model, message) is False
             )
         return {name: 1.0 for name, holds in diagnostics.items() if holds}

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.flags import compare_tensors, read_flags
+from fedlocal.methods.flags import convert_to_python_bools, is_identical_tensor
 from fedlocal.methods.packing import is_dense
-from fedlocal.rounds.messages.formats import MessageFormat, draw_link_noise
+from fedlocal.rounds.messages.formats import MessageFormat, draw_compression_randomness
 from fedlocal.rounds.messages.packing import DTYPES, Header, pack
 from fedlocal.rounds.messages.payload import unpack_checked_message
 from fedlocal.slots import Compressor
@@ -98,8 +98,10 @@ class UpdateLink:
         update = self.flatten(reply).sub_(self.flatten(broadcast))
         keys = [key for key in self.frozen if key in reply]
         device = self.start.device
-        same = (compare_tensors(reply[key].to(device), broadcast[key].to(device)) for key in keys)
-        for key, is_same in zip(keys, read_flags(same), strict=True):
+        same = (
+            is_identical_tensor(reply[key].to(device), broadcast[key].to(device)) for key in keys
+        )
+        for key, is_same in zip(keys, convert_to_python_bools(same), strict=True):
             if not is_same:
                 raise MethodError(
                     f"the reply changes {key}, which is frozen in the given model, so that"
@@ -146,7 +148,7 @@ class UpdateLink:
     def _draw_noise(self, client: int, round_index: int) -> Tensor:
         """Draw the compressor's random numbers, which are the same on the client and the server."""
         ids = np.array([client])
-        noise = draw_link_noise(
+        noise = draw_compression_randomness(
             self.uplink, Purpose.UPLINK, ids, round_index, self.seed, self.start
         )
         return noise[0]

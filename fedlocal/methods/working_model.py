@@ -4,8 +4,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.methods.module_structure import has_default_state_handling, list_module_attributes
-from fedlocal.methods.module_values import ModuleValues
+from fedlocal.methods.module_structure import has_default_state_handling, iter_attribute_locations
+from fedlocal.methods.module_values import ModuleStateRestorer
 from fedlocal.methods.packing import are_equal, is_dense
 
 
@@ -32,7 +32,7 @@ class WorkingModel:
             base: The `WorkingModel` from before `setup_client`, whose unchanged parts are reused.
         """
         self.module = module
-        self.module_values = ModuleValues(module, base and base.module_values)
+        self.module_values = ModuleStateRestorer(module, base and base.module_values)
         self._values = self.module_values.read("client.model")
         self._tensors = self._values["tensors"]
         # An expanded view of a parameter can be reset only through that parameter.
@@ -48,7 +48,7 @@ class WorkingModel:
         if base is None:
             self._names = {one.data_ptr(): name for name, one in module.named_parameters()}
             self._entries = {
-                name: table[key] for name, table, key in list_module_attributes(module)
+                name: table[key] for name, table, key in iter_attribute_locations(module)
             }
         else:
             self.added_attributes = base._find_added_attributes()
@@ -72,6 +72,6 @@ class WorkingModel:
         tensors = {id(one) for one in self._entries.values() if isinstance(one, Tensor)}
         return {
             name: (table, key)
-            for name, table, key in list_module_attributes(self.module)
+            for name, table, key in iter_attribute_locations(self.module)
             if table[key] is not self._entries.get(name, self) and id(table[key]) not in tensors
         }

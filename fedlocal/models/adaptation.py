@@ -12,7 +12,7 @@ from torch import nn
 from fedlocal.data.pixels import Pixels
 from fedlocal.models.image_input import ImageInput
 from fedlocal.models.normalisation import batch_norm_to_group_norm
-from fedlocal.models.shapes import check_choice, check_sizes, parse_image_shape
+from fedlocal.models.shapes import check_choice, check_sizes_positive, parse_image_shape
 from fedlocal.utils.checks import format_suggestions
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.reading import explain_lfs_pointer
@@ -52,8 +52,8 @@ class Adaptation:
             )
         check_choice(self.name, "norm", self.norm, ("batch", "group"))
         size = {} if self.image_size is None else {"image_size": self.image_size}
-        check_sizes(self.name, {"groups": self.groups} | size)
-        if self.scaling is not None and not _is_valid_scaling(self.scaling, channels):
+        check_sizes_positive(self.name, {"groups": self.groups} | size)
+        if self.scaling is not None and not _is_valid_mean_and_std(self.scaling, channels):
             raise ValueError(
                 f"model {self.name}: scaling must have the lists mean and std, with a number for"
                 f" each of {channels} channels and std above 0, got {self.scaling!r}"
@@ -114,7 +114,7 @@ class Adaptation:
         network.train()
 
 
-def _is_valid_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> bool:
+def _is_valid_mean_and_std(scaling: Mapping[str, Sequence[float]], channels: int) -> bool:
     """Return whether `scaling` holds valid statistics for normalizing images.
 
     Its "mean" and "std" must be sequences of the same length, either 1 or `channels`, and every
@@ -125,7 +125,7 @@ def _is_valid_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> 
     return fits and len(scaling["mean"]) == len(scaling["std"]) and min(scaling["std"]) > 0
 
 
-def make_unknown_name_error(
+def make_unknown_model_error(
     library: str, name: str, known_names: Sequence[str], list_models_call: str
 ) -> ValueError:
     """Return the error for a model name that a library lacks, with the nearest known names.
@@ -138,7 +138,7 @@ def make_unknown_name_error(
     )
 
 
-def warn_of_unloaded_weights(name: str, architecture: str) -> None:
+def warn_of_ignored_pretrained_tag(name: str, architecture: str) -> None:
     """Warn that a model name specifies pretrained weights, but `model.pretrained` is false.
 
     An example is the `name` "resnet18.a1_in1k", of which only the `architecture` "resnet18" is
@@ -153,7 +153,7 @@ def warn_of_unloaded_weights(name: str, architecture: str) -> None:
 
 
 @contextmanager
-def explain_load_errors(model_name: str, advice: str) -> Iterator[None]:
+def translate_model_load_errors(model_name: str, advice: str) -> Iterator[None]:
     """Turn an error in loading the model `model_name` into a one-line ValueError that ends in `advice`.
 
     Typical causes are a failed download or a damaged weights file. Out-of-memory errors propagate.

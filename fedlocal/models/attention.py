@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.models.recurrent import Last
-from fedlocal.models.shapes import check_sizes, parse_sequence_length
-from fedlocal.utils.model_size import check_model_fits
+from fedlocal.models.shapes import check_sizes_positive, parse_sequence_length
+from fedlocal.utils.model_size import check_model_fits_in_memory
 
 
 def char_transformer(
@@ -39,13 +39,13 @@ def char_transformer(
         ValueError: Not a sequence of tokens, a size below 1, or heads that do not divide the width.
     """
     length = parse_sequence_length(input_shape, "char_transformer")
-    check_sizes("char_transformer", {"width": width, "heads": heads, "layers": layers})
+    check_sizes_positive("char_transformer", {"width": width, "heads": heads, "layers": layers})
     if width % heads:
         raise ValueError(
             f"model char_transformer: heads must divide the width, got width={width} and"
             f" heads={heads}"
         )
-    check_model_fits(4 * layers * 4 * width**2)
+    check_model_fits_in_memory(4 * layers * 4 * width**2)
     return nn.Sequential(
         Positions(length, num_tokens, width),
         *(Block(width, heads) for _ in range(layers)),

@@ -10,15 +10,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.network.memory_options import enable_checkpointing
+from fedlocal.objective.network.memory_options import enable_gradient_checkpointing
 from fedlocal.objective.network.model import cast_model
 from fedlocal.objective.network.upcasting import (
     enable_upcasting,
     parse_frozen_dtype,
-    upcast_parameters,
+    upcast_parameters_on_use,
 )
 from fedlocal.utils.checks import check_integer, check_number
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -83,13 +83,13 @@ def causal_lm(
         if storage is not None:
             enable_upcasting(model.requires_grad_(False), storage)
             cast_model(model, torch.float32)
-        _check_sizes(name, model, input_shape[0], num_tokens)
+        _check_context_and_vocabulary(name, model, input_shape[0], num_tokens)
         _check_causal(name, model)
         # peft would round the initial adapters to the dtype of their base layers.
-        with nullcontext() if storage is None else upcast_parameters(storage, torch.float32):
+        with nullcontext() if storage is None else upcast_parameters_on_use(storage, torch.float32):
             model = model if settings is None else _add_lora_adapters(model, settings)
     if gradient_checkpointing:
-        enable_checkpointing(model)
+        enable_gradient_checkpointing(model)
     return CausalLM(model, has_stored_base=settings is not None)
 
 
@@ -153,11 +153,11 @@ def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
     # The adapters name their base, and are loaded from other working directories.
     source = str(folder.resolve()) if folder.is_dir() else name
     advice = "give a folder of save_pretrained, or a name on Hugging Face if the Hub is reachable"
-    with explain_parse_errors(Path(name), "a model of Transformers", advice):
+    with wrap_parse_errors(Path(name), "a model of Transformers", advice):
         config = AutoConfig.from_pretrained(source, trust_remote_code=False)
     if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
         raise ValueError(_describe_non_causal(name, f"it is a {config.model_type}"))
-    with explain_parse_errors(Path(name), "a model of Transformers", advice):
+    with wrap_parse_errors(Path(name), "a model of Transformers", advice):
         loaded: Any = AutoModelForCausalLM.from_pretrained(
             source,
             dtype=dtype,
@@ -171,7 +171,9 @@ def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
     return model
 
 
-def _check_sizes(model_name: str, model: Any, sequence_length: int, vocabulary_size: int) -> None:
+def _check_context_and_vocabulary(
+    model_name: str, model: Any, sequence_length: int, vocabulary_size: int
+) -> None:
     """Raise ValueError if the data exceed the model's context length or vocabulary.
 
     A much smaller vocabulary in the data suggests another tokenizer, and gives a warning.

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from torch import nn
 
 from fedlocal.models.shapes import (
-    build_channel_layers,
+    build_channel_unsqueeze_layers,
     check_choice,
-    check_sizes,
+    check_sizes_positive,
     parse_image_shape,
 )
 
@@ -49,11 +49,11 @@ def lenet5(
             f"model lenet5 needs 28x28 or 32x32 images, got {height}x{width}; use model=cnn"
         )
     check_choice("lenet5", "activation", activation, _ACTIVATIONS)
-    check_sizes("lenet5", {} if projection is None else {"projection": projection})
+    check_sizes_positive("lenet5", {} if projection is None else {"projection": projection})
     act = _ACTIVATIONS[activation]
     side = 32 if padding else height
     return nn.Sequential(
-        *build_channel_layers(input_shape),
+        *build_channel_unsqueeze_layers(input_shape),
         nn.Conv2d(channels, 6, 5, padding=(side - height) // 2),
         act(),
         nn.MaxPool2d(2),
@@ -92,7 +92,7 @@ def cnn(input_shape: Sequence[int], num_outputs: int, padding: bool = True) -> n
     pad = 2 if padding else 0
     shrinkage = 0 if padding else 3
     return nn.Sequential(
-        *build_channel_layers(input_shape),
+        *build_channel_unsqueeze_layers(input_shape),
         nn.Conv2d(channels, 32, 5, padding=pad),
         nn.ReLU(),
         nn.MaxPool2d(2),
@@ -134,7 +134,7 @@ def dropout_cnn(
     check_choice("dropout_cnn", "variant", variant, ("bucketing", "pfl", "reddi"))
     is_bucketing = variant == "bucketing"
     model = nn.Sequential(
-        *build_channel_layers(input_shape),
+        *build_channel_unsqueeze_layers(input_shape),
         nn.Conv2d(channels, 32, 3),
         nn.ReLU(),
         nn.Conv2d(32, 64, 3),
@@ -170,7 +170,7 @@ def vgg11_cifar(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
         ValueError: Not an image, or too small an image.
     """
     channels, height, width = parse_image_shape(input_shape, "vgg11_cifar", min_side=32)
-    layers = build_channel_layers(input_shape)
+    layers = build_channel_unsqueeze_layers(input_shape)
     for stage in _VGG11_STAGES:
         for out_channels in stage:
             layers += [_build_he_conv(channels, out_channels), nn.ReLU()]

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.models.shapes import check_sizes, parse_sequence_length
-from fedlocal.utils.model_size import check_model_fits
+from fedlocal.models.shapes import check_sizes_positive, parse_sequence_length
+from fedlocal.utils.model_size import check_model_fits_in_memory
 
 # Layers, heads and width. With GPT-2's 50,257 tokens and 1,024 positions the last has 124 M.
 PRESETS = {"tiny": (4, 4, 128), "mini": (6, 6, 384), "gpt2": (12, 12, 768)}
@@ -65,19 +65,21 @@ def gpt(
         raise ValueError(f"model gpt: preset must be one of {', '.join(PRESETS)}, got {preset!r}")
     pairs = zip((layers, heads, width, context), (*PRESETS[preset], length), strict=True)
     layers, heads, width, context = (default if size is None else size for size, default in pairs)
-    check_sizes("gpt", {"layers": layers, "heads": heads, "width": width, "context": context})
+    check_sizes_positive(
+        "gpt", {"layers": layers, "heads": heads, "width": width, "context": context}
+    )
     if width % heads:
         raise ValueError(
             f"model gpt: heads must divide the width, got width={width} and heads={heads}"
         )
-    _check_length(length, context)
-    check_model_fits(4 * layers * 12 * width**2)
+    _check_context_length(length, context)
+    check_model_fits_in_memory(4 * layers * 12 * width**2)
     blocks = [DecoderBlock(width, heads, layers, checkpointing) for _ in range(layers)]
     tied = tied and num_outputs == num_tokens
     return GPT(num_tokens, context, width, blocks, None if tied else num_outputs)
 
 
-def _check_length(sequence_length: int, context_length: int) -> None:
+def _check_context_length(sequence_length: int, context_length: int) -> None:
     """Raise ValueError if a sequence is longer than the model's context."""
     if sequence_length > context_length:
         raise ValueError(
@@ -112,7 +114,7 @@ class GPT(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         """Map indices [batch, length] -> logits [batch, length, outputs]."""
         length = x.shape[1]
-        _check_length(length, self.places.num_embeddings)
+        _check_context_length(length, self.places.num_embeddings)
         hidden = self.norm(self.blocks(self.tokens(x) + self.places.weight[:length]))
         return F.linear(hidden, self.tokens.weight) if self.head is None else self.head(hidden)
 
@@ -144,8 +146,10 @@ class DecoderBlock(nn.Module):
         if self.checkpointing and torch.is_grad_enabled():
             # The backward pass would not convert parameters that are stored in `frozen_dtype`.
             weights = [tensor.to(tensor.dtype) for tensor in weights]
-            return CheckpointFunction.apply(partial(_apply_block, self.heads), x, *weights)
-        return _apply_block(self.heads, x, *weights)
+            return CheckpointFunction.apply(
+                partial(_apply_transformer_block, self.heads), x, *weights
+            )
+        return _apply_transformer_block(self.heads, x, *weights)
 
 
 def _build_linear(in_features: int, out_features: int, std: float) -> nn.Linear:
@@ -156,7 +160,7 @@ def _build_linear(in_features: int, out_features: int, std: float) -> nn.Linear:
     return layer
 
 
-def _apply_block(heads: int, x: Tensor, *weights: Tensor) -> Tensor:
+def _apply_transformer_block(heads: int, x: Tensor, *weights: Tensor) -> Tensor:
     """Apply a GPT-2 transformer block to `x`, as a pure function of its weights.
 
     Args:

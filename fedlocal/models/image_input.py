@@ -38,14 +38,14 @@ class ImageInput:
         (x,) = inputs
         x = (x.unsqueeze(1) if x.dim() == 3 else x).expand(-1, 3, -1, -1)
         if self.given is not None and self.expected is not None and self.given != self.expected:
-            x = _rescale_pixels(x, self.given, self.expected)
+            x = _renormalize_images(x, self.given, self.expected)
         if self.size is None or x.shape[2:] == self.size:
             return x
         shrinks = x.shape[2] > self.size[0] or x.shape[3] > self.size[1]
         return F.interpolate(x, self.size, mode="bilinear", antialias=shrinks)
 
 
-def _rescale_pixels(x: Tensor, source_stats: Pixels, target_stats: Pixels) -> Tensor:
+def _renormalize_images(x: Tensor, source_stats: Pixels, target_stats: Pixels) -> Tensor:
     """Convert RGB images from the `source_stats` mean/std normalization to the `target_stats` one.
 
     The statistics stay Python floats, which work with every device and dtype.

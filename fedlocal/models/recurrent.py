@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from fedlocal.models.shapes import check_sizes, parse_sequence_length
-from fedlocal.utils.model_size import check_model_fits
+from fedlocal.models.shapes import check_sizes_positive, parse_sequence_length
+from fedlocal.utils.model_size import check_model_fits_in_memory
 
 
 def char_gru(
@@ -37,8 +37,8 @@ def char_gru(
         ValueError: Not a sequence of tokens, or a width below 1.
     """
     parse_sequence_length(input_shape, "char_gru")
-    check_sizes("char_gru", {"embedding": embedding, "hidden": hidden, "layers": layers})
-    check_model_fits(4 * layers * 3 * hidden**2)
+    check_sizes_positive("char_gru", {"embedding": embedding, "hidden": hidden, "layers": layers})
+    check_model_fits_in_memory(4 * layers * 3 * hidden**2)
     return _build_stacked_rnn(GRU, num_outputs, num_tokens, embedding, hidden, layers)
 
 
@@ -68,8 +68,8 @@ def char_lstm(
         ValueError: Not a sequence of tokens, or a width below 1.
     """
     parse_sequence_length(input_shape, "char_lstm")
-    check_sizes("char_lstm", {"embedding": embedding, "hidden": hidden, "layers": layers})
-    check_model_fits(4 * layers * 4 * hidden**2)
+    check_sizes_positive("char_lstm", {"embedding": embedding, "hidden": hidden, "layers": layers})
+    check_model_fits_in_memory(4 * layers * 4 * hidden**2)
     return _build_stacked_rnn(LSTM, num_outputs, num_tokens, embedding, hidden, layers)
 
 

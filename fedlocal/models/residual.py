@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.models.shapes import build_channel_layers, check_choice, parse_image_shape
+from fedlocal.models.shapes import build_channel_unsqueeze_layers, check_choice, parse_image_shape
 
 
 def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -> nn.Module:
@@ -123,7 +123,7 @@ def _build_resnet(
     if groups < 1:
         raise ValueError(f"model {name}: groups must be at least 1, got {groups}")
     layers = [
-        *build_channel_layers(input_shape),
+        *build_channel_unsqueeze_layers(input_shape),
         _build_conv(channels, widths[0], 3),
         _build_group_norm(groups, widths[0]),
         nn.ReLU(),

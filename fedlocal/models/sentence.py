@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.models.shapes import check_sizes, parse_sequence_length
+from fedlocal.models.shapes import check_sizes_positive, parse_sequence_length
 
 
 def text_cnn(
@@ -44,7 +44,9 @@ def text_cnn(
     """
     if not widths:
         raise ValueError("model text_cnn: widths must name at least one filter width, got []")
-    check_sizes("text_cnn", {"widths": min(widths), "embedding": embedding, "filters": filters})
+    check_sizes_positive(
+        "text_cnn", {"widths": min(widths), "embedding": embedding, "filters": filters}
+    )
     parse_sequence_length(input_shape, "text_cnn", min_length=max(widths))
     model = TextCNN(num_outputs, num_tokens, embedding, filters, widths)
     if word_vectors is not None:

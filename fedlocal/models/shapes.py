@@ -34,7 +34,7 @@ def parse_image_shape(
     return channels, height, width
 
 
-def build_channel_layers(input_shape: Sequence[int]) -> list[nn.Module]:
+def build_channel_unsqueeze_layers(input_shape: Sequence[int]) -> list[nn.Module]:
     """Return the layers that give an image model's input a channel axis if it lacks one.
 
     For the `input_shape` (H, W), one layer reshapes [B, H, W] to [B, 1, H, W]. For other shapes the
@@ -74,7 +74,7 @@ def check_choice(model_name: str, setting: str, value: str, allowed: Collection[
         raise ValueError(f"model {model_name}: {setting} must be {names}, got {value!r}")
 
 
-def check_sizes(model_name: str, sizes: Mapping[str, int]) -> None:
+def check_sizes_positive(model_name: str, sizes: Mapping[str, int]) -> None:
     """Raise ValueError unless every size is at least 1; keys are the names of the settings."""
     for name, size in sizes.items():
         if size < 1:

@@ -10,9 +10,9 @@ from torch import nn
 from fedlocal.data.pixels import Pixels
 from fedlocal.models.adaptation import (
     Adaptation,
-    explain_load_errors,
-    make_unknown_name_error,
-    warn_of_unloaded_weights,
+    make_unknown_model_error,
+    translate_model_load_errors,
+    warn_of_ignored_pretrained_tag,
 )
 
 _OFFLINE_ADVICE = (
@@ -61,7 +61,7 @@ def timm(
     network = _create_network(name, num_outputs, pretrained, image_size)
     config = network.pretrained_cfg
     if not pretrained and (":" in name or "." in name):
-        warn_of_unloaded_weights(
+        warn_of_ignored_pretrained_tag(
             name, config["architecture"] if ":" in name else name.split(".")[0]
         )
     if pretrained and config.get("num_classes") == num_outputs:
@@ -78,7 +78,7 @@ def _create_network(name: str, num_outputs: int, pretrained: bool, image_size: i
     from timm import create_model
 
     def create(advice: str, **size: Any) -> Any:
-        with explain_load_errors(name, advice):
+        with translate_model_load_errors(name, advice):
             return create_model(name, pretrained, num_classes=num_outputs, **size)
 
     if ":" not in name:
@@ -89,7 +89,7 @@ def _create_network(name: str, num_outputs: int, pretrained: bool, image_size: i
     random_state = torch.get_rng_state()
     network = create(_OFFLINE_ADVICE)
     is_fixed = network.pretrained_cfg.get("fixed_input_size")
-    if image_size is None or not is_fixed or _accepts_size(network, image_size):
+    if image_size is None or not is_fixed or _accepts_image_size(network, image_size):
         return network
     del network
     torch.set_rng_state(random_state)
@@ -97,7 +97,7 @@ def _create_network(name: str, num_outputs: int, pretrained: bool, image_size: i
 
 
 @torch.no_grad()
-def _accepts_size(network: nn.Module, side: int) -> bool:
+def _accepts_image_size(network: nn.Module, side: int) -> bool:
     """Return whether a forward pass succeeds on an RGB image of `side` x `side` pixels."""
     try:
         network.eval()(torch.zeros(1, 3, side, side))
@@ -117,7 +117,7 @@ def _get_pretrained_config(name: str, pretrained: bool) -> Any:
 
     names = [*models.list_models(), *models.list_models(include_tags=True)]
     if not models.is_model(name) or ("." in name and name not in names):
-        raise make_unknown_name_error(
+        raise make_unknown_model_error(
             "timm", name, sorted({*names}), "timm.list_models(include_tags=True)"
         )
     config = models.get_pretrained_cfg(name) or models.PretrainedCfg()

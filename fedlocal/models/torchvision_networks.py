@@ -10,9 +10,9 @@ from torch import nn
 from fedlocal.data.pixels import Pixels
 from fedlocal.models.adaptation import (
     Adaptation,
-    explain_load_errors,
-    make_unknown_name_error,
-    warn_of_unloaded_weights,
+    make_unknown_model_error,
+    translate_model_load_errors,
+    warn_of_ignored_pretrained_tag,
 )
 
 # Networks that also return the outputs of auxiliary heads, and the names of those heads.
@@ -58,10 +58,10 @@ def torchvision(
     torch.Size([2, 10])
     """
     adaptation = Adaptation(name, input_shape, norm, groups, image_size, scaling)
-    architecture, weights = _resolve_model_name(name)
+    architecture, weights = _resolve_architecture_and_weights(name)
     if not pretrained:
         if "." in name:
-            warn_of_unloaded_weights(name, architecture)
+            warn_of_ignored_pretrained_tag(name, architecture)
         network, size = _build_untrained(architecture, num_outputs, image_size or _FIXED_SIZE)
         return adaptation.apply(network, size, None)
     network = _load_pretrained(architecture, weights)
@@ -71,7 +71,7 @@ def torchvision(
     return adaptation.apply(network, (side, side), Pixels(tuple(inputs.mean), tuple(inputs.std)))
 
 
-def _resolve_model_name(name: str) -> tuple[str, Any]:
+def _resolve_architecture_and_weights(name: str) -> tuple[str, Any]:
     """Split a name such as "resnet50.IMAGENET1K_V1" into its architecture and weights.
 
     Returns:
@@ -85,7 +85,7 @@ def _resolve_model_name(name: str) -> tuple[str, Any]:
 
     architecture, _, tag = name.lower().partition(".")
     if architecture not in (names := models.list_models(models)):
-        raise make_unknown_name_error(
+        raise make_unknown_model_error(
             "torchvision", name, names, "torchvision.models.list_models()"
         )
     weights = models.get_model_weights(architecture).__members__
@@ -114,7 +114,7 @@ def _build_untrained(
             if name.startswith("vit_")
             else {"input_size": (image_size, image_size)}
         )
-        with explain_load_errors(name, "choose another model.image_size"):
+        with translate_model_load_errors(name, "choose another model.image_size"):
             return get_model(name, num_classes=num_outputs, **size), (image_size, image_size)
     options = {"aux_logits": False, "init_weights": True} if name in _AUXILIARY_HEADS else {}
     return get_model(name, num_classes=num_outputs, **options), None
@@ -126,7 +126,7 @@ def _load_pretrained(name: str, weights: Any) -> nn.Module:
 
     folder = Path(torch.hub.get_dir(), "checkpoints")
     advice = f"check the connection, or download {weights.url} into {folder}"
-    with explain_load_errors(name, advice):
+    with translate_model_load_errors(name, advice):
         network = get_model(name, weights=weights, progress=False)
     # torchvision loads these weights only into a network that has the auxiliary heads.
     if name in _AUXILIARY_HEADS:

@@ -42,7 +42,7 @@ class PredictionRule(NamedTuple):
     lowest: int = 0
 
 
-def read_labels(output: Tensor, targets: Tensor, rule: PredictionRule) -> Tensor:
+def convert_targets_to_labels(output: Tensor, targets: Tensor, rule: PredictionRule) -> Tensor:
     """Convert classification targets to one integer class label per prediction.
 
     A target that is not a valid class gets the label -2, which metrics skip.
@@ -53,7 +53,7 @@ def read_labels(output: Tensor, targets: Tensor, rule: PredictionRule) -> Tensor
         rule: Specifies the output's class axis and the smallest valid label.
 
     >>> one_hot = torch.tensor([[0.0, 0.0, 1.0], [0.0, 1.0, 0.0]])
-    >>> read_labels(torch.zeros(2, 3), one_hot, PredictionRule(1))
+    >>> convert_targets_to_labels(torch.zeros(2, 3), one_hot, PredictionRule(1))
     tensor([2, 1])
     """
     targets = targets if targets.is_floating_point() else targets.long()
@@ -72,14 +72,14 @@ def count_correct(output: Tensor, targets: Tensor, rule: PredictionRule) -> Accu
 
     `rule` specifies how the model's output becomes predicted classes, and which target is ignored.
     """
-    labels = read_labels(output, targets, rule)
-    counted = is_counted(labels, rule)
+    labels = convert_targets_to_labels(output, targets, rule)
+    counted = compute_valid_label_mask(labels, rule)
     correct = (predict_classes(output, labels, rule) == labels) & counted
-    is_known = has_predictions(output, labels, rule)
+    is_known = are_predictions_valid(output, labels, rule)
     return AccuracyCounts(int(correct.sum()) if is_known else nan, int(counted.sum()))
 
 
-def has_predictions(output: Tensor, targets: Tensor, rule: PredictionRule | None) -> bool:
+def are_predictions_valid(output: Tensor, targets: Tensor, rule: PredictionRule | None) -> bool:
     """Return whether the model's output gives a valid prediction for every non-ignored target.
 
     `rule` specifies the class axis and the ignored target; it is None for regression.
@@ -89,7 +89,7 @@ def has_predictions(output: Tensor, targets: Tensor, rule: PredictionRule | None
     excludes a class. In the binary case, an infinite score is a certain prediction.
 
     >>> outputs, targets = torch.tensor([[0.0, -torch.inf], [torch.nan, 0.0]]), torch.tensor([0, 0])
-    >>> [has_predictions(outputs[:n], targets[:n], PredictionRule(axis=1)) for n in (1, 2)]
+    >>> [are_predictions_valid(outputs[:n], targets[:n], PredictionRule(axis=1)) for n in (1, 2)]
     [True, False]
     """
     if rule is None:
@@ -100,7 +100,12 @@ def has_predictions(output: Tensor, targets: Tensor, rule: PredictionRule | None
         missing = ~output.amax(rule.axis).isfinite()
     if not missing.any():
         return True
-    return not bool((missing & is_counted(read_labels(output, targets, rule), rule)).any())
+    return not bool(
+        (
+            missing
+            & compute_valid_label_mask(convert_targets_to_labels(output, targets, rule), rule)
+        ).any()
+    )
 
 
 def predict_classes(output: Tensor, labels: Tensor, rule: PredictionRule) -> Tensor:
@@ -116,19 +121,19 @@ def predict_classes(output: Tensor, labels: Tensor, rule: PredictionRule) -> Ten
     return output.argmax(rule.axis)
 
 
-def select_counted_classes(
+def select_predictions_and_labels(
     output: Tensor, targets: Tensor, rule: PredictionRule
 ) -> tuple[Tensor, Tensor]:
     """Return the predicted classes [m] and true classes [m] of the m non-ignored targets.
 
     `rule` specifies how the model's output becomes predicted classes, and which target is ignored.
     """
-    labels = read_labels(output, targets, rule)
-    counted = is_counted(labels, rule)
+    labels = convert_targets_to_labels(output, targets, rule)
+    counted = compute_valid_label_mask(labels, rule)
     return predict_classes(output, labels, rule)[counted], labels[counted]
 
 
-def select_counted_scores(
+def select_scores_and_labels(
     output: Tensor, targets: Tensor, rule: PredictionRule
 ) -> tuple[Tensor, Tensor]:
     """Return the model's scores and the true classes [m] of the m non-ignored targets.
@@ -136,8 +141,8 @@ def select_counted_scores(
     The scores are [m, C] for C classes, or [m] for a binary classifier with a single output. `rule`
     specifies the output's class axis and the ignored target.
     """
-    labels = read_labels(output, targets, rule)
-    counted = is_counted(labels, rule)
+    labels = convert_targets_to_labels(output, targets, rule)
+    counted = compute_valid_label_mask(labels, rule)
     if rule.axis is None:
         return output.reshape(labels.shape)[counted], labels[counted].clamp(0)
     return output.movedim(rule.axis, -1)[counted], labels[counted]
@@ -153,7 +158,7 @@ def convert_to_logits(probabilities: Tensor) -> Tensor:
     return logits if logits.dim() > 1 else logits - (1 - probabilities).clamp(tiny).log()
 
 
-def is_counted(labels: Tensor, rule: PredictionRule) -> Tensor:
+def compute_valid_label_mask(labels: Tensor, rule: PredictionRule) -> Tensor:
     """Return a mask of the labels that metrics count: valid classes that are not ignored."""
     counted = labels >= rule.lowest
     return counted if rule.ignored is None else counted & (labels != rule.ignored)

@@ -19,8 +19,8 @@ from torch import Tensor
 from fedlocal._compat.later_fields import LaterFields
 from fedlocal.objective.resampling import (
     Fill,
+    compute_fixed_point_cos_sin,
     crop_images,
-    encode_rotations,
     rotate_images,
     take_columns,
     take_pixels,
@@ -207,7 +207,9 @@ class CropFlip(Augment, MovesTargets):
             drawn[uniforms[..., 3] >= probability, :2] = self.padding
         if rotation == 0:
             return drawn
-        return np.concatenate([drawn, encode_rotations((2 * uniforms[..., 4] - 1) * rotation)], -1)
+        return np.concatenate(
+            [drawn, compute_fixed_point_cos_sin((2 * uniforms[..., 4] - 1) * rotation)], -1
+        )
 
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
         return _apply_crop_flip(self, x, draws, _choose_fill(self))
@@ -247,7 +249,7 @@ def _apply_crop_flip(crop: CropFlip, x: Tensor, random_parameters: Tensor, fill:
     top, left, mirrored = random_parameters[:, :3].unbind(-1)
     height, width = x.shape[-2:]
     rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
-    columns = left.unsqueeze(1) + _order_columns(width, mirrored)
+    columns = left.unsqueeze(1) + _compute_flip_column_indices(width, mirrored)
     turned = (
         rotate_images(x, random_parameters[:, 3:], fill)
         if _LATER_FIELDS.read(crop, "rotation")
@@ -308,7 +310,7 @@ class ResizedCrop(Augment, MovesTargets):
             take_rows(x, upper), take_rows(x, lower), row_weight[:, None, :, None]
         )
         first, second, column_weight = _find_lerp_indices(
-            left, crop_width, _order_columns(width, mirrored), width, x
+            left, crop_width, _compute_flip_column_indices(width, mirrored), width, x
         )
         return torch.lerp(
             take_columns(stretched, first),
@@ -326,7 +328,9 @@ class ResizedCrop(Augment, MovesTargets):
         rows = _find_nearest_indices(
             top, crop_height, torch.arange(height, device=y.device), height
         )
-        columns = _find_nearest_indices(left, crop_width, _order_columns(width, mirrored), width)
+        columns = _find_nearest_indices(
+            left, crop_width, _compute_flip_column_indices(width, mirrored), width
+        )
         return self.apply(x, draws), take_pixels(y, rows[:, :, None], columns[:, None, :])
 
 
@@ -384,7 +388,7 @@ def _find_lerp_indices(
     return first, torch.minimum(first + 1, last), position - first
 
 
-def _order_columns(width: int, mirrored: Tensor) -> Tensor:
+def _compute_flip_column_indices(width: int, mirrored: Tensor) -> Tensor:
     """Return column indices [B, width], reversed for the images that are `mirrored` [B]."""
     forwards = torch.arange(width, device=mirrored.device)
     return torch.where(mirrored.unsqueeze(1) > 0, width - 1 - forwards, forwards)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import deep_copy
+from fedlocal.objective.checks.dry_run import copy_model_sharing_frozen
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.loss_context import (
     ForwardPass,
@@ -97,7 +97,7 @@ def add_class_means(
             f" one class for each example: {y.dtype} {list(y.shape)}; use another strategy, such"
             " as local_only"
         )
-    model_copy = deep_copy(model).eval()
+    model_copy = copy_model_sharing_frozen(model).eval()
     with torch.no_grad(), record_layers(model_copy) as layers:
         output = model_copy(inputs.clone())
         features = ForwardPass(output, layers).features(options.layer).flatten(1)

@@ -10,49 +10,49 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.arrays import place_like
+from fedlocal.data.arrays import match_device_and_float_dtype
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.memory_check import suggest_streaming_on_oom
 from fedlocal.objective.augment import NoAugment
-from fedlocal.objective.checks.accumulation_check import check_accumulation
+from fedlocal.objective.checks.accumulation_check import check_gradient_accumulation
 from fedlocal.objective.checks.alignment import find_parameters_to_align, set_parameters_to_align
 from fedlocal.objective.checks.batch_checks import (
     check_buffers_not_complex,
-    check_test_examples,
+    check_evaluation_examples,
+    detect_training_side_effects,
     inspect_context_loss,
-    inspect_training,
-    list_running_statistics,
+    list_running_statistic_names,
 )
 from fedlocal.objective.checks.default_loss import choose_cross_entropy, choose_default_loss
-from fedlocal.objective.checks.dry_run import DryRun, deep_copy
-from fedlocal.objective.checks.gradient_check import check_gradient
-from fedlocal.objective.checks.layer_keywords import check_layer_keywords
+from fedlocal.objective.checks.dry_run import DryRun, copy_model_sharing_frozen
+from fedlocal.objective.checks.gradient_check import check_gradient_matches_backward
+from fedlocal.objective.checks.layer_keywords import warn_of_misleading_layer_keywords
 from fedlocal.objective.checks.micro_batch_check import ACCUMULATION_CHECK
 from fedlocal.objective.checks.model_traits import check_frozen_unchanged
 from fedlocal.objective.checks.rowwise_check import (
     PROBE_BATCH_SIZES,
     ROWWISE_SUBJECT,
     can_evaluate_in_batches,
-    is_rowwise,
+    is_output_batch_independent,
     set_batched_evaluation_flag,
 )
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
-    choose_trial_sizes,
+    choose_dry_run_batch_sizes,
     iterate_probe_batches,
     select_diverse_batch,
+    select_evenly_spaced_examples,
     select_first_examples,
-    select_spread_examples,
-    trim_examples,
+    trim_trailing_padding,
 )
 from fedlocal.objective.checks.trial_memory import (
-    cover_with_batches,
+    make_equal_size_batch_slices,
     retry_with_smaller_batches,
-    run_check,
+    run_check_or_skip_on_oom,
 )
-from fedlocal.objective.checks.trimming_check import detect_trimming
+from fedlocal.objective.checks.trimming_check import find_safe_padding_trimming
 from fedlocal.objective.class_means import add_class_means
 from fedlocal.objective.context_argument import (
     drop_context_argument,
@@ -60,40 +60,46 @@ from fedlocal.objective.context_argument import (
     warn_of_unannotated_context,
 )
 from fedlocal.objective.criteria import place_loss
-from fedlocal.objective.dense_targets import detect_dense_targets
+from fedlocal.objective.dense_targets import detect_per_pixel_targets
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.losses import cross_entropy, squared_error
-from fedlocal.objective.network.attributes import omit_metric_state, restore_attributes
+from fedlocal.objective.network.attributes import (
+    exclude_torchmetrics_paths,
+    restore_attributes_on_exit,
+)
 from fedlocal.objective.network.evaluation_state import (
-    alias_to_vector,
-    check_mode_switch,
+    check_eval_keeps_frozen_weights,
+    ensure_stateless_evaluation,
     has_only_builtin_layers,
-    isolate_evaluations,
+    rebind_parameters_as_views,
 )
 from fedlocal.objective.network.forward import Task
-from fedlocal.objective.network.frozen import compute_checksums, unshare_frozen
+from fedlocal.objective.network.frozen import (
+    clone_shared_frozen_parameters,
+    compute_frozen_checksums,
+)
 from fedlocal.objective.network.model import (
     check_model,
     check_parameter_dtype,
-    check_parameters,
+    check_parameter_values,
+    copy_model_to_device,
     copy_sharing_tensors,
     copy_with_separate_parameters,
     freeze_parameters,
     parse_dtype,
-    place_model,
     set_train_mode,
-    split_parameters,
+    split_shared_and_personal,
 )
 from fedlocal.objective.network.upcasting import list_upcast_parameters
-from fedlocal.objective.network.writes import set_writes, warn_of_stateful_attribute
+from fedlocal.objective.network.writes import attach_mutation_record, warn_of_stateful_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.model_size import check_model_fits
+from fedlocal.utils.model_size import check_model_fits_in_memory
 from fedlocal.utils.run_warnings import get_logger, warn
 from fedlocal.vectors.lora import Adapter
 from fedlocal.vectors.trees import BufferSpec
@@ -164,14 +170,14 @@ def build_objective(
         ValueError: The model, the loss or the options are not supported; the message says why.
     """
     user_model = model
-    model, adapted = _prepare_model(model, options, device, dtype, adapters)
+    model, adapted = _copy_model_for_training(model, options, device, dtype, adapters)
     if copies_frozen and not any(True for _ in list_upcast_parameters(model)):
-        unshare_frozen(model, user_model)
+        clone_shared_frozen_parameters(model, user_model)
     batch = int(clients.widths(batch_size).max())
-    checksums = compute_checksums(model)
-    sizes = choose_trial_sizes(model, loss, batch, steps.accumulate, task is not None)
-    check = partial(run_check, size=sizes.gradient, least=sizes.least)
-    shared, personal = split_parameters(model, options.personal)
+    checksums = compute_frozen_checksums(model)
+    sizes = choose_dry_run_batch_sizes(model, loss, batch, steps.accumulate, task is not None)
+    check = partial(run_check_or_skip_on_oom, size=sizes.gradient, least=sizes.least)
+    shared, personal = split_shared_and_personal(model, options.personal)
     shared = replace(shared, adapters=adapted)
     named = dict(model.named_parameters())
     like = named[shared.names[0]]
@@ -179,13 +185,13 @@ def build_objective(
     if like.is_cpu and (total := sum(map(Tensor.numel, named.values()))) >= _SLOW_TO_CHECK:
         log.warning("checking a model of %s parameters, which may take minutes", f"{total:,}")
     with suggest_streaming_on_oom(clients.x.nbytes + clients.y.nbytes):
-        x = place_like(clients.x, like, "x")
-        y = place_like(clients.y, like, "y")
+        x = match_device_and_float_dtype(clients.x, like, "x")
+        y = match_device_and_float_dtype(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
     run_loss: Any = None if loss is None else place_loss(loss, like)
     if task is not None and task.output is None:
         # Without a trial, as on a server without examples, the sites confirm these buffers.
-        changed = () if options.buffers == "frozen" else list_running_statistics(model)
+        changed = () if options.buffers == "frozen" else list_running_statistic_names(model)
         layout = Layout(shared, personal, BufferSpec.from_names(changed, model))
         untried = Objective(
             model,
@@ -204,11 +210,13 @@ def build_objective(
         return BuiltObjective(untried.with_loss(run_loss), *_flatten_model(model, layout, like))
     is_plain = exchanged is None and steps.augment == NoAugment()
     is_plain = is_plain and task is None and not isinstance(x, StreamedInputs)
-    trimming = detect_trimming(model, run_loss, x, y) if is_plain else None
+    trimming = find_safe_padding_trimming(model, run_loss, x, y) if is_plain else None
 
     def examples(rows: IntArray) -> tuple[Tensor, Tensor]:
         ids = torch.from_numpy(rows).to(x.device)
-        return trim_examples(trimming, x[ids] if scale is None else scale.normalize(x[ids]), y[ids])
+        return trim_trailing_padding(
+            trimming, x[ids] if scale is None else scale.normalize(x[ids]), y[ids]
+        )
 
     steps.augment.check(examples(np.arange(1))[0])
     sample = np.arange(min(len(x), sizes.forward))
@@ -216,7 +224,7 @@ def build_objective(
     if task is not None:
         sample = select_first_examples(clients, int(clients.sizes.argmax()), sizes.forward)
     else:
-        compute = partial(_compute_first_output, DryRun(model, cross_entropy, *examples(sample)))
+        compute = partial(_compute_sample_output, DryRun(model, cross_entropy, *examples(sample)))
         output = retry_with_smaller_batches(compute, len(sample), sizes.least)
         if run_loss is None or (run_loss is cross_entropy and y.dim() > 2):
             run_loss = (
@@ -233,7 +241,7 @@ def build_objective(
             check_all_targets(criterion, trial, y, output)
     del output
     trial = trial.select(slice(sizes.covered))
-    traits, writes, eval_modules = inspect_training(
+    traits, writes, eval_modules = detect_training_side_effects(
         model, criterion, clients, batch_size, examples, options.buffers, task, sizes
     )
     # A write may have happened in the first trial, and have had no effect in the later ones.
@@ -241,7 +249,7 @@ def build_objective(
     check_buffers_not_complex(traits.changed, model)
     check(
         "of frozen and personal layers",
-        lambda size: check_layer_keywords(trial.split(size), options),
+        lambda size: warn_of_misleading_layer_keywords(trial.split(size), options),
     )
     if not like.is_cpu and (task is not None or not has_only_builtin_layers(model)):
         aligned = check(
@@ -262,7 +270,7 @@ def build_objective(
         in_context = retry_with_smaller_batches(
             lambda size: add_means(*examples(sample[:size])), len(sample), sizes.least
         )
-        shared, personal = split_parameters(model, shared.names + personal.names)
+        shared, personal = split_shared_and_personal(model, shared.names + personal.names)
     layout = Layout(shared, personal, BufferSpec.from_names(traits.changed, model))
     objective = Objective(
         model=set_train_mode(model, eval_modules),
@@ -281,10 +289,10 @@ def build_objective(
         rowwise=rowwise,
         in_context=in_context,
         trimming=trimming if rowwise and not traits.changed and not traits.unkeyed else None,
-        dense=detect_dense_targets(steps.augment, x.shape[1:], y, in_context or run_loss),
+        dense=detect_per_pixel_targets(steps.augment, x.shape[1:], y, in_context or run_loss),
         task=task,
     )
-    set_writes(model, writes)
+    attach_mutation_record(model, writes)
     set_batched_evaluation_flag(model, separable)
     objective.check(like.dtype)
     if shared.held and objective.l2 and steps.clip_norm is not None:
@@ -294,21 +302,23 @@ def build_objective(
         )
     initial, local_parts = _flatten_model(model, layout, like)
     rows = torch.from_numpy(sample).to(x.device)
-    inputs, _ = trim_examples(objective.trimming, x[rows], y[rows])
-    objective = objective if task else isolate_evaluations(objective, initial, local_parts, inputs)
+    inputs, _ = trim_trailing_padding(objective.trimming, x[rows], y[rows])
+    objective = (
+        objective if task else ensure_stateless_evaluation(objective, initial, local_parts, inputs)
+    )
     built = BuiltObjective(objective, initial, local_parts)
-    with restore_attributes(model) if writes.attributes else nullcontext():
+    with restore_attributes_on_exit(model) if writes.attributes else nullcontext():
         check(
             "that all parameters get their gradients",
             partial(_check_gradients, built, rows[: sizes.covered]),
         )
-    if state := omit_metric_state(model, writes.attributes):
+    if state := exclude_torchmetrics_paths(model, writes.attributes):
         warn_of_stateful_attribute(state[0])
     if steps.accumulate > 1:
         built = built._replace(objective=replace(objective, accumulate=steps.accumulate))
-        run_check(
+        run_check_or_skip_on_oom(
             ACCUMULATION_CHECK,
-            partial(_check_micro_batches, built, clients),
+            partial(_check_accumulated_gradient, built, clients),
             len(sample),
             least=2,
         )
@@ -317,9 +327,9 @@ def build_objective(
     return built._replace(objective=inspect_context_loss(*built, trial, sizes))
 
 
-def _compute_first_output(dry_run: DryRun, size: int) -> Tensor:
+def _compute_sample_output(dry_run: DryRun, size: int) -> Tensor:
     """Compute the eval-mode output of a copy of the model on the first `size` examples."""
-    model = deep_copy(dry_run.model).eval()
+    model = copy_model_sharing_frozen(dry_run.model).eval()
     with torch.no_grad():
         return replace(dry_run, model=model).select(slice(size)).compute_output()
 
@@ -337,10 +347,16 @@ def _probe_batch_independence(
     """
 
     def probe(size: int) -> tuple[bool, bool]:
-        rowwise = not is_random and is_rowwise(deep_copy(model).eval(), inputs[:size])
-        return rowwise, rowwise or can_evaluate_in_batches(deep_copy(model).eval(), inputs[:size])
+        rowwise = not is_random and is_output_batch_independent(
+            copy_model_sharing_frozen(model).eval(), inputs[:size]
+        )
+        return rowwise, rowwise or can_evaluate_in_batches(
+            copy_model_sharing_frozen(model).eval(), inputs[:size]
+        )
 
-    return run_check(ROWWISE_SUBJECT, probe, len(inputs), least=2, fallback=(not is_random, True))
+    return run_check_or_skip_on_oom(
+        ROWWISE_SUBJECT, probe, len(inputs), least=2, fallback=(not is_random, True)
+    )
 
 
 def _check_gradients(built: BuiltObjective, rows: Tensor, batch_size: int) -> None:
@@ -348,16 +364,16 @@ def _check_gradients(built: BuiltObjective, rows: Tensor, batch_size: int) -> No
 
     They are compared on the training examples with the indices `rows`, batch by batch.
     """
-    for batch in cover_with_batches(len(rows), batch_size):
-        check_gradient(*built, rows[batch])
+    for batch in make_equal_size_batch_slices(len(rows), batch_size):
+        check_gradient_matches_backward(*built, rows[batch])
 
 
-def _check_micro_batches(built: BuiltObjective, clients: Clients, batch_size: int) -> None:
+def _check_accumulated_gradient(built: BuiltObjective, clients: Clients, batch_size: int) -> None:
     """Raise ValueError if gradient accumulation changes the gradient of a sample training batch."""
     # Examples of different clients may have no common collation.
-    select = select_spread_examples if built.objective.task is None else select_diverse_batch
+    select = select_evenly_spaced_examples if built.objective.task is None else select_diverse_batch
     rows = torch.from_numpy(select(clients, batch_size))
-    check_accumulation(*built, rows.to(built.shared.device))
+    check_gradient_accumulation(*built, rows.to(built.shared.device))
 
 
 def _flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tensor, LocalParts]:
@@ -375,11 +391,11 @@ def _flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tens
         layout.buffers.flat(named, like) if layout.buffers.names else (),
     )
     initial = layout.shared.flat(named, like)
-    alias_to_vector(model, layout.shared, initial)
+    rebind_parameters_as_views(model, layout.shared, initial)
     return initial, local_parts
 
 
-def _prepare_model(
+def _copy_model_for_training(
     model: nn.Module,
     options: ModelOptions,
     device: torch.device,
@@ -397,14 +413,14 @@ def _prepare_model(
     check_model(model)
     # A user's `prepare` may write to any parameter.
     shared = () if adapters is not None and find_custom_components(adapters) else model.parameters()
-    model = place_model(model, device, parse_dtype(dtype), shared)
+    model = copy_model_to_device(model, device, parse_dtype(dtype), shared)
     freeze_parameters(model, options.frozen)
-    check_parameters(model)
+    check_parameter_values(model)
     adapted = () if adapters is None else adapters.prepare(model)
     trained = (one for one in model.parameters() if one.requires_grad and one.is_cpu)
-    check_model_fits(sum(one.nbytes for one in trained), MIN_MODEL_COPIES)
+    check_model_fits_in_memory(sum(one.nbytes for one in trained), MIN_MODEL_COPIES)
     model = copy_with_separate_parameters(model)
-    check_mode_switch(model)
+    check_eval_keeps_frozen_weights(model)
     # A model's own `train()` may freeze further parameters.
     frozen = [one for one in model.parameters() if not one.requires_grad]
     model.train()
@@ -444,4 +460,4 @@ def check_test_set(start: BuiltObjective, x: Tensor, y: Tensor, name: str = "tes
     Raises:
         ValueError: The model or the loss does not accept the test examples.
     """
-    check_test_examples(start.objective, x, y, name)
+    check_evaluation_examples(start.objective, x, y, name)

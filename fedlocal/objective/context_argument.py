@@ -53,7 +53,7 @@ def warn_of_unannotated_context(loss: Callable[..., Tensor]) -> None:
     An optional argument needs the annotation `LossContext`; otherwise it counts as an ordinary
     setting of the user's loss.
     """
-    argument = _inspect_arguments(loss).get("context")
+    argument = _get_signature_parameters(loss).get("context")
     if (
         argument is not None
         and argument.kind in POSITIONAL_KINDS
@@ -79,7 +79,7 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
         ValueError: The context is not the third argument, or the loss requires a third argument
             that is not a context.
     """
-    arguments = [*_inspect_arguments(loss).values()]
+    arguments = [*_get_signature_parameters(loss).values()]
     third = next((each for each in arguments[2:3] if each.kind in POSITIONAL_KINDS), None)
     for other in arguments:
         if other is not third and _has_context_annotation(other):
@@ -94,7 +94,11 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
     ]
     if third.name == "context":
         is_context = required[2] or third.annotation in (Any, "Any")
-        if is_context or getattr(loss, CONTEXT_BY_NAME_ATTRIBUTE, False) or _inherits_context(loss):
+        if (
+            is_context
+            or getattr(loss, CONTEXT_BY_NAME_ATTRIBUTE, False)
+            or _takes_context_in_class_hierarchy(loss)
+        ):
             return third
         return None
     if sum(required) == 3 and not isinstance(loss, nn.Module):
@@ -105,7 +109,7 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
     return None
 
 
-def _inspect_arguments(loss: Callable[..., Tensor]) -> Mapping[str, Parameter]:
+def _get_signature_parameters(loss: Callable[..., Tensor]) -> Mapping[str, Parameter]:
     """Return the parameters of a loss's signature by name; {} if it has no signature."""
     try:
         return signature(loss.forward if isinstance(loss, nn.Module) else loss).parameters
@@ -120,7 +124,7 @@ def _has_context_annotation(argument: Parameter) -> bool:
     return re.search(r"\bLossContext\b", str(argument.annotation)) is not None
 
 
-def _inherits_context(loss: Callable[..., Tensor]) -> bool:
+def _takes_context_in_class_hierarchy(loss: Callable[..., Tensor]) -> bool:
     """Return whether a loss module or one of its base classes takes a `LossContext` in `forward`.
 
     This recognizes a subclass of a loss such as `MOON` that overrides `forward` without
@@ -131,5 +135,5 @@ def _inherits_context(loss: Callable[..., Tensor]) -> bool:
     return any(
         _has_context_annotation(each)
         for base in bases
-        for each in _inspect_arguments(base).values()
+        for each in _get_signature_parameters(base).values()
     )

@@ -11,11 +11,11 @@ from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
 from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
 from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX
 from fedlocal.objective.context_argument import takes_context
-from fedlocal.utils.opt_in import find_opted_in_class
+from fedlocal.utils.opt_in import find_method_owner_with_mixin
 from fedlocal.utils.run_warnings import warn
 
 
-def detect_dense_targets(
+def detect_per_pixel_targets(
     augment: Augment, image_shape: torch.Size, y: Tensor, loss: Any
 ) -> DenseTargets | None:
     """Detect per-pixel targets, such as masks, that must be augmented together with their images.
@@ -34,27 +34,27 @@ def detect_dense_targets(
     if augment == NoAugment() or len(image_shape) != 3 or y.dim() < 3 or 1 in y.shape[-2:]:
         return None
     if y.dim() > 4 or y.shape[-2:] != image_shape[1:]:
-        _warn_of_unmoved_targets(
+        _warn_of_unaugmented_targets(
             augment,
             y,
             f"only targets [H, W] or [C, H, W] of the images' size {[*image_shape[1:]]} move"
             " with their images",
         )
-    elif find_opted_in_class(augment, "apply", MovesTargets) is None:
-        _warn_of_unmoved_targets(
+    elif find_method_owner_with_mixin(augment, "apply", MovesTargets) is None:
+        _warn_of_unaugmented_targets(
             augment,
             y,
             "if the augmentation moves pixels, add fedlocal.objective.augment.MovesTargets to its"
             " bases",
         )
     else:
-        are_masks = _are_masks(y)
+        are_masks = _are_whole_numbers(y)
         ignored = None if y.is_floating_point() else _find_ignore_index(loss)
         return DenseTargets(are_masks, ignored)
     return None
 
 
-def _warn_of_unmoved_targets(augment: Augment, y: Tensor, reason: str) -> None:
+def _warn_of_unaugmented_targets(augment: Augment, y: Tensor, reason: str) -> None:
     """Warn that an augmentation transforms the images but not their per-pixel targets."""
     warn(
         f"augment={augment} changes the images and leaves their targets {[*y.shape[1:]]} in place;"
@@ -63,7 +63,7 @@ def _warn_of_unmoved_targets(augment: Augment, y: Tensor, reason: str) -> None:
     )
 
 
-def _are_masks(y: Tensor) -> bool:
+def _are_whole_numbers(y: Tensor) -> bool:
     """Return whether all targets are whole numbers, as in segmentation masks."""
     return not y.is_floating_point() or all(
         block.equal(block.round()) for block in iterate_target_blocks(y)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.utils.torch_private import get_tensor_dicts
+from fedlocal.utils.torch_private import get_parameter_and_buffer_dicts
 from fedlocal.vectors.trees import BufferSpec, ParamSpec, Tree, is_absent
 
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
@@ -58,7 +58,7 @@ class ModelTensors:
         # A tensor's name, the dictionary that holds it, and its key there.
         self._places: list[tuple[str, dict[str, Any], str]] = []
         for module in model.modules():
-            for store in get_tensor_dicts(module):
+            for store in get_parameter_and_buffer_dicts(module):
                 places = [(names[id(t)], store, key) for key, t in store.items() if t is not None]
                 self._places += places
 
@@ -78,7 +78,11 @@ class ModelTensors:
     def restore(self, before: list[Tensor]) -> None:
         """Restore a snapshot; a buffer that `forward` has resized keeps its new size."""
         for (_, store, key), tensor in zip(self._places, before, strict=True):
-            if (new := store.get(key)) is None or new is tensor or not is_resized(tensor, new):
+            if (
+                (new := store.get(key)) is None
+                or new is tensor
+                or not is_buffer_resized(tensor, new)
+            ):
                 store[key] = tensor
 
     def assign(self, named: Mapping[str, Tensor]) -> None:
@@ -92,7 +96,7 @@ class ModelTensors:
         return {name: store[key] for name, store, key in self._places}
 
 
-def is_resized(before: Tensor, after: Tensor) -> bool:
+def is_buffer_resized(before: Tensor, after: Tensor) -> bool:
     """Return whether a buffer's number of elements differs between `before` and `after`.
 
     This recognizes caches that grow, such as those of position embeddings. A buffer that had a
@@ -103,28 +107,28 @@ def is_resized(before: Tensor, after: Tensor) -> bool:
 
 def _select_last_layer(model: nn.Module) -> list[str]:
     """Return the parameter names of the last registered module that has parameters."""
-    return _group_names_by_module(model)[-1]
+    return _group_parameter_names_by_module(model)[-1]
 
 
-def _select_first_layers(model: nn.Module) -> list[str]:
+def _select_all_but_last_layer(model: nn.Module) -> list[str]:
     """Return the names of all parameters except those of the last layer."""
-    return [name for names in _group_names_by_module(model)[:-1] for name in names]
+    return [name for names in _group_parameter_names_by_module(model)[:-1] for name in names]
 
 
 def _select_norm_layers(model: nn.Module) -> list[str]:
     """Return the parameter names of the BatchNorm, LayerNorm and GroupNorm layers."""
-    return [name for names in _group_names_by_module(model, NORMS) for name in names]
+    return [name for names in _group_parameter_names_by_module(model, NORMS) for name in names]
 
 
 # Keywords that select parameters in any model. A parameter or module of that name has priority.
 LAYER_KEYWORDS: dict[str, Callable[[nn.Module], list[str]]] = {
     "last_layer": _select_last_layer,
-    "first_layers": _select_first_layers,
+    "first_layers": _select_all_but_last_layer,
     "norm_layers": _select_norm_layers,
 }
 
 
-def _group_names_by_module(
+def _group_parameter_names_by_module(
     model: nn.Module, module_type: type | tuple[type, ...] = nn.Module
 ) -> list[list[str]]:
     """Return a list of full parameter names for each module of type `module_type`, in the model's order.
@@ -144,7 +148,7 @@ def match_pattern(pattern: str, names: Iterable[str]) -> set[str]:
     return {n for n in names if fnmatchcase(n, pattern) or fnmatchcase(n, f"{pattern}.*")}
 
 
-def match_names(
+def match_parameter_names(
     setting_name: str, patterns: Sequence[str], names: Iterable[str], model: nn.Module | None = None
 ) -> list[str]:
     """Return the parameter names that match a glob pattern, or lie in a module that matches one.
@@ -158,10 +162,10 @@ def match_names(
         names: The parameter names to select from.
         model: If given, a pattern may also be "last_layer", "first_layers" or "norm_layers".
 
-    >>> match_names("frozen", ["body", "head.b*"], ["body.0.weight", "head.weight", "head.bias"])
+    >>> match_parameter_names("frozen", ["body", "head.b*"], ["body.0.weight", "head.weight", "head.bias"])
     ['body.0.weight', 'head.bias']
     >>> mlp = nn.Sequential(nn.Linear(2, 3), nn.ReLU(), nn.Linear(3, 1))
-    >>> match_names("personal", ["last_layer"], dict(mlp.named_parameters()), mlp)
+    >>> match_parameter_names("personal", ["last_layer"], dict(mlp.named_parameters()), mlp)
     ['2.weight', '2.bias']
 
     Raises:

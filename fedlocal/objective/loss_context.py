@@ -15,7 +15,7 @@ from torch.nn import functional as F
 from torch.nn.utils.parametrize import is_parametrized
 
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.torch_private import count_writes
+from fedlocal.utils.torch_private import count_inplace_writes
 from fedlocal.vectors.trees import Tree, is_absent
 
 # (output [B, ...], target [B, ...], context) -> scalar.
@@ -95,7 +95,7 @@ class ForwardPass(NamedTuple):
             raise ValueError(
                 f"the layer {layer} returns a {kind} and not a tensor; name another layer"
             )
-        if count_writes(call.output) != call.version:
+        if count_inplace_writes(call.output) != call.version:
             raise ValueError(
                 f"the output of the layer {layer} is overwritten by a later layer; build the later"
                 " layer without inplace=True, or name the later layer instead"
@@ -247,7 +247,7 @@ def record_layers(model: nn.Module, observed: bool = True) -> Iterator[dict[str,
         is_last = has_weights and not any(one.is_last for one in inside)
         layers.pop(name, None)
         first = next(iter((*args, *kwargs.values())), None)
-        version = count_writes(output) if isinstance(output, Tensor) else 0
+        version = count_inplace_writes(output) if isinstance(output, Tensor) else 0
         layers[name] = LayerCall(first, output, is_last, version)
 
     modules = [*model.named_modules()] if observed else []

@@ -16,15 +16,15 @@ from torch import Tensor
 
 from fedlocal.objective.accuracy import (
     PredictionRule,
+    are_predictions_valid,
+    compute_valid_label_mask,
+    convert_targets_to_labels,
     convert_to_logits,
-    has_predictions,
-    is_counted,
     predict_classes,
-    read_labels,
-    select_counted_classes,
-    select_counted_scores,
+    select_predictions_and_labels,
+    select_scores_and_labels,
 )
-from fedlocal.objective.scoring.shapes import is_elementwise
+from fedlocal.objective.scoring.shapes import has_one_output_per_target
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.device import to_float64
 
@@ -53,7 +53,7 @@ class Evaluated(NamedTuple):
     @property
     def is_defined(self) -> bool:
         """True if the model predicts every element; otherwise all metrics are NaN."""
-        return has_predictions(*self)
+        return are_predictions_valid(*self)
 
     def classes(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the true and the predicted class of every element, [m] and [m].
@@ -61,7 +61,9 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: The targets are not classes.
         """
-        predicted, true = select_counted_classes(self.outputs, self.targets, self._require_rule())
+        predicted, true = select_predictions_and_labels(
+            self.outputs, self.targets, self._require_rule()
+        )
         return true.cpu().numpy(), predicted.cpu().numpy()
 
     def scores(self) -> tuple[Tensor, Tensor]:
@@ -70,7 +72,7 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: The targets are not classes.
         """
-        return select_counted_scores(self.outputs, self.targets, self._require_rule())
+        return select_scores_and_labels(self.outputs, self.targets, self._require_rule())
 
     def labels(self) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
         """Return true labels, predicted labels and scores, [n, L] each, for multi-label data.
@@ -92,8 +94,8 @@ class Evaluated(NamedTuple):
         """
         if (labels := self.labels()) is None:
             return None
-        true = read_labels(self.outputs, self.targets, self._require_rule())
-        counted = is_counted(true, self._require_rule()).cpu().numpy()
+        true = convert_targets_to_labels(self.outputs, self.targets, self._require_rule())
+        counted = compute_valid_label_mask(true, self._require_rule()).cpu().numpy()
         tables = (true.cpu().numpy(), *labels[1:], counted)
         columns = zip(*(table.T for table in tables), strict=True)
         return [
@@ -109,7 +111,7 @@ class Evaluated(NamedTuple):
         """
         outputs = to_float64(self.outputs)
         targets = to_float64(self.targets)
-        if is_elementwise(outputs.shape, targets.shape):
+        if has_one_output_per_target(outputs.shape, targets.shape):
             return outputs.reshape(targets.shape), targets
         raise ValueError(
             f"outputs are {list(outputs.shape)} and targets {list(targets.shape)}; the metric"
@@ -127,7 +129,9 @@ class Evaluated(NamedTuple):
                 "it compares classes, but the targets are not classes under this loss; for"
                 " regression use mse, mae or r2, and for classes give scoring.task"
             )
-        if not is_counted(read_labels(self.outputs, self.targets, self.rule), self.rule).any():
+        if not compute_valid_label_mask(
+            convert_targets_to_labels(self.outputs, self.targets, self.rule), self.rule
+        ).any():
             raise Undefined(NO_TARGET_REASON)
         return self.rule
 
@@ -258,7 +262,7 @@ class MSE(Metric):
     higher_is_better: ClassVar[bool] = False
 
     def of(self, evaluated: Evaluated) -> float:
-        return float(_compute_errors(evaluated).square().mean())
+        return float(_compute_residuals(evaluated).square().mean())
 
 
 @dataclass(frozen=True)
@@ -268,7 +272,7 @@ class MAE(Metric):
     higher_is_better: ClassVar[bool] = False
 
     def of(self, evaluated: Evaluated) -> float:
-        return float(_compute_errors(evaluated).abs().mean())
+        return float(_compute_residuals(evaluated).abs().mean())
 
 
 @dataclass(frozen=True)
@@ -304,7 +308,7 @@ class R2(Metric):
         return float(scores[counted.any(0) if self.constant else varies].mean())
 
 
-def _compute_errors(evaluated: Evaluated) -> Tensor:
+def _compute_residuals(evaluated: Evaluated) -> Tensor:
     """Return outputs minus targets, without the ignored targets."""
     outputs, targets = evaluated.numbers()
     errors = outputs - targets

@@ -35,7 +35,7 @@ def crop_images(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fi
     return take_pixels(x, rows[:, :, None], columns[:, None, :])
 
 
-def encode_rotations(degrees: FloatArray) -> IntArray:
+def compute_fixed_point_cos_sin(degrees: FloatArray) -> IntArray:
     """Convert angles in degrees to integer (cosine, sine) pairs, along a new last axis.
 
     The values are scaled by 2^30. Rotating in integer arithmetic selects the same pixels on every

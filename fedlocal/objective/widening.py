@@ -35,7 +35,7 @@ def widen_to_float32(value: Any) -> Any:
     return value.float() if is_narrow else value
 
 
-def call_widened(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
+def call_in_at_least_float32(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
     """Call a loss or metric as `function(output, *others)` in at least float32 precision.
 
     If the model's `output` has fewer than 32 bits, all such arguments are upcast first.
@@ -45,14 +45,14 @@ def call_widened(function: Callable[..., Any], output: Tensor, *others: Any) -> 
             computed.
     """
     try:
-        return _call_in_float32(function, output, *others)
+        return _call_with_upcast_arguments(function, output, *others)
     except Exception as error:
         if others and is_precomputed_loss(output, others[0]):
             raise HookError(MIXED_RESULTS_MESSAGE) from error
         raise
 
 
-def _call_in_float32(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
+def _call_with_upcast_arguments(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
     """Call a function; if `output` has fewer than 32 bits, upcast the arguments to float32."""
     if (widened := widen_to_float32(output)) is output:
         return function(output, *others)

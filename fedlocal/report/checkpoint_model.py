@@ -21,29 +21,29 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.natural_partition import CSV_TARGET
 from fedlocal.config.stored_split import UNRECORDED, restore_data_split
-from fedlocal.config.user_modules import keep_modules
+from fedlocal.config.user_modules import preserve_sys_modules
 from fedlocal.data.clients.batch_sizes import list_batch_sizes
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.tables.preparation import read_preparation
+from fedlocal.data.tables.preparation import read_table_preprocessing
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.report.new_inputs import read_preprocessing
-from fedlocal.report.selection.hydra_records import read_hydra_record
+from fedlocal.report.selection.hydra_records import read_hydra_yaml
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
-from fedlocal.rounds.progress import expand_shared_rows
+from fedlocal.rounds.progress import expand_deduplicated_tensors
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.slots.capabilities import LearnsOnReceipt
 from fedlocal.utils.formats import (
     apply_legacy_settings,
-    check_format,
+    check_format_version,
     infer_writer_version,
     update_target_paths,
 )
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import CHECKPOINT, CLIENT_NAMES, IMAGE_FORMAT, ORIGIN, PREPARATION
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 log = get_logger(__name__)
 
@@ -53,9 +53,9 @@ _MIN_PLACEHOLDERS = 10
 _LOCAL_SETTINGS = {"device": "cpu", **UNRECORDED}
 
 
-@keep_modules()
-@seed_globals(0)
-def export_checkpoint(
+@preserve_sys_modules()
+@use_global_seed(0)
+def export_checkpoint_for_prediction(
     folder: Path, output_folder: Path, include_best: bool = False
 ) -> dict[str, Any]:
     """Write an unfinished run's models and preprocessing in the file layout of a finished run.
@@ -85,9 +85,9 @@ def export_checkpoint(
             f" resume={folder}"
         )
     try:
-        job, checkpoint = _build_on_training_data(folder, cfg)
+        job, checkpoint = _rebuild_job_on_training_data(folder, cfg)
     except ConfigError as error:
-        if (job := _build_on_placeholders(folder, cfg)) is None:
+        if (job := _rebuild_job_on_dummy_data(folder, cfg)) is None:
             raise ValueError(
                 f"{folder} is unfinished, and using its checkpoint needs its training data: {error}"
             ) from error
@@ -100,7 +100,7 @@ def export_checkpoint(
         )
     best_so_far = checkpoint.progress.best
     progress = checkpoint.progress if include_best else checkpoint.progress._replace(best=None)
-    result = create_trainer(sim).build_result(expand_shared_rows(progress))
+    result = create_trainer(sim).build_result(expand_deduplicated_tensors(progress))
     result.save_files(output_folder)
     if job.preparation is not None:
         (output_folder / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
@@ -128,9 +128,9 @@ def _read_run_config(folder: Path) -> DictConfig:
     Keys added in later versions get their defaults. The device and the recording options are
     replaced with `_LOCAL_SETTINGS`, so that the run is rebuilt on the CPU.
     """
-    with explain_parse_errors(folder / ORIGIN, "the origin of a run"):
+    with wrap_parse_errors(folder / ORIGIN, "the origin of a run"):
         origin = read_json(folder / ORIGIN)
-        check_format(folder / ORIGIN, number := origin.get("format", 1))
+        check_format_version(folder / ORIGIN, number := origin.get("format", 1))
         version = infer_writer_version(origin["versions"]["fedlocal"], number)
         stored = update_target_paths(apply_legacy_settings(origin["config"], version))
     merged: Any = OmegaConf.to_container(OmegaConf.merge(_read_default_config(), stored))
@@ -166,7 +166,7 @@ def _is_missing_site_models(sim: AnySimulation, client_state: Any) -> bool:
     return not isinstance(client_state, ClientTable) and has_per_client_models(sim)
 
 
-def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
+def _rebuild_job_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
     """Rebuild a run on its training data, and return (job, last checkpoint).
 
     A relative data path that does not exist is resolved from the run's original working directory.
@@ -178,9 +178,11 @@ def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpo
     is_table = cfg.dataset.get("_target_") == CSV_TARGET and preprocessing_path.exists()
     # A run of format 3 reads its table anew.
     reused_preprocessing = (
-        preprocessing_path if is_table and read_preparation(preprocessing_path).layouts else None
+        preprocessing_path
+        if is_table and read_table_preprocessing(preprocessing_path).layouts
+        else None
     )
-    hydra_record = read_hydra_record(folder, "hydra") or {}
+    hydra_record = read_hydra_yaml(folder, "hydra") or {}
     original_cwd = hydra_record.get("hydra", {}).get("runtime", {}).get("cwd", ".")
     path = str(cfg.dataset.get("path"))
     needs_original_cwd = not Path(path).expanduser().exists() and Path(original_cwd, path).exists()
@@ -196,7 +198,7 @@ def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpo
     return job, checkpoint
 
 
-def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
+def _rebuild_job_on_dummy_data(folder: Path, cfg: DictConfig) -> Job | None:
     """Rebuild a tabular run on dummy rows, to read its checkpoint without the training data.
 
     Returns:
@@ -205,7 +207,7 @@ def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
     """
     if not (folder / PREPARATION).exists() or cfg.get("attack"):
         return None
-    preprocessing = read_preparation(folder / PREPARATION)
+    preprocessing = read_table_preprocessing(folder / PREPARATION)
     dataset = {
         "_target_": f"{__name__}.{placeholder_rows.__name__}",
         "count": cfg.K * max(*list_batch_sizes(cfg.batch_size), _MIN_PLACEHOLDERS),

@@ -11,7 +11,7 @@ from typing import Any
 
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.units import parse_bandwidth, parse_seconds
-from fedlocal.utils.escaping import escape_controls, is_number
+from fedlocal.utils.escaping import escape_control_characters, is_number
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
 
@@ -75,20 +75,20 @@ def main(arguments: list[str] | None = None) -> None:
     options = _build_parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
     from fedlocal.report.analysis.final_metrics import (
-        declare_directions,
         explain_unknown_direction,
         get_metric_direction,
+        set_metric_directions,
     )
     from fedlocal.report.analysis.series import is_evaluation_metric
     from fedlocal.report.figures.panels import draw_paper_figure
     from fedlocal.report.report import ReportOptions, build_report
     from fedlocal.report.selection.groups import filter_runs
     from fedlocal.report.selection.unfinished import read_all_runs
-    from fedlocal.report.show import show_published, show_report, show_table
+    from fedlocal.report.show import show_published_comparisons, show_report, show_table
     from fedlocal.report.tabular.for_paper import build_paper_tables
     from fedlocal.report.write import (
-        note_outdated_comparison,
-        restrict_report_permissions,
+        list_outdated_comparison_notes,
+        use_owner_only_files_if_private,
         write_report,
     )
 
@@ -99,12 +99,12 @@ def main(arguments: list[str] | None = None) -> None:
             if (text := getattr(options, option.strip("-").replace("-", "_"))) is not None
         }
         if options.html:
-            from fedlocal.report.webpage.page import check_plotly
+            from fedlocal.report.webpage.page import check_plotly_installed
 
-            check_plotly()
+            check_plotly_installed()
         runs, notes = read_all_runs(options.folders)
         _respell_config_names(options, runs)
-        runs = declare_directions(
+        runs = set_metric_directions(
             filter_runs(runs, options.only), options.maximize, options.minimize
         )
         out_dir = _choose_output_folder(options.out, options.folders, runs, bool(clock))
@@ -142,11 +142,11 @@ def main(arguments: list[str] | None = None) -> None:
             ]
         )
         table = options.table and _resolve_output_path(options.out, options.table)
-        with restrict_report_permissions(report, out_dir):
+        with use_owner_only_files_if_private(report, out_dir):
             write_report(report, out_dir, options.html)
             paper.write(out_dir, table)
             _print_notes([f"warning of {line}" for line in report.warnings])
-            _print_notes(note_outdated_comparison(report, out_dir))
+            _print_notes(list_outdated_comparison_notes(report, out_dir))
             if options.figure is not None:
                 design = report.figure_options._replace(
                     panels=options.panel, width=_parse_figure_width(options.width)
@@ -161,8 +161,8 @@ def main(arguments: list[str] | None = None) -> None:
     if table or options.columns or options.across or options.best or options.compare:
         for paper_table in filter(None, [paper.results, paper.comparison]):
             show_table(paper_table)
-        show_published(report.published_comparisons, report.figure_options.names)
-        print(escape_controls(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {out_dir}"))
+        show_published_comparisons(report.published_comparisons, report.figure_options.names)
+        print(escape_control_characters(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {out_dir}"))
     else:
         show_report(report, out_dir)
 
@@ -190,7 +190,7 @@ def _respell_config_names(options: argparse.Namespace, runs: list[FinishedRun]) 
 def _print_notes(lines: list[str]) -> None:
     """Print each line to stderr, prefixed with the command's name."""
     for line in lines:
-        print(escape_controls(f"fedlocal-report: {line}"), file=sys.stderr)
+        print(escape_control_characters(f"fedlocal-report: {line}"), file=sys.stderr)
 
 
 def _parse_comma_list(text: str) -> list[str]:

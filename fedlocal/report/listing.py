@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from fedlocal.utils.escaping import escape_controls
-from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, METRICS_CSV, ORIGIN, SUMMARY
-from fedlocal.utils.used_settings import apply_used_settings, read_used_settings
+from fedlocal.utils.used_settings import read_effective_setting_changes, to_effective_overrides
 
 # Where runs and sweeps go by default.
 DEFAULT_FOLDERS = ("outputs", "multirun")
@@ -79,7 +79,7 @@ def main(arguments: list[str] | None = None) -> None:
     )
     if not runs:
         searched = ", ".join(map(str, folders))
-        print(escape_controls(f"fedlocal-runs: no run in {searched}"), file=sys.stderr)
+        print(escape_control_characters(f"fedlocal-runs: no run in {searched}"), file=sys.stderr)
         sys.exit(2)
     try:
         print("\n".join(format_run_list(runs)), flush=True)
@@ -110,12 +110,14 @@ def read_run_entry(folder: Path) -> RunEntry:
             row = _read_last_row(folder)
             state = _read_unfinished_status(folder)
             record = _read_start_settings(folder)
-        overrides = apply_used_settings(record.get("overrides") or [], read_used_settings(record))
+        overrides = to_effective_overrides(
+            record.get("overrides") or [], read_effective_setting_changes(record)
+        )
         plain = [one.lstrip("+") for one in overrides]
         name = next((one[5:] for one in plain if one.startswith("name=")), "")
         name = str((record.get("config") or {}).get("name") or name)
         settings = " ".join(one for one in plain if not one.startswith(("name=", "tracking")))
-        result = _format_result(row)
+        result = _format_main_metric(row)
         rounds = format_count(row.get("round", 0), "round", ".0f")
     except (OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError):
         name = result = rounds = settings = ""
@@ -127,7 +129,10 @@ def format_run_list(runs: list[RunEntry]) -> list[str]:
     """Return the lines of the table of runs; long settings are cut at the end of the line."""
     line_width = get_terminal_size().columns if sys.stdout.isatty() else PIPED_WIDTH
     dates = [f"{datetime.fromtimestamp(run.start_time):%Y-%m-%d %H:%M}" for run in runs]
-    cells = [[date, *map(escape_controls, run[1:])] for date, run in zip(dates, runs, strict=True)]
+    cells = [
+        [date, *map(escape_control_characters, run[1:])]
+        for date, run in zip(dates, runs, strict=True)
+    ]
     *columns, settings = zip(*cells, strict=True)
     padded = [
         [cell.ljust(max(map(len, column))) for cell in column] for column in columns if any(column)
@@ -172,12 +177,12 @@ def _read_unfinished_status(folder: Path) -> str:
 
     A run has failed if it left an error file.
     """
-    if is_in_use(folder):
+    if is_folder_locked(folder):
         return "running"
     return "failed" if (folder / ERROR).exists() else "interrupted"
 
 
-def _format_result(row: dict[str, Any]) -> str:
+def _format_main_metric(row: dict[str, Any]) -> str:
     """Format a run's main metric, such as "acc 0.9120", from its last row of metrics.
 
     The main metric is the first key of `RESULT_FORMATS` with a value; without one, "" is returned.

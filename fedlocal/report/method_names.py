@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from fedlocal.report.overrides import NAME, get_resolved_value
+from fedlocal.report.overrides import NAME, get_run_setting_text
 from fedlocal.report.runs import FinishedRun
 
 STRATEGY = "strategy"
@@ -59,12 +59,12 @@ def find_custom_strategies(
     targets: dict[str, set[str]] = {}
     run_names: dict[str, set[str]] = {}
     for run in runs:
-        choice = get_resolved_value(run, STRATEGY)
-        target = get_resolved_value(run, TARGET)
+        choice = get_run_setting_text(run, STRATEGY)
+        target = get_run_setting_text(run, TARGET)
         targets.setdefault(choice, set()).add(target)
         path = target or choice if choice == CUSTOM_OPTION else choice
-        run_names.setdefault(path, set()).add(get_resolved_value(run, NAME))
-    short = {path: _shorten_path(path) for path in run_names}
+        run_names.setdefault(path, set()).add(get_run_setting_text(run, NAME))
+    short = {path: _shorten_import_path(path) for path in run_names}
     name_counts = Counter(
         name
         for path, last in short.items()
@@ -79,7 +79,7 @@ def find_custom_strategies(
     return CustomStrategies(names, targets)
 
 
-def _shorten_path(path: str) -> str:
+def _shorten_import_path(path: str) -> str:
     """Return the last part of a dotted path; other texts, such as `fedavg_lr0.1`, stay whole."""
     parts = path.split(".")
     return parts[-1] if all(map(str.isidentifier, parts)) else path

@@ -14,15 +14,15 @@ from torch import Tensor
 from fedlocal.config.image_format import ImageReading, read_image_format
 from fedlocal.data.loaders.vision.image_cache import crop, read_rgb, stretch
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
-from fedlocal.data.pixels import Pixels, standardize_bytes
+from fedlocal.data.pixels import Pixels, standardize_uint8_images
 from fedlocal.data.tables.class_predictions import tabulate_class_predictions
 from fedlocal.data.tables.columns import Frame, format_name_list
-from fedlocal.data.tables.files.frames import read_sheet
-from fedlocal.data.tables.preparation import Preparation, read_preparation
+from fedlocal.data.tables.files.frames import read_table_file
+from fedlocal.data.tables.preparation import Preparation, read_table_preprocessing
 from fedlocal.data.tables.schema_check import log_schema_warnings
-from fedlocal.data.tables.sheets import locate_cell_errors
+from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.run_layout import IMAGE_FORMAT, MODEL, PREPARATION
 
 # Rows and images in one batch.
@@ -60,12 +60,12 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
         ValueError: The stored preprocessing does not describe the input columns.
     """
     if (folder / IMAGE_FORMAT).exists():
-        check_unchanged(folder / IMAGE_FORMAT)
+        verify_checksum(folder / IMAGE_FORMAT)
         if reading := read_image_format(folder / IMAGE_FORMAT).reading:
             return reading
     if (path := folder / PREPARATION).exists():
-        check_unchanged(path)
-        if (preprocessing := read_preparation(path)).columns:
+        verify_checksum(path)
+        if (preprocessing := read_table_preprocessing(path)).columns:
             return preprocessing
         raise ValueError(
             f"{folder} does not record how its data were read, as for a site's own function; load"
@@ -78,7 +78,7 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
     )
 
 
-def read_inputs(
+def read_prediction_inputs(
     source: Any, preprocessing: Preparation | ImageReading, dataset_config: DictConfig
 ) -> PredictionInputs:
     """Read the rows or images passed to `predict`, and preprocess them as in training.
@@ -90,7 +90,7 @@ def read_inputs(
             file.
     """
     if isinstance(preprocessing, Preparation):
-        return _read_rows(source, preprocessing, dataset_config)
+        return _read_and_encode_rows(source, preprocessing, dataset_config)
     files = _list_images(source)
     blocks = (
         files[first : first + _IMAGES_PER_BATCH]
@@ -150,12 +150,12 @@ def _read_image(file: Path, preprocessing: ImageReading) -> Tensor:
         if (values != values[0]).any():
             raise ValueError(f"{file} has colors, and the run's images were gray; convert it")
         values = values[:1]
-    return standardize_bytes(
+    return standardize_uint8_images(
         values[None], preprocessing.scaling.mean, preprocessing.scaling.std
     ).view(preprocessing.shape)
 
 
-def _read_rows(
+def _read_and_encode_rows(
     rows: Any, preprocessing: Preparation, dataset_config: DictConfig
 ) -> PredictionInputs:
     """Read new table rows, and encode them into model inputs with the training preprocessing.
@@ -165,15 +165,15 @@ def _read_rows(
     """
     if isinstance(rows, str | Path):
         read_options = {key: dataset_config.get(key) for key in ("header", "encoding", "decimal")}
-        sheet = read_sheet(
+        sheet = read_table_file(
             Path(rows).expanduser(), **read_options, texts=preprocessing.text_columns
         )
     else:
         frame = rows if hasattr(rows, "columns") else _build_frame(rows)
-        frame = _normalize_frame(frame, preprocessing)
+        frame = _clean_column_names_and_text(frame, preprocessing)
         sheet = preprocessing.wrap_frame(frame)
     sheet = preprocessing.adapt_sheet(sheet)
-    with locate_cell_errors([sheet]) if isinstance(rows, str | Path) else nullcontext():
+    with add_location_to_cell_errors([sheet]) if isinstance(rows, str | Path) else nullcontext():
         x = torch.from_numpy(preprocessing.encode_rows(sheet.frame))
     log_schema_warnings(sheet, preprocessing)
     index = sheet.frame.index if sheet.row_positions is None else sheet.row_positions
@@ -190,7 +190,7 @@ def _build_frame(rows: Any) -> Frame:
     return pd.DataFrame([rows] if isinstance(rows, Mapping) else rows)
 
 
-def _normalize_frame(frame: Frame, preprocessing: Preparation) -> Frame:
+def _clean_column_names_and_text(frame: Frame, preprocessing: Preparation) -> Frame:
     """Return a user's DataFrame with surplus whitespace removed from column names and text inputs.
 
     The frame then matches a table read from a file. Unnamed columns become "column 1" etc., as in a

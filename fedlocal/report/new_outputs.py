@@ -7,16 +7,16 @@ from torch import Tensor, nn
 
 from fedlocal.objective.accuracy import convert_to_logits
 from fedlocal.objective.scoring.evidence import (
-    are_bounded,
+    are_outputs_in_unit_range,
     compute_perturbed_outputs,
     is_in_unit_range,
     sums_to_one,
 )
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.report.new_inputs import PredictionInputs
-from fedlocal.runs.scoring_record import read_scoring
+from fedlocal.runs.scoring_record import read_scoring_record
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.run_layout import SCORING
 from fedlocal.utils.run_warnings import get_logger
 
@@ -24,7 +24,7 @@ log = get_logger(__name__)
 
 
 @torch.no_grad()
-def compute_outputs(
+def compute_prediction_outputs(
     folder: Path, model: nn.Module, inputs: PredictionInputs, user_scoring: Scoring
 ) -> FloatArray:
     """Run a trained model on new inputs; return a row of logits or regression values for each.
@@ -73,9 +73,9 @@ def compute_outputs(
 
 def _read_stored_scoring(folder: Path) -> Scoring:
     """Return the task and output kind that a run recorded; an empty `Scoring` without a record."""
-    if (record := read_scoring(folder)) is None:
+    if (record := read_scoring_record(folder)) is None:
         return Scoring()
-    check_unchanged(folder / SCORING)
+    verify_checksum(folder / SCORING)
     return record.scoring
 
 
@@ -89,7 +89,9 @@ def _infer_output_kind(folder: Path, model: nn.Module, batch: Tensor, outputs: T
     is_normalized = outputs.shape[1] == 1 or sums_to_one(outputs, 1)
     if not (len(batch) and is_normalized and is_in_unit_range(outputs)):
         return "logits"
-    if not are_bounded(compute_perturbed_outputs(model, lambda: model(batch.clone()))):
+    if not are_outputs_in_unit_range(
+        compute_perturbed_outputs(model, lambda: model(batch.clone()))
+    ):
         return "logits"
     log.warning(
         "%s does not record its scoring, and its outputs are read as probabilities because they"

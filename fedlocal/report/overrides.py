@@ -7,7 +7,7 @@ from typing import Any
 
 from fedlocal.config.baselines import override_key
 from fedlocal.config.per_strategy import PER_STRATEGY, StrategySetting, parse_strategy_setting
-from fedlocal.config.rounding import round_override, round_setting
+from fedlocal.config.rounding import remove_float_noise, remove_float_noise_from_override
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.escaping import escape_surrogates, is_number
 from fedlocal.utils.flat_config import flatten
@@ -32,10 +32,14 @@ def parse_run_overrides(run: FinishedRun) -> dict[str, str]:
     """Return the values that were given on the run's command line, by key."""
     stored = run.summary.get("overrides", [])
     # A setting of the run's own strategy is also stored as an ordinary override.
-    stored = [one for one in stored if not _parse_applied_setting(one, stored)]
+    stored = [one for one in stored if not _parse_applied_strategy_override(one, stored)]
     # Hydra escapes the colons of a graph's settings.
     plain = [override.lstrip("+").replace("\\:", ":") for override in stored]
-    return dict(round_override(override).split("=", 1) for override in plain if "=" in override)
+    return dict(
+        remove_float_noise_from_override(override).split("=", 1)
+        for override in plain
+        if "=" in override
+    )
 
 
 def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
@@ -46,7 +50,7 @@ def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
     """
     stored = (run.summary.get("overrides", []) for run in runs)
     settings = (
-        _parse_applied_setting(one, run_overrides)
+        _parse_applied_strategy_override(one, run_overrides)
         for run_overrides in stored
         for one in run_overrides
     )
@@ -54,7 +58,9 @@ def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
     return [add_setting(run, PER_STRATEGY, keys) for run in runs]
 
 
-def _parse_applied_setting(override: str, overrides: Sequence[str]) -> StrategySetting | None:
+def _parse_applied_strategy_override(
+    override: str, overrides: Sequence[str]
+) -> StrategySetting | None:
     """Parse an override `+per_strategy.NAME.KEY=VALUE`; None unless it took effect in the run.
 
     It counts as applied if the run's stored `overrides` also set KEY directly. An override of any
@@ -90,7 +96,7 @@ def list_override_keys(runs: list[FinishedRun]) -> list[str]:
     return list(dict.fromkeys(key for run in runs for key in parse_run_overrides(run)))
 
 
-def get_resolved_value(run: FinishedRun, key: str) -> str:
+def get_run_setting_text(run: FinishedRun, key: str) -> str:
     """Return the value that a run used for a dotted config key, as text; "" if it is unset.
 
     For a Hydra config group such as `strategy`, this is the name of the selected option.
@@ -100,23 +106,24 @@ def get_resolved_value(run: FinishedRun, key: str) -> str:
         return str(choice)
     if "config" not in run.summary:
         return parse_run_overrides(run).get(key, "")
-    return format_setting_value(round_setting(_get_config_value(run, key)))
+    return format_setting_value(remove_float_noise(_get_config_value(run, key)))
 
 
 def get_resolved_settings(run: FinishedRun, runs: list[FinishedRun]) -> dict[str, str]:
     """Return the run's seed and its values of all keys that any of the runs overrides."""
-    values = {key: get_resolved_value(run, key) for key in list_override_keys(runs)}
+    values = {key: get_run_setting_text(run, key) for key in list_override_keys(runs)}
     return {"seed": str(run.seed)} | values
 
 
-def flatten_to_text(config: dict[str, Any]) -> dict[str, str]:
+def flatten_config_to_strings(config: dict[str, Any]) -> dict[str, str]:
     """Return every value of a configuration as text, by its dotted key.
 
-    >>> flatten_to_text({"K": 8, "model": {"hidden": [4, 3]}})
+    >>> flatten_config_to_strings({"K": 8, "model": {"hidden": [4, 3]}})
     {'K': '8', 'model.hidden': '[4,3]'}
     """
     return {
-        key: format_setting_value(round_setting(value)) for key, value in flatten(config).items()
+        key: format_setting_value(remove_float_noise(value))
+        for key, value in flatten(config).items()
     }
 
 
@@ -170,7 +177,7 @@ def list_varied_keys(rows: list[dict[str, str]]) -> list[str]:
     varied = [
         key
         for key in varied
-        if not _is_implied_by_option(rows, key) and not _is_copy_of_top_level(rows, key)
+        if not _is_redundant_hydra_target_key(rows, key) and not _is_copy_of_top_level(rows, key)
     ]
     if NAME not in varied or not all(row[NAME] for row in rows):
         return varied
@@ -181,7 +188,7 @@ def list_varied_keys(rows: list[dict[str, str]]) -> list[str]:
     ]
 
 
-def find_majority_values(rows: list[dict[str, str]]) -> dict[str, str]:
+def find_prevailing_settings(rows: list[dict[str, str]]) -> dict[str, str]:
     """Return {key: value} for the varying settings on which at least 75 % of the rows agree.
 
     Each row holds the settings of one run or group. To keep labels short, a legend states these
@@ -198,24 +205,24 @@ def find_majority_values(rows: list[dict[str, str]]) -> dict[str, str]:
             is_common
             and can_name_others
             and key not in (NAME, "strategy", *REPORT_KEYS)
-            and not _find_single_target_options(rows, key)
+            and not _find_options_with_one_import_path(rows, key)
         ):
             majority[key] = value
     return majority
 
 
-def describe_majority_values(rows: list[dict[str, str]]) -> str:
+def describe_prevailing_settings(rows: list[dict[str, str]]) -> str:
     """Return a legend line such as "unless named: lr=0.1"; "" if none is needed.
 
     It states the varying settings that most rows share, which the individual labels leave out.
     """
-    majority = {key: value for key, value in find_majority_values(rows).items() if value}
+    majority = {key: value for key, value in find_prevailing_settings(rows).items() if value}
     short = shorten_keys([*majority])
     values = "  ".join(f"{short[key]}={value}" for key, value in majority.items())
     return f"unless named: {values}" if values else ""
 
 
-def build_labels(
+def build_labels_from_settings(
     rows: list[dict[str, str]], prefixes: Mapping[str, str] | None = None
 ) -> list[str]:
     """Return a short label for each row of settings, made of the values that set it apart.
@@ -227,10 +234,10 @@ def build_labels(
         rows: The settings of each run or group of runs.
         prefixes: For each key, the text to put before its value; by default "key=".
 
-    >>> build_labels([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
+    >>> build_labels_from_settings([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
     ['alpha=1', 'alpha=5']
     """
-    majority = find_majority_values(rows)
+    majority = find_prevailing_settings(rows)
     keys = sorted(list_varied_keys(rows), key=lambda key: key != NAME)
     prefixes = prefixes or {key: f"{name}=" for key, name in shorten_keys(keys).items()} | {
         NAME: ""
@@ -242,7 +249,7 @@ def build_labels(
             *REPORT_KEYS,
             *list_varied_keys([row for row in rows if row.get(NAME) == name]),
         }
-    implying_options = {key: _find_single_target_options(rows, key) for key in keys}
+    implying_options = {key: _find_options_with_one_import_path(rows, key) for key in keys}
     text = {key: _shorten_numbers([row[key] for row in rows]) for key in keys}
     parts = [
         [
@@ -279,7 +286,7 @@ def is_determined_by_key(rows: list[dict[str, str]], key: str, determining_key: 
     )
 
 
-def _is_implied_by_option(rows: list[dict[str, str]], key: str) -> bool:
+def _is_redundant_hydra_target_key(rows: list[dict[str, str]], key: str) -> bool:
     """Return whether `key` is a `GROUP._target_` that is redundant in these rows of settings.
 
     For example, `loss._target_` is redundant if rows with the same option for the Hydra config
@@ -295,7 +302,7 @@ def _is_copy_of_top_level(rows: list[dict[str, str]], key: str) -> bool:
     return last != key and all(row[key] == row.get(last) for row in rows)
 
 
-def _find_single_target_options(rows: list[dict[str, str]], key: str) -> set[str]:
+def _find_options_with_one_import_path(rows: list[dict[str, str]], key: str) -> set[str]:
     """Return the options of a Hydra config group that occur with only one `_target_` in the rows.
 
     For the key `loss._target_`, these are the values of `loss` that identify the import path, so

@@ -10,7 +10,7 @@ from math import floor, isfinite, isnan, log10
 from fedlocal._compat.package_shadowing import INSTALL_ROOT
 from fedlocal.report.analysis.series import COSTS, METRICS, REGION_COSTS
 from fedlocal.report.method_names import STRATEGY, TARGET, CustomStrategies
-from fedlocal.report.overrides import NAME, build_labels, shorten_keys
+from fedlocal.report.overrides import NAME, build_labels_from_settings, shorten_keys
 from fedlocal.report.runs import Group
 from fedlocal.utils.checks import did_you_mean
 
@@ -98,7 +98,7 @@ class DisplayNames:
             return self.custom_labels.get(text, text)
         path = self.custom_strategies.find_path(text)
         if (name := self.custom_strategies.names.get(path)) is None:
-            return read_strategy_spellings().get(text, text)
+            return read_strategy_display_names().get(text, text)
         return self.custom_labels.get(path) or self.custom_labels.get(name, name)
 
     def format_keys(self, keys: Sequence[str]) -> dict[str, str]:
@@ -162,7 +162,7 @@ class DisplayNames:
         varied = [key for key in keys if len({row[key] for row in rows}) > 1]
         return [
             one.replace("  ", ", ")
-            for one in build_labels(spelled, self._build_key_prefixes(varied))
+            for one in build_labels_from_settings(spelled, self._build_key_prefixes(varied))
         ]
 
     def merge_method_keys(self, rows: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
@@ -204,7 +204,7 @@ DEFAULT_NAMES = DisplayNames()
 
 
 @cache
-def read_strategy_spellings() -> dict[str, str]:
+def read_strategy_display_names() -> dict[str, str]:
     """Read {config option: name in the paper} of the built-in strategies, such as "FedAvg"."""
     return tomllib.loads((INSTALL_ROOT / "strategies/spellings.toml").read_text(encoding="utf-8"))
 

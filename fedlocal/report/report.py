@@ -8,32 +8,38 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from fedlocal.report.analysis.budgets import list_budget_notes
-from fedlocal.report.analysis.by_client import split_by_client
+from fedlocal.report.analysis.by_client import split_groups_by_test_client
 from fedlocal.report.analysis.comparable import drop_incomparable_metrics
 from fedlocal.report.analysis.comparison_keys import (
-    note_unequal_schedules,
-    repeat_shared_groups,
+    list_unequal_schedule_notes,
+    repeat_groups_over_ignored_keys,
     split_comparison_keys,
 )
-from fedlocal.report.analysis.dense_broadcast import note_dense_broadcast
+from fedlocal.report.analysis.dense_broadcast import list_dense_broadcast_notes
 from fedlocal.report.analysis.final_metrics import FinalResults
 from fedlocal.report.analysis.measured_seconds import (
-    describe_time_kind,
+    describe_time_source,
     has_measured_seconds,
-    note_measured_seconds,
+    list_measured_time_notes,
 )
 from fedlocal.report.analysis.series import AXES
-from fedlocal.report.analysis.swept_keys import note_identical_weights, note_missing_keys
+from fedlocal.report.analysis.swept_keys import (
+    list_identical_weights_notes,
+    list_unapplied_override_notes,
+)
 from fedlocal.report.analysis.target import (
     MetricTarget,
-    check_target,
     choose_target_accuracy,
-    find_shared_target,
+    find_common_metric_target,
     tabulate_target_costs,
+    validate_target_accuracy,
 )
-from fedlocal.report.analysis.tuning import TuningResult, select_best_values
-from fedlocal.report.analysis.unequal import note_unequal_conditions, note_unequal_protocols
-from fedlocal.report.analysis.update_shares import note_update_shares
+from fedlocal.report.analysis.tuning import TuningResult, select_best_hyperparameters
+from fedlocal.report.analysis.unequal import (
+    list_unequal_condition_notes,
+    list_unequal_training_notes,
+)
+from fedlocal.report.analysis.update_shares import list_site_update_share_notes
 from fedlocal.report.figures.heat_maps import (
     choose_default_heat_map_metric,
     choose_heat_map_keys,
@@ -41,21 +47,28 @@ from fedlocal.report.figures.heat_maps import (
 )
 from fedlocal.report.figures.lines import DEFAULT_FIGURE_OPTIONS, FigureOptions
 from fedlocal.report.method_names import find_custom_strategies
-from fedlocal.report.overrides import add_per_strategy_keys, flatten_to_text, get_resolved_value
-from fedlocal.report.printing import DisplayNames, read_strategy_spellings
+from fedlocal.report.overrides import (
+    add_per_strategy_keys,
+    flatten_config_to_strings,
+    get_run_setting_text,
+)
+from fedlocal.report.printing import DisplayNames, read_strategy_display_names
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.selection.conditions import add_condition_overrides
+from fedlocal.report.selection.conditions import expose_differing_conditions
 from fedlocal.report.selection.groups import (
     group_runs,
+    list_mixed_dataset_notes,
+    list_seed_and_fold_mismatch_notes,
+    list_tuning_privacy_cost_notes,
+    list_unequal_train_size_notes,
     mark_data_versions,
-    note_mixed_datasets,
-    note_selection_privacy_cost,
-    note_unequal_repeats,
-    note_unequal_training_sets,
     select_finished_groups,
 )
-from fedlocal.report.selection.lengths import drop_unused_round_limits, separate_by_schedule_length
-from fedlocal.report.selection.record_notes import list_record_notes
+from fedlocal.report.selection.lengths import (
+    drop_unused_round_limits,
+    tag_runs_with_schedule_length,
+)
+from fedlocal.report.selection.record_notes import list_provenance_mismatch_notes
 from fedlocal.report.selection.scoring_notes import list_scoring_notes
 from fedlocal.report.selection.stored_warnings import list_warnings
 from fedlocal.report.tabular.published import PublishedComparison, compare_with_published
@@ -124,7 +137,7 @@ class Report:
     @cached_property
     def displayed_groups(self) -> list[Group]:
         """The groups to display, repeated for each value of a key that does not affect them."""
-        return repeat_shared_groups(self.groups)
+        return repeat_groups_over_ignored_keys(self.groups)
 
     @cached_property
     def heat_groups(self) -> list[Group]:
@@ -146,14 +159,14 @@ class Report:
         )
         finished = select_finished_groups(self.displayed_groups)
         return [
-            *note_missing_keys(self.runs),
-            *note_identical_weights(self.runs),
+            *list_unapplied_override_notes(self.runs),
+            *list_identical_weights_notes(self.runs),
             *list_budget_notes(self.runs),
-            *list_record_notes(select_finished_groups(self.groups)),
-            *note_unequal_conditions(self.displayed_groups, comparison_keys, names),
-            *note_unequal_protocols(finished, comparison_keys, names),
-            *note_dense_broadcast(self.runs, names),
-            *note_update_shares(self.runs),
+            *list_provenance_mismatch_notes(select_finished_groups(self.groups)),
+            *list_unequal_condition_notes(self.displayed_groups, comparison_keys, names),
+            *list_unequal_training_notes(finished, comparison_keys, names),
+            *list_dense_broadcast_notes(self.runs, names),
+            *list_site_update_share_notes(self.runs),
         ]
 
     @cached_property
@@ -164,7 +177,7 @@ class Report:
     @property
     def run_table_notes(self) -> list[str]:
         """Notes under the table of runs, with the privacy cost of selecting one run."""
-        return self.comparability_notes + note_selection_privacy_cost(self.runs)
+        return self.comparability_notes + list_tuning_privacy_cost_notes(self.runs)
 
 
 def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool = False) -> Report:
@@ -179,19 +192,21 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
     runs, new_notes = mark_data_versions(runs)
-    runs, compared = add_condition_overrides(runs, options.compared)
-    runs, compared, schedule_notes = separate_by_schedule_length(runs, compared)
+    runs, compared = expose_differing_conditions(runs, options.compared)
+    runs, compared, schedule_notes = tag_runs_with_schedule_length(runs, compared)
     uncapped, limit_notes = drop_unused_round_limits(runs)
     groups = group_runs(uncapped)
-    notes = notes + new_notes + schedule_notes + limit_notes + note_unequal_repeats(groups)
+    notes = (
+        notes + new_notes + schedule_notes + limit_notes + list_seed_and_fold_mismatch_notes(groups)
+    )
     names = _build_display_names(options.labels, groups)
-    names = replace(names, percent=percent, time_kind=describe_time_kind(runs))
-    tuned = select_best_values(groups, options.best, options.by) if options.best else None
+    names = replace(names, percent=percent, time_kind=describe_time_source(runs))
+    tuned = select_best_hyperparameters(groups, options.best, options.by) if options.best else None
     if tuned is not None:
         groups = tuned.groups
         notes = notes + tuned.notes
-    rows = [group.settings for group in repeat_shared_groups(groups)]
-    notes += note_unequal_schedules(
+    rows = [group.settings for group in repeat_groups_over_ignored_keys(groups)]
+    notes += list_unequal_schedule_notes(
         rows, split_comparison_keys(rows, [key for key in compared if key in rows[0]])
     )
     heat_keys = choose_heat_map_keys(
@@ -206,13 +221,13 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
             raise ValueError(reason)
         heat_keys = None
         notes = [*notes, reason]
-    target, reason = _choose_target(select_finished_groups(groups) or groups, options.target)
+    target, reason = _choose_metric_target(select_finished_groups(groups) or groups, options.target)
     has_time_per_example = options.clock is not None and "seconds_per_example" in options.clock
-    remarks = note_mixed_datasets(runs) + note_unequal_training_sets(runs) + notes
-    remarks += list_scoring_notes(runs) + note_measured_seconds(runs)
-    remarks += _note_untimed_duplicates(runs)
+    remarks = list_mixed_dataset_notes(runs) + list_unequal_train_size_notes(runs) + notes
+    remarks += list_scoring_notes(runs) + list_measured_time_notes(runs)
+    remarks += _list_duplicate_data_timing_notes(runs)
     if not has_time_per_example:
-        remarks += _note_untimed_batch_sizes(runs)
+        remarks += _list_batch_size_timing_notes(runs)
     return Report(
         runs,
         groups,
@@ -249,7 +264,7 @@ def _relabel_heat_map_groups(
 def _build_display_names(label_arguments: Sequence[str], groups: list[Group]) -> DisplayNames:
     """Build the display names from the `--label` arguments and the runs' custom strategies."""
     runs = [run for group in groups for run in group.runs]
-    custom = find_custom_strategies(runs, read_strategy_spellings())
+    custom = find_custom_strategies(runs, read_strategy_display_names())
     allowed = (
         {*_list_labelable_names(groups), *custom.names, *custom.names.values()}
         if label_arguments
@@ -262,13 +277,13 @@ def _build_display_names(label_arguments: Sequence[str], groups: list[Group]) ->
 
 def _list_labelable_names(groups: list[Group]) -> set[str]:
     """Return the valid NAMEs for `--label NAME=TEXT`: config keys and values, metrics and axes."""
-    rows = [group.settings for group in (*groups, *split_by_client(groups))]
+    rows = [group.settings for group in (*groups, *split_groups_by_test_client(groups))]
     keys = {name for key in rows[-1] for name in (key, key.rpartition(".")[2])}
     values = {value for row in rows for value in row.values()}
     return {*keys, *values, *FinalResults(groups, 1.0).metrics, *(axis.key for axis in AXES)}
 
 
-def _note_untimed_duplicates(runs: list[FinishedRun]) -> list[str]:
+def _list_duplicate_data_timing_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a note that lists the runs whose simulated time omits work on duplicated examples.
 
     Before fedlocal 0.4, the extra time for examples that a partition stores several times was not
@@ -284,16 +299,18 @@ def _note_untimed_duplicates(runs: list[FinishedRun]) -> list[str]:
     ]
 
 
-def _note_untimed_batch_sizes(runs: list[FinishedRun]) -> list[str]:
+def _list_batch_size_timing_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a report note if runs with different batch sizes get the same simulated step time.
 
     This happens if no run sets `clock.seconds_per_example`. Otherwise the list is empty.
     """
     runs = [run for run in runs if not has_measured_seconds(run)]
     # The time of a step is for the smallest size of a list.
-    lists = (get_resolved_value(run, "batch_size").strip("[]").split(",") for run in runs)
+    lists = (get_run_setting_text(run, "batch_size").strip("[]").split(",") for run in runs)
     sizes = dict.fromkeys(min(each, key=lambda size: (len(size), size)) for each in lists)
-    if len(sizes) < 2 or any(get_resolved_value(run, "clock.seconds_per_example") for run in runs):
+    if len(sizes) < 2 or any(
+        get_run_setting_text(run, "clock.seconds_per_example") for run in runs
+    ):
         return []
     return [
         f"simulated seconds are the same for a step with batch_size={' and '.join(sizes)}; set"
@@ -333,7 +350,7 @@ def _apply_clock_changes(
 
     runs, left_out = retime_runs(runs, clock_overrides)
     settings = ", ".join(
-        f"{key}={value}" for key, value in flatten_to_text(clock_overrides).items()
+        f"{key}={value}" for key, value in flatten_config_to_strings(clock_overrides).items()
     )
     notes = [
         f"simulated seconds are recomputed for a clock with {settings}, instead of the runs' own"
@@ -348,7 +365,7 @@ def _apply_clock_changes(
     return runs, notes
 
 
-def _choose_target(groups: list[Group], requested: float | None) -> tuple[float | None, str]:
+def _choose_metric_target(groups: list[Group], requested: float | None) -> tuple[float | None, str]:
     """Return (target for time to accuracy, description of how it was chosen).
 
     The target is `requested`, else the runs' `goal.target`, else an accuracy that half of the
@@ -357,7 +374,7 @@ def _choose_target(groups: list[Group], requested: float | None) -> tuple[float 
     automatic = choose_target_accuracy(groups)
     if requested is None:
         # A run that ended at its goal might have reached more.
-        goal = find_shared_target(groups)
+        goal = find_common_metric_target(groups)
         if isinstance(goal, MetricTarget) or (goal and automatic is not None):
             return goal, "goal.target of the runs"
         return automatic, (
@@ -366,7 +383,7 @@ def _choose_target(groups: list[Group], requested: float | None) -> tuple[float 
         )
     if automatic is None:
         raise ValueError("--target needs a test accuracy, and no run has one in all of its seeds")
-    return check_target(requested), "given with --target"
+    return validate_target_accuracy(requested), "given with --target"
 
 
 def _choose_heat_map_metric(groups: list[Group], requested: str | None) -> str:

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 from fedlocal._compat.import_hooks import find_current_name
 from fedlocal.report.selection.later_settings import fill_missing_defaults
-from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.escaping import escape_surrogates
-from fedlocal.utils.formats import check_format, mask_diverged_metrics
-from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
+from fedlocal.utils.formats import check_format_version, mask_diverged_metrics
+from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
-from fedlocal.utils.used_settings import read_used_settings
+from fedlocal.utils.used_settings import read_effective_setting_changes
 
 # Types of the summary's values that a report reads besides metrics.
 SUMMARY_TYPES = {
@@ -107,7 +107,7 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
     Raises:
         ValueError: There is no summary.json in or below the folders.
     """
-    run_folders = find_folders(folders, SUMMARY)
+    run_folders = find_folders_containing(folders, SUMMARY)
     if not run_folders:
         searched = ", ".join(str(folder) for folder in folders)
         raise ValueError(
@@ -117,7 +117,7 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
     return [*map(read_run, run_folders, build_run_labels(run_folders))]
 
 
-def find_folders(folders: list[Path], *file_names: str) -> list[Path]:
+def find_folders_containing(folders: list[Path], *file_names: str) -> list[Path]:
     """Search `folders` recursively; return the sorted folders with a file named one of `file_names`."""
     files = (path for folder in folders for name in file_names for path in folder.rglob(name))
     return sorted({path.parent.resolve() for path in files}, key=_build_natural_sort_key)
@@ -155,11 +155,11 @@ def read_rows(folder: Path) -> list[dict[str, Any]]:
             has changed since the run finished.
     """
     path = folder / METRICS_CSV
-    check_unchanged(path)
-    return parse_rows(path, read_text(path))
+    verify_checksum(path)
+    return parse_metrics_csv(path, read_text(path))
 
 
-def parse_rows(path: Path, text: str) -> list[dict[str, Any]]:
+def parse_metrics_csv(path: Path, text: str) -> list[dict[str, Any]]:
     """Parse the text of a metrics.csv into a dict of numbers per round; empty cells become None.
 
     `path` only names the file in error messages.
@@ -167,7 +167,7 @@ def parse_rows(path: Path, text: str) -> list[dict[str, Any]]:
     Raises:
         ValueError: A cell is not a number, or a row lacks its round, step or byte counts.
     """
-    with explain_parse_errors(path, "the metrics of a run"):
+    with wrap_parse_errors(path, "the metrics of a run"):
         cells = csv.DictReader(io.StringIO(text))
         rows = [{key: _parse_number(cell) for key, cell in row.items()} for row in cells]
         for number, row in enumerate(rows, start=1):
@@ -195,12 +195,12 @@ def read_run(folder: Path, label: str) -> FinishedRun:
         ValueError: A file is damaged, or the two files disagree on where the run ended.
     """
     path = folder / SUMMARY
-    check_unchanged(path)
+    verify_checksum(path)
     rows = read_rows(folder)
     summary = read_json(path)
-    with explain_parse_errors(path, "the summary of a run"):
+    with wrap_parse_errors(path, "the summary of a run"):
         _check_summary(summary, rows)
-        check_format(path, summary.get("format", 0))
+        check_format_version(path, summary.get("format", 0))
     last_row = rows[-1] if rows else {}
     for key in PROGRESS_COLUMNS:
         if summary.get(key, last_row.get(key)) != last_row.get(key):
@@ -224,14 +224,14 @@ def upgrade_summary_settings(summary: dict[str, Any]) -> dict[str, Any]:
     Import paths are updated, and settings added in later versions get their defaults. Where the
     strategy replaced a setting, such as `lr`, the effective value is used.
     """
-    summary = summary | {"used": read_used_settings(summary)}
+    summary = summary | {"used": read_effective_setting_changes(summary)}
     if "config" in summary:
-        config = _upgrade_target_paths(summary["config"])
+        config = _upgrade_import_paths(summary["config"])
         summary["config"] = fill_missing_defaults(config, summary) | summary["used"]
     return summary
 
 
-def _upgrade_target_paths(config: dict[str, Any]) -> dict[str, Any]:
+def _upgrade_import_paths(config: dict[str, Any]) -> dict[str, Any]:
     """Return a configuration in which legacy `_target_` import paths are replaced by current ones.
 
     Runs from before and after a class was moved then have equal settings.
@@ -239,7 +239,7 @@ def _upgrade_target_paths(config: dict[str, Any]) -> dict[str, Any]:
     upgraded = dict(config)
     for key, value in config.items():
         if isinstance(value, dict):
-            upgraded[key] = _upgrade_target_paths(value)
+            upgraded[key] = _upgrade_import_paths(value)
         elif key == "_target_":
             upgraded[key] = find_current_name(str(value)) or value
     return upgraded

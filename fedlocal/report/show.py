@@ -13,13 +13,13 @@ from rich.table import Table
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.overrides import (
-    build_labels,
-    describe_majority_values,
+    build_labels_from_settings,
+    describe_prevailing_settings,
     list_varied_keys,
     shorten_keys,
 )
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
-from fedlocal.utils.escaping import escape_controls, escape_rich
+from fedlocal.utils.escaping import escape_control_characters, escape_rich
 from fedlocal.utils.plurals import format_count
 
 if TYPE_CHECKING:
@@ -82,20 +82,22 @@ def show_report(report: "Report", folder: Path) -> None:
     ]
     shared = _describe_shared_settings({key: table[0][key] for key in shared_keys}, len(table))
     shows_means = len(report.groups) < len(table) and any(group.size > 1 for group in report.groups)
-    majority_note = "" if shows_means else describe_majority_values(_drop_run_columns(texts))
+    majority_note = (
+        "" if shows_means else describe_prevailing_settings(_drop_non_setting_columns(texts))
+    )
     if head := "; ".join(filter(None, (shared, majority_note))):
-        print(escape_controls(head))
+        print(escape_control_characters(head))
     if shows_means:
         from fedlocal.report.tabular.for_paper import build_paper_tables
 
         show_table(build_paper_tables(report).results)
     else:
-        print_rows(table, list_varied_keys(texts), names)
-    show_published(report.published_comparisons, names)
-    print(escape_controls(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
+        print_metrics_table(table, list_varied_keys(texts), names)
+    show_published_comparisons(report.published_comparisons, names)
+    print(escape_control_characters(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
     if not shows_means:
         for remark in report.run_table_notes:
-            print(escape_controls(remark))
+            print(escape_control_characters(remark))
 
 
 def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
@@ -117,7 +119,7 @@ def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
     return f"all runs: {text}" if text and run_count > 1 else text
 
 
-def show_published(
+def show_published_comparisons(
     comparisons: "Sequence[PublishedComparison]", names: DisplayNames = DEFAULT_NAMES
 ) -> None:
     """Print the runs' results next to those of the papers that they reproduce, if any."""
@@ -128,26 +130,26 @@ def show_published(
         show_table(build_published_table(comparisons, names))
 
 
-def show_published_run(folder: Path) -> None:
+def show_run_against_published(folder: Path) -> None:
     """Print the result of the run in `folder` next to that of the paper which it reproduces."""
     from fedlocal.report.runs import Group, read_run
     from fedlocal.report.tabular.published import compare_with_published
 
     comparisons = compare_with_published([Group("", {}, (read_run(folder, ""),))])
-    show_published(comparisons)
+    show_published_comparisons(comparisons)
     if not comparisons:
         print("the recipe has no published result for this method and these settings")
 
 
 def show_table(table: "PaperTable") -> None:
     """Print a table for a paper with its notes; an asterisk replaces bold type."""
-    texts = table.texts.map(escape_controls)
+    texts = table.texts.map(escape_control_characters)
     marks = table.is_bold.apply(lambda bold: bold.map({True: "*", False: " " * bool(bold.any())}))
-    columns = {escape_controls(str(name)): [*texts[name] + marks[name]] for name in texts}
+    columns = {escape_control_characters(str(name)): [*texts[name] + marks[name]] for name in texts}
     count = len(texts.columns) - table.result_column_count
     _print_columns(dict([*columns.items()][:count]), dict([*columns.items()][count:]), count)
     for note in table.notes:
-        print(escape_controls(note.replace("Bold:", "*:")))
+        print(escape_control_characters(note.replace("Bold:", "*:")))
 
 
 def show_rounds(
@@ -160,10 +162,10 @@ def show_rounds(
     evaluated = [row for row in history if row["train_loss"] is not None] or history
     stride = max(1, len(evaluated) // count)
     rows = [row | {"steps": row["local_steps"]} for row in evaluated[::-1][::stride][::-1]]
-    print_rows(rows, ["round", "steps"], names)
+    print_metrics_table(rows, ["round", "steps"], names)
 
 
-def show_exchanged_bytes(summary: dict[str, Any]) -> None:
+def show_measured_network_traffic(summary: dict[str, Any]) -> None:
     """Print the measured network traffic next to the simulated byte counts, if it was measured."""
     if "exchanged_bytes" not in summary:
         return
@@ -188,7 +190,7 @@ def format_time_spent(summary: dict[str, Any]) -> str:
     return f"  {summary['wall_seconds']:.1f} s ({each})"
 
 
-def print_rows(
+def print_metrics_table(
     rows: list[dict[str, Any]], setting_keys: list[str], names: DisplayNames = DEFAULT_NAMES
 ) -> None:
     """Print a table of runs or rounds: the columns in `setting_keys`, then all defined metrics."""
@@ -205,13 +207,18 @@ def print_rows(
         key: key if name in metrics else name for key, name in shorten_keys(setting_keys).items()
     }
     texts = {
-        name: [escape_controls(str(row[key])) for row in rows] for key, name in headings.items()
+        name: [escape_control_characters(str(row[key])) for row in rows]
+        for key, name in headings.items()
     }
     min_width = sum(min(MAX_UNWRAPPED_CHARS, _measure_width(cells)) + 2 for cells in texts.values())
     min_width += sum(_measure_width([name, *cells]) + 2 for name, cells in metrics.items())
-    others = _drop_run_columns([{key: str(row[key]) for key in setting_keys} for row in rows])
-    if "run" in texts and (min_width > _create_console().width or describe_majority_values(others)):
-        texts = {"run": texts["run"], "settings": build_labels(others)}
+    others = _drop_non_setting_columns(
+        [{key: str(row[key]) for key in setting_keys} for row in rows]
+    )
+    if "run" in texts and (
+        min_width > _create_console().width or describe_prevailing_settings(others)
+    ):
+        texts = {"run": texts["run"], "settings": build_labels_from_settings(others)}
     _print_columns(texts, metrics)
 
 
@@ -230,7 +237,7 @@ def _list_metrics(rows: list[dict[str, Any]]) -> list[str]:
 
 def _get_column_format(key: str) -> tuple[str, Callable[[Any], str]]:
     """Return (heading, function that formats a value) for a metric column."""
-    return COLUMNS.get(key, (escape_controls(key.replace("_", " ", 1)), "{:.4g}".format))
+    return COLUMNS.get(key, (escape_control_characters(key.replace("_", " ", 1)), "{:.4g}".format))
 
 
 def _create_console() -> Console:
@@ -269,7 +276,7 @@ def _print_columns(
         settings = dict([*settings.items()][:repeated_column_count])
 
 
-def _drop_run_columns(rows: list[dict[str, str]]) -> list[dict[str, str]]:
+def _drop_non_setting_columns(rows: list[dict[str, str]]) -> list[dict[str, str]]:
     """Return table rows without the columns that are not settings: run, round and local_steps."""
     return [{key: row[key] for key in row if key not in RUN_COLUMNS} for row in rows]
 

@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.search import allow_failed_grid_trials
+from fedlocal.config.search import tolerate_failed_last_grid_trial
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.run_layout import FAILED, SUMMARY, SWEEP
-from fedlocal.utils.secret_files import SUBMITIT, is_private, protect_seed_files
+from fedlocal.utils.secret_files import SUBMITIT, protect_seed_files, uses_differential_privacy
 
 
 class SweepReport(Callback):
@@ -37,7 +37,7 @@ class SweepReport(Callback):
         SweepReport.folder = Path(config.hydra.sweep.dir)
         SweepReport.needs_failure_list = "submitit_folder" in config.hydra.launcher
         (SweepReport.folder / FAILED).unlink(missing_ok=True)
-        allow_failed_grid_trials(config.hydra.sweeper)
+        tolerate_failed_last_grid_trial(config.hydra.sweeper)
         if _has_private_jobs(config):
             _create_owner_only_sweep_files(SweepReport.folder, SweepReport.needs_failure_list)
 
@@ -48,22 +48,22 @@ class SweepReport(Callback):
         from fedlocal.report.runs import read_runs
         from fedlocal.report.show import show_report
         from fedlocal.report.write import (
-            note_outdated_comparison,
-            restrict_report_permissions,
+            list_outdated_comparison_notes,
+            use_owner_only_files_if_private,
             write_report,
         )
-        from fedlocal.utils.escaping import escape_controls
+        from fedlocal.utils.escaping import escape_control_characters
 
         folder = Path(config.hydra.sweep.dir)
         if any(folder.rglob(SUMMARY)):
             report = build_report(read_runs([folder]), ReportOptions())
-            for note in [*report.notes, *note_outdated_comparison(report, folder)]:
-                print(escape_controls(f"fedlocal: {note}"), file=sys.stderr)
+            for note in [*report.notes, *list_outdated_comparison_notes(report, folder)]:
+                print(escape_control_characters(f"fedlocal: {note}"), file=sys.stderr)
             # First the table: the figures take a few seconds.
             show_report(report, folder)
             show_failed_jobs(folder / FAILED)
             SweepReport.needs_failure_list = False
-            with restrict_report_permissions(report, folder):
+            with use_owner_only_files_if_private(report, folder):
                 write_report(report, folder)
 
 
@@ -71,7 +71,11 @@ def _has_private_jobs(config: DictConfig) -> bool:
     """Return whether any job of a Hydra sweep may use differential privacy."""
     overrides: Any = OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
     is_swept = any(re.match(r"privacy=(?!none$)", one) for one in overrides)
-    return is_swept or is_private(config) or "privacy" in (config.hydra.sweeper.get("params") or {})
+    return (
+        is_swept
+        or uses_differential_privacy(config)
+        or "privacy" in (config.hydra.sweeper.get("params") or {})
+    )
 
 
 def _create_owner_only_sweep_files(folder: Path, has_submitit: bool) -> None:

@@ -15,25 +15,25 @@ from torch import nn
 
 from fedlocal.config.components import instantiate_loss
 from fedlocal.config.model import (
+    build_image_normalization_kwargs,
     build_model_factory,
     has_client_id_parameter,
     load_weights,
-    select_scaling,
 )
-from fedlocal.config.target_lookup import search_working_directory
+from fedlocal.config.target_lookup import working_directory_on_sys_path
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.report.checkpoint_model import export_checkpoint
-from fedlocal.report.new_inputs import PredictionInputs, read_inputs, read_preprocessing
-from fedlocal.report.new_outputs import compute_outputs
+from fedlocal.report.checkpoint_model import export_checkpoint_for_prediction
+from fedlocal.report.new_inputs import PredictionInputs, read_prediction_inputs, read_preprocessing
+from fedlocal.report.new_outputs import compute_prediction_outputs
 from fedlocal.report.runs import read_runs
 from fedlocal.runs.results.adapter_only import check_not_adapter_only
 from fedlocal.runs.results.client_names import read_client_names
-from fedlocal.runs.results.method_files import get_client_file
+from fedlocal.runs.results.method_files import get_client_model_path
 from fedlocal.runs.results.site_folder import read_site_model_info
 from fedlocal.utils.checks import check_types
-from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.escaping import escape_csv_cell
 from fedlocal.utils.formats import update_target_paths
 from fedlocal.utils.run_layout import (
@@ -42,7 +42,7 @@ from fedlocal.utils.run_layout import (
     ORIGIN,
     PERSONAL,
     SUMMARY,
-    insert_suffix,
+    insert_before_extension,
 )
 from fedlocal.utils.run_warnings import get_logger
 
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 
-@search_working_directory()
+@working_directory_on_sys_path()
 def predict(
     folder: str | Path,
     rows: "str | Path | DataFrame | Iterable[Any]",
@@ -111,7 +111,7 @@ def predict(
             folder, folder, read_runs([folder])[0].summary, rows, client, best, scoring
         )
     with TemporaryDirectory() as export_dir:
-        summary = export_checkpoint(folder, Path(export_dir), bool(best))
+        summary = export_checkpoint_for_prediction(folder, Path(export_dir), bool(best))
         return _predict_from_files(folder, Path(export_dir), summary, rows, client, best, scoring)
 
 
@@ -145,9 +145,9 @@ def _predict_from_files(
     client_index = (
         None if client is None else _resolve_client_index(client, folder, model_dir, cfg.K)
     )
-    inputs = read_inputs(rows, preprocessing, cfg.dataset)
+    inputs = read_prediction_inputs(rows, preprocessing, cfg.dataset)
     model = _load_requested_model(folder, model_dir, suffix, summary, cfg, inputs, client_index)
-    return inputs.tabulate(compute_outputs(folder, model, inputs, scoring or Scoring()))
+    return inputs.tabulate(compute_prediction_outputs(folder, model, inputs, scoring or Scoring()))
 
 
 def _load_requested_model(
@@ -163,16 +163,16 @@ def _load_requested_model(
 
     `suffix` is ".best" for the best round and "" for the last. `folder` names the run in errors.
     """
-    check_not_adapter_only(get_client_file(model_dir, client or 0, suffix).with_suffix(""))
-    check_not_adapter_only(model_dir / insert_suffix(MODEL, suffix))
+    check_not_adapter_only(get_client_model_path(model_dir, client or 0, suffix).with_suffix(""))
+    check_not_adapter_only(model_dir / insert_before_extension(MODEL, suffix))
     # Folders of earlier versions do not record which personal state the clients have.
     is_global = client is None and summary.get("own_models") == "beside"
-    if get_client_file(model_dir, 0, suffix).exists() and not is_global:
+    if get_client_model_path(model_dir, 0, suffix).exists() and not is_global:
         if client is None:
-            raise _build_missing_client_error(folder, cfg.K)
-        return _load_model(get_client_file(model_dir, client, suffix), cfg, inputs, client)
-    path = model_dir / insert_suffix(MODEL, suffix)
-    personal = model_dir / insert_suffix(PERSONAL, suffix)
+            raise _build_client_required_error(folder, cfg.K)
+        return _load_model(get_client_model_path(model_dir, client, suffix), cfg, inputs, client)
+    path = model_dir / insert_before_extension(MODEL, suffix)
+    personal = model_dir / insert_before_extension(PERSONAL, suffix)
     if "own_models" in summary and not (is_global or personal.exists()):
         raise ValueError(
             f"{folder}: the personalized models are on the clients' machines, and not in this"
@@ -184,7 +184,7 @@ def _load_requested_model(
     return model
 
 
-def _build_missing_client_error(folder: Path, client_count: int) -> ValueError:
+def _build_client_required_error(folder: Path, client_count: int) -> ValueError:
     """Build the error for calling `predict` without `client` on a run without a global model."""
     return ValueError(
         f"{folder}: each client has a personalized model;"
@@ -225,12 +225,12 @@ def _load_model(path: Path, cfg: DictConfig, inputs: PredictionInputs, client: i
     binary = cfg.get("loss") and isinstance(instantiate_loss(cfg.loss), BinaryCrossEntropy)
     outputs = 1 if classes is None or binary else len(classes)
     model_kwargs = {"client_id": client} if has_client_id_parameter(cfg) else {}
-    model_kwargs |= select_scaling(cfg, inputs.scaling)
+    model_kwargs |= build_image_normalization_kwargs(cfg, inputs.scaling)
     # As in the run: the file lacks random tensors that are no part of the model's state_dict.
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(cfg.get("seed") or 0)
         model = build_model_factory(cfg)(inputs.shape, outputs, **model_kwargs).float()
-    check_unchanged(path)
+    verify_checksum(path)
     load_weights(model, path)
     # After loading: `eval()` may cache values of the weights.
     return model.eval()
@@ -277,7 +277,7 @@ def _read_client_indices_by_name(model_dir: Path) -> dict[str, int]:
     table = model_dir / CLIENT_SCORES
     if not table.exists():
         return {}
-    check_unchanged(table)
+    verify_checksum(table)
     with table.open(encoding="utf-8", newline="") as text:
         return {row["name"]: int(row["client"]) for row in csv.DictReader(text) if "name" in row}
 
@@ -288,8 +288,8 @@ def _load_personal_state(model: nn.Module, folder: Path, path: Path, client: int
     The file at `path` has a row per client in each tensor. If `client` is None, a ValueError that
     names the run's `folder` is raised.
     """
-    check_unchanged(path)
+    verify_checksum(path)
     parts: dict[str, Any] = load_file(path)
     if client is None:
-        raise _build_missing_client_error(folder, len(next(iter(parts.values()))))
+        raise _build_client_required_error(folder, len(next(iter(parts.values()))))
     model.load_state_dict({name: part[client] for name, part in parts.items()}, strict=False)

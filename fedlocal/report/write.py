@@ -3,9 +3,9 @@
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
-from fedlocal.report.analysis.by_client import list_prediction_metrics, split_by_client
+from fedlocal.report.analysis.by_client import list_prediction_metrics, split_groups_by_test_client
 from fedlocal.report.analysis.final_metrics import get_metric_direction
-from fedlocal.report.figures.client_curves import draw_client_distribution, has_client_scores
+from fedlocal.report.figures.client_curves import draw_client_metric_cdf, has_client_scores
 from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.figures.heat_maps import build_heat_maps, draw_heat_maps
 from fedlocal.report.figures.lines import save_png
@@ -18,7 +18,7 @@ from fedlocal.report.figures.panels import (
 from fedlocal.report.report import Report
 from fedlocal.report.selection.stored_warnings import is_private_run
 from fedlocal.report.tabular.client_table import write_client_table
-from fedlocal.report.tabular.published import write_published
+from fedlocal.report.tabular.published import write_published_comparison
 from fedlocal.report.tabular.tables import (
     apply_display_names,
     format_cell,
@@ -26,7 +26,7 @@ from fedlocal.report.tabular.tables import (
     mark_percent_headings,
     write_table,
 )
-from fedlocal.utils.checksums import renew_checksums
+from fedlocal.utils.checksums import update_checksums
 from fedlocal.utils.escaping import escape_markdown
 from fedlocal.utils.run_layout import CURVES, SUMMARY
 from fedlocal.utils.secret_files import protect_seed_files, use_owner_only_umask
@@ -44,7 +44,7 @@ OPTIONAL_FILES = {
 FILES = TABLE_FILES | OPTIONAL_FILES | {CURVES, "report.html"}
 
 
-def restrict_report_permissions(
+def use_owner_only_files_if_private(
     report: Report, output_folder: Path
 ) -> AbstractContextManager[None]:
     """Return a context in which new files are owner-only if a run uses differential privacy.
@@ -93,11 +93,11 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
         items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)
         (output_folder / WARNING_LIST).write_text(items, encoding="utf-8")
     if report.published_comparisons:
-        write_published(report.published_comparisons, names, output_folder)
+        write_published_comparison(report.published_comparisons, names, output_folder)
     draw_training_curves(report.displayed_groups, output_folder / CURVES, report.figure_options)
     if has_client_scores(report.groups):
-        draw_client_distribution(report.groups, output_folder / "clients.png", names)
-    if parts := split_by_client(report.displayed_groups):
+        draw_client_metric_cdf(report.groups, output_folder / "clients.png", names)
+    if parts := split_groups_by_test_client(report.displayed_groups):
         write_client_table(parts, names, output_folder, report.comparability_notes)
     if "auc" in list_prediction_metrics(report.groups):
         for kind in CLASSIFIER_CURVES:
@@ -113,14 +113,14 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
         draw_heat_maps(maps, label, output_folder / "heat.png", sign)
     if html:
         # Its graphs are built from their strategies, which need torch.
-        from fedlocal.report.webpage.page import write_page
+        from fedlocal.report.webpage.page import write_html_report
 
-        write_page(report, output_folder / "report.html")
+        write_html_report(report, output_folder / "report.html")
     # The folder of a run has checksums, also of the curves that the run drew.
-    renew_checksums(output_folder, FILES)
+    update_checksums(output_folder, FILES)
 
 
-def note_outdated_comparison(report: Report, output_folder: Path) -> list[str]:
+def list_outdated_comparison_notes(report: Report, output_folder: Path) -> list[str]:
     """Return a note if the comparison.csv in `output_folder` is older than one of the runs; else []."""
     comparison = output_folder / "comparison.csv"
     summaries = (x.folder / SUMMARY for x in report.runs)

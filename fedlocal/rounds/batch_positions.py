@@ -15,16 +15,18 @@ from fedlocal.utils.arrays import IntArray
 _POSITIONS_KEY = "batch positions"
 
 
-def read_positions(sim: Simulation, state: RunState, client_ids: IntArray) -> IntArray | None:
+def get_consumed_batch_counts(
+    sim: Simulation, state: RunState, client_ids: IntArray
+) -> IntArray | None:
     """Return how many mini-batches each client in `client_ids` has consumed so far, [S].
 
     Each client resumes its endless sequence of mini-batches at this position. The result is None
     with `batch_order=round`, which draws the batches of each round independently.
     """
-    return None if sim.batch_order == "round" else _read_all_positions(sim, state)[client_ids]
+    return None if sim.batch_order == "round" else _get_all_consumed_counts(sim, state)[client_ids]
 
 
-def advance_positions(
+def add_consumed_batches(
     sim: Simulation, state: RunState, clients: IntArray | int, steps: IntArray | int
 ) -> RunState:
     """Return the run's state with `steps` added to the clients' counts of consumed mini-batches.
@@ -33,7 +35,7 @@ def advance_positions(
     """
     if sim.batch_order == "round":
         return state
-    positions = _read_all_positions(sim, state).copy()
+    positions = _get_all_consumed_counts(sim, state).copy()
     np.add.at(positions, clients, steps)
     return state._replace(extensions={**dict(state.extensions), _POSITIONS_KEY: positions})
 
@@ -52,21 +54,21 @@ def draw_next_batches(
     Returns:
         One array of example indices per client, [local steps, batch size].
     """
-    sequences = sim.once(_create_sequences)
+    sequences = sim.once(_create_batch_sequences)
     members = zip(
         plan.members.tolist(), consumed_batches.tolist(), plan.steps.tolist(), strict=True
     )
     return [sequences.draw(client, position, steps) for client, position, steps in members]
 
 
-def _read_all_positions(sim: Simulation, state: RunState) -> IntArray:
+def _get_all_consumed_counts(sim: Simulation, state: RunState) -> IntArray:
     """Return how many mini-batches each of the run's K clients has consumed so far, [K]."""
     if _POSITIONS_KEY in state.extensions:
         return state.extensions[_POSITIONS_KEY]
     return np.zeros(len(sim.clients), np.int64)
 
 
-def _create_sequences(sim: Simulation) -> BatchSequences:
+def _create_batch_sequences(sim: Simulation) -> BatchSequences:
     """Create each client's reproducible sequence of mini-batches, which spans all rounds."""
     smallest_half = sim.min_paired_batch_size if sim.strategy.draws_pairs else 0
     return BatchSequences(sim.clients, sim.batch_size, sim.batch_order, sim.seed, smallest_half)

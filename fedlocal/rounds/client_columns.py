@@ -38,7 +38,7 @@ LOSS_STATISTICS = COMMON_STATISTICS | {
 }
 
 
-def summarize_clients(metrics: CustomMetrics, scores: Sequence[ClientScore]) -> Columns:
+def summarize_client_scores(metrics: CustomMetrics, scores: Sequence[ClientScore]) -> Columns:
     """Summarize per-client scores as metric columns, such as `client_accuracy_mean`.
 
     Each statistic (mean, standard deviation, percentiles, ...) skips clients that have no value for
@@ -52,7 +52,7 @@ def summarize_clients(metrics: CustomMetrics, scores: Sequence[ClientScore]) -> 
             for statistic, compute in _select_statistics(metrics, name).items():
                 column = format_client_column(name, statistic)
                 columns[column] = float(compute(defined)) if defined else None
-        if _is_pooled(metrics, name):
+        if _is_pooled_over_clients(metrics, name):
             columns[format_client_column(name, "pooled")] = _compute_pooled_metric(
                 metrics, name, scores
             )
@@ -64,15 +64,17 @@ def list_score_names(scores: Iterable[ClientScore]) -> list[str]:
     return [*dict.fromkeys(name for score in scores for name in score.values)]
 
 
-def list_client_columns(metrics: CustomMetrics, metric_name: str) -> dict[str, bool | None]:
+def get_client_column_directions(
+    metrics: CustomMetrics, metric_name: str
+) -> dict[str, bool | None]:
     """List the columns that summarize the metric `metric_name` over clients, such as its mean.
 
     Returns:
         For each column name, whether larger values are better; None if that is unknown.
     """
-    is_larger = _get_direction(metrics, metric_name)
+    is_larger = _get_higher_is_better(metrics, metric_name)
     statistics = list(_select_statistics(metrics, metric_name))
-    if _is_pooled(metrics, metric_name):
+    if _is_pooled_over_clients(metrics, metric_name):
         statistics.append("pooled")
     return {
         format_client_column(metric_name, statistic): STATISTIC_DIRECTIONS.get(statistic, is_larger)
@@ -98,11 +100,11 @@ def _compute_pooled_metric(
         elif not is_accuracy and score.values.get("loss") is not None:
             return None
     if is_accuracy:
-        return pool_accuracy(states)
+        return compute_pooled_accuracy(states)
     return metrics.compute_from_states(_strip_metric_prefix(name), states)
 
 
-def pool_accuracy(client_counts: Sequence[dict[str, Any]]) -> float | None:
+def compute_pooled_accuracy(client_counts: Sequence[dict[str, Any]]) -> float | None:
     """Return the accuracy on the examples of all clients together; None without any example.
 
     Each dict in `client_counts` holds one client's numbers of correct ("right") and of all
@@ -178,7 +180,7 @@ def _strip_metric_prefix(name: str) -> str:
     return name.removeprefix(TUNED_PREFIX).removeprefix(GLOBAL_PREFIX)
 
 
-def _get_direction(metrics: CustomMetrics, name: str) -> bool | None:
+def _get_higher_is_better(metrics: CustomMetrics, name: str) -> bool | None:
     """Return whether larger values of the metric `name` are better; None if it is undeclared."""
     directions = BUILT_IN_DIRECTIONS | get_declared_directions(
         {**metrics.metrics, **metrics.model_metrics}
@@ -192,7 +194,7 @@ def _select_statistics(metrics: CustomMetrics, name: str) -> Statistics:
     Every metric gets count, mean and standard deviation. The others depend on whether larger values
     are better: an accuracy gets "min" and "p10", for example, and a loss "max" and "p90".
     """
-    if (is_larger := _get_direction(metrics, name)) is not None:
+    if (is_larger := _get_higher_is_better(metrics, name)) is not None:
         return SCORE_STATISTICS if is_larger else LOSS_STATISTICS
     if (is_larger := metrics.find_direction(_strip_metric_prefix(name))) is None:
         return DEFAULT_STATISTICS
@@ -218,6 +220,6 @@ def average_extreme_decile(values: Sequence[float], best: bool = False) -> float
     return nan if np.isnan(ordered[-1]) else float(np.mean(part))
 
 
-def _is_pooled(metrics: CustomMetrics, name: str) -> bool:
+def _is_pooled_over_clients(metrics: CustomMetrics, name: str) -> bool:
     """Return whether the metric `name` is also reported on the union of all clients' test sets."""
     return _strip_metric_prefix(name) in ("accuracy", *metrics.stateful_names)

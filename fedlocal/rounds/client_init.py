@@ -31,12 +31,12 @@ def init_client(
         uplink=strategy.uplink.init(x),
         mixing=strategy.mixing.memory(x),
         personal=_init_personal_state(strategy, parts, keeps_buffers),
-        companion=_init_companion(strategy.companion, x, parts),
+        companion=_init_personalized_state(strategy.companion, x, parts),
         previous=x if keeps_previous_model else (),
     )
 
 
-def _init_companion(companion: Companion | None, x: Tensor, parts: LocalParts) -> Tree:
+def _init_personalized_state(companion: Companion | None, x: Tensor, parts: LocalParts) -> Tree:
     """Return the initial state of the personalized model that a client keeps for itself.
 
     Args:

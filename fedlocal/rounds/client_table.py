@@ -18,7 +18,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.rounds.spill_files import spill_rows
+from fedlocal.rounds.spill_files import concatenate_on_disk
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.buffer_pool import BufferPool
 from fedlocal.vectors.running_sums import split_row_indices
@@ -103,7 +103,7 @@ class ClientTable:
         row = self.row[ids]
         used_blocks, source_indices = np.unique(block, return_inverse=True)
         sources = [self._get_block(number) for number in used_blocks]
-        if _is_whole_block(sources, row):
+        if _selects_whole_block(sources, row):
             return self._move_to_device(sources[0].states)
         locations = list(zip(source_indices.tolist(), row.tolist(), strict=True))
         spilled = any(source.spilled for source in sources)
@@ -229,7 +229,7 @@ class ClientTable:
         return tree_map(lambda t, like: t.to(like.device), states, self.fresh)
 
 
-def _is_whole_block(source_blocks: list[Block], row_indices: IntArray) -> bool:
+def _selects_whole_block(source_blocks: list[Block], row_indices: IntArray) -> bool:
     """Return whether a lookup asks for all rows of one block in order, and so needs no copy.
 
     Args:
@@ -276,7 +276,9 @@ def _create_block(stacked_states: Iterable[Tree], size: int, offload_folder: str
     """
     if offload_folder is not None:
         return Block(
-            spill_rows(iter(stacked_states), size, Path(offload_folder)), size, spilled=True
+            concatenate_on_disk(iter(stacked_states), size, Path(offload_folder)),
+            size,
+            spilled=True,
         )
     first, *others = stacked_states
     return Block(concatenate([first, *others]) if others else first, size, spilled=False)

@@ -10,18 +10,18 @@ import numpy as np
 from fedlocal.objective import Objective, padding_is_exact
 from fedlocal.objective.gradients import Gradients
 from fedlocal.objective.network.memory_options import describe_memory_options
-from fedlocal.objective.network.writes import get_writes
-from fedlocal.objective.steps.trimming import bind_fixed_length
+from fedlocal.objective.network.writes import get_mutation_record
+from fedlocal.objective.steps.trimming import add_fixed_length_trimming
 from fedlocal.rounds.client import Client
-from fedlocal.rounds.component_watch import WatchedClient, needs_watch
+from fedlocal.rounds.component_watch import MutationMonitoredClient, needs_mutation_monitor
 from fedlocal.rounds.runtime_interface import FULL_BATCH_CHUNK_SIZE, Runner, RunSize
-from fedlocal.rounds.trace_status import attach_status
+from fedlocal.rounds.trace_status import attach_trace_status
 from fedlocal.utils.huge_pages import are_huge_pages_requested
 from fedlocal.utils.memory import (
     LARGEST_BLOCK_BYTES,
-    keep_large_blocks,
     read_available_memory,
     retain_freed_memory,
+    retain_large_freed_blocks,
 )
 from fedlocal.vectors.trees import leaves
 
@@ -35,10 +35,10 @@ def build_runner(sim: "Simulation") -> Runner:
     As a side effect, malloc is configured to keep freed memory for reuse in later rounds.
     """
     _tune_allocator(sim)
-    gradients = _build_gradients(sim)
+    gradients = _build_gradient_functions(sim)
     run_size = _estimate_run_size(sim)
     runner = sim.runtime.runner(_build_client(sim, gradients), run_size)
-    attach_status(runner, sim.tracing)
+    attach_trace_status(runner, sim.tracing)
     return runner
 
 
@@ -46,14 +46,14 @@ def _tune_allocator(sim: "Simulation") -> None:
     """Make malloc keep freed memory for reuse in later rounds."""
     retain_freed_memory()
     if sim.start.is_cpu:
-        reuse_large_blocks(
+        tune_malloc_for_large_models(
             sim.start.nbytes,
             ceil(sim.participation * len(sim.clients)),
             lambda: len(sim.clients) * sum(one.nbytes for one in leaves(sim.init_client_state())),
         )
 
 
-def _build_gradients(sim: "Simulation") -> Gradients:
+def _build_gradient_functions(sim: "Simulation") -> Gradients:
     """Build the gradient functions that the clients' local steps call."""
     objective = _select_client_objective(sim)
     # A trace would merge repeated computations, and so keep their results in memory.
@@ -62,7 +62,7 @@ def _build_gradients(sim: "Simulation") -> Gradients:
         objective.sequential_reason
         or objective.long_trace_reason
         or saves_memory
-        or get_writes(objective.model).sequential_reason
+        or get_mutation_record(objective.model).sequential_reason
     )
     gradients = Gradients(
         objective.step,
@@ -73,7 +73,7 @@ def _build_gradients(sim: "Simulation") -> Gradients:
         in_context=objective.in_context is not None,
         targets=objective.counted_targets,
     )
-    return bind_fixed_length(gradients, objective.trimming, objective.y)
+    return add_fixed_length_trimming(gradients, objective.trimming, objective.y)
 
 
 def _estimate_run_size(sim: "Simulation") -> RunSize:
@@ -89,14 +89,16 @@ def _estimate_run_size(sim: "Simulation") -> RunSize:
 def _build_client(sim: "Simulation", gradients: Gradients) -> Client:
     """Build the `Client`, which implements the client side of a round.
 
-    If the strategy has user-defined components, the result is a `WatchedClient`. It detects
+    If the strategy has user-defined components, the result is a `MutationMonitoredClient`. It detects
     components that modify their own attributes, which is unsafe under tracing and vmap.
     """
-    if not needs_watch(sim.strategy):
+    if not needs_mutation_monitor(sim.strategy):
         return Client(sim.strategy, gradients, sim.personal, sim.personal_steps)
     # The formats come from a trial of a client's round, which shows state on `self`.
     _ = sim.messages
-    return WatchedClient(sim.strategy, gradients, sim.personal, sim.personal_steps, watch=sim.watch)
+    return MutationMonitoredClient(
+        sim.strategy, gradients, sim.personal, sim.personal_steps, watch=sim.watch
+    )
 
 
 def _select_client_objective(sim: "Simulation") -> Objective:
@@ -121,7 +123,7 @@ def _select_client_objective(sim: "Simulation") -> Objective:
     return replace(sim.objective, clip_norm=None)
 
 
-def reuse_large_blocks(
+def tune_malloc_for_large_models(
     model_bytes: int, cohort_size: int, count_state_bytes: Callable[[], int]
 ) -> None:
     """Make malloc keep large freed blocks for reuse, which is faster, if memory is plentiful.
@@ -140,7 +142,7 @@ def reuse_large_blocks(
     if read_available_memory() > 2 * estimate_round_bytes(
         model_bytes, cohort_size, count_state_bytes()
     ):
-        keep_large_blocks()
+        retain_large_freed_blocks()
 
 
 def estimate_round_bytes(model_bytes: int, cohort_size: int, state_bytes: int) -> int:

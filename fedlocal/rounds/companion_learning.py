@@ -12,7 +12,11 @@ from torch import Tensor
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.loss_context import ClientContext
 from fedlocal.objective.precision import use_product_precision
-from fedlocal.rounds.cohort import count_labels, list_training_examples, select_members
+from fedlocal.rounds.cohort import (
+    count_labels_per_client,
+    list_training_examples,
+    restrict_plan_members,
+)
 from fedlocal.rounds.run_state import ClientState, RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.capabilities import BatchGradient, LearnsOnReceipt
@@ -20,7 +24,7 @@ from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import Tree, stack, take
 
 
-def train_companions(
+def personalize_on_receipt(
     sim: Simulation,
     plan: RoundPlan,
     states: ClientState,
@@ -47,10 +51,10 @@ def train_companions(
 
     def train_member(row: int) -> Tree:
         state, model, member_parts = take((states, received_models, parts), row)
-        member_plan = select_members(plan, np.array([row]))
+        member_plan = restrict_plan_members(plan, np.array([row]))
         context = ()
         if sim.objective.in_context is not None:
-            label_counts = take(count_labels(sim, member_plan), 0)
+            label_counts = take(count_labels_per_client(sim, member_plan), 0)
             context = ClientContext(model, state.previous, member_parts, label_counts)
         draw = partial(_sample_batch_gradient_functions, sim, member_plan, member_parts, context)
         return companion.learn(state.companion.state, model, draw)

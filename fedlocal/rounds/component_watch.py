@@ -17,7 +17,7 @@ from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.rounds.client import Client
 from fedlocal.slots import Component, Mixing, Strategy
 from fedlocal.slots.capabilities import KeepsLocalModel
-from fedlocal.slots.custom import is_builtin, is_core, walk_fields
+from fedlocal.slots.custom import is_in_fedlocal_package, is_shipped_with_fedlocal, walk_fields
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.vectors.trees import tree_map
@@ -29,7 +29,7 @@ _CLIENT_SLOTS = ("inner", "correction", "uplink", "companion")
 _CLIENT_HOOKS_OF_MIXING = ("begin", "transmitted_model", "end")
 
 
-class _WatchedComponent(NamedTuple):
+class _MonitoredComponent(NamedTuple):
     """A user-defined object in a strategy, which is monitored for changes of its attributes.
 
     Attributes:
@@ -44,11 +44,13 @@ class _WatchedComponent(NamedTuple):
 
     def take_snapshot(self, largest: int, is_deep: bool = True) -> Snapshot:
         """Snapshot the object's attributes, copying arrays of up to `largest` elements."""
-        custom_classes = [kind for kind in type(self.value).__mro__ if not is_builtin(kind)]
+        custom_classes = [
+            kind for kind in type(self.value).__mro__ if not is_shipped_with_fedlocal(kind)
+        ]
         return Snapshot(self.value, largest, custom_classes, is_deep)
 
 
-class ComponentWatch:
+class MutationMonitor:
     """Detects user-defined strategy components that modify their own attributes during a run.
 
     Tracing and vmap would give wrong results for such a component. Each one causes a warning.
@@ -58,7 +60,7 @@ class ComponentWatch:
     """
 
     def __init__(self, strategy: Strategy) -> None:
-        self._components = _find_watched_components(strategy)
+        self._components = _find_monitored_components(strategy)
         self._unreported = self._components
         self._rounds = 0
         self.reason = ""
@@ -97,13 +99,13 @@ class ComponentWatch:
             for _, snapshot in snapshots:
                 snapshot.restore()
 
-    def _take_round_snapshots(self) -> list[tuple[_WatchedComponent, Snapshot]]:
+    def _take_round_snapshots(self) -> list[tuple[_MonitoredComponent, Snapshot]]:
         """Snapshot the components without a reported change; deeply in rounds 1, 2, 4, 8, ..."""
         # A deep record of a component that holds a network can take longer than a round.
         is_deep = self._rounds.bit_count() <= 1
         return [(part, part.take_snapshot(_ROUND_COPY_LIMIT, is_deep)) for part in self._unreported]
 
-    def _report_changes(self, snapshots: list[tuple[_WatchedComponent, Snapshot]]) -> None:
+    def _report_changes(self, snapshots: list[tuple[_MonitoredComponent, Snapshot]]) -> None:
         """Warn once about each component that differs from its snapshot."""
         for component, snapshot in snapshots:
             others = [other for other in self._unreported if other is not component]
@@ -117,22 +119,22 @@ class ComponentWatch:
 
 
 @dataclass(frozen=True, eq=False)
-class WatchedClient(Client):
+class MutationMonitoredClient(Client):
     """A `Client` whose strategy has user-defined components, which `watch` monitors.
 
     Once a client-side component modifies its own attributes, tracing and vmap are unsafe, so the
     runtime trains the clients eagerly and one at a time.
     """
 
-    watch: ComponentWatch = field(kw_only=True)
+    watch: MutationMonitor = field(kw_only=True)
 
 
-def get_component_watch(client: object) -> ComponentWatch | None:
+def get_mutation_monitor(client: object) -> MutationMonitor | None:
     """Return the monitor that detects attribute changes in a client's user-defined components.
 
     The result is None if the client's strategy has only built-in components.
     """
-    return client.watch if isinstance(client, WatchedClient) else None
+    return client.watch if isinstance(client, MutationMonitoredClient) else None
 
 
 def build_all_ones_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
@@ -147,27 +149,27 @@ def build_all_ones_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepG
     return StepGradient(shared, personal, x.new_ones(()), parts.buffers)
 
 
-def needs_watch(strategy: Strategy) -> bool:
+def needs_mutation_monitor(strategy: Strategy) -> bool:
     """Return whether a strategy has components that must be monitored for attribute changes.
 
     These are all components whose classes are defined outside of `fedlocal`.
     """
-    return bool(_find_watched_components(strategy))
+    return bool(_find_monitored_components(strategy))
 
 
-def _find_watched_components(strategy: Strategy) -> list[_WatchedComponent]:
+def _find_monitored_components(strategy: Strategy) -> list[_MonitoredComponent]:
     """Find the user-defined objects in a strategy, to monitor them for attribute changes.
 
     An object is user-defined if its class is not in `fedlocal`. Objects that are nested in another
     user-defined object are not listed separately.
     """
-    watched: list[_WatchedComponent] = []
+    watched: list[_MonitoredComponent] = []
     for slot, component in strategy.components():
         on_clients = slot in _CLIENT_SLOTS or _has_client_hooks(component)
         nested = set[int]()
         for value in walk_fields(component):
             if id(value) not in nested and _is_custom_object(value):
-                watched.append(_WatchedComponent(slot, value, on_clients))
+                watched.append(_MonitoredComponent(slot, value, on_clients))
                 nested |= set(map(id, walk_fields(value)))
     return watched
 
@@ -176,7 +178,7 @@ def _is_custom_object(value: Any) -> bool:
     """Return whether a value is an instance of a class that a user may have written."""
     kind = type(value)
     is_data = kind.__module__.partition(".")[0] in ("builtins", "numpy", "scipy", "torch")
-    return not (is_data or is_core(kind) or isinstance(value, tuple | Enum | type))
+    return not (is_data or is_in_fedlocal_package(kind) or isinstance(value, tuple | Enum | type))
 
 
 def _has_client_hooks(component: Component) -> bool:

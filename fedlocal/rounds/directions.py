@@ -58,7 +58,7 @@ def get_declared_directions(metrics: Mapping[str, object]) -> dict[str, bool | N
     return {name: getattr(metric, DIRECTIONS_KEY, None) for name, metric in metrics.items()}
 
 
-def infer_direction(
+def infer_higher_is_better(
     column: str, declared_directions: Mapping[str, bool | None] = {}
 ) -> bool | None:
     """Return whether larger values of a column are better; None if that is unknown.
@@ -67,7 +67,7 @@ def infer_direction(
         column: The name of a column or of a metric.
         declared_directions: `higher_is_better` of the run's metrics, by name.
 
-    >>> [infer_direction(name) for name in ("test_rmse", "foreground_dice", "background")]
+    >>> [infer_higher_is_better(name) for name in ("test_rmse", "foreground_dice", "background")]
     [False, True, None]
     """
     if column.removeprefix("personal_") == TRAIN_OBJECTIVE and column not in declared_directions:
@@ -98,26 +98,28 @@ def _infer_direction_from_words(column: str, metric_direction: bool | None) -> b
         True if larger is better, False if smaller is better, and None if the name does not tell.
     """
     words = re.sub("(?<=[a-z])(?=[A-Z][a-z0-9])", "_", column).lower()
-    if _find_last_match(_REVERSED, words):
+    if _find_last_match_end(_REVERSED, words):
         return None
     # `rounds_to_accuracy` counts rounds, and `accuracy_per_round` is an accuracy.
     head, *rest = re.split("_(?:to|per|at|after|until)_", words)
-    if rest and not _find_last_match(f"{_LARGER}|(?!err)(?:{_SMALLER})|{_COSTS}", words):
+    if rest and not _find_last_match_end(f"{_LARGER}|(?!err)(?:{_SMALLER})|{_COSTS}", words):
         # `tpr_at_1_fpr` is no false positive rate.
         words = head
     for part in (head, words):
         # A tie is one word, such as `f1loss`.
-        larger = _find_last_match(_LARGER, part)
-        smaller = _find_last_match(_SMALLER, part)
+        larger = _find_last_match_end(_LARGER, part)
+        smaller = _find_last_match_end(_SMALLER, part)
         if larger or smaller:
             return larger > smaller
         if metric_direction is not None:
             return metric_direction
-        larger = _find_last_match(_OFTEN_LARGER, part)
-        smaller = _find_last_match(f"{_OFTEN_SMALLER}|{_COSTS}", part)
+        larger = _find_last_match_end(_OFTEN_LARGER, part)
+        smaller = _find_last_match_end(f"{_OFTEN_SMALLER}|{_COSTS}", part)
         if larger or smaller:
             return None if larger and smaller else bool(larger)
-        if _find_last_match(_TASK_SCORES, part) and not _find_last_match("neg|negative", part):
+        if _find_last_match_end(_TASK_SCORES, part) and not _find_last_match_end(
+            "neg|negative", part
+        ):
             return True
     return None
 
@@ -132,13 +134,13 @@ def find_metric_direction(column: str, metrics: Mapping[str, object]) -> bool | 
     declared = get_declared_directions(metrics)
     name = max((one for one in metrics if f"_{one}_" in f"_{column}_"), key=len, default="")
     if isinstance(metrics.get(name), ModelMetric) and declared[name] is None:
-        key_direction = infer_direction(f"_{column}".replace(f"_{name}_", "_", 1)[1:])
+        key_direction = infer_higher_is_better(f"_{column}".replace(f"_{name}_", "_", 1)[1:])
         if key_direction is not None:
             return key_direction
-    return infer_direction(column, declared)
+    return infer_higher_is_better(column, declared)
 
 
-def _find_last_match(pattern: str, words: str) -> int:
+def _find_last_match_end(pattern: str, words: str) -> int:
     """Return the end index of the regex's last whole-word match in `words`; 0 without a match."""
     matches = re.finditer(f"(?<![a-z])(?:{pattern})(?![a-z])", words)
     return max((match.end() for match in matches), default=0)
@@ -157,5 +159,5 @@ def select_direction_overrides(columns: Mapping[str, bool | None]) -> dict[str, 
     return {
         column: is_larger
         for column, is_larger in columns.items()
-        if is_larger is not None and infer_direction(column) != is_larger
+        if is_larger is not None and infer_higher_is_better(column) != is_larger
     }

@@ -1,12 +1,12 @@
 """Find the columns that a run cannot measure, and refuse settings that read them."""
 
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
-from fedlocal.rounds.evaluations.l2_term import has_objective_column
+from fedlocal.rounds.evaluations.l2_term import reports_train_objective
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.state_scores import list_evaluation_columns
+from fedlocal.rounds.state_scores import get_evaluation_column_directions
 
 
-def check_columns_measured(sim: Simulation, has_remote_clients: bool) -> None:
+def check_needed_metrics_measurable(sim: Simulation, has_remote_clients: bool) -> None:
     """Raise ValueError if a setting depends on a metric column that this run cannot measure.
 
     The settings are the stopping criterion `goal.metric`, and the loss from which an adaptive
@@ -17,7 +17,7 @@ def check_columns_measured(sim: Simulation, has_remote_clients: bool) -> None:
         has_remote_clients: Whether the clients run on other machines.
     """
     period = sim.strategy.period
-    empty_columns = list_empty_columns(sim, has_remote_clients)
+    empty_columns = list_unmeasurable_columns(sim, has_remote_clients)
     parts = "the personal parts of the model" if sim.has_personal else "the training examples"
     reason = f"is empty in every row, as {parts} stay on their machines"
     if sim.goal.is_set and sim.goal.metric in empty_columns:
@@ -30,7 +30,7 @@ def check_columns_measured(sim: Simulation, has_remote_clients: bool) -> None:
         raise ValueError(f"{name} with loss={period.column} {reason}; use loss=local_loss")
 
 
-def list_empty_columns(sim: Simulation, has_remote_clients: bool) -> tuple[str, ...]:
+def list_unmeasurable_columns(sim: Simulation, has_remote_clients: bool) -> tuple[str, ...]:
     """List the metric columns that stay empty, because the server lacks data or parameters.
 
     The training loss needs the clients' examples. If the clients run on other machines
@@ -39,8 +39,8 @@ def list_empty_columns(sim: Simulation, has_remote_clients: bool) -> tuple[str, 
     """
     if sim.has_personal and has_remote_clients:
         return tuple(
-            name for name in list_evaluation_columns(sim) if not name.startswith("client_")
+            name for name in get_evaluation_column_directions(sim) if not name.startswith("client_")
         )
     if sim.train is not None:
         return ()
-    return ("train_loss", TRAIN_OBJECTIVE) if has_objective_column(sim) else ("train_loss",)
+    return ("train_loss", TRAIN_OBJECTIVE) if reports_train_objective(sim) else ("train_loss",)

@@ -26,7 +26,7 @@ class EvaluationByteCounter(ABC):
         """
 
 
-def count_evaluation_bytes(sim: Simulation, state: RunState) -> AbstractContextManager[None]:
+def evaluation_traffic_scope(sim: Simulation, state: RunState) -> AbstractContextManager[None]:
     """Return a context manager that counts network traffic as evaluation instead of training.
 
     The bytes are attributed to the evaluation after `state.round_index` rounds. The context does
@@ -60,10 +60,10 @@ def summarize_exchanged_bytes(state: RunState) -> dict[str, int]:
     """
     if not has_exchanged_bytes(state):
         return {}
-    return summarize_byte_count(*state.extensions[_BYTE_COUNT_KEY])
+    return build_exchanged_bytes_summary(*state.extensions[_BYTE_COUNT_KEY])
 
 
-def summarize_byte_count(total_bytes: int, first_round: int) -> dict[str, int]:
+def build_exchanged_bytes_summary(total_bytes: int, first_round: int) -> dict[str, int]:
     """Return the run summary's entries for `total_bytes` bytes of measured traffic between processes.
 
     "exchanged_bytes" holds the total. If the measurement began after round 1, as it may in a

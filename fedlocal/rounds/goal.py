@@ -6,7 +6,7 @@ from math import isfinite
 from typing import Any, Literal, NamedTuple, get_args
 
 from fedlocal.rounds.cost_budget import COST_BUDGET, COST_FIELDS, CostBudget
-from fedlocal.rounds.directions import infer_direction
+from fedlocal.rounds.directions import infer_higher_is_better
 from fedlocal.utils.checks import check_number
 
 Mode = Literal["auto", "max", "min"]
@@ -19,10 +19,12 @@ Rows = Sequence[Mapping[str, Any]]
 
 def is_larger_better(metric: str, mode: str = "auto") -> bool:
     """Return whether larger values are better; mode "auto" infers it from the metric's name."""
-    return bool(infer_direction(metric)) if mode == "auto" else mode == "max"
+    return bool(infer_higher_is_better(metric)) if mode == "auto" else mode == "max"
 
 
-def choose_mode(setting_name: str, column: str, mode: Mode, higher_is_better: bool | None) -> Mode:
+def resolve_min_max_mode(
+    setting_name: str, column: str, mode: Mode, higher_is_better: bool | None
+) -> Mode:
     """Return "max" or "min": whether a monitored metric column is maximized or minimized.
 
     Args:
@@ -47,7 +49,7 @@ def choose_mode(setting_name: str, column: str, mode: Mode, higher_is_better: bo
     return "max" if higher_is_better else "min"
 
 
-def check_mode(setting_name: str, mode: str) -> None:
+def check_min_max_mode(setting_name: str, mode: str) -> None:
     """Raise ValueError unless `mode`, the value of the option `setting_name`, is auto, max or min."""
     if mode not in get_args(Mode):
         raise ValueError(f"{setting_name} must be auto, max or min, got {mode!r}")
@@ -93,7 +95,7 @@ class Goal:
 
     def __post_init__(self) -> None:
         """Raise ValueError for an unknown mode or an impossible target or patience."""
-        check_mode("goal.mode", self.mode)
+        check_min_max_mode("goal.mode", self.mode)
         if "accuracy" in self.column and not 0 <= (self.target or 0) <= 1:
             raise ValueError(
                 f"goal.target of an accuracy must be in [0, 1], got {self.target}; for example 0.9"
@@ -141,7 +143,7 @@ class Goal:
         """Return the cost of reaching the target: None values if missed, {} without a target."""
         if self.target is None:
             return {}
-        spent = (_read_costs(row) for row in rows if self.reached(row))
+        spent = (_read_costs_to_target(row) for row in rows if self.reached(row))
         return next(spent, dict.fromkeys(TARGET_COST_KEYS))
 
     def _is_patience_exhausted(self, rows: Rows) -> bool:
@@ -202,7 +204,7 @@ def _check_budget(goal: Goal) -> None:
     check_number(f"goal.target of {goal.column}", goal.target, above=0)
 
 
-def _read_costs(row: Mapping[str, Any]) -> dict[str, Any]:
+def _read_costs_to_target(row: Mapping[str, Any]) -> dict[str, Any]:
     """Read the rounds, total bytes and simulated seconds spent up to one row of the metrics.
 
     The row is the one that reached the goal's target, so the keys are "rounds_to_target",

@@ -4,15 +4,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.cohort import select_members
+from fedlocal.rounds.cohort import restrict_plan_members
 from fedlocal.rounds.extensions.guard import SKIPPING_MODES, describe_bad_updates, get_guard
-from fedlocal.rounds.memory_needs import list_single_update_readers
+from fedlocal.rounds.memory_needs import list_individual_update_readers
 from fedlocal.rounds.population import InProcessPopulation, iterate_member_chunks
 from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
 from fedlocal.rounds.round_info import build_round_info
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import list_stack_readers
+from fedlocal.rounds.sum_readers import list_components_needing_each_update
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.running_sums import (
@@ -21,7 +21,7 @@ from fedlocal.vectors.running_sums import (
     is_too_large_to_stack,
     split_row_indices,
 )
-from fedlocal.vectors.stacking import accumulate_rows
+from fedlocal.vectors.stacking import accumulate_weighted_sum
 
 
 def exchange_gradients(
@@ -58,10 +58,10 @@ def exchange_gradients(
     if len(members) == 0:
         return state, plan
     info = build_round_info(sim, state, plan, members)
-    if isinstance(gradients, Tensor) and _can_sum_gradients(sim, len(members)):
+    if isinstance(gradients, Tensor) and _should_stream_gradient_sum(sim, len(members)):
         stack = gradients
         blocks = split_row_indices(len(members), len(sim.start))
-        gradients = accumulate_rows(((rows, stack[rows]) for rows in blocks), info.weights)
+        gradients = accumulate_weighted_sum(((rows, stack[rows]) for rows in blocks), info.weights)
     gradients = sim.hooks.screen_reports(gradients, info)
     control = correction.combine_gradients(state.server.correction, gradients, info.weights)
     return state._replace(server=state.server._replace(correction=control)), plan
@@ -75,45 +75,47 @@ def _collect_gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tup
         weighted running sum if that saves memory or traffic and nothing reads single gradients.
     """
     if isinstance(sim.population, DistributedPopulation) and not sim.once(
-        list_single_update_readers
+        list_individual_update_readers
     ):
-        return plan.members, _sum_over_ranks(sim, state, plan, sim.population.ranks)
+        return plan.members, _all_reduce_gradient_sums(sim, state, plan, sim.population.ranks)
     can_stream = (
         type(sim.population) is InProcessPopulation and get_guard(sim).mode not in SKIPPING_MODES
     )
-    if not (can_stream and _can_sum_gradients(sim, len(plan.members))):
+    if not (can_stream and _should_stream_gradient_sum(sim, len(plan.members))):
         return sim.population.compute_gradients(sim, state, plan)
     parts = (
         (rows, group.compute_gradients()) for rows, group in iterate_member_chunks(sim, state, plan)
     )
     weights = build_round_info(sim, state, plan, plan.members).weights
-    return plan.members, accumulate_rows(parts, weights)
+    return plan.members, accumulate_weighted_sum(parts, weights)
 
 
-def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ranks) -> RunningSums:
+def _all_reduce_gradient_sums(
+    sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ranks
+) -> RunningSums:
     """Compute the weighted sum of the clients' full-batch gradients in a distributed run.
 
     Each rank computes the gradients of its share of `plan.members`, and an all-reduce adds them.
     """
     indices = ranks.partition_clients(plan.members)[ranks.rank]
-    rank_plan = select_members(plan, indices)
+    rank_plan = restrict_plan_members(plan, indices)
     parts = (
         (indices[rows], group.compute_gradients())
         for rows, group in iterate_member_chunks(sim, state, rank_plan)
     )
     zero_part = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(indices) == 0 else None
     weights = build_round_info(sim, state, plan, plan.members, lazy_models=True).weights
-    sums = accumulate_rows(zero_part or parts, weights)
+    sums = accumulate_weighted_sum(zero_part or parts, weights)
     # The norms of the other ranks' rows are zero here.
     sums.all_reduce(ranks.all_reduce_sum(sums.lengths), ranks.all_reduce_sum)
     return sums
 
 
-def _can_sum_gradients(sim: Simulation, num_clients: int) -> bool:
+def _should_stream_gradient_sum(sim: Simulation, num_clients: int) -> bool:
     """Return whether to keep only a running sum of `num_clients` clients' gradients, to save memory.
 
     This is so if their stack would be too large, and the strategy reads no individual gradient.
     """
-    return is_too_large_to_stack(num_clients, len(sim.start)) and not list_stack_readers(
-        sim.strategy
-    )
+    return is_too_large_to_stack(
+        num_clients, len(sim.start)
+    ) and not list_components_needing_each_update(sim.strategy)

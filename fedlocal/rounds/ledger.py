@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.formats import FORMAT, check_format_version
 
 Array = NDArray[Any]
 
@@ -134,7 +134,7 @@ def load_ledger(path: Path) -> Ledger:
         ValueError: The file is not a ledger, or has an unsupported format version.
     """
     with np.load(path) as file:
-        check_format(path, int(file["format"]) if "format" in file else 0)
+        check_format_version(path, int(file["format"]) if "format" in file else 0)
         missing = {*build_round_columns([]), *PER_CLIENT_FIELDS} - set(file)
         if missing:
             raise ValueError(

@@ -70,7 +70,7 @@ class LocalStep:
             state = correction if self.hooks.updates_state else at_start.correction
             x = apply_post_step_corrections(self.strategy.correction, x, state, control, lr)
         if self.hooks.delay:
-            sent = _advance_sent_model(local.sent, x)
+            sent = _track_model_until_upload(local.sent, x)
         personal = self._step_personal(local.personal, grad, lr)
         after = LocalState(
             x=x,
@@ -83,7 +83,7 @@ class LocalStep:
             sent=sent,
         )
         if is_present(batch.shared):
-            after = _select_shared_or_personal(batch.shared, local, after)
+            after = _keep_shared_or_personal_update(batch.shared, local, after)
         # The state of a client that has finished its steps stays the same.
         return after if is_absent(batch.active) else select(batch.active, after, before)
 
@@ -102,7 +102,7 @@ class LocalStep:
         if self._sends_gradients:
             targets = self.gradients.targets(batch).to(sent.targets.dtype)
             # The mean over no targets is NaN in torch's losses.
-            sent = _accumulate_gradient(sent, direction, targets)
+            sent = _update_mean_gradient(sent, direction, targets)
             loss = torch.where(targets > 0, loss, 0.0)
         else:
             x, optimizer_state = self.strategy.inner.step(x, direction, optimizer_state, lr)
@@ -227,7 +227,7 @@ def _reject_extra_gradient(point: Tensor) -> Tensor:
     )
 
 
-def _accumulate_gradient(
+def _update_mean_gradient(
     running_mean: MeanGradient, gradient: Tensor, num_targets: Tensor
 ) -> MeanGradient:
     """Add a mini-batch's gradient [P] to a running mean, weighted by its number of targets."""
@@ -236,7 +236,7 @@ def _accumulate_gradient(
     return MeanGradient(torch.where(num_targets > 0, mean, running_mean.gradient), total)
 
 
-def _advance_sent_model(before: SentModel, x: Tensor) -> SentModel:
+def _track_model_until_upload(before: SentModel, x: Tensor) -> SentModel:
     """Track, after one local step, the model that a client uploads before its round ends.
 
     With delayed communication, a client uploads some steps early and keeps training. While steps
@@ -246,7 +246,7 @@ def _advance_sent_model(before: SentModel, x: Tensor) -> SentModel:
     return SentModel(torch.where(before.left > 0, x, before.x), before.left - 1)
 
 
-def _select_shared_or_personal(
+def _keep_shared_or_personal_update(
     is_shared: Tensor, before: LocalState, after: LocalState
 ) -> LocalState:
     """Apply a local step to either the shared or the personal parameters, and undo the rest.

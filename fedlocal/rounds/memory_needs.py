@@ -2,7 +2,7 @@
 
 from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.availability import AvailabilityFilter
-from fedlocal.rounds.extensions.base import Extension, has_cohorts
+from fedlocal.rounds.extensions.base import Extension, has_synchronous_rounds
 from fedlocal.rounds.extensions.deadline import BusyClientFilter, DeadlineCutoff
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.extensions.faults import Failures
@@ -21,11 +21,11 @@ from fedlocal.rounds.extensions.stacks import AdapterStackTraffic
 from fedlocal.rounds.extensions.tokens import TrainedTokens
 from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.ranks.population import RankPopulation
-from fedlocal.rounds.region_rows import can_share_rows
+from fedlocal.rounds.region_rows import can_deduplicate_region_models
 from fedlocal.rounds.runtime_interface import GroupRunner
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import list_stack_readers
-from fedlocal.utils.opt_in import find_opted_in_class
+from fedlocal.rounds.sum_readers import list_components_needing_each_update
+from fedlocal.utils.opt_in import find_method_owner_with_mixin
 
 # Extensions that read no more of an update than its norm and its loss, and no old client state.
 # Classes are compared exactly: a subclass, like any extension of a user, may read everything.
@@ -49,25 +49,28 @@ STREAMABLE_EXTENSIONS = (
 UPDATE_READING_EXTENSIONS = (Diagnostics, ByzantineAttack, DeadlineCutoff)
 
 
-def find_group_runner(sim: Simulation) -> type[GroupRunner] | None:
+def find_streaming_runner_class(sim: Simulation) -> type[GroupRunner] | None:
     """Return the class of the run's training backend, if it can stream a round's results.
 
     A `GroupRunner` yields the results of a few clients at a time, which bounds memory. The result
     is None for other backends, for remote clients, and for asynchronous runs.
     """
-    is_in_process = type(sim.population) in (InProcessPopulation, RankPopulation) and has_cohorts(
-        sim
-    )
-    return find_opted_in_class(sim.runner, "run", GroupRunner) if is_in_process else None
+    is_in_process = type(sim.population) in (
+        InProcessPopulation,
+        RankPopulation,
+    ) and has_synchronous_rounds(sim)
+    return find_method_owner_with_mixin(sim.runner, "run", GroupRunner) if is_in_process else None
 
 
-def list_single_update_readers(sim: Simulation) -> list[str]:
+def list_individual_update_readers(sim: Simulation) -> list[str]:
     """Name the strategy components and extensions that need individual client updates.
 
     If there are none, a round can save memory by keeping only a running sum of the updates.
     """
-    names = (describe_extension(sim, each) for each in sim.extensions if _is_update_reader(each))
-    return [*dict.fromkeys([*list_stack_readers(sim.strategy), *names])]
+    names = (
+        describe_extension(sim, each) for each in sim.extensions if _reads_individual_updates(each)
+    )
+    return [*dict.fromkeys([*list_components_needing_each_update(sim.strategy), *names])]
 
 
 def list_old_state_readers(sim: Simulation) -> list[str]:
@@ -79,7 +82,7 @@ def list_old_state_readers(sim: Simulation) -> list[str]:
     return [describe_extension(sim, each) for each in sim.extensions if type(each) not in harmless]
 
 
-def list_state_readers(sim: Simulation) -> list[str]:
+def list_client_state_readers(sim: Simulation) -> list[str]:
     """Name the extensions that may read the states of all clients in any round.
 
     If there are any, the ranks of a distributed run must exchange their clients' states.
@@ -87,22 +90,27 @@ def list_state_readers(sim: Simulation) -> list[str]:
     # The last two only restore states, which each rank can do for its own clients.
     harmless = ByzantineAttack, DeadlineCutoff, SkipBadUpdates, MinimumUpdateCheck
     readers = (each for each in sim.extensions if type(each) not in harmless)
-    return [describe_extension(sim, each) for each in readers if _is_update_reader(each)]
+    return [describe_extension(sim, each) for each in readers if _reads_individual_updates(each)]
 
 
-def can_store_region_rows(sim: Simulation) -> bool:
+def can_run_store_models_by_region(sim: Simulation) -> bool:
     """Return whether a hierarchical run can store one model per region instead of per client.
 
     The models must be large and equal within each region. The run must also train clients in small
     groups, and nothing may read individual updates or previous client states.
     """
     is_read = (
-        not find_group_runner(sim) or list_single_update_readers(sim) or list_old_state_readers(sim)
+        not find_streaming_runner_class(sim)
+        or list_individual_update_readers(sim)
+        or list_old_state_readers(sim)
     )
-    return can_share_rows(sim.strategy, len(sim.clients), len(sim.start)) and not is_read
+    return (
+        can_deduplicate_region_models(sim.strategy, len(sim.clients), len(sim.start))
+        and not is_read
+    )
 
 
-def _is_update_reader(extension: Extension) -> bool:
+def _reads_individual_updates(extension: Extension) -> bool:
     """Return whether an extension may read individual client updates, and not only their sum."""
     if type(extension) is DeadlineCutoff:
         return extension.options.late == "next_round"

@@ -14,7 +14,7 @@ from fedlocal.vectors.running_sums import is_too_large_to_stack
 from fedlocal.vectors.trees import expand, is_absent, leaves, take, tree_map
 
 
-def is_optimizer_state_reset(strategy: Strategy) -> bool:
+def resets_optimizer_each_round(strategy: Strategy) -> bool:
     """Return whether every round resets the optimizer state, so that it need not be stored."""
     inner = strategy.inner
     if not isinstance(inner, Buffered) or inner.buffers != "reset" or strategy.sends_gradients:
@@ -62,11 +62,13 @@ def add_optimizer_state_if_small(
         num_clients: Number of clients that would each store a copy.
     """
     size = len(x) + sum(tensor.numel() for tensor in leaves(state.personal.params))
-    is_wanted = is_optimizer_state_reset(strategy) and not is_too_large_to_stack(num_clients, size)
+    is_wanted = resets_optimizer_each_round(strategy) and not is_too_large_to_stack(
+        num_clients, size
+    )
     return add_optimizer_state(state, strategy.inner, x) if is_wanted else state
 
 
-def fill_optimizer_states(
+def zero_fill_optimizer_states(
     states: ClientState, strategy: Strategy, x: Tensor, num_clients: int
 ) -> ClientState:
     """Return the stacked states of `num_clients` clients, with zeros for omitted optimizer state.
@@ -74,7 +76,7 @@ def fill_optimizer_states(
     A run may omit the state of an optimizer that every round resets. The zeros are views of a
     single row, and the shared parameters `x` [P] give their shape and dtype.
     """
-    if not (is_optimizer_state_reset(strategy) and lacks_optimizer_state(states)):
+    if not (resets_optimizer_each_round(strategy) and lacks_optimizer_state(states)):
         return states
     sample = add_optimizer_state(take(states, 0), strategy.inner, x)
     shared, personal = expand(

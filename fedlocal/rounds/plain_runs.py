@@ -23,7 +23,7 @@ def derive_single_process_run(sim: "Simulation") -> "Simulation":
     return replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
 
 
-def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
+def derive_optimizer_only_run(sim: "Simulation", period: Period) -> "Simulation":
     """Return a copy of the run that takes ordinary optimizer steps, as for fine-tuning.
 
     Of the strategy it keeps only the client optimizer and weight decay; privacy noise and
@@ -50,7 +50,7 @@ def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
     )
 
 
-def derive_adaptation_run(sim: "Simulation") -> "Simulation | None":
+def derive_personalization_run(sim: "Simulation") -> "Simulation | None":
     """Return a copy of the run with which clients fine-tune their personalized models.
 
     It takes ordinary optimizer steps, whose number and learning rate come from the strategy's
@@ -59,7 +59,7 @@ def derive_adaptation_run(sim: "Simulation") -> "Simulation | None":
     companion = sim.strategy.companion
     if companion is None or companion.tuning_steps == 0:
         return None
-    plain = derive_plain_run(sim, ConstantPeriod(companion.tuning_steps))
+    plain = derive_optimizer_only_run(sim, ConstantPeriod(companion.tuning_steps))
     if companion.tuning_lr is not None:
         resized = Resized(plain.strategy.inner, companion.tuning_lr)
         plain = replace(plain, strategy=replace(plain.strategy, inner=resized))
@@ -73,7 +73,7 @@ def derive_single_client_run(sim: "Simulation", examples: Examples, period: Peri
     """
     whole = (np.arange(len(examples.x)),)
     return replace(
-        derive_plain_run(sim, period),
+        derive_optimizer_only_run(sim, period),
         objective=replace(sim.objective, x=examples.x, y=examples.y, private=None),
         clients=Clients(*examples, (whole,), np.ones(1), sim.clients.pixels),
         batch_size=find_smallest_batch_size(sim.batch_size) or None,

@@ -9,7 +9,7 @@ from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
-from fedlocal.rounds.state_scores import list_evaluation_columns
+from fedlocal.rounds.state_scores import get_evaluation_column_directions
 from fedlocal.vectors.shared_rows import materialize_shared_rows
 
 
@@ -57,12 +57,12 @@ def initial_progress(sim: Simulation) -> Progress:
     return Progress(init_run_state(sim), history=[], records=[])
 
 
-def add_new_columns(sim: Simulation, progress: Progress) -> Progress:
+def backfill_history_columns(sim: Simulation, progress: Progress) -> Progress:
     """Return a checkpoint's progress with None for each evaluation metric that its history lacks.
 
     The resumed run may report metrics that the saved rounds did not.
     """
-    columns = list_evaluation_columns(sim)
+    columns = get_evaluation_column_directions(sim)
     return progress._replace(
         history=[row | dict.fromkeys(columns.keys() - row.keys()) for row in progress.history]
     )
@@ -83,7 +83,7 @@ def has_reached_end(limits: RunLength, history: list[Row]) -> bool:
     return len(history) >= limits.rounds or limits.goal.met(history)
 
 
-def expand_shared_rows(progress: Progress) -> Progress:
+def expand_deduplicated_tensors(progress: Progress) -> Progress:
     """Return the progress with each deduplicated tensor (`SharedRows`) expanded to a full tensor.
 
     To save memory, large hierarchical runs store one model per region instead of one per client.

@@ -15,13 +15,13 @@ from time import perf_counter
 import numpy as np
 from torch import Tensor
 
-from fedlocal.rounds.asynchronous import Exchange, apply_update, run_exchanges
+from fedlocal.rounds.asynchronous import Exchange, apply_async_update, run_round_of_async_updates
 from fedlocal.rounds.clock.arrivals import Event, EventKind, StoredClock
 from fedlocal.rounds.cohort import plan_local_steps
 from fedlocal.rounds.in_flight import (
     InFlight,
-    create_in_flight,
-    plan_exchange,
+    init_in_flight_state,
+    plan_async_training,
     record_arrival,
     record_dispatch,
 )
@@ -51,7 +51,9 @@ class EventSource(ABC):
         """Wait for the next event, and return it once it is stored."""
 
 
-def run_real_order_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
+def run_round_in_arrival_order(
+    sim: Simulation, state: RunState
+) -> tuple[RunState, Row, RoundRecord]:
     """Run one asynchronous round, applying updates in their real order of arrival.
 
     The order comes from live clients, or is replayed from an earlier run. A round ends after as
@@ -62,11 +64,11 @@ def run_real_order_round(sim: Simulation, state: RunState) -> tuple[RunState, Ro
     """
     if state.round_index == 0:
         _warn_of_size_mismatch(sim)
-        state = state._replace(in_flight=create_in_flight(sim, state))
-    return run_exchanges(sim, state, _apply_events_until_arrival)
+        state = state._replace(in_flight=init_in_flight_state(sim, state))
+    return run_round_of_async_updates(sim, state, _apply_events_until_arrival)
 
 
-def count_events(state: RunState) -> int:
+def count_processed_events(state: RunState) -> int:
     """Return how many events an asynchronous run with real arrival times has processed so far.
 
     An event is a training request being sent, answered or abandoned.
@@ -79,12 +81,12 @@ def list_busy_clients(state: RunState) -> list[int]:
     return np.flatnonzero(np.isfinite(state.in_flight.arrives)).tolist()
 
 
-def choose_steps(sim: Simulation, state: RunState, client: int) -> int:
+def choose_async_local_steps(sim: Simulation, state: RunState, client: int) -> int:
     """Return the number of local steps to request from a client now, in an asynchronous run."""
     return int(plan_local_steps(sim, state.period, state.round_index, np.array([client]))[0])
 
 
-def open_request(sim: Simulation, state: RunState, event: Event) -> RunState:
+def record_sent_request(sim: Simulation, state: RunState, event: Event) -> RunState:
     """Return the state with a record that `event.client` was sent the model and began to train.
 
     `event` is a dispatch event of an asynchronous run. The request stays open until the client's
@@ -99,7 +101,7 @@ def open_request(sim: Simulation, state: RunState, event: Event) -> RunState:
     return state._replace(in_flight=in_flight)
 
 
-def build_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
+def rebuild_pending_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
     """Rebuild the inputs of the training request that a client of an asynchronous run works on.
 
     Returns:
@@ -107,7 +109,7 @@ def build_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
         in which only this client trains.
     """
     members = np.array([client])
-    plan = plan_exchange(state.in_flight, members)
+    plan = plan_async_training(state.in_flight, members)
     server = state.server._replace(anchor=state.in_flight.models.take(members))
     return state._replace(round_index=plan.round_index, server=server), plan
 
@@ -138,16 +140,16 @@ def _apply_events_until_arrival(sim: Simulation, state: RunState) -> tuple[RunSt
     began = perf_counter()
     while True:
         event = _take_event(sim, state)
-        extensions = {**dict(state.extensions), _EVENT_COUNT_KEY: count_events(state) + 1}
+        extensions = {**dict(state.extensions), _EVENT_COUNT_KEY: count_processed_events(state) + 1}
         state = state._replace(extensions=extensions, sim_seconds=event.seconds)
         if event.kind is EventKind.ARRIVAL:
             break
-        apply_event = open_request if event.kind is EventKind.DISPATCH else _abandon_request
+        apply_event = record_sent_request if event.kind is EventKind.DISPATCH else _abandon_request
         state = apply_event(sim, state, event)
-    state, upload, noise = _take_update(sim, state, event.client)
+    state, upload, noise = _fetch_or_replay_update(sim, state, event.client)
     seconds = read_synchronized_time(sim.start.device) - began
     state = state._replace(training_seconds=state.training_seconds + seconds)
-    state, exchange, has_stepped = apply_update(sim, state, event.client, upload, noise)
+    state, exchange, has_stepped = apply_async_update(sim, state, event.client, upload, noise)
     return record_arrival(state, event.client, has_stepped), exchange
 
 
@@ -160,10 +162,10 @@ def _take_event(sim: Simulation, state: RunState) -> Event:
     if not isinstance(sim.clock, StoredClock):
         assert isinstance(sim.population, EventSource)
         return sim.population.await_event(sim, state)
-    event = sim.clock.events[count_events(state)]
+    event = sim.clock.events[count_processed_events(state)]
     if event.kind is not EventKind.DISPATCH:
         return event
-    steps = choose_steps(sim, state, event.client)
+    steps = choose_async_local_steps(sim, state, event.client)
     if steps != event.steps:
         sim.once(_warn_of_step_mismatch)
     return event._replace(steps=steps)
@@ -177,14 +179,16 @@ def _warn_of_step_mismatch(sim: Simulation) -> None:
     )
 
 
-def _take_update(sim: Simulation, state: RunState, client: int) -> tuple[RunState, Upload, Tensor]:
+def _fetch_or_replay_update(
+    sim: Simulation, state: RunState, client: int
+) -> tuple[RunState, Upload, Tensor]:
     """Fetch the update of a client whose reply has arrived; a replay computes it by training now.
 
     Returns:
         The run's state with the client's new state, the client's upload, and the uniform random
         numbers with which the upload was compressed.
     """
-    clients, answers = sim.population.train(sim, *build_request(state, client))
+    clients, answers = sim.population.train(sim, *rebuild_pending_request(state, client))
     assert answers.uploads is not None
     return state._replace(clients=clients), answers.uploads, answers.noise
 

@@ -22,7 +22,9 @@ from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import Tree, expand, take, tree_map
 
 
-def can_share_rows(strategy: Strategy, num_clients: int, num_parameters: int) -> bool:
+def can_deduplicate_region_models(
+    strategy: Strategy, num_clients: int, num_parameters: int
+) -> bool:
     """Return whether the server may store one model per region instead of one per client.
 
     This needs a hierarchical strategy under which a region's clients always have the same model. It
@@ -42,7 +44,7 @@ def init_compact_server(
     In such runs, the per-client models and server optimizer states are views of a single row. `x`
     [P] is the initial model, and `buffers` are its buffers that the server averages, or ().
     """
-    if not can_share_rows(strategy, num_clients, len(x)):
+    if not can_deduplicate_region_models(strategy, num_clients, len(x)):
         return init_server(strategy, x, num_clients, buffers)
     anchor, outer = expand((x, take(strategy.outer.init(x[None]), 0)), num_clients)
     return ServerState(
@@ -56,7 +58,7 @@ def init_compact_server(
     )
 
 
-def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
+def deduplicate_region_tensors(strategy: Strategy, state: RunState) -> RunState:
     """Return the state with the server's per-client tensors deduplicated to one row per region.
 
     In hierarchical training, a region's clients have the same global model, server optimizer state
@@ -70,11 +72,11 @@ def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
     first_clients = (index == index.unique()[:, None]).int().argmax(1)
     anchor, outer, broadcast = take((anchor, state.server.outer, state.broadcast), first_clients)
     server = state.server._replace(anchor=anchor, outer=outer)
-    server, broadcast = wrap_region_rows(server, broadcast, index)
+    server, broadcast = index_region_tensors_by_client(server, broadcast, index)
     return state._replace(server=server, broadcast=broadcast)
 
 
-def wrap_region_rows(
+def index_region_tensors_by_client(
     server: ServerState, broadcast: Tree, client_regions: Tensor
 ) -> tuple[ServerState, Tree]:
     """Make tensors with one row per region indexable by client id, without copying them.

@@ -11,7 +11,7 @@ from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.start_models import build_start_models
 from fedlocal.slots import Round, Timing
-from fedlocal.slots.correction.after_step import compute_step_lengths
+from fedlocal.slots.correction.after_step import compute_effective_correction_lrs
 from fedlocal.slots.correction.example_weights import is_example_weighted
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
@@ -57,7 +57,7 @@ def build_round_info(
     shared_steps = plan.steps_of(members) - personal_steps
     steps = torch.from_numpy(shared_steps.astype(np.float64))
     lrs = sim.compute_learning_rates(plan)[personal_steps:]
-    effective_lrs = compute_step_lengths(
+    effective_lrs = compute_effective_correction_lrs(
         sim.strategy.inner, sim.strategy.correction, torch.tensor(lrs)
     )
     weights, scale = _compute_aggregation_weights(sim, plan, members, steps)
@@ -118,7 +118,7 @@ def _compute_cohort_fraction(sim: Simulation, members: IntArray) -> float:
     return len(members) / len(sim.clients)
 
 
-def weigh_by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
+def reweight_by_target_counts(sim: Simulation, info: Round, uploads: Upload) -> Round:
     """Return `info` with each client's weight scaled by its number of targets, and renormalized.
 
     Targets are the labels or tokens behind an uploaded gradient, so the gradients are averaged as

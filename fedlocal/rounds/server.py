@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.messages.summed import SummedMessages, decode_uploads
-from fedlocal.rounds.region_rows import wrap_region_rows
+from fedlocal.rounds.region_rows import index_region_tensors_by_client
 from fedlocal.rounds.round_info import (
     build_round_info,
-    weigh_by_targets,
+    reweight_by_target_counts,
 )
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
 from fedlocal.rounds.simulation import Simulation
@@ -22,7 +22,7 @@ from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.hook_error import HookError
-from fedlocal.vectors.shared_rows import SharedRows, get_distinct_rows
+from fedlocal.vectors.shared_rows import SharedRows, unwrap_shared_rows
 from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
 
 
@@ -70,7 +70,7 @@ def build_received_updates(
     info = build_round_info(
         sim, state, plan, members, answers.uploads.choice, lazy_models=is_summed
     )
-    info = weigh_by_targets(sim, info, answers.uploads)
+    info = reweight_by_target_counts(sim, info, answers.uploads)
     return ReceivedUpdates(
         members=members,
         uploads=answers.uploads,
@@ -107,7 +107,7 @@ def run_server_round(
         The next state and the message of the broadcast, every tensor [A, ...]; () as the message
         if the server takes no step yet, or clients must receive the full global model.
     """
-    size = get_distinct_rows(state.anchor).shape[1]
+    size = unwrap_shared_rows(state.anchor).shape[1]
     # This may be summed messages, which some components accept in place of the stacked updates.
     received = cast(Tensor, decode_uploads(strategy, uploads, uplink_noise, size))
     if max_norm is not None:
@@ -149,13 +149,13 @@ def apply_updates(
     next_state, message = _aggregate_and_step(
         strategy,
         mix=cast(MixesRegions, strategy.mixing).mix_regions,
-        state=get_distinct_rows(state),
+        state=unwrap_shared_rows(state),
         updates=updates,
         clients=clients,
         downlink_noise=downlink_noise[: len(anchor.distinct)],
         info=info,
     )
-    return wrap_region_rows(next_state, message, anchor.index)
+    return index_region_tensors_by_client(next_state, message, anchor.index)
 
 
 def _aggregate_and_step(

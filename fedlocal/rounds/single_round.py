@@ -8,14 +8,14 @@ from time import perf_counter
 from fedlocal.rounds.asynchronous import run_asynchronous_round
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.memory_needs import find_group_runner, list_single_update_readers
+from fedlocal.rounds.memory_needs import find_streaming_runner_class, list_individual_update_readers
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
-from fedlocal.rounds.real_order import run_real_order_round
+from fedlocal.rounds.real_order import run_round_in_arrival_order
 from fedlocal.rounds.run_state import RunState
-from fedlocal.rounds.simulation import Simulation, has_real_order
+from fedlocal.rounds.simulation import Simulation, uses_real_arrival_order
 from fedlocal.rounds.synchronous import run_synchronous_round
-from fedlocal.rounds.trace_status import get_eager_reason
+from fedlocal.rounds.trace_status import get_eager_fallback_reason
 from fedlocal.slots import Timing
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.vectors.running_sums import is_too_large_to_stack
@@ -68,9 +68,11 @@ def run_single_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, R
     # Making the runner calls `init` of the components, which may set their attributes.
     _ = sim.runner
     number = state.round_index + 1
-    sim.tracing.begin_round(number, number == sim.rounds, get_eager_reason(state))
+    sim.tracing.begin_round(number, number == sim.rounds, get_eager_fallback_reason(state))
     run_round = (
-        run_real_order_round if has_real_order(sim) else ROUND_FUNCTIONS[sim.strategy.timing]
+        run_round_in_arrival_order
+        if uses_real_arrival_order(sim)
+        else ROUND_FUNCTIONS[sim.strategy.timing]
     )
     with sim.watch.observe():
         after, row, record = run_round(sim, state)
@@ -106,8 +108,8 @@ def describe_memory_use(sim: Simulation) -> str:
     )
     model = f"a model of {decimal(sim.start.nbytes)}"
     models = f"{model} for each of {members:,} clients (runtime=loop: trained one at a time)"
-    if is_too_large_to_stack(members, len(sim.start)) and find_group_runner(sim):
-        readers = ", ".join(list_single_update_readers(sim))
+    if is_too_large_to_stack(members, len(sim.start)) and find_streaming_runner_class(sim):
+        readers = ", ".join(list_individual_update_readers(sim))
         each = f", and more for each of {members:,} clients ({readers})" if readers else ""
         models = f"some 20 copies of {model}{each}"
     return (

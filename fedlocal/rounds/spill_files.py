@@ -15,7 +15,7 @@ from torch import Tensor
 from fedlocal.vectors.trees import Tree, tree_map
 
 
-def spill_rows(chunks: Iterator[Tree], num_rows: int, folder: Path) -> Tree:
+def concatenate_on_disk(chunks: Iterator[Tree], num_rows: int, folder: Path) -> Tree:
     """Concatenate chunks of client states into tensors that are memory-mapped from temporary files.
 
     Each of `chunks` is a tree of tensors [n, ...], and `num_rows` is their total number of rows.

@@ -5,24 +5,24 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 from torch import Tensor
 
-from fedlocal.data.windows.lazy_windows import select_subset
+from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import (
     Columns,
-    list_client_columns,
+    get_client_column_directions,
     list_client_score_names,
     list_metric_directions,
-    summarize_clients,
+    summarize_client_scores,
 )
 from fedlocal.rounds.directions import BUILT_IN_DIRECTIONS, TRAIN_OBJECTIVE
-from fedlocal.rounds.evaluations.batch_scores import score_task
+from fedlocal.rounds.evaluations.batch_scores import score_with_custom_forward
 from fedlocal.rounds.evaluations.evaluated_model import (
     compute_client_models_lazily,
     compute_consensus_model,
 )
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
-from fedlocal.rounds.evaluations.l2_term import compute_l2_term, has_objective_column
-from fedlocal.rounds.evaluations.model_copies import score_model_copies
+from fedlocal.rounds.evaluations.l2_term import compute_l2_term, reports_train_objective
+from fedlocal.rounds.evaluations.model_copies import run_model_metrics_on_copies
 from fedlocal.rounds.evaluations.scoring import (
     ClientScore,
     Examples,
@@ -51,9 +51,9 @@ def compute_metric_columns(
     `client_*` are statistics of `scores`, which holds each client's results on its own test set, or
     is None if the clients were not evaluated.
     """
-    columns: Columns = dict.fromkeys(list_evaluation_columns(sim))
+    columns: Columns = dict.fromkeys(get_evaluation_column_directions(sim))
     if scores is not None:
-        columns |= summarize_clients(sim.metrics, [*scores.values()])
+        columns |= summarize_client_scores(sim.metrics, [*scores.values()])
     if sim.has_personal:
         return columns | _average_client_metrics(sim, state)
     if sim.train is None and not any(list_held_out_sets(sim)):
@@ -62,10 +62,12 @@ def compute_metric_columns(
     x = compute_consensus_model(sim, state)
     parts = LocalParts((), state.server.buffers)
     if sim.train is not None:
-        columns |= _score_training(sim, x, parts, sim.train)
+        columns |= _compute_train_loss_columns(sim, x, parts, sim.train)
     for name, examples in list_held_out_sets(sim):
         place = f"round {state.round_index}, {name} set"
-        columns |= _build_set_columns(sim, name, _score_model(sim, x, parts, examples, place))
+        columns |= _convert_scores_to_columns(
+            sim, name, _score_model(sim, x, parts, examples, place)
+        )
     return columns
 
 
@@ -147,7 +149,7 @@ def _average_client_metrics(sim: Simulation, state: RunState) -> Columns:
             _sample_training_examples(sim, clients),
             strict=True,
         )
-        return [_score_training(sim, *model, part) for model, part in parts]
+        return [_compute_train_loss_columns(sim, *model, part) for model, part in parts]
 
     scores = map_clients(sim.population, sim.honest, score_clients)
     counted = [index for index, client_scores in enumerate(scores) if client_scores]
@@ -158,13 +160,13 @@ def _average_client_metrics(sim: Simulation, state: RunState) -> Columns:
     }
     for name, examples in list_held_out_sets(sim):
         place = f"round {state.round_index}, {name} set"
-        columns |= _build_set_columns(
+        columns |= _convert_scores_to_columns(
             sim, name, _score_honest_clients(sim, models, examples, place)
         )
     return columns
 
 
-def _score_training(
+def _compute_train_loss_columns(
     sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples
 ) -> dict[str, float]:
     """Return a model's `train_loss`, and the loss plus the L2 penalty if the run reports that too.
@@ -174,7 +176,7 @@ def _score_training(
     """
     if (loss := _score_model(sim, x, parts, examples)["loss"]) is None:
         return {}
-    if not has_objective_column(sim):
+    if not reports_train_objective(sim):
         return {"train_loss": loss}
     return {"train_loss": loss, TRAIN_OBJECTIVE: loss + compute_l2_term(sim, x, parts)}
 
@@ -191,7 +193,7 @@ def _sample_training_examples(sim: Simulation, clients: IntArray) -> Iterator[Ex
         rng = create_generator(sim.seed, Purpose.EVALUATION, client)
         count = max(1, round(fraction * len(rows)))
         ids = np.sort(rng.choice(rows, count, replace=False)) if count < len(rows) else rows
-        yield Examples(select_subset(x, ids), select_subset(y, ids))
+        yield Examples(select_rows_keeping_lazy(x, ids), select_rows_keeping_lazy(y, ids))
 
 
 def _score_model(
@@ -217,12 +219,14 @@ def _score_model(
     if objective.task is None:
         scores = score_model(objective, x, parts, examples, batch_size, sim.seed, metrics, label)
     else:
-        result = score_task(objective, x, parts, examples, batch_size, sim.seed, metrics, label)
+        result = score_with_custom_forward(
+            objective, x, parts, examples, batch_size, sim.seed, metrics, label
+        )
         scores = result.values
     return (
         scores
         if error_label is None
-        else scores | score_model_copies(sim, x, parts, examples, error_label)
+        else scores | run_model_metrics_on_copies(sim, x, parts, examples, error_label)
     )
 
 
@@ -233,7 +237,7 @@ def _average_scores(scores: Sequence[Scores]) -> Scores:
     return {name: float(np.mean(values)) if values else None for name, values in defined.items()}  # type: ignore[arg-type]
 
 
-def _build_set_columns(sim: Simulation, set_name: str, scores: Scores) -> Columns:
+def _convert_scores_to_columns(sim: Simulation, set_name: str, scores: Scores) -> Columns:
     """Turn the scores on the evaluation set `set_name` into metric columns, such as `test_loss`.
 
     A perplexity column is added if the run's loss defines one.
@@ -249,14 +253,14 @@ def prefix_score_names(set_name: str, scores: Scores) -> Columns:
     return {f"{set_name}_{metric}": value for metric, value in scores.items()}
 
 
-def list_evaluation_columns(sim: Simulation) -> dict[str, bool | None]:
+def get_evaluation_column_directions(sim: Simulation) -> dict[str, bool | None]:
     """Map the name of each metric that an evaluation reports to whether larger values are better.
 
     The value is None where that is unknown, as for metrics that are plain functions.
     """
     metrics = list_metric_directions(sim, has_evaluation_data=bool(sim.test or sim.validation))
     columns: dict[str, bool | None] = {"train_loss": BUILT_IN_DIRECTIONS["loss"]}
-    if has_objective_column(sim):
+    if reports_train_objective(sim):
         columns[TRAIN_OBJECTIVE] = False
     for name, is_larger_better in metrics.items():
         columns[f"test_{name}"] = is_larger_better
@@ -264,7 +268,7 @@ def list_evaluation_columns(sim: Simulation) -> dict[str, bool | None]:
         for name, is_larger_better in metrics.items():
             columns[f"validation_{name}"] = is_larger_better
     for name in list_client_score_names(sim, list_metric_directions(sim)):
-        columns |= list_client_columns(sim.metrics, name)
+        columns |= get_client_column_directions(sim.metrics, name)
     for extension in sim.extensions:
         columns |= extension.columns(sim)
     return columns

@@ -12,24 +12,24 @@ from contextlib import closing, nullcontext
 import numpy as np
 from torch import Tensor
 
-from fedlocal.rounds.batch_positions import read_positions
+from fedlocal.rounds.batch_positions import get_consumed_batch_counts
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import build_cohort_work, expand_broadcast
+from fedlocal.rounds.cohort import add_client_axis_to_broadcast, build_cohort_work
 from fedlocal.rounds.extensions.base import Outcome
 from fedlocal.rounds.memory_needs import (
-    find_group_runner,
+    find_streaming_runner_class,
+    list_individual_update_readers,
     list_old_state_readers,
-    list_single_update_readers,
 )
 from fedlocal.rounds.messages.summed import SummedMessages
-from fedlocal.rounds.population import InProcessPopulation, prepare_broadcast
+from fedlocal.rounds.population import InProcessPopulation, build_broadcast_receivers
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.receivers import BroadcastReceivers
 from fedlocal.rounds.run_state import Answers, ClientState, RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import CohortWork
 from fedlocal.rounds.server import ReceivedUpdates
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import list_stack_readers
+from fedlocal.rounds.sum_readers import list_components_needing_each_update
 from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
@@ -40,14 +40,14 @@ from fedlocal.vectors.stacking import StackBuilder
 from fedlocal.vectors.trees import is_present, tree_map
 
 
-def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
+def should_train_in_groups(sim: Simulation, plan: RoundPlan) -> bool:
     """Return whether a round's clients are trained a group at a time, to bound memory.
 
     This is so if their models are too large to stack, and the runtime can deliver results by group.
     """
     return (
         is_too_large_to_stack(len(plan.members), len(sim.start))
-        and find_group_runner(sim) is not None
+        and find_streaming_runner_class(sim) is not None
     )
 
 
@@ -62,12 +62,12 @@ def train_streamed(
         The updated table of client states, and the clients' replies.
     """
     members = plan.members
-    cohort = prepare_broadcast(sim, state, plan)
-    is_summed = not sim.once(list_single_update_readers)
+    cohort = build_broadcast_receivers(sim, state, plan)
+    is_summed = not sim.once(list_individual_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
     stack = StackBuilder(len(members))
     work = build_cohort_work(
-        sim, plan, lazy_noise=True, consumed_batches=read_positions(sim, state, members)
+        sim, plan, lazy_noise=True, consumed_batches=get_consumed_batch_counts(sim, state, members)
     )
     table = train_groups(cohort, state.clients, work, put_uploads=(sums or stack).put)
     uploads, noise = stack.rows if sums is None else sums.build_summed_upload()
@@ -94,10 +94,10 @@ def train_groups(
     """
     sim = cohort.sim
     members = cohort.plan.members
-    runner = find_group_runner(sim)
-    pool = sim.once(create_pool)
+    runner = find_streaming_runner_class(sim)
+    pool = sim.once(create_state_buffer_pool)
     assert runner is not None and isinstance(sim.population, InProcessPopulation)
-    broadcast = expand_broadcast(cohort.build_start_broadcast(lazy=True))
+    broadcast = add_client_axis_to_broadcast(cohort.build_start_broadcast(lazy=True))
     # From here on only the writer holds the states that were released.
     writer = TableWriter(
         old_states if sim.once(list_old_state_readers) else old_states.released(),
@@ -129,7 +129,7 @@ def train_groups(
             trained_bytes = len(group.rows) * sim.start.nbytes
             # Free it before the next group trains.
             del group
-            if not sim.once(list_single_update_readers):
+            if not sim.once(list_individual_update_readers):
                 pool.trim_heap(trained_bytes)
     return writer.flush()
 
@@ -157,7 +157,7 @@ def sum_stacked_updates(
     if (
         is_present(outcome.before.late)
         or len(outcome.plan.late)
-        or list_stack_readers(sim.strategy)
+        or list_components_needing_each_update(sim.strategy)
     ):
         return received, outcome.longest
     sums = UploadSums(
@@ -168,7 +168,7 @@ def sum_stacked_updates(
     return received._replace(uploads=uploads, noise=noise), None
 
 
-def create_pool(sim: Simulation) -> BufferPool:
+def create_state_buffer_pool(sim: Simulation) -> BufferPool:
     """Create an empty pool of reusable memory for large client states.
 
     `sim` is unused; it lets `sim.once(create_pool)` keep one pool per run.

@@ -12,11 +12,11 @@ from fedlocal.slots.capabilities import Delegates, ForwardsUpdates
 from fedlocal.slots.component import Component
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.reads_sums import ReadsClippedSum, ReadsSums
-from fedlocal.utils.opt_in import find_opted_in_class
+from fedlocal.utils.opt_in import find_method_owner_with_mixin
 from fedlocal.vectors.trees import Tree, is_absent
 
 
-def list_stack_readers(strategy: Strategy) -> list[str]:
+def list_components_needing_each_update(strategy: Strategy) -> list[str]:
     """Name the strategy's components that need individual client updates, not only their sums.
 
     Each name has the form "field=Class", with the component's field in `Strategy`. If there are
@@ -33,7 +33,7 @@ def list_stack_readers(strategy: Strategy) -> list[str]:
     readers += [
         ("correction", component)
         for component in gradient_readers
-        if find_opted_in_class(component, "combine_gradients", ReadsSums) is None
+        if find_method_owner_with_mixin(component, "combine_gradients", ReadsSums) is None
     ]
     if isinstance(strategy.downlink, ForwardsUpdates):
         readers.append(("downlink", strategy.downlink))
@@ -48,7 +48,7 @@ def list_sum_weights(
     With these weights, the uploads of the S `clients` can be summed as they arrive instead of
     stored. Call it only for a strategy that reads no individual updates.
     """
-    if _is_sum_clipped(strategy):
+    if _reads_only_clipped_sum(strategy):
         # All other components read the aggregation rule's result in place of the updates.
         return [torch.ones_like(info.weights)]
     # Buffers of the model are averaged with the weights of the round.
@@ -62,12 +62,12 @@ def list_sum_weights(
 
 def get_clipping_norm(strategy: Strategy, server: ServerState) -> float | None:
     """Return the norm to which the aggregation rule clips updates before adding them, if any."""
-    if not _is_sum_clipped(strategy):
+    if not _reads_only_clipped_sum(strategy):
         return None
     return cast(ReadsClippedSum, strategy.mixing).clipping_norm(server.mixing)
 
 
-def _is_sum_clipped(strategy: Strategy) -> bool:
+def _reads_only_clipped_sum(strategy: Strategy) -> bool:
     """Return whether the aggregation rule reads only the sum of the clipped updates."""
     return ReadsClippedSum in type(strategy.mixing).__bases__
 
@@ -82,12 +82,12 @@ def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[R
         The component's field name in `Strategy`, the component, and its class that declares with
         `ReadsSums` that sums suffice, or None if it has no such declaration.
     """
-    if _is_sum_clipped(strategy):
+    if _reads_only_clipped_sum(strategy):
         return
-    yield "mixing", strategy.mixing, find_opted_in_class(strategy.mixing, "mix", ReadsSums)
+    yield "mixing", strategy.mixing, find_method_owner_with_mixin(strategy.mixing, "mix", ReadsSums)
     for slot in ("correction", "inner"):
         for part in _find_overriding_components(getattr(strategy, slot), "combine"):
-            yield slot, part, find_opted_in_class(part, "combine", ReadsSums)
+            yield slot, part, find_method_owner_with_mixin(part, "combine", ReadsSums)
 
 
 def _find_overriding_components(component: Component, method_name: str) -> Iterator[Component]:
@@ -98,7 +98,7 @@ def _find_overriding_components(component: Component, method_name: str) -> Itera
     """
     implementation = getattr(type(component), method_name)
     defaults = (getattr(base, method_name, None) for base in (Correction, InnerOptimiser))
-    if (wrapper := find_opted_in_class(component, method_name, Delegates)) is not None:
+    if (wrapper := find_method_owner_with_mixin(component, method_name, Delegates)) is not None:
         for part in wrapper.delegates(cast(Delegates, component)):
             yield from _find_overriding_components(part, method_name)
     elif implementation not in defaults:

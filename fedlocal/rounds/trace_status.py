@@ -8,7 +8,7 @@ from fedlocal.models.convex import FlatLinear
 from fedlocal.objective import Objective
 from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
-from fedlocal.objective.network.variables import select_third_party
+from fedlocal.objective.network.variables import select_third_party_callables
 from fedlocal.rounds.run_state import RunState
 from fedlocal.utils.run_warnings import get_logger
 
@@ -49,7 +49,7 @@ class TraceStatus:
         self.layout = objective and objective.layout
         self.is_huge = objective is not None and objective.spec.size >= _HUGE_MODEL_SIZE
         parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
-        self.third_party_parts = select_third_party(parts or ())
+        self.third_party_parts = select_third_party_callables(parts or ())
         self.is_perceptron = (
             objective is not None and not self.third_party_parts and _is_plain_mlp(objective)
         )
@@ -62,7 +62,7 @@ class TraceStatus:
         self.round_number = number
         self.is_last = is_last
         self.reason = self.reason or reason
-        self.last_check_round = number if is_last else find_checked_round(number)
+        self.last_check_round = number if is_last else find_last_trace_check_round(number)
 
     def stop(self, reason: str, affected: range = range(0)) -> None:
         """Stop tracing and warn; `affected` are the rounds that may have used a wrong trace.
@@ -103,23 +103,23 @@ class TracingRunner(ABC):
         """Adopt the run's shared `TraceStatus`; called before the first cohort trains."""
 
 
-def attach_status(runner: object, status: TraceStatus) -> None:
+def attach_trace_status(runner: object, status: TraceStatus) -> None:
     """Pass the run's shared `TraceStatus` to a `TracingRunner`; do nothing for any other runner."""
     if isinstance(runner, TracingRunner):
         runner.set_trace_status(status)
 
 
-def get_eager_reason(state: RunState) -> str:
+def get_eager_fallback_reason(state: RunState) -> str:
     """Return why a run fell back from traced graphs to eager local steps; "" if it has not."""
     return dict(state.extensions).get(_EAGER_REASON_KEY, "")
 
 
-def find_checked_round(round_number: int) -> int:
+def find_last_trace_check_round(round_number: int) -> int:
     """Return the latest round, up to `round_number`, in which traced steps are compared with eager ones.
 
     These checks are scheduled in rounds 1, 2, 4, ..., 32, and then in every 32nd round.
 
-    >>> [find_checked_round(number) for number in (1, 3, 16, 31, 100)]
+    >>> [find_last_trace_check_round(number) for number in (1, 3, 16, 31, 100)]
     [1, 2, 16, 16, 96]
     """
     last_multiple = round_number - round_number % _CHECK_INTERVAL
@@ -127,7 +127,7 @@ def find_checked_round(round_number: int) -> int:
     return last_multiple or last_power_of_two
 
 
-def describe_affected_rounds(rounds: range) -> str:
+def describe_faulty_trace_rounds(rounds: range) -> str:
     """Return the end of a warning, naming the rounds that a faulty traced graph may have computed.
 
     The text advises repeating the run without tracing. It is "" if `rounds` is empty.

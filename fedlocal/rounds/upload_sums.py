@@ -1,6 +1,6 @@
 """Uploads of a large cohort, decoded and added to running sums as they arrive.
 
-Rows are added in the order of `order_longest_first`, in blocks whose size follows from the model. A
+Rows are added in the order of `argsort_by_most_steps`, in blocks whose size follows from the model. A
 stack is added in the same way, so a round has the same bits whether or not its uploads were held.
 """
 
@@ -8,11 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.messages.summed import SummedMessages, has_finite_reports
+from fedlocal.rounds.messages.summed import SummedMessages, has_finite_auxiliary_values
 from fedlocal.rounds.ranks.group import Ranks
-from fedlocal.rounds.round_info import build_round_info, weigh_by_targets
+from fedlocal.rounds.round_info import build_round_info, reweight_by_target_counts
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
-from fedlocal.rounds.runtime_interface import order_longest_first
+from fedlocal.rounds.runtime_interface import argsort_by_most_steps
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import get_clipping_norm, list_sum_weights
 from fedlocal.slots import Round
@@ -25,7 +25,7 @@ from fedlocal.vectors.running_sums import (
     count_rows_per_block,
     drop_proportional_weights,
 )
-from fedlocal.vectors.stacking import BlockAssembler, add_rows
+from fedlocal.vectors.stacking import RowReorderBuffer, add_rows_to_sums
 from fedlocal.vectors.trees import Tree, is_absent, take, tree_map
 
 
@@ -69,8 +69,8 @@ class UploadSums:
         self._nbytes = np.zeros(len(members), dtype=np.int64)
         self._finite = torch.ones_like(self._clients, dtype=torch.bool)
         self._local_indices = np.arange(len(members)) if places is None else places
-        order = order_longest_first(plan.steps_of(members)[self._local_indices])
-        self._blocks = BlockAssembler(order, count_rows_per_block(len(sim.start)))
+        order = argsort_by_most_steps(plan.steps_of(members)[self._local_indices])
+        self._blocks = RowReorderBuffer(order, count_rows_per_block(len(sim.start)))
         self._separates_messages = separates_messages
         # The weights [S] of each sum; empty before the first upload.
         self._weights: list[Tensor] = []
@@ -113,7 +113,7 @@ class UploadSums:
         rank_values = take(member_values, torch.from_numpy(self._local_indices))
         self._scalars, nbytes, self._finite, lengths = ranks.gather_rows(rank_values, shares)
         self._nbytes = nbytes.numpy()
-        if _has_weighting_reports(self._scalars):
+        if _has_target_counts_or_start_loss(self._scalars):
             # Each rank has scaled its sums by the reports that it knew.
             self._reweigh()
         tree_map(
@@ -143,14 +143,14 @@ class UploadSums:
         # The first member's numbers stand in for those that have not arrived.
         self._scalars = self._scalars or tree_map(lambda t: t[0].repeat(count), scalars)
         tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._scalars, scalars)
-        changes_weights = _has_weighting_reports(scalars)
+        changes_weights = _has_target_counts_or_start_loss(scalars)
         if changes_weights or reports != ((), (), ()):
-            self._finite.index_copy_(0, ids, has_finite_reports(uploads))
+            self._finite.index_copy_(0, ids, has_finite_auxiliary_values(uploads))
         if changes_weights:
             self._reweigh()
         if is_absent(self._reports):
             self._reports = tree_map(lambda _: self._create_sums(), reports)
-        tree_map(lambda sums, rows: add_rows(sums, ids, rows), self._reports, reports)
+        tree_map(lambda sums, rows: add_rows_to_sums(sums, ids, rows), self._reports, reports)
         if not self._separates_messages:
             self.add_messages(indices, uploads.message, noise)
 
@@ -162,7 +162,7 @@ class UploadSums:
 
     def _reweigh(self) -> None:
         """Update the weights with the targets and losses that were reported so far."""
-        info = weigh_by_targets(self._sim, self._info, self._scalars)
+        info = reweight_by_target_counts(self._sim, self._info, self._scalars)
         self._weights = self._compute_weights(info._replace(losses=self._scalars.start_loss))
         tree_map(lambda sums: sums.reweigh(self._weights), self._sums)
 
@@ -178,7 +178,7 @@ class UploadSums:
         return changes if self._max_norm is None else changes.renorm(2, 0, self._max_norm)
 
 
-def _has_weighting_reports(uploads: Upload) -> bool:
+def _has_target_counts_or_start_loss(uploads: Upload) -> bool:
     """Return whether the uploads carry values on which the aggregation weights may depend.
 
     These are the number of labels or tokens behind a gradient, and a client's loss before training.

@@ -6,16 +6,16 @@ The folder of a call stores neither its number of rounds nor its checkpoint sche
 from math import ceil
 from pathlib import Path
 
-from fedlocal.rounds.privacy.restarts import apply_restarts, can_restart
+from fedlocal.rounds.privacy.restarts import apply_privacy_restarts, can_resume_with_new_noise
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import DEFAULT_NUM_CHECKPOINTS, Checkpoint, has_checkpoint
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.checkpoints.lost_rounds import (
-    bound_next_checkpoint,
+    bound_next_checkpoint_round,
     count_rounds_in_files,
-    find_next_checkpoint,
+    find_next_checkpoint_round,
 )
-from fedlocal.runs.checkpoints.private_resume import RESUME_ADVICE, list_restarts
+from fedlocal.runs.checkpoints.private_resume import RESUME_ADVICE, list_dp_noise_restarts
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import CHECKPOINT, KILLED
 from fedlocal.utils.run_warnings import get_logger
@@ -23,7 +23,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def mark_killed_attempt(checkpoint_folder: Path) -> None:
+def write_killed_run_marker(checkpoint_folder: Path) -> None:
     """Write a marker file: a run of another fedlocal version was killed before any checkpoint.
 
     Privacy accounting must count the rounds of that run. Their only other trace is a stale lock
@@ -58,21 +58,23 @@ def bound_rounds_after_checkpoint(
         ValueError: The run's settings may differ, which would invalidate the privacy accounting.
     """
     identity, progress = checkpoint
-    if not settings_verified and identity.run != identify_run(sim, identity).run:
+    if not settings_verified and identity.run != compute_run_identity(sim, identity).run:
         raise ValueError(
             f"fedlocal {identity.version} began this run, and its privacy,"
             " method, model or seed cannot be shown to be the same, so its rounds cannot be"
             f" accounted for; give the same arguments as before, or {RESUME_ADVICE}"
         )
     completed_rounds = len(progress.history)
-    last_round = _count_calibrated_rounds(
-        apply_restarts(sim, list_restarts(progress)), 2 * completed_rounds
+    last_round = _bound_dp_budget_rounds(
+        apply_privacy_restarts(sim, list_dp_noise_restarts(progress)), 2 * completed_rounds
     )
-    next_checkpoint = find_next_checkpoint(completed_rounds, checkpoint_interval, last_round)
+    next_checkpoint = find_next_checkpoint_round(completed_rounds, checkpoint_interval, last_round)
     if not checkpoint_interval or completed_rounds % checkpoint_interval:
         # The schedule of this call cannot have written the checkpoint.
-        next_checkpoint = max(next_checkpoint, bound_next_checkpoint(completed_rounds, last_round))
-    elif next_checkpoint < bound_next_checkpoint(completed_rounds, last_round):
+        next_checkpoint = max(
+            next_checkpoint, bound_next_checkpoint_round(completed_rounds, last_round)
+        )
+    elif next_checkpoint < bound_next_checkpoint_round(completed_rounds, last_round):
         log.warning(
             "%s stores no checkpoint schedule, so epsilon assumes that the interrupted call also"
             " saved every %s; with a longer interval that call may have computed more rounds",
@@ -82,14 +84,14 @@ def bound_rounds_after_checkpoint(
     return max(next_checkpoint, count_rounds_in_files(folder))
 
 
-def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
+def detect_killed_run_and_warn(sim: Simulation, folder: Path) -> bool:
     """Return whether a differentially private run must account for an earlier, killed attempt.
 
     This holds if a marker file in `folder` shows that another fedlocal version was killed before
     its first checkpoint, and the privacy mechanism can restart with new noise. Every call also
     logs a warning that states what the reported epsilon assumes about earlier attempts.
     """
-    if not ((folder / CHECKPOINT / KILLED).exists() and can_restart(sim)):
+    if not ((folder / CHECKPOINT / KILLED).exists() and can_resume_with_new_noise(sim)):
         log.warning(
             "%s has no checkpoint, so epsilon assumes that no other version of fedlocal, and no"
             " call with other arguments or code, has computed rounds of this run; if one has, use"
@@ -112,11 +114,13 @@ def bound_rounds_without_checkpoint(sim: Simulation, folder: Path, checkpoint_in
     schedule.
     """
     intervals = checkpoint_interval, ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)
-    first_checkpoint = max(find_next_checkpoint(0, interval, sim.rounds) for interval in intervals)
+    first_checkpoint = max(
+        find_next_checkpoint_round(0, interval, sim.rounds) for interval in intervals
+    )
     return max(first_checkpoint, count_rounds_in_files(folder))
 
 
-def _count_calibrated_rounds(sim: Simulation, max_rounds: int) -> int:
+def _bound_dp_budget_rounds(sim: Simulation, max_rounds: int) -> int:
     """Return the number of rounds for which the run's DP noise may have been calibrated.
 
     This is `sim.rounds`, extended up to `max_rounds` while further rounds fit the privacy budget.

@@ -9,9 +9,9 @@ from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSign
 from fedlocal.runs.callbacks.progress_checks import (
     DurationEstimator,
     create_progress_checks,
-    has_short_arrival_order,
-    list_snapshot_keepers,
-    warn_of_missed_budget,
+    is_arrival_recording_too_short,
+    list_snapshot_keeping_callbacks,
+    warn_if_under_or_over_budget,
 )
 from fedlocal.runs.callbacks.rank_checkpoints import RankCheckpoints
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
@@ -19,7 +19,7 @@ from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runs.trainer import ActiveRun, RunSettings, Trainer
+from fedlocal.runs.trainer import ActiveRun, RoundLoopSettings, Trainer
 from fedlocal.utils.run_layout import CHECKPOINT
 from fedlocal.utils.run_warnings import record_warning, show_warnings_once
 from fedlocal.utils.warnings_file import start_saving_warnings
@@ -66,7 +66,9 @@ def drive_run(
     all_callbacks = [
         *recorders,
         *callbacks,
-        *_create_monitors(trainer.settings, progress_label, warn_of_problems, estimates_duration),
+        *_create_progress_callbacks(
+            trainer.settings, progress_label, warn_of_problems, estimates_duration
+        ),
         # After the recorders, so that a kill in between repeats a round and does not lose it.
         *_create_checkpoint_callbacks(
             trainer, folder, checkpointing or Checkpointing(), pending_signals
@@ -74,20 +76,24 @@ def drive_run(
     ]
     with Callbacks(trainer, run.progress, all_callbacks) as dispatcher:
         run_rounds(
-            run, dispatcher.after_round, free_old_states=not list_snapshot_keepers(callbacks)
+            run,
+            dispatcher.after_round,
+            free_old_states=not list_snapshot_keeping_callbacks(callbacks),
         )
         run.progress = trainer.conclude(run.progress)
         budget = find_budget(trainer.settings.goal)
         if reason := run.progress.state.divergence:
             record_warning(f"the run ended after round {len(run.progress.history)}: {reason}")
-        elif warn_of_problems and budget is not None and not has_short_arrival_order(trainer):
-            warn_of_missed_budget(budget, run.progress.history)
+        elif (
+            warn_of_problems and budget is not None and not is_arrival_recording_too_short(trainer)
+        ):
+            warn_if_under_or_over_budget(budget, run.progress.history)
         if save_result is not None:
             save_result(trainer.build_result(run.progress))
 
 
-def _create_monitors(
-    settings: RunSettings,
+def _create_progress_callbacks(
+    settings: RoundLoopSettings,
     progress_label: str | None,
     warn_of_problems: bool,
     estimates_duration: bool,

@@ -12,8 +12,8 @@ from typing import Any, cast
 import torch
 from torch.distributed import get_rank
 
-from fedlocal.data.lazy.prefetch import stop_workers_on_exit
-from fedlocal.methods.simulation import AnySimulation, get_scoring_decision
+from fedlocal.data.lazy.prefetch import prefetch_worker_scope
+from fedlocal.methods.simulation import AnySimulation, get_scoring_settings
 from fedlocal.rounds.progress import Progress, has_reached_end
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
@@ -24,35 +24,39 @@ from fedlocal.runs.checkpoints.checkpoint import (
     has_checkpoint,
 )
 from fedlocal.runs.checkpoints.fingerprint import SETTINGS_DIFFERENCE, Identity
-from fedlocal.runs.checkpoints.identity import has_record_digest
-from fedlocal.runs.checkpoints.legacy_digests import find_changed_settings
+from fedlocal.runs.checkpoints.identity import uses_current_digest_scheme
+from fedlocal.runs.checkpoints.legacy_digests import diff_legacy_settings
 from fedlocal.runs.dp_resume import (
     bound_rounds_after_checkpoint,
     bound_rounds_without_checkpoint,
-    has_lost_attempt,
-    mark_killed_attempt,
+    detect_killed_run_and_warn,
+    write_killed_run_marker,
 )
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import create_trainer
-from fedlocal.runs.rank_start import broadcast_run_start, broadcast_start_error, receive_run_start
-from fedlocal.runs.record.comparison import explain_resume_refusal, warn_of_reuse
-from fedlocal.runs.record.description import create_record
+from fedlocal.runs.rank_start import (
+    broadcast_run_start,
+    forward_setup_errors_to_ranks,
+    receive_run_start,
+)
+from fedlocal.runs.record.comparison import explain_resume_refusal, warn_of_outdated_results
+from fedlocal.runs.record.description import create_run_record
 from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.record import RunRecord, load_record, save_record
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import refuse_cli_run_folder
-from fedlocal.runs.resume import ResumeRules, resume_run
+from fedlocal.runs.resume import ResumeRules, resume_or_start_run
 from fedlocal.runs.scoring_record import (
     ScoringRecord,
-    attach_scoring,
-    record_scoring,
+    attach_scoring_record,
+    update_scoring_record,
 )
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.utils.folder_lock import has_lock_of_other_version, lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 from fedlocal.utils.run_layout import CHECKPOINT
-from fedlocal.utils.source_code import identify_code, strip_digest
+from fedlocal.utils.source_code import get_version_with_source_hash, strip_source_hash
 from fedlocal.utils.version import __version__
 
 
@@ -85,8 +89,8 @@ def run_to_result(
     folder = None if run_folder is None or is_follower else Path(run_folder)
     with (
         ExitStack() as exit_stack,
-        stop_workers_on_exit(),
-        _keep_thread_count(),
+        prefetch_worker_scope(),
+        _restore_thread_count_on_exit(),
         defer_signals([signal.SIGINT]) as pending_signals,
     ):
         if is_follower:
@@ -94,7 +98,7 @@ def run_to_result(
             assert run is not None
             record = None
         else:
-            with broadcast_start_error(sim):
+            with forward_setup_errors_to_ranks(sim):
                 run, record = _start_or_resume_run(
                     sim,
                     model_description or NetworkDescription(),
@@ -105,10 +109,10 @@ def run_to_result(
             if is_distributed:
                 is_stored = folder is not None and has_checkpoint(folder / CHECKPOINT)
                 broadcast_run_start(run, callbacks, result_on_all_ranks=True, sends_state=is_stored)
-        decision = get_scoring_decision(sim)
+        decision = get_scoring_settings(sim)
         scoring = ScoringRecord(decision.scoring)
         if folder is not None:
-            scoring = record_scoring(folder, decision, len(run.progress.history))
+            scoring = update_scoring_record(folder, decision, len(run.progress.history))
         if progress_bar and not is_follower:
             _print_notice(decision.describe())
         try:
@@ -124,11 +128,11 @@ def run_to_result(
         except Interrupted as stop:
             print(f"fedlocal: interrupted {stop}; returning the result so far", file=sys.stderr)
             run.progress = run.trainer.conclude(run.progress)
-        _print_divergence(run.progress)
-        return _build_result_with_records(run, scoring, record)
+        _print_divergence_reason(run.progress)
+        return _build_result_with_metadata(run, scoring, record)
 
 
-def _print_divergence(progress: Progress) -> None:
+def _print_divergence_reason(progress: Progress) -> None:
     """Print the reason to stderr if the divergence guard has ended the run."""
     state = progress.state
     if state.divergence:
@@ -138,7 +142,7 @@ def _print_divergence(progress: Progress) -> None:
         )
 
 
-def _build_result_with_records(
+def _build_result_with_metadata(
     run: ActiveRun, scoring: ScoringRecord, record: RunRecord | None
 ) -> Result:
     """Build the run's result, and attach the metadata that `Result.save` writes.
@@ -147,7 +151,7 @@ def _build_result_with_records(
     settings, data, layers and code.
     """
     result = run.trainer.build_result(run.progress)
-    attach_scoring(result, scoring)
+    attach_scoring_record(result, scoring)
     for final_or_best in (result, result.best or result):
         # The fields of `Result` are fixed, and its pickle must hold no internal class.
         vars(final_or_best)["record"] = record and vars(record)
@@ -182,7 +186,7 @@ def _start_or_resume_run(
         The run, and the record that describes its settings, data, layers and code. For a finished
         run this is the stored record, which may be None.
     """
-    record = create_record(sim, model_description, include_costly_digests=folder is not None)
+    record = create_run_record(sim, model_description, include_costly_digests=folder is not None)
     if folder is None:
         return create_trainer(sim).begin(), record
     folder_existed = exit_stack.enter_context(_lock_run_folder(folder, sim))
@@ -201,7 +205,7 @@ def _start_or_resume_run(
         checkpoint_every=checkpoint_every,
     )
     if folder_existed:
-        run = resume_run(create_trainer(sim), rules)
+        run = resume_or_start_run(create_trainer(sim), rules)
     else:
         run = create_trainer(sim).begin()
     history = run.progress.history
@@ -209,7 +213,7 @@ def _start_or_resume_run(
         run.progress.state.divergence or has_reached_end(run.trainer.settings, history)
     ):
         if stored is not None:
-            warn_of_reuse(folder, stored, record)
+            warn_of_outdated_results(folder, stored, record)
         return run, stored
     record = rules.update_record(len(history))
     checkpoint_folder.mkdir(exist_ok=True)
@@ -236,7 +240,7 @@ class _SimulateResumeRules(ResumeRules):
 
     def build_difference_error(self, difference: str, saved: Identity) -> ValueError:
         hint = ""
-        if saved.version != identify_code():
+        if saved.version != get_version_with_source_hash():
             hint = "; loaders of fedlocal.data may need an earlier reading=, see docs/upgrading.md"
         elif self.sim.account is not None:
             hint = (
@@ -254,7 +258,7 @@ class _SimulateResumeRules(ResumeRules):
             compared = "and so are its method and settings"
         return (
             f"{self.folder} was begun with fedlocal {saved.version} and resumes with"
-            f" {identify_code()}; its data are the same, {compared}"
+            f" {get_version_with_source_hash()}; its data are the same, {compared}"
             f"{describe_changed_sampling(saved, self.sim)}"
         )
 
@@ -274,15 +278,15 @@ class _SimulateResumeRules(ResumeRules):
             return
         changes = self.describe_changed_settings()
         # Without a record, the settings of another version may have other names or defaults.
-        if self.stored_record is None and strip_digest(saved.identity.version) == __version__:
-            changes = "; ".join(find_changed_settings(self.folder / CHECKPOINT, self.sim)[:3])
+        if self.stored_record is None and strip_source_hash(saved.identity.version) == __version__:
+            changes = "; ".join(diff_legacy_settings(self.folder / CHECKPOINT, self.sim)[:3])
         if changes:
             raise self._build_mismatch_error(changes)
 
     def find_lost_attempt(self) -> str | None:
         if not isinstance(self.sim, Simulation) or self.sim.account is None:
             return None
-        return "another version" if has_lost_attempt(self.sim, self.folder) else None
+        return "another version" if detect_killed_run_and_warn(self.sim, self.folder) else None
 
     def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
         if saved is None:
@@ -307,7 +311,7 @@ class _SimulateResumeRules(ResumeRules):
         has_order = (
             "batch_order" in self.stored_record.settings
             if self.stored_record
-            else has_record_digest(saved)
+            else uses_current_digest_scheme(saved)
         )
         if not has_order and self.sim.batch_order != "round":
             raise self._build_mismatch_error(f"batch_order: round -> {self.sim.batch_order}")
@@ -332,12 +336,12 @@ def _lock_run_folder(folder: Path, sim: AnySimulation) -> Iterator[bool]:
     folder.mkdir(parents=True, exist_ok=True)
     with lock_folder(folder):
         if was_killed and sim.account is not None:
-            mark_killed_attempt(folder / CHECKPOINT)
+            write_killed_run_marker(folder / CHECKPOINT)
         yield existed
 
 
 @contextmanager
-def _keep_thread_count() -> Iterator[None]:
+def _restore_thread_count_on_exit() -> Iterator[None]:
     """Restore torch's thread count on exit, since a resume sets it to that of the checkpoint."""
     threads = torch.get_num_threads()
     try:

@@ -4,12 +4,12 @@ from functools import cache, cached_property
 
 import torch
 
-from fedlocal.methods.contexts import reset_torch_modes
+from fedlocal.methods.contexts import use_default_torch_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import MISSING_EXAMPLES
 from fedlocal.methods.packing import Packed
-from fedlocal.methods.round import evaluate_state, run_round
+from fedlocal.methods.round import evaluate_current_models, run_round
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
 from fedlocal.methods.state_store import check_state_complete
@@ -17,21 +17,21 @@ from fedlocal.rounds.extensions.tokens import TOKENS
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
-from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
+from fedlocal.runs.checkpoints.batch_corrections import list_evaluation_fix_warnings
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.checkpoints.method_corrections import (
-    describe_method_corrections,
     describe_wrong_best_round,
+    list_method_fix_warnings,
 )
 from fedlocal.runs.results.method_result import build_method_result
 from fedlocal.runs.results.parameter_groups import ParameterGroupRecorder
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.training_protocol import get_protocol
+from fedlocal.runs.results.training_protocol import get_optimization_settings
 from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
+from fedlocal.runs.trainer import ActiveRun, RoundLoopSettings, Trainer, TrainerRoundOutput
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.formats import parse_release
+from fedlocal.utils.formats import parse_major_minor
 from fedlocal.utils.memory import retain_freed_memory
 from fedlocal.utils.run_warnings import get_logger
 
@@ -49,7 +49,7 @@ class MethodTrainer(Trainer):
         self._group_recorder = ParameterGroupRecorder(sim)
         # The first round after those of a version whose column lr ignored schedulers.
         self._first_correct_lr_round: int | None = None
-        self.settings = RunSettings(
+        self.settings = RoundLoopSettings(
             rounds=sim.rounds,
             device=sim.device,
             evaluate=sim.evaluate,
@@ -63,7 +63,7 @@ class MethodTrainer(Trainer):
     @cached_property
     def server(self) -> ServerRunner:
         """The runner of the server's hooks; the first access calls `setup_server`."""
-        with reset_torch_modes(self.sim.device):
+        with use_default_torch_modes(self.sim.device):
             return ServerRunner(self.sim)
 
     def create_state(self) -> MethodState:
@@ -76,33 +76,33 @@ class MethodTrainer(Trainer):
             return super().begin(stored, version)
         if state.round_index < self.sim.rounds:
             _check_stored_states_complete(state)
-        if version is not None and parse_release(version) < (0, 8) and state.round_index:
+        if version is not None and parse_major_minor(version) < (0, 8) and state.round_index:
             self._first_correct_lr_round = state.round_index + 1
-        warnings = describe_method_corrections(self.sim, version, state.round_index)
-        warnings += describe_batch_correction(self.sim, version, state.round_index)
+        warnings = list_method_fix_warnings(self.sim, version, state.round_index)
+        warnings += list_evaluation_fix_warnings(self.sim, version, state.round_index)
         return ActiveRun(self, stored, warnings + describe_wrong_best_round(self.sim, stored))
 
-    def step(self, progress: Progress, release: bool) -> Step:
+    def step(self, progress: Progress, release: bool) -> TrainerRoundOutput:
         retain_freed_memory()
         if self.sim.population.is_local:
             _warm_up_optimizer_imports()
-        with reset_torch_modes(self.sim.device), self._group_recorder.observe_round():
+        with use_default_torch_modes(self.sim.device), self._group_recorder.observe_round():
             state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
         self._warn_of_legacy_lr_column()
         row = self._complete_row(row, record, state, progress.history)
-        return Step(state, row, record, EXECUTOR)
+        return TrainerRoundOutput(state, row, record, EXECUTOR)
 
     def build_result(self, progress: Progress) -> Result:
         result = build_method_result(self.sim, self.server, progress)
         if self._group_recorder.groups is not None:
-            get_protocol(result)["parameter_groups"] = self._group_recorder.groups
+            get_optimization_settings(result)["parameter_groups"] = self._group_recorder.groups
         return result
 
     def identify(self, saved: Identity | None = None) -> Identity:
-        return identify_run(self.sim, saved)
+        return compute_run_identity(self.sim, saved)
 
     def evaluate(self, state: MethodState) -> Row:
-        _, row = evaluate_state(self.sim, self.server, state)
+        _, row = evaluate_current_models(self.sim, self.server, state)
         return row
 
     def _complete_row(
@@ -117,7 +117,7 @@ class MethodTrainer(Trainer):
         row = dict.fromkeys(previous_row) | row
         for setting, column in self._list_watched_columns().items():
             if self.settings.is_evaluated(state) and not state.divergence:
-                _check_column_has_value(setting, column, [*history, row])
+                _check_metric_was_reported(setting, column, [*history, row])
             row.setdefault(column, None)
         return row
 
@@ -162,7 +162,7 @@ def _warm_up_optimizer_imports() -> None:
     torch.optim.SGD([torch.zeros(1)])
 
 
-def _check_column_has_value(option_name: str, metric_name: str, history: list[Row]) -> None:
+def _check_metric_was_reported(option_name: str, metric_name: str, history: list[Row]) -> None:
     """Raise MethodError if the metric `metric_name` has had no value, even after an evaluation.
 
     `option_name` is the option that names the metric, such as "goal.metric". The name cannot be

@@ -6,16 +6,16 @@ from typing import Any, NamedTuple
 
 import torch
 
-from fedlocal.objective.network.frozen import sum_bits
+from fedlocal.objective.network.frozen import compute_tensor_checksum
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.progress import Progress, map_client_tables
-from fedlocal.rounds.ranks.exchange import Exchange, choose_exchange
-from fedlocal.rounds.ranks.group import SENT_BYTES, broadcast_from_rank_zero, gather_values
+from fedlocal.rounds.ranks.exchange import Exchange, choose_rank_exchange
+from fedlocal.rounds.ranks.group import SENT_BYTES, all_gather_values, broadcast_from_rank_zero
 from fedlocal.rounds.ranks.notice import describe_simulated_savings
 from fedlocal.rounds.ranks.tables import distribute_states, list_stored_clients
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.callbacks.progress_checks import list_snapshot_keepers
-from fedlocal.runs.checkpoints.checkpoint import copy_progress
+from fedlocal.runs.callbacks.progress_checks import list_snapshot_keeping_callbacks
+from fedlocal.runs.checkpoints.checkpoint import copy_progress_to_device
 from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.record.data import digest_run_data
@@ -56,7 +56,7 @@ class _StartMessage(NamedTuple):
 
 
 @contextmanager
-def broadcast_start_error(sim: object) -> Iterator[None]:
+def forward_setup_errors_to_ranks(sim: object) -> Iterator[None]:
     """Context manager for rank 0 that reports an exception to the other ranks and re-raises it.
 
     It encloses the setup of a run, so that the other ranks do not keep waiting for its start.
@@ -96,7 +96,7 @@ def broadcast_run_start(
             run.progress, lambda table: ClientTable.of(table.fresh, len(table))
         )
         if run.trainer.settings.device.type != "cpu":
-            progress = copy_progress(progress, torch.device("cpu"))
+            progress = copy_progress_to_device(progress, torch.device("cpu"))
     broadcast_from_rank_zero(_StartMessage(progress, torch.get_num_threads()))
     _distribute_run(run, callbacks, result_on_all_ranks)
 
@@ -127,7 +127,7 @@ def receive_run_start(
         run = SlotTrainer(sim).begin()
     else:
         if not sim.start.is_cpu:
-            progress = copy_progress(progress, sim.start.device)
+            progress = copy_progress_to_device(progress, sim.start.device)
         run = ActiveRun(SlotTrainer(build_resumed_simulation(sim, progress)), progress)
     if run.progress.history:
         torch.set_num_threads(start.threads)
@@ -144,14 +144,16 @@ def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], result_on_all_rank
     assert isinstance(run.trainer, SlotTrainer)
     sim = run.trainer.sim
     ranks = set_up_ranks(sim.start.device)
-    _warn_of_differing_inputs(sim, ranks.rank)
+    _warn_if_ranks_differ(sim, ranks.rank)
     snapshot_keepers = {
-        name for names in gather_values(list_snapshot_keepers(callbacks)) for name in names
+        name
+        for names in all_gather_values(list_snapshot_keeping_callbacks(callbacks))
+        for name in names
     }
     keeps_snapshots = bool(snapshot_keepers)
     if ranks.rank == 0:
         has_client_states = not run.progress.state.clients.is_empty
-        _warn_of_simulated_savings(sim, sorted(snapshot_keepers), has_client_states)
+        _warn_of_understated_traffic(sim, sorted(snapshot_keepers), has_client_states)
     trainer = RankTrainer(sim, ranks, keeps_snapshots, result_on_all_ranks)
     run.trainer = trainer
     shards_clients = can_shard_clients(sim) and not keeps_snapshots
@@ -166,7 +168,7 @@ def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], result_on_all_rank
     run.progress = map_client_tables(progress, distribute)
 
 
-def _warn_of_simulated_savings(
+def _warn_of_understated_traffic(
     sim: Simulation, callback_names: list[str], has_client_states: bool
 ) -> None:
     """Warn if an algorithm's communication savings are only simulated in a distributed run.
@@ -182,13 +184,13 @@ def _warn_of_simulated_savings(
         log.warning("every rank trains all clients, because they share a component's attributes")
         return
     obstacles = list_sharding_obstacles(sim)
-    exchange = Exchange("states", overlaps=False) if obstacles else choose_exchange(sim)
+    exchange = Exchange("states", overlaps=False) if obstacles else choose_rank_exchange(sim)
     readers = obstacles + [f"the callback {name}" for name in callback_names]
     if line := describe_simulated_savings(sim, exchange, readers if has_client_states else []):
         log.warning("%s", line)
 
 
-def _warn_of_differing_inputs(sim: Simulation, rank: int) -> None:
+def _warn_if_ranks_differ(sim: Simulation, rank: int) -> None:
     """Warn on rank 0 if the ranks differ in data, frozen or personal parameters, or buffers.
 
     `Ranks.check_agreement` cannot notice these differences. The run continues, because two machines
@@ -200,9 +202,9 @@ def _warn_of_differing_inputs(sim: Simulation, rank: int) -> None:
     )
     local_digests = {
         "examples, or another partition,": digest_run_data(sim),
-        "frozen parameters, personal parameters or buffers": [*map(sum_bits, dense)],
+        "frozen parameters, personal parameters or buffers": [*map(compute_tensor_checksum, dense)],
     }
-    all_digests = gather_values(local_digests)
+    all_digests = all_gather_values(local_digests)
     if rank != 0:
         return
     for name, digest in local_digests.items():
@@ -230,7 +232,7 @@ def _restore_thread_counts(progress: Progress, rank: int, world_size: int) -> Pr
     stored_counts = extensions.pop(THREAD_COUNTS_KEY, ())
     if len(stored_counts) == world_size:
         torch.set_num_threads(stored_counts[rank])
-    counts = tuple(gather_values(torch.get_num_threads()))
+    counts = tuple(all_gather_values(torch.get_num_threads()))
     if len(set(counts)) > 1:
         extensions[THREAD_COUNTS_KEY] = counts
     return progress._replace(state=progress.state._replace(extensions=extensions or ()))

@@ -18,17 +18,17 @@ from fedlocal.rounds.progress import Progress, map_client_tables
 from fedlocal.rounds.ranks.group import (
     SENT_BYTES,
     Ranks,
+    all_gather_values,
+    all_gather_warnings,
     broadcast_from_rank_zero,
-    gather_values,
-    share_warnings,
 )
 from fedlocal.rounds.ranks.population import RankPopulation
-from fedlocal.rounds.ranks.state_file import StateFile
+from fedlocal.rounds.ranks.state_file import ReceivedStateStore
 from fedlocal.rounds.ranks.tables import PartialTable, collect_states
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.trace_status import get_eager_reason
+from fedlocal.rounds.trace_status import get_eager_fallback_reason
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.result import Result
@@ -66,11 +66,11 @@ class RankTrainer(SlotTrainer):
         can_release = release and not self.keeps_snapshots
         state, row, record = super().run_round(sim, progress, can_release)
         # All ranks stop tracing together, since only the state of rank 0 is stored.
-        has_stopped = sim.tracing.reason != get_eager_reason(progress.state)
+        has_stopped = sim.tracing.reason != get_eager_fallback_reason(progress.state)
         has_any_stopped, nbytes = self.ranks.all_reduce_max([has_stopped, self._pop_sent_bytes()])
         state = add_exchanged_bytes(state, nbytes)
         if has_any_stopped:
-            for reason, affected in gather_values(
+            for reason, affected in all_gather_values(
                 (sim.tracing.reason, sim.tracing.affected_rounds)
             ):
                 sim.tracing.stop(reason, affected)
@@ -91,28 +91,28 @@ class RankTrainer(SlotTrainer):
 
         The states of the other ranks pass through a temporary file, a piece at a time.
         """
-        share_warnings()
-        file = StateFile(self.offload_folder or (folder and folder.parent))
+        all_gather_warnings()
+        file = ReceivedStateStore(self.offload_folder or (folder and folder.parent))
         progress = _gather_client_states(
             progress, target_rank=0, offload_file=file, stay_mapped=self.offload_folder is not None
         )
         if folder is not None:
             # The checkpoint includes its own transfer, which the running count gets a round later.
-            progress = _add_transfer_bytes(progress, SENT_BYTES.count)
+            progress = _add_inter_rank_bytes(progress, SENT_BYTES.count)
             save_checkpoint(folder, Checkpoint(self._identity, progress), file.evict)
 
     def conclude(self, progress: Progress) -> Progress:
-        share_warnings()
+        all_gather_warnings()
         sim = self.sim
         has_models = sim.has_personal or sim.strategy.companion is not None
         if self.returns_results or has_models or can_client_models_differ(sim, progress.state):
             target = None if self.returns_results else 0
             progress = _gather_client_states(
-                progress, target, StateFile(self.offload_folder), stay_mapped=True
+                progress, target, ReceivedStateStore(self.offload_folder), stay_mapped=True
             )
         # No process may end while another one still receives its states.
         (nbytes,) = self.ranks.all_reduce_max([self._pop_sent_bytes()])
-        return _add_transfer_bytes(progress, nbytes)
+        return _add_inter_rank_bytes(progress, nbytes)
 
     @property
     def runner(self) -> Runner:
@@ -124,7 +124,7 @@ class RankTrainer(SlotTrainer):
             return sim
         runner = cast(DistributedRunner, sim.runner)
         self._distributed_runner = runner
-        threads = min(gather_values(torch.get_num_threads()))
+        threads = min(all_gather_values(torch.get_num_threads()))
         population = RankPopulation(self.offload_folder, ranks=self.ranks, threads=threads)
         sharded_sim = replace(derive_single_process_run(sim), population=population)
         vars(sharded_sim).update(runner=runner.inner, watch=sim.watch, tracing=sim.tracing)
@@ -146,7 +146,7 @@ class RankTrainer(SlotTrainer):
         return self.identify()
 
 
-def _add_transfer_bytes(progress: Progress, nbytes: int) -> Progress:
+def _add_inter_rank_bytes(progress: Progress, nbytes: int) -> Progress:
     """Return the progress with `nbytes` added to its counter of bytes sent between ranks.
 
     Progress without such a counter is returned unchanged.
@@ -157,7 +157,7 @@ def _add_transfer_bytes(progress: Progress, nbytes: int) -> Progress:
 
 
 def _gather_client_states(
-    progress: Progress, target_rank: int | None, offload_file: StateFile, stay_mapped: bool
+    progress: Progress, target_rank: int | None, offload_file: ReceivedStateStore, stay_mapped: bool
 ) -> Progress:
     """Return the progress with the client states of all ranks, gathered on rank `target_rank`.
 

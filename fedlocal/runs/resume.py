@@ -6,14 +6,17 @@ from pathlib import Path
 
 import torch
 
-from fedlocal.rounds.privacy.checks import find_resume_obstacle, is_on_nodes
-from fedlocal.rounds.privacy.restarts import can_restart
+from fedlocal.rounds.privacy.checks import find_dp_resume_obstacle, runs_on_flower_nodes
+from fedlocal.rounds.privacy.restarts import can_resume_with_new_noise
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.data_corrections import list_fixed_seeding_bugs
+from fedlocal.runs.checkpoints.data_corrections import list_legacy_seeding_bugs
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation, restart_private_run
+from fedlocal.runs.checkpoints.private_resume import (
+    build_resumed_simulation,
+    resume_dp_run_with_new_noise,
+)
 from fedlocal.runs.record.comparison import compare_settings, format_changes, record_resume_changes
 from fedlocal.runs.record.record import RunRecord
 from fedlocal.runs.slot_trainer import SlotTrainer
@@ -21,7 +24,7 @@ from fedlocal.runs.trainer import ActiveRun, Trainer
 from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.utils.run_layout import CHECKPOINT
 from fedlocal.utils.run_warnings import get_logger, print_warning
-from fedlocal.utils.source_code import identify_code
+from fedlocal.utils.source_code import get_version_with_source_hash
 
 log = get_logger(__name__)
 
@@ -92,7 +95,7 @@ class ResumeRules(ABC):
     def find_lost_attempt(self) -> str | None:
         """Return the fedlocal version that computed private rounds here but saved no checkpoint.
 
-        The result is None if there was no such attempt, and equals `identify_code()` only if the
+        The result is None if there was no such attempt, and equals `get_version_with_source_hash()` only if the
         running code made the attempt.
         """
 
@@ -110,7 +113,9 @@ class ResumeRules(ABC):
         """
 
 
-def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None = None) -> ActiveRun:
+def resume_or_start_run(
+    trainer: Trainer, rules: ResumeRules, sweep_version: str | None = None
+) -> ActiveRun:
     """Load the run from the checkpoint in `rules.folder`, or start it if there is none.
 
     Sets torch's number of threads to that of the checkpoint. If a differentially private run cannot
@@ -133,7 +138,7 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
     else:
         previous_version = saved.identity.version
         run = trainer.begin(saved.progress, previous_version)
-        notice = _check_same_run(run.trainer, saved, rules)
+        notice = _check_checkpoint_matches_run(run.trainer, saved, rules)
         # The rounding of some products depends on the number of threads.
         if saved.identity.threads != torch.get_num_threads():
             torch.set_num_threads(saved.identity.threads)
@@ -146,7 +151,9 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
     return run
 
 
-def _check_same_run(trainer: Trainer, checkpoint: Checkpoint, rules: ResumeRules) -> str:
+def _check_checkpoint_matches_run(
+    trainer: Trainer, checkpoint: Checkpoint, rules: ResumeRules
+) -> str:
     """Raise an error unless a checkpoint has the same settings and data as the trainer's run.
 
     Returns:
@@ -163,12 +170,12 @@ def _check_same_run(trainer: Trainer, checkpoint: Checkpoint, rules: ResumeRules
         current = current._replace(data=stored.data)
 
     sim = getattr(trainer, "sim", None)
-    seeding_bugs = list_fixed_seeding_bugs(sim, stored, current) if sim else []
+    seeding_bugs = list_legacy_seeding_bugs(sim, stored, current) if sim else []
     if seeding_bugs and current.data != stored.data:
         has_partition = rules.check_split(stored)
         _warn_of_unverified_split(rules.folder, has_partition)
         current = current._replace(data=stored.data)
-    _warn_of_changed_transforms(rules.folder, seeding_bugs, len(checkpoint.progress.history))
+    _warn_of_transform_seed_fixes(rules.folder, seeding_bugs, len(checkpoint.progress.history))
 
     if difference := stored.difference(current):
         raise rules.build_difference_error(difference, stored)
@@ -193,7 +200,7 @@ def _warn_of_unverified_split(folder: Path, has_partition: bool) -> None:
     )
 
 
-def _warn_of_changed_transforms(
+def _warn_of_transform_seed_fixes(
     folder: Path, seeding_bugs: list[str], completed_rounds: int
 ) -> None:
     """Warn of each bug fix of version 0.7 that changes a resumed run's random data transforms."""
@@ -226,12 +233,14 @@ def _resume_privacy_accounting(
     if not isinstance(run.trainer, SlotTrainer) or run.trainer.sim.account is None:
         return
     sim = run.trainer.sim
-    if previous_version != identify_code() or is_on_nodes(sim):
-        if reason := find_resume_obstacle(sim, previous_version, identify_code(), can_restart(sim)):
+    if previous_version != get_version_with_source_hash() or runs_on_flower_nodes(sim):
+        if reason := find_dp_resume_obstacle(
+            sim, previous_version, get_version_with_source_hash(), can_resume_with_new_noise(sim)
+        ):
             raise rules.build_error(reason)
         try:
             last_lost_round = rules.bound_lost_rounds(sim, run.progress, checkpoint_identity)
-            run.progress = restart_private_run(
+            run.progress = resume_dp_run_with_new_noise(
                 sim, run.progress, last_lost_round, rules.folder / CHECKPOINT
             )
         except ValueError as error:

@@ -9,8 +9,8 @@ from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.settings import Scoring, describe_scoring
 from fedlocal.runs.results.result import Result
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import SCORING
 from fedlocal.utils.run_warnings import get_logger
 
@@ -34,11 +34,11 @@ class ScoringRecord:
         return asdict(self.scoring) | {"first_round": self.first_round}
 
     def to_json(self) -> str:
-        """Return the text that `read_scoring` reads."""
+        """Return the text that `read_scoring_record` reads."""
         return json.dumps({"format": FORMAT} | self.to_dict(), indent=1) + "\n"
 
 
-def read_scoring(folder: Path) -> ScoringRecord | None:
+def read_scoring_record(folder: Path) -> ScoringRecord | None:
     """Read from a run folder how its metrics interpret the model's outputs.
 
     Returns None if the file is missing, as with versions up to 0.7.
@@ -49,14 +49,14 @@ def read_scoring(folder: Path) -> ScoringRecord | None:
     path = folder / SCORING
     if not path.is_file():
         return None
-    with explain_parse_errors(path, "the scoring of a run", "remove the file"):
+    with wrap_parse_errors(path, "the scoring of a run", "remove the file"):
         content = json.loads(path.read_bytes())
-        check_format(path, content["format"])
+        check_format_version(path, content["format"])
         scoring = Scoring(content["task"], content["outputs"], content["ignore_index"])
         return ScoringRecord(scoring, int(content["first_round"]))
 
 
-def record_scoring(
+def update_scoring_record(
     folder: Path, output_interpretation: Decision, completed_rounds: int
 ) -> ScoringRecord:
     """Write to a run folder how its metrics interpret the model's outputs, and return the record.
@@ -65,9 +65,9 @@ def record_scoring(
     resumes after `completed_rounds` with a different one, this warns and records the first affected
     round.
     """
-    stored = read_scoring(folder) if completed_rounds else None
+    stored = read_scoring_record(folder) if completed_rounds else None
     first_round = min(stored.first_round, completed_rounds + 1) if stored else 1
-    if completed_rounds and (change := _describe_change(stored, output_interpretation)):
+    if completed_rounds and (change := _describe_scoring_change(stored, output_interpretation)):
         first_round = completed_rounds + 1
         log.warning(
             "%s: the scores change from round %d on, because %s. Earlier rounds keep their scores,"
@@ -81,7 +81,7 @@ def record_scoring(
     return record
 
 
-def attach_scoring(result: Result, record: ScoringRecord) -> None:
+def attach_scoring_record(result: Result, record: ScoringRecord) -> None:
     """Store on `result` and `result.best` how metrics interpret outputs, for their summaries."""
     for final_or_best in (result, result.best or result):
         vars(final_or_best)["scoring_record"] = record.to_dict()
@@ -93,7 +93,7 @@ def warn_of_outdated_scoring(folder: Path, output_interpretation: Decision) -> N
     `output_interpretation` holds the current interpretation, such as the task type and logits or
     probabilities.
     """
-    if change := _describe_change(read_scoring(folder), output_interpretation):
+    if change := _describe_scoring_change(read_scoring_record(folder), output_interpretation):
         log.warning(
             "%s is finished and keeps its scores, although %s; run again in a new folder",
             folder,
@@ -101,7 +101,9 @@ def warn_of_outdated_scoring(folder: Path, output_interpretation: Decision) -> N
         )
 
 
-def _describe_change(stored_record: ScoringRecord | None, output_interpretation: Decision) -> str:
+def _describe_scoring_change(
+    stored_record: ScoringRecord | None, output_interpretation: Decision
+) -> str:
     """Describe how the metrics' interpretation of model outputs has changed; "" if it has not.
 
     `output_interpretation` holds the current interpretation, and `stored_record` the one in the run

@@ -7,28 +7,28 @@ from torch import nn
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.memory_needs import can_store_region_rows
-from fedlocal.rounds.messages.traffic import restore_byte_counting
+from fedlocal.rounds.memory_needs import can_run_store_models_by_region
+from fedlocal.rounds.messages.traffic import restore_legacy_byte_counting
 from fedlocal.rounds.metrics import Row, evaluate_run_state
-from fedlocal.rounds.progress import Progress, add_new_columns, expand_shared_rows
-from fedlocal.rounds.region_rows import share_region_rows
+from fedlocal.rounds.progress import Progress, backfill_history_columns, expand_deduplicated_tensors
+from fedlocal.rounds.region_rows import deduplicate_region_tensors
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import run_next_round
-from fedlocal.rounds.trace_status import get_eager_reason
-from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
+from fedlocal.rounds.trace_status import get_eager_fallback_reason
+from fedlocal.runs.checkpoints.batch_corrections import list_evaluation_fix_warnings
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
 from fedlocal.runs.checkpoints.model_corrections import migrate_progress
 from fedlocal.runs.checkpoints.quantized_corrections import list_8_bit_bug_warnings
-from fedlocal.runs.checkpoints.sampling_corrections import describe_sampling_correction
+from fedlocal.runs.checkpoints.sampling_corrections import list_sampling_bug_warnings
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.run_result import build_consensus_model, build_run_result
+from fedlocal.runs.results.run_result import build_global_or_mean_model, build_run_result
 from fedlocal.runs.results.shared_model import unshare_frozen_parameters
-from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
+from fedlocal.runs.trainer import ActiveRun, RoundLoopSettings, Trainer, TrainerRoundOutput
 
 
 class SlotTrainer(Trainer):
@@ -45,7 +45,7 @@ class SlotTrainer(Trainer):
 
     def __init__(self, sim: Simulation) -> None:
         self.sim = sim
-        self.settings = RunSettings(
+        self.settings = RoundLoopSettings(
             rounds=sim.rounds,
             device=sim.start.device,
             evaluate=sim.evaluate,
@@ -61,22 +61,22 @@ class SlotTrainer(Trainer):
     def create_state(self) -> RunState:
         return init_run_state(self.sim)
 
-    def step(self, progress: Progress, release: bool) -> Step:
+    def step(self, progress: Progress, release: bool) -> TrainerRoundOutput:
         if self.running_sim is None:
             sim = self.select_population(restore_legacy_clock(self.sim, progress))
-            self.running_sim = restore_byte_counting(sim, progress.state)
-            if release and can_store_region_rows(self.running_sim):
-                state = share_region_rows(self.running_sim.strategy, progress.state)
+            self.running_sim = restore_legacy_byte_counting(sim, progress.state)
+            if release and can_run_store_models_by_region(self.running_sim):
+                state = deduplicate_region_tensors(self.running_sim.strategy, progress.state)
                 progress = progress._replace(state=state)
             else:
-                progress = expand_shared_rows(progress)
+                progress = expand_deduplicated_tensors(progress)
         state, row, record = self.run_round(self.running_sim, progress, release)
-        return Step(state, row, record, self._describe_executor(state))
+        return TrainerRoundOutput(state, row, record, self._describe_executor(state))
 
     def _describe_executor(self, state: RunState) -> str:
         """Describe how the clients were trained, including why their steps were not traced."""
         description = self.runner.about
-        eager_reason = get_eager_reason(state)
+        eager_reason = get_eager_fallback_reason(state)
         if eager_reason in description:
             return description
         # The steps ran in a batch of several runs, or on Flower's nodes.
@@ -92,10 +92,10 @@ class SlotTrainer(Trainer):
         return build_run_result(self.sim, progress)
 
     def identify(self, saved: Identity | None = None) -> Identity:
-        return identify_run(self.sim, saved)
+        return compute_run_identity(self.sim, saved)
 
     def build_model(self, progress: Progress) -> nn.Module:
-        return unshare_frozen_parameters(build_consensus_model(self.sim, progress.state))
+        return unshare_frozen_parameters(build_global_or_mean_model(self.sim, progress.state))
 
     def evaluate(self, state: RunState) -> Row:
         return evaluate_run_state(self.sim, state)
@@ -105,12 +105,12 @@ class SlotTrainer(Trainer):
         progress = (
             Progress(state, history=[], records=[])
             if stored is None
-            else add_new_columns(sim, stored)
+            else backfill_history_columns(sim, stored)
         )
         progress, corrections = migrate_progress(sim, progress._replace(state=state), version)
-        warnings += describe_batch_correction(sim, version, state.round_index)
+        warnings += list_evaluation_fix_warnings(sim, version, state.round_index)
         warnings += list_8_bit_bug_warnings(sim, version, state.round_index)
-        warnings += describe_sampling_correction(sim, version, state)
+        warnings += list_sampling_bug_warnings(sim, version, state)
         return ActiveRun(SlotTrainer(sim), progress, warnings + corrections)
 
     @property

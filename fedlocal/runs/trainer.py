@@ -12,7 +12,7 @@ from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal, KeepBest
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import Row, is_early_stop, is_evaluation_due
+from fedlocal.rounds.metrics import Row, has_diverged_or_hit_limit, is_evaluation_due
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.result import Result
@@ -25,7 +25,7 @@ State = Any
 
 
 @dataclass(frozen=True)
-class RunSettings:
+class RoundLoopSettings:
     """The settings that the round loop, the callbacks and a resume need from any trainer.
 
     Attributes:
@@ -53,11 +53,11 @@ class RunSettings:
 
     def is_evaluated(self, state: State) -> bool:
         """Return whether the round that ended in this state has an evaluation."""
-        is_last = is_early_stop(state, self.max_steps, self.goal)
+        is_last = has_diverged_or_hit_limit(state, self.max_steps, self.goal)
         return is_last or is_evaluation_due(self.evaluate, state.round_index, self.rounds)
 
 
-class Step(NamedTuple):
+class TrainerRoundOutput(NamedTuple):
     """The outcome of one federated round, as `Trainer.step` returns it.
 
     Attributes:
@@ -80,14 +80,14 @@ class Trainer(ABC):
     Run folders, callbacks and OS signals are left to the caller, `drive_run`.
     """
 
-    settings: RunSettings
+    settings: RoundLoopSettings
 
     @abstractmethod
     def create_state(self) -> State:
         """Return the state before the first round."""
 
     @abstractmethod
-    def step(self, progress: Progress, release: bool) -> Step:
+    def step(self, progress: Progress, release: bool) -> TrainerRoundOutput:
         """Compute the round after `progress.state`.
 
         Args:

@@ -17,9 +17,9 @@ from fedlocal.objective import Loss, Objective
 from fedlocal.objective.checks.tolerances import are_close
 from fedlocal.objective.checks.trial_examples import select_first_examples
 from fedlocal.objective.checks.trial_memory import (
-    compute_gradient_trial_limit,
-    cover_with_batches,
-    run_check,
+    compute_gradient_check_batch_limit,
+    make_equal_size_batch_slices,
+    run_check_or_skip_on_oom,
 )
 from fedlocal.objective.criteria import Criterion, place_loss
 from fedlocal.objective.gradients import Batch
@@ -37,7 +37,7 @@ PROBE_SEED = 20_261_130
 _CHECK_SUBJECT = "that on_round leaves the local step unchanged; local steps are not traced"
 
 
-class ChangeDetector:
+class StaleTraceDetector:
     """Detects when an `on_round` callback changes Python values that local training reads.
 
     A traced step would keep using the old values, such as a loss weight. The detector recomputes
@@ -55,7 +55,7 @@ class ChangeDetector:
         self._sim = sim
         self._model = model
         self._loss = loss
-        self._settings = read_module_settings(model)
+        self._settings = read_scalar_module_attributes(model)
         self._has_stopped_tracing = False
         generator = torch.Generator().manual_seed(PROBE_SEED)
         self._perturbation = PROBE_STD * torch.randn(sim.start.shape, generator=generator).to(
@@ -71,8 +71,8 @@ class ChangeDetector:
             else (),
         )
         batch = int(sim.widths.max())
-        self._batch_size = min(len(rows), compute_gradient_trial_limit(batch))
-        self._reference = run_check(
+        self._batch_size = min(len(rows), compute_gradient_check_batch_limit(batch))
+        self._reference = run_check_or_skip_on_oom(
             _CHECK_SUBJECT, self._compute_reference, self._batch_size, min(2, batch), []
         )
 
@@ -94,7 +94,9 @@ class ChangeDetector:
             return
         reason = "there is not enough memory to detect changes between rounds"
         if self._reference:
-            reason = run_check(_CHECK_SUBJECT, lambda _: self._describe_change(), fallback=reason)
+            reason = run_check_or_skip_on_oom(
+                _CHECK_SUBJECT, lambda _: self._describe_change(), fallback=reason
+            )
         if reason:
             self._has_stopped_tracing = True
             runner.stop_tracing(reason)
@@ -125,7 +127,7 @@ class ChangeDetector:
     def _warn_if_settings_changed(self) -> None:
         """Warn if a number or string attribute of the user's model changed since the last call."""
         before = self._settings
-        self._settings = read_module_settings(self._model)
+        self._settings = read_scalar_module_attributes(self._model)
         changed = sorted(name for name, _ in before.items() - self._settings.items())
         if changed:
             warn(
@@ -177,7 +179,7 @@ class ChangeDetector:
     def _probe_objective(self, objective: Objective) -> list[Tensor]:
         """Return the gradient and local step at the fixed point, summed over the probe batches."""
         rows = self._batch.indices
-        first, *others = cover_with_batches(len(rows), self._batch_size)
+        first, *others = make_equal_size_batch_slices(len(rows), self._batch_size)
         sums = self._probe_batch(objective, rows[first])
         for part in others:
             pairs = zip(sums, self._probe_batch(objective, rows[part]), strict=True)
@@ -219,10 +221,10 @@ class ChangeDetector:
         return inner.step(point, direction, optimizer_state, start.new_tensor(PROBE_STD))
 
 
-def read_module_settings(model: nn.Module) -> dict[str, Any]:
+def read_scalar_module_attributes(model: nn.Module) -> dict[str, Any]:
     """Return the number and string attributes of all modules of a model, by dotted name.
 
-    >>> read_module_settings(nn.Sequential(nn.Dropout(0.1)))
+    >>> read_scalar_module_attributes(nn.Sequential(nn.Dropout(0.1)))
     {'0.p': 0.1, '0.inplace': False}
     """
     return {

@@ -18,9 +18,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.component_watch import get_component_watch
-from fedlocal.rounds.extensions.base import has_cohorts
-from fedlocal.rounds.memory_needs import list_state_readers
+from fedlocal.rounds.component_watch import get_mutation_monitor
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
+from fedlocal.rounds.memory_needs import list_client_state_readers
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import (
@@ -31,12 +31,12 @@ from fedlocal.rounds.runtime_interface import (
     RunSize,
 )
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_status
-from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect, set_up_ranks
+from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_trace_status
+from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group, set_up_ranks
 from fedlocal.runtime.vmapped import Vmapped
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.launchers import RANK_VARIABLE, export_torchrun_variables
-from fedlocal.utils.opt_in import find_opted_in_class
+from fedlocal.utils.opt_in import find_method_owner_with_mixin
 from fedlocal.vectors.trees import Tree, take
 
 
@@ -64,13 +64,13 @@ class Distributed:
 
     def connect(self) -> None:
         """Connect to the other processes, once per process."""
-        connect(self.timeout_seconds)
+        join_process_group(self.timeout_seconds)
 
     def runner(self, client: ClientProtocol, ahead: RunSize) -> "Runner | DistributedRunner":
         """See `Runtime.runner`."""
         self.connect()
         # Where clients share the state of a component, every process trains all of them.
-        shares_state = (watch := get_component_watch(client)) is not None and watch.reason
+        shares_state = (watch := get_mutation_monitor(client)) is not None and watch.reason
         if shares_state or not dist.is_initialized():
             return self.inner.runner(client, ahead)
         rank_run_size = ahead._replace(clients=ceil(ahead.clients / dist.get_world_size()))
@@ -94,7 +94,7 @@ class DistributedRunner(TracingRunner):
         return f"{dist.get_world_size()} processes, each: {self.inner.about}"
 
     def set_trace_status(self, status: TraceStatus) -> None:
-        attach_status(self.inner, status)
+        attach_trace_status(self.inner, status)
 
     def stop_tracing(self, reason: str) -> None:
         """See `Runner.stop_tracing`."""
@@ -110,7 +110,7 @@ class DistributedRunner(TracingRunner):
         def compute_rows(rows: IntArray) -> Tree:
             ids = torch.from_numpy(rows).to(broadcast.model.device)
             rank_states, received = take((states, broadcast), ids)
-            return self.inner.run(rank_states, received, _select_work_rows(plan, rows))
+            return self.inner.run(rank_states, received, _select_clients_round_inputs(plan, rows))
 
         return _compute_across_ranks(compute_rows, len(plan.clients), ranks)
 
@@ -159,9 +159,11 @@ def list_sharding_obstacles(sim: Simulation) -> list[str]:
     runner = sim.runner
     if not isinstance(runner, DistributedRunner):
         return ["a component that changes its own attributes"]
-    if find_opted_in_class(runner.inner, "run", GroupRunner) is None:
+    if find_method_owner_with_mixin(runner.inner, "run", GroupRunner) is None:
         return [f"the runner {type(runner.inner).__name__}"]
-    return list_state_readers(sim) if has_cohorts(sim) else ["timing=asynchronous"]
+    return (
+        list_client_state_readers(sim) if has_synchronous_rounds(sim) else ["timing=asynchronous"]
+    )
 
 
 def _compute_across_ranks(
@@ -175,7 +177,7 @@ def _compute_across_ranks(
     return ranks.gather_rows(compute_rows(ranks.select_rows(shares)), shares)
 
 
-def _select_work_rows(cohort_work: CohortWork, client_positions: IntArray) -> CohortWork:
+def _select_clients_round_inputs(cohort_work: CohortWork, client_positions: IntArray) -> CohortWork:
     """Return a round's training inputs, such as mini-batches, for only the clients at `client_positions`."""
 
     def select_rows(field: Any) -> Any:

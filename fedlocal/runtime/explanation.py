@@ -6,7 +6,7 @@
 
 import re
 
-from fedlocal.rounds.trace_status import describe_affected_rounds
+from fedlocal.rounds.trace_status import describe_faulty_trace_rounds
 from fedlocal.runtime.tracing.trace import NotTraceable, shorten_error
 from fedlocal.runtime.tracing.traced_function import TraceMismatch
 
@@ -30,10 +30,10 @@ _WORDINGS = (
 )
 
 
-def explain_execution(description: str) -> str:
+def format_execution_notice(description: str) -> str:
     """Reword the terse description of how clients are trained (`Runner.about`) for the console.
 
-    >>> explain_execution("sequential: 3 clients; local steps run eagerly")
+    >>> format_execution_notice("sequential: 3 clients; local steps run eagerly")
     'execution: 3 clients train one after another; local steps run without tracing'
     """
     for short, wording in _WORDINGS:
@@ -62,4 +62,4 @@ def explain_trace_failure(
     # In the first round, each finished group has just had its own graphs checked.
     affected = range(error.first_affected, round_number + (1 < round_number == last_trained_round))
     reason = f"the traced and the eager result for {error} differ in round {round_number}"
-    return reason + describe_affected_rounds(affected), affected
+    return reason + describe_faulty_trace_rounds(affected), affected

@@ -20,7 +20,7 @@ MAX_PADDING_RATIO = 1.125
 _Scan = Callable[[Tree, Tree, Tree], Tree]
 
 
-def split_into_fixed_widths(num_clients: int, max_width: int) -> Iterator[tuple[slice, int]]:
+def split_clients_into_fixed_sizes(num_clients: int, max_width: int) -> Iterator[tuple[slice, int]]:
     """Split `num_clients` clients into batches of at most three sizes, to limit the CUDA graphs needed.
 
     A batch's width, its number of clients including padding, is `max_width`, the square root of
@@ -29,7 +29,7 @@ def split_into_fixed_widths(num_clients: int, max_width: int) -> Iterator[tuple[
     Yields:
         The slice of the clients in each batch, and the batch's width.
 
-    >>> splits = [split_into_fixed_widths(n, 10) for n in (9, 8, 6)]
+    >>> splits = [split_clients_into_fixed_sizes(n, 10) for n in (9, 8, 6)]
     >>> [[(rows.stop - rows.start, width) for rows, width in split] for split in splits]
     [[(9, 10)], [(4, 4), (4, 4)], [(4, 4), (1, 1), (1, 1)]]
     """
@@ -40,7 +40,7 @@ def split_into_fixed_widths(num_clients: int, max_width: int) -> Iterator[tuple[
             first += width
 
 
-def build_fixed_width_scan(step_loop: _Scan, max_group_size: int) -> _Scan:
+def build_fixed_group_size_loop(step_loop: _Scan, max_group_size: int) -> _Scan:
     """Wrap a loop over local steps so that it runs on client batches of at most three sizes.
 
     Each size needs its own CUDA graph. Clients drop out as they finish their steps, and must be
@@ -66,20 +66,20 @@ def build_fixed_width_scan(step_loop: _Scan, max_group_size: int) -> _Scan:
                 # A view would keep the whole batch in memory.
                 finished.append(tree_map(Tensor.clone, take(state, slice(remaining, clients))))
             inputs = state, take(per_step, slice(first, last)), shared
-            state = _concatenate_parts(
+            state = _concatenate_trees(
                 [
-                    _scan_padded_batch(step_loop, *inputs, *one)
-                    for one in split_into_fixed_widths(remaining, max_group_size)
+                    _run_steps_on_padded_group(step_loop, *inputs, *one)
+                    for one in split_clients_into_fixed_sizes(remaining, max_group_size)
                 ]
             )
             first = last
             clients = remaining
-        return _concatenate_parts([state, *reversed(finished)])
+        return _concatenate_trees([state, *reversed(finished)])
 
     return scan
 
 
-def _scan_padded_batch(
+def _run_steps_on_padded_group(
     step_loop: _Scan,
     state: Tree,
     per_step: Tree,
@@ -126,6 +126,6 @@ def _make_contiguous(tree: Tree) -> Tree:
     return tree_map(copy, tree)
 
 
-def _concatenate_parts(parts: list[Tree]) -> Tree:
+def _concatenate_trees(parts: list[Tree]) -> Tree:
     """Concatenate the matching tensors of several trees on axis 0; return a single tree as is."""
     return parts[0] if len(parts) == 1 else concatenate(parts)

@@ -35,7 +35,7 @@ MIN_FLOPS_PER_OP = 2e5
 GPU_SHARE = 1 / 3
 
 
-def choose_group_size(
+def choose_vmap_group_size(
     execution_mode: Executor, num_clients: int, measure_step_bytes: Callable[[], int], like: Tensor
 ) -> int:
     """Return how many clients train at once under vmap.
@@ -93,7 +93,7 @@ def split_into_groups(client_positions: IntArray, max_size: int) -> list[IntArra
     )
 
 
-def describe_groups(max_group_size: int, batchable_counts: Sequence[int]) -> str:
+def describe_vmap_groups(max_group_size: int, batchable_counts: Sequence[int]) -> str:
     """Describe how a round's clients are split into groups that train at once.
 
     Args:
@@ -101,9 +101,9 @@ def describe_groups(max_group_size: int, batchable_counts: Sequence[int]) -> str
         batchable_counts: Size of each set of clients whose mini-batch shapes let them share a
             group.
 
-    >>> describe_groups(64, [64]), describe_groups(16, [64]), describe_groups(1, [8])
+    >>> describe_vmap_groups(64, [64]), describe_vmap_groups(16, [64]), describe_vmap_groups(1, [8])
     ('vectorised: 64 clients at once', 'chunked: 4 groups of 16 clients', 'sequential: 8 clients')
-    >>> describe_groups(64, [2, 1])
+    >>> describe_vmap_groups(64, [2, 1])
     'chunked: 2 groups of up to 2 clients, whose batches differ in size'
     """
     counts = [ceil(clients / max_group_size) for clients in batchable_counts]

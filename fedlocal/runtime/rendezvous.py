@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from fedlocal.rounds.ranks.group import Ranks, gather_values
+from fedlocal.rounds.ranks.group import Ranks, all_gather_values
 from fedlocal.utils.device import MEMORY_SHARE_VARIABLE, count_gpus
 from fedlocal.utils.launchers import (
     LOOPBACK,
@@ -29,7 +29,7 @@ NOTICE_SECONDS = 30.0
 _CREATED_GROUPS: dict[Any, timedelta] = {}
 
 
-def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
+def join_process_group(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
     """Join the `torch.distributed` process group; later calls only update its timeout.
 
     Raises:
@@ -46,7 +46,11 @@ def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
     has_tasks = TASK_GROUP_VARIABLE in os.environ
     if has_tasks and count_ranks() == 1:
         return
-    store = _create_slurm_store(timeout) if has_tasks else _create_restart_store(timeout)
+    store = (
+        _create_slurm_store_kwargs(timeout)
+        if has_tasks
+        else _create_torchrun_restart_kwargs(timeout)
+    )
     # NCCL would start at once, also for ranks that share a GPU or use none.
     dist.init_process_group("gloo", timeout=timeout, **store)
     _CREATED_GROUPS.clear()
@@ -59,10 +63,10 @@ def set_up_ranks(device: torch.device) -> Ranks:
     NCCL is used if it is available and each rank has its own GPU. Ranks that share a `device` each
     get an equal share of its memory budget. All processes must call this together.
     """
-    device_ids = gather_values(_identify_device(device))
+    device_ids = all_gather_values(_identify_device(device))
     os.environ[MEMORY_SHARE_VARIABLE] = str(1 / device_ids.count(_identify_device(device)))
     ranks = Ranks(dist.get_rank(), len(device_ids), torch.device("cpu"))
-    can_use_nccl = gather_values(device.type == "cuda" and dist.is_nccl_available())
+    can_use_nccl = all_gather_values(device.type == "cuda" and dist.is_nccl_available())
     # NCCL refuses two processes on one GPU.
     if not all(can_use_nccl) or len({*device_ids}) < len(device_ids):
         return ranks
@@ -86,7 +90,7 @@ def _identify_device(device: torch.device) -> str:
     return f"{socket.gethostname()} {getattr(properties, 'uuid', device)}"
 
 
-def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
+def _create_slurm_store_kwargs(timeout: timedelta) -> dict[str, Any]:
     """Create the TCP store through which the tasks of srun or submitit connect; rank 0 serves it.
 
     Returns:
@@ -117,7 +121,7 @@ def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
     return {"store": job_store, "rank": rank, "world_size": size}
 
 
-def _create_restart_store(timeout: timedelta) -> dict[str, Any]:
+def _create_torchrun_restart_kwargs(timeout: timedelta) -> dict[str, Any]:
     """Return `init_process_group` arguments with a fresh store after a restart by torchrun.
 
     The old store holds the addresses of the ended processes. The result is {} without a restart,

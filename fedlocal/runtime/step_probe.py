@@ -10,16 +10,16 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule
 
-from fedlocal.objective.network.variables import read_numeric_variables
-from fedlocal.objective.steps.trimming import TrimmedGradient, encode_length
+from fedlocal.objective.network.variables import read_global_and_closure_numbers
+from fedlocal.objective.steps.trimming import TrimmedGradient, attach_trim_length
 from fedlocal.rounds.client import get_step_batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
 from fedlocal.rounds.runtime_interface import ClientProtocol, CohortWork
-from fedlocal.runtime.padded import pad_work
+from fedlocal.runtime.padded import pad_and_stack_round_inputs
 from fedlocal.runtime.round_parts import (
     compute_start_models,
     get_step_inputs,
-    vectorize_begin,
+    vectorize_round_start,
     vectorize_step,
 )
 from fedlocal.runtime.tracing import trace
@@ -57,9 +57,9 @@ class StepProbe:
 
     def check_no_side_effects(self, third_party: list[Any]) -> None:
         """Raise NotTraceable if an eager gradient changes a variable of these layers or losses."""
-        before = read_numeric_variables(third_party)
+        before = read_global_and_closure_numbers(third_party)
         self._compute_gradient()
-        for name, value in read_numeric_variables(third_party).items():
+        for name, value in read_global_and_closure_numbers(third_party).items():
             if value != before.get(name, value):
                 raise trace.NotTraceable(
                     f"the model or the loss changes the variable {name}. All clients share it,"
@@ -92,7 +92,7 @@ class StepProbe:
         _, broadcast, work = self._round_inputs
         at_start, local = self._begin_outputs
         if isinstance(gradient := self.client.gradients.step, TrimmedGradient):
-            work = work._replace(batches=encode_length(work.batches, gradient.longest))
+            work = work._replace(batches=attach_trim_length(work.batches, gradient.longest))
         shared = at_start, work.mask, broadcast.correction
         arguments = tree_map(Tensor.contiguous, local), take(get_step_inputs(work), 0), shared
         recording = _try_tracing(vectorize_step(self.client), arguments)
@@ -117,12 +117,16 @@ class StepProbe:
         """The client's state, broadcast and work, as a group of one."""
         row = int(np.argmax([indices.shape[1] for indices in self.plan.indices]))
         state, broadcast = take((self.states, self.broadcast), slice(row, row + 1))
-        return state, broadcast, pad_work(self.plan, np.array([row]), broadcast.model, self.can_pad)
+        return (
+            state,
+            broadcast,
+            pad_and_stack_round_inputs(self.plan, np.array([row]), broadcast.model, self.can_pad),
+        )
 
     @cached_property
     def _begin_outputs(self) -> Tree:
         """The result of `Client.begin` for the probed client."""
-        return vectorize_begin(self.client)(*self._round_inputs)
+        return vectorize_round_start(self.client)(*self._round_inputs)
 
 
 def _try_tracing(step: Callable[..., Tree], arguments: Tree) -> tuple[GraphModule, Tree] | None:

@@ -14,7 +14,7 @@ from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 SMALL_STEP_MULTIPLICATIONS = 4e6
 
 
-def set_thread_count(sim: AnySimulation) -> None:
+def auto_set_thread_count(sim: AnySimulation) -> None:
     """Set torch's thread count: one for small MLPs, and the process's default otherwise.
 
     The choice uses only the configuration, not timings, so that results are reproducible: the
@@ -22,10 +22,10 @@ def set_thread_count(sim: AnySimulation) -> None:
     """
     # Read the default before a small run overwrites it.
     default = _get_default_thread_count()
-    torch.set_num_threads(1 if _has_small_steps(sim) else default)
+    torch.set_num_threads(1 if _has_cheap_local_steps(sim) else default)
 
 
-def share_cores(num_processes: int) -> None:
+def divide_threads_among_processes(num_processes: int) -> None:
     """Divide this process's thread count by the number of concurrent processes."""
     torch.set_num_threads(max(1, _get_default_thread_count() // num_processes))
     _get_default_thread_count.cache_clear()
@@ -37,7 +37,7 @@ def _get_default_thread_count() -> int:
     return torch.get_num_threads()
 
 
-def _has_small_steps(sim: AnySimulation) -> bool:
+def _has_cheap_local_steps(sim: AnySimulation) -> bool:
     """Return whether a run's local steps are too cheap to benefit from several threads."""
     if isinstance(sim, MethodSimulation):
         x = sim.clients.x

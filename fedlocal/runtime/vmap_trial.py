@@ -12,8 +12,8 @@ from fedlocal.rounds.runtime_interface import ClientProtocol
 from fedlocal.runtime.round_parts import (
     compute_start_models,
     get_step_inputs,
-    vectorize_begin,
-    vectorize_end,
+    vectorize_round_end,
+    vectorize_round_start,
     vectorize_step,
 )
 from fedlocal.runtime.tracing.trace import shorten_error
@@ -52,19 +52,21 @@ def find_batching_obstacle(
     except VMAP_ERRORS as error:
         return shorten_error(error)
     gradient_inputs = models, client.parts(states, broadcast), get_step_batch(work, 0)
-    reason = find_vmap_obstacle(client.gradients.step, gradient_inputs, client.gradients.precision)
+    reason = find_gradient_vmap_obstacle(
+        client.gradients.step, gradient_inputs, client.gradients.precision
+    )
     if reason:
         return reason
     round_inputs = states, broadcast, work
 
     def run_round(*tensors: Tensor) -> tuple[()]:
-        _run_short_round(client, *unflatten_like(round_inputs, tensors))
+        _run_one_step_trial_round(client, *unflatten_like(round_inputs, tensors))
         return ()
 
     try:
         with suppress_warnings():
             if len(broadcast.model) > 1:
-                _run_short_round(client, *round_inputs)
+                _run_one_step_trial_round(client, *round_inputs)
             else:
                 # A group of one would bypass vmap.
                 torch.vmap(run_round)(*leaves(expand(round_inputs, 1)))
@@ -73,18 +75,18 @@ def find_batching_obstacle(
     return ""
 
 
-def _run_short_round(
+def _run_one_step_trial_round(
     client: ClientProtocol, states: ClientState, broadcast: Broadcast, work: PaddedWork
 ) -> None:
     """Run a vectorized round with a single local step, only to see whether it raises."""
-    at_start, local = vectorize_begin(client)(states, broadcast, work)
+    at_start, local = vectorize_round_start(client)(states, broadcast, work)
     shared = at_start, work.mask, broadcast.correction
     local = vectorize_step(client)(local, take(get_step_inputs(work), 0), shared)
-    vectorize_end(client)(states, at_start, local, broadcast.correction, work)
+    vectorize_round_end(client)(states, at_start, local, broadcast.correction, work)
 
 
 @use_full_precision()
-def find_vmap_obstacle(gradient: Callable[..., Tree], inputs: Tree, precision: str) -> str:
+def find_gradient_vmap_obstacle(gradient: Callable[..., Tree], inputs: Tree, precision: str) -> str:
     """Return why `torch.vmap(gradient)` fails or disagrees with a plain loop; "" if it agrees.
 
     Args:
@@ -103,12 +105,12 @@ def find_vmap_obstacle(gradient: Callable[..., Tree], inputs: Tree, precision: s
         actual = take(batched, row)
         pairs = zip(leaves(tuple(actual)), leaves(tuple(expected)), strict=True)
         # A coarser dtype inside the model widens no tolerance here: a failure costs only time.
-        if not all(_is_close(one, other, precision) for one, other in pairs):
+        if not all(_are_gradients_close(one, other, precision) for one, other in pairs):
             return "torch.vmap gives a different gradient than the model without vmap"
     return ""
 
 
-def _is_close(actual: Tensor, expected: Tensor, precision: str) -> bool:
+def _are_gradients_close(actual: Tensor, expected: Tensor, precision: str) -> bool:
     """Return whether two gradients differ by rounding only, relative to the largest entry.
 
     `precision` ("full", "tf32" or "bf16") sets the tolerance. The result is also True if `expected`

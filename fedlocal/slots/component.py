@@ -4,7 +4,7 @@ from abc import ABC
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
-from fedlocal._compat.import_hooks import adopt_legacy_overrides
+from fedlocal._compat.import_hooks import alias_renamed_method_overrides
 from fedlocal._compat.member_clashes import allow_clashing_fields, replaceable_property
 from fedlocal.slots.guarantees import Guarantee, Switches
 from fedlocal.vectors.trees import ParamSpec
@@ -30,7 +30,7 @@ class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
 
     def __init_subclass__(cls) -> None:
         """Map overrides of legacy names, and let subclass fields shadow members added later."""
-        adopt_legacy_overrides(cls)
+        alias_renamed_method_overrides(cls)
         allow_clashing_fields(cls)
 
     @property

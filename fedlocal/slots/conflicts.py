@@ -15,12 +15,12 @@ _WORDINGS = {
 }
 
 
-def describe_guarantee(guarantee: Guarantee) -> str:
+def describe_run_requirement(guarantee: Guarantee) -> str:
     """Return the phrase with which error messages explain a required property of a run."""
     return _WORDINGS.get(guarantee, guarantee.value)
 
 
-def advise_on_defaults(
+def format_inherited_conflict_hint(
     violated_guarantee: Guarantee,
     requiring_component: Component,
     violating_component: Component | None,
@@ -45,11 +45,11 @@ def advise_on_defaults(
         for component, member, condition in sides
         for part in (find_custom_components(component) if component is not None else ())
         if violated_guarantee in getattr(part, member)
-        and (base := _find_default_owner(type(part), member))
+        and (base := _find_base_defining_default(type(part), member))
     )
 
 
-def _find_default_owner(cls: type, member_name: str) -> type | None:
+def _find_base_defining_default(cls: type, member_name: str) -> type | None:
     """Return the base class from which a component class inherits the default of `member_name`.
 
     Only direct subclasses of `Component`, such as `Mixing` or `Correction`, count. The result is

@@ -12,19 +12,19 @@ from fedlocal.slots.component import Component
 _STRATEGIES_DIRECTORY = Path(__file__).resolve().parents[2] / "strategies"
 
 
-def is_core(cls: type) -> bool:
+def is_in_fedlocal_package(cls: type) -> bool:
     """Return whether `cls` is defined in the package `fedlocal`, which excludes `strategies`."""
     return cls.__module__.startswith("fedlocal.")
 
 
 @cache
-def is_builtin(cls: type) -> bool:
+def is_shipped_with_fedlocal(cls: type) -> bool:
     """Return whether a class ships with fedlocal, in the package `fedlocal` or `strategies`.
 
     The file is checked too, because a user's package may also be called `strategies`.
     """
     if not cls.__module__.startswith("strategies."):
-        return is_core(cls)
+        return is_in_fedlocal_package(cls)
     file = getattr(sys.modules.get(cls.__module__), "__file__", None)
     return file is not None and Path(file).resolve().parent == _STRATEGIES_DIRECTORY
 
@@ -38,7 +38,9 @@ def walk_fields(value: Any) -> Iterator[Any]:
     if isinstance(value, tuple):
         for part in value:
             yield from walk_fields(part)
-    elif isinstance(value, Component) or (is_dataclass(value) and is_core(type(value))):
+    elif isinstance(value, Component) or (
+        is_dataclass(value) and is_in_fedlocal_package(type(value))
+    ):
         for field in fields(value):
             yield from walk_fields(getattr(value, field.name, None))
 
@@ -46,4 +48,8 @@ def walk_fields(value: Any) -> Iterator[Any]:
 def find_custom_components(component: Component) -> list[Component]:
     """Return all components of user-defined classes within `component`, including itself."""
     parts = walk_fields(component)
-    return [part for part in parts if isinstance(part, Component) and not is_builtin(type(part))]
+    return [
+        part
+        for part in parts
+        if isinstance(part, Component) and not is_shipped_with_fedlocal(type(part))
+    ]

@@ -8,7 +8,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from fedlocal.slots.component import Component
-from fedlocal.slots.custom import find_custom_components, is_builtin
+from fedlocal.slots.custom import find_custom_components, is_shipped_with_fedlocal
 from fedlocal.slots.mixing.base import Mixing, WeightedMean
 from fedlocal.slots.mixing.private import PrivateMean
 from fedlocal.utils.run_warnings import warn
@@ -31,7 +31,7 @@ _ALIASES = {
 _EXAMPLE_WEIGHTED = WeakValueDictionary[int, Component]()
 
 
-def record_example_weighting(components: Sequence[Any], mixing: Mixing) -> None:
+def remember_if_weighted_by_size(components: Sequence[Any], mixing: Mixing) -> None:
     """Remember a strategy's components if it averages clients weighted by example count.
 
     A copy made by `dataclasses.replace` shares these objects. This global record thus allows a
@@ -46,7 +46,7 @@ def record_example_weighting(components: Sequence[Any], mixing: Mixing) -> None:
         _EXAMPLE_WEIGHTED.update({id(one): one for one in components if isinstance(one, Component)})
 
 
-def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
+def warn_of_dropped_size_weighting(components: Sequence[Any], mixing: Mixing) -> None:
     """Warn if a user's aggregation rule with equal weights has replaced an example-weighted mean.
 
     Args:
@@ -57,12 +57,12 @@ def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
     kind = type(mixing)
     was_weighted = any(id(one) in _EXAMPLE_WEIGHTED for one in components)
     # The guarantee of a private mean needs equal weights.
-    if not was_weighted or is_builtin(kind) or isinstance(mixing, PrivateMean):
+    if not was_weighted or is_shipped_with_fedlocal(kind) or isinstance(mixing, PrivateMean):
         return
     owner = next(base for base in kind.__mro__ if "weigh" in vars(base))
     if owner is Mixing:
         remedy = "define `def weigh(self, counts, steps): return counts / counts.sum()` in it"
-    elif is_builtin(owner) and getattr(mixing, "weights", None) == "uniform":
+    elif is_shipped_with_fedlocal(owner) and getattr(mixing, "weights", None) == "uniform":
         remedy = "give it weights='examples' (+mixing.weights=examples)"
     else:
         return
@@ -74,26 +74,26 @@ def warn_of_lost_weights(components: Sequence[Any], mixing: Mixing) -> None:
     )
 
 
-def warn_of_unused_methods(strategy_field: str, component: Component) -> None:
+def warn_of_missing_overrides(strategy_field: str, component: Component) -> None:
     """Warn if a user-defined component overrides no base class method, or seems to misspell one.
 
     Components nested in `component` are checked too. `strategy_field` is the strategy field that
     holds it, such as "mixing", and is named in the warning.
     """
     for part in find_custom_components(component):
-        if problem := _describe_unused_methods(type(part)):
+        if problem := _describe_missing_overrides(type(part)):
             warn(f"{strategy_field}={type(part).__name__} {problem}", stacklevel=5)
 
 
-def _describe_unused_methods(cls: type) -> str:
+def _describe_missing_overrides(cls: type) -> str:
     """Return a warning text if a user's component class overrides nothing or misspells an override.
 
     The result is "" if there is no such problem.
     """
-    bases = [base for base in cls.__mro__ if is_builtin(base)]
+    bases = [base for base in cls.__mro__ if is_shipped_with_fedlocal(base)]
     base = next(base for base in bases if issubclass(base, Component))
     inherited = {name for each in bases for name in vars(each) if not name.startswith("__")}
-    members = _collect_members(cls)
+    members = _collect_user_defined_members(cls)
     hooks = sorted(
         n for n in inherited if n[0] != "_" and isfunction(getattr_static(base, n, None))
     )
@@ -105,7 +105,7 @@ def _describe_unused_methods(cls: type) -> str:
     if not overrides and (unused or Component in base.__bases__):
         advice = "; ".join(
             f"{name} is never called, and the nearest hooks are"
-            f" {', '.join(_rank_hooks(name, hooks)[:_NUM_SUGGESTIONS])}"
+            f" {', '.join(_sort_hooks_by_similarity(name, hooks)[:_NUM_SUGGESTIONS])}"
             for name in unused
         )
         advice = advice or f"its hooks are {', '.join(hooks)}"
@@ -113,13 +113,13 @@ def _describe_unused_methods(cls: type) -> str:
     return _describe_misnamed_hook(unused, members, hooks)
 
 
-def find_misnamed_hook(cls: type, hook_names: list[str]) -> str:
+def suggest_fix_for_misnamed_hook(cls: type, hook_names: list[str]) -> str:
     """Return a "did you mean" text if a user's class seems to misname an override; else "".
 
     `hook_names` are the names that the class can override. Both misspellings and the names that
     other frameworks use, such as `fit` for `train`, are detected.
     """
-    members = _collect_members(cls)
+    members = _collect_user_defined_members(cls)
     called = {name for value in members.values() for name in _iter_referenced_names(value)}
     unused = [name for name in members if name[0] != "_" and name not in {*hook_names, *called}]
     aliases = (name for name in unused if _ALIASES.get(name, name) not in members)
@@ -143,18 +143,20 @@ def _describe_misnamed_hook(
         min_similarity: Similarity in [0, 1] from which a name counts as a misspelling.
     """
     for name in unused_names:
-        nearest = _rank_hooks(name, hook_names)[0]
+        nearest = _sort_hooks_by_similarity(name, hook_names)[0]
         if nearest not in members and _score_name_similarity(name, nearest) >= min_similarity:
             return f"has the method {name}, which is not a hook; did you mean {nearest}?"
     return ""
 
 
-def _collect_members(cls: type) -> dict[str, Any]:
+def _collect_user_defined_members(cls: type) -> dict[str, Any]:
     """Return the attributes of `cls` by name, including those inherited from user-defined bases.
 
     Attributes of `object` and of classes that ship with fedlocal are left out.
     """
-    custom_bases = [base for base in reversed(cls.__mro__[:-1]) if not is_builtin(base)]
+    custom_bases = [
+        base for base in reversed(cls.__mro__[:-1]) if not is_shipped_with_fedlocal(base)
+    ]
     return {name: value for base in custom_bases for name, value in vars(base).items()}
 
 
@@ -168,7 +170,7 @@ def _iter_referenced_names(member: Any) -> Iterator[str]:
             yield from _iter_referenced_names(constant)
 
 
-def _rank_hooks(name: str, hook_names: list[str]) -> list[str]:
+def _sort_hooks_by_similarity(name: str, hook_names: list[str]) -> list[str]:
     """Sort the overridable method names `hook_names` by their similarity to `name`, best match first."""
     return sorted(hook_names, key=lambda hook: -_score_name_similarity(name, hook))
 

@@ -182,7 +182,7 @@ class Updates(NamedTuple):
     buffers: Tree = ()
 
 
-def _no_second_batch(point: Tensor) -> Tensor:
+def _raise_no_second_batch(point: Tensor) -> Tensor:
     """Raise ValueError; used as `View.second_gradient` if a step has no second mini-batch."""
     raise ValueError(
         "view.second_gradient reads a second mini-batch, and each step draws one; set"
@@ -210,4 +210,4 @@ class View(NamedTuple):
     gradient: Callable[[Tensor], Tensor]
     lr: Tree = ()
     weight_decay: float = 0.0
-    second_gradient: Callable[[Tensor], Tensor] = _no_second_batch
+    second_gradient: Callable[[Tensor], Tensor] = _raise_no_second_batch

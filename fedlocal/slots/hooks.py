@@ -7,7 +7,7 @@ a field or helper of the same name. Read them from `Hooks`, and never from the c
 from collections.abc import Callable
 from typing import Any
 
-from fedlocal._compat.member_clashes import resolve_member, view_as_base
+from fedlocal._compat.member_clashes import resolve_override_or_base_member, view_as_base
 from fedlocal.slots.capabilities import IgnoresSeconds, KeepsLocalModel
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.sampling import Sampling
@@ -65,14 +65,16 @@ class Hooks:
 
     def has_mixing_override(self, name: str) -> bool:
         """Return whether the aggregation rule overrides the `Mixing` hook called `name`."""
-        return resolve_member(type(self._strategy.mixing), name) is not getattr(Mixing, name)
+        return resolve_override_or_base_member(type(self._strategy.mixing), name) is not getattr(
+            Mixing, name
+        )
 
     @property
     def sampling_reads_seconds(self) -> bool:
         """Whether the sampling may learn from the simulated seconds of a round."""
         kind = type(self._strategy.sampling)
         ignoring = [Sampling, *(base for base in kind.__mro__ if IgnoresSeconds in base.__bases__)]
-        return resolve_member(kind, "observe") not in [
+        return resolve_override_or_base_member(kind, "observe") not in [
             vars(base).get("observe") for base in ignoring
         ]
 

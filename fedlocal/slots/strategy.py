@@ -11,10 +11,10 @@ from fedlocal.slots.adapters.base import Adapters
 from fedlocal.slots.companion.base import Companion
 from fedlocal.slots.component import Component
 from fedlocal.slots.compress.base import Compressor, Field, Identity
-from fedlocal.slots.conflicts import advise_on_defaults, describe_guarantee
+from fedlocal.slots.conflicts import describe_run_requirement, format_inherited_conflict_hint
 from fedlocal.slots.correction.base import Correction, NoCorrection
-from fedlocal.slots.correction.example_weights import check_example_weights
-from fedlocal.slots.custom_checks import record_example_weighting, warn_of_unused_methods
+from fedlocal.slots.correction.example_weights import check_client_weightings_match
+from fedlocal.slots.custom_checks import remember_if_weighted_by_size, warn_of_missing_overrides
 from fedlocal.slots.guarantees import Guarantee, Timing
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.mixing import WeightedMean
@@ -89,23 +89,23 @@ class Strategy:
                 f"inner must be a component such as fedlocal.slots.inner.Adam(lr=0.001), got"
                 f" {name}; to use an optimizer of torch, create it in a fedlocal.Method's train"
             )
-        record_example_weighting((self.inner, self.period), self.mixing)
-        check_example_weights(self.correction, self.mixing, self.sampling)
+        remember_if_weighted_by_size((self.inner, self.period), self.mixing)
+        check_client_weightings_match(self.correction, self.mixing, self.sampling)
         for slot, component in self.components():
             for broken in sorted(component.requires & self.timing.breaks, key=str):
                 raise ValueError(
-                    f"{slot}={component} needs: {describe_guarantee(broken)};"
+                    f"{slot}={component} needs: {describe_run_requirement(broken)};"
                     f" timing={self.timing.value} breaks that. Choose another {slot} or another"
-                    f" timing{advise_on_defaults(broken, component, None)}"
+                    f" timing{format_inherited_conflict_hint(broken, component, None)}"
                 )
             for other_slot, other in self.components():
                 for broken in sorted(
                     component.requires & self._find_broken_guarantees(other_slot, other), key=str
                 ):
                     raise ValueError(
-                        f"{slot}={component} needs: {describe_guarantee(broken)};"
+                        f"{slot}={component} needs: {describe_run_requirement(broken)};"
                         f" {other_slot}={other} breaks that. Choose another {slot} or another"
-                        f" {other_slot}{advise_on_defaults(broken, component, other)}"
+                        f" {other_slot}{format_inherited_conflict_hint(broken, component, other)}"
                     )
 
     def components(self) -> Iterator[tuple[str, Component]]:
@@ -179,11 +179,11 @@ class Strategy:
                 the given component.
         """
         if mixing is not None and type(self.mixing) is not WeightedMean:
-            raise ValueError(_describe_occupied_slot("mixing", mixing, self.mixing))
+            raise ValueError(_format_component_conflict("mixing", mixing, self.mixing))
         if sampling is not None and self.sampling != UniformSampling():
-            raise ValueError(_describe_occupied_slot("sampling", sampling, self.sampling))
+            raise ValueError(_format_component_conflict("sampling", sampling, self.sampling))
         if companion is not None and self.companion is not None:
-            raise ValueError(_describe_occupied_slot("companion", companion, self.companion))
+            raise ValueError(_format_component_conflict("companion", companion, self.companion))
         return replace(
             self,
             mixing=mixing or self.mixing,
@@ -198,12 +198,12 @@ class Strategy:
         breaks that guarantee. Also warns of a user's component that overrides no hook.
         """
         for slot, component in self.components():
-            warn_of_unused_methods(slot, component)
+            warn_of_missing_overrides(slot, component)
             for line in list_name_clash_warnings(component):
                 log.warning("%s=%s", slot, line)
             for other_slot, other in self.components():
                 if undeclared := component.requires & view_as_base(other).unstated:
-                    needed = "; ".join(sorted(map(describe_guarantee, undeclared)))
+                    needed = "; ".join(sorted(map(describe_run_requirement, undeclared)))
                     warn(
                         f"{slot}={component} needs: {needed};"
                         f" {other_slot}={other} does not say whether"
@@ -234,7 +234,7 @@ def _advise_on_undeclared_guarantees(guarantees: frozenset[Guarantee]) -> str:
     return "define its `breaks`, as frozenset() if it breaks no guarantee"
 
 
-def _describe_occupied_slot(slot: str, new: Component, current: Component) -> str:
+def _format_component_conflict(slot: str, new: Component, current: Component) -> str:
     """Return the error message for an attempt to replace an essential component of a strategy.
 
     Args:

@@ -19,7 +19,7 @@ FRAGMENT_HEADER_BYTES = 7
 FINAL_FRAGMENT_TYPES = (1, 4)
 
 
-def read_earlier_rows(folder: Path, completed_rounds: int) -> list[dict[str, Any]]:
+def read_metrics_before_resume(folder: Path, completed_rounds: int) -> list[dict[str, Any]]:
     """Return the metrics of the rounds that a run had completed before it was resumed.
 
     These are the first `completed_rounds` rows of metrics.csv in the run's `folder`, or [] if there
@@ -54,7 +54,7 @@ def read_last_tensorboard_step(folder: Path) -> int:
     return Event.FromString(last_event).step
 
 
-def read_offline_rounds(folder: Path, run_id: str) -> set[int]:
+def read_offline_wandb_rounds(folder: Path, run_id: str) -> set[int]:
     """Return the round numbers recorded in the offline logs of W&B run `run_id` under `folder`."""
     from wandb.proto.wandb_internal_pb2 import Record  # pyright: ignore[reportAttributeAccessIssue]
 

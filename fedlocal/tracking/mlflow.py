@@ -10,8 +10,8 @@ from tempfile import gettempdir
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
-from fedlocal.tracking.earlier_rounds import read_earlier_rows
-from fedlocal.tracking.tracker import load_run_id, save_run_id
+from fedlocal.tracking.earlier_rounds import read_metrics_before_resume
+from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION, SUMMARY
 
@@ -76,17 +76,17 @@ class MlflowTracker:
         Raises:
             RuntimeError: MLflow is not installed.
         """
-        self._client = _create_client(self.uri)
+        self._client = _create_mlflow_client(self.uri)
         self._folder = folder
-        saved_id = load_run_id(folder, "mlflow") if resumed else None
+        saved_id = load_tracker_run_id(folder, "mlflow") if resumed else None
         if saved_id is None:
             self._id = self._create_run(config, self.name or name, group)
-            save_run_id(folder, "mlflow", self._id)
+            save_tracker_run_id(folder, "mlflow", self._id)
         else:
             self._id = saved_id
             self._client.update_run(saved_id, status="RUNNING")
             self._sent = int(self._client.get_run(saved_id).data.metrics.get("round", 0))
-        for row in read_earlier_rows(folder, resumed):
+        for row in read_metrics_before_resume(folder, resumed):
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
@@ -122,7 +122,7 @@ class MlflowTracker:
         experiment_id = _get_or_create_experiment(self._client, self.experiment)
         tags = {} if group is None else {"group": group}
         run_id = self._client.create_run(experiment_id, tags=tags, run_name=name).info.run_id
-        for batch in _batch_values(flatten(config), MAX_PARAM_LENGTH):
+        for batch in _split_into_request_batches(flatten(config), MAX_PARAM_LENGTH):
             self._client.log_batch(run_id, params=[Param(key, text) for key, text in batch])
         return run_id
 
@@ -132,7 +132,7 @@ class MlflowTracker:
 
         metrics = self._client.get_run(self._id).data.metrics
         tags = {key: x for key, x in summary.items() if key not in {*metrics, "config"}}
-        for batch in _batch_values(tags, MAX_TAG_LENGTH):
+        for batch in _split_into_request_batches(tags, MAX_TAG_LENGTH):
             self._client.log_batch(self._id, tags=[RunTag(key, text) for key, text in batch])
         for name in ARTIFACT_FILES if self.artifacts else ():
             if (self._folder / name).exists():
@@ -156,7 +156,9 @@ def _get_or_create_experiment(mlflow_client: Any, name: str) -> str:
         return experiment.experiment_id
 
 
-def _batch_values(values: dict[str, Any], max_value_length: int) -> Iterator[list[tuple[str, str]]]:
+def _split_into_request_batches(
+    values: dict[str, Any], max_value_length: int
+) -> Iterator[list[tuple[str, str]]]:
     """Split parameters or tags into lists of (key, text) pairs, each small enough for one request.
 
     A list has at most `MAX_BATCH_SIZE` pairs, which is MLflow's limit. Each value is converted to a
@@ -167,7 +169,7 @@ def _batch_values(values: dict[str, Any], max_value_length: int) -> Iterator[lis
         yield texts[start : start + MAX_BATCH_SIZE]
 
 
-def _create_client(uri: str | None) -> Any:
+def _create_mlflow_client(uri: str | None) -> Any:
     """Create an `MlflowClient` for a tracking URI; raise RuntimeError if MLflow is missing."""
     for key, value in ENVIRONMENT_DEFAULTS.items():
         os.environ.setdefault(key, value)

@@ -59,7 +59,7 @@ class NoTracker(Service):
     title: ClassVar[str] = "no tracker"
 
 
-def save_run_id(folder: Path, service: str, run_id: str) -> None:
+def save_tracker_run_id(folder: Path, service: str, run_id: str) -> None:
     """Record in a run's folder the id that a tracking service, such as "wandb", uses for the run.
 
     A resumed run reads the id to continue the same log. The file is replaced atomically.
@@ -68,12 +68,12 @@ def save_run_id(folder: Path, service: str, run_id: str) -> None:
     write_atomically(folder / TRACKING_IDS, json.dumps(run_ids, indent=2) + "\n")
 
 
-def load_run_id(folder: Path, service: str) -> str | None:
+def load_tracker_run_id(folder: Path, service: str) -> str | None:
     """Read from a run's folder the id that a tracking service uses for the run; None if unsaved."""
     return _load_run_ids(folder).get(service)
 
 
-def delete_run_ids(folder: Path) -> None:
+def delete_tracker_run_ids(folder: Path) -> None:
     """Delete the W&B and MLflow run ids saved in a folder, so that a new run cannot reuse them."""
     (folder / TRACKING_IDS).unlink(missing_ok=True)
 

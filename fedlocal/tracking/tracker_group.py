@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Any, TypeGuard
 
 from fedlocal.runs.callbacks import Callback, Snapshot
-from fedlocal.runs.callbacks.base import SharedResource
-from fedlocal.tracking.tracker import Service, Tracker, delete_run_ids
-from fedlocal.tracking.wandb import WandbTracker, close_run, send_results
+from fedlocal.runs.callbacks.base import ResourceOwningCallback
+from fedlocal.tracking.tracker import Service, Tracker, delete_tracker_run_ids
+from fedlocal.tracking.wandb import WandbTracker, close_run, upload_summary_and_artifacts
 from fedlocal.utils.run_warnings import warn
-from fedlocal.utils.secret_files import is_private, protect_seed_files
+from fedlocal.utils.secret_files import protect_seed_files, uses_differential_privacy
 
 
 class TrackerGroup(Tracker):
@@ -29,7 +29,7 @@ class TrackerGroup(Tracker):
     ) -> None:
         """Start all services. A run that is not resumed gets a new run id at each service."""
         if not resumed:
-            delete_run_ids(folder)
+            delete_tracker_run_ids(folder)
         self._call_each_service(lambda one: one.start(folder, config, name, group, resumed))
 
     def log(self, row: dict[str, Any]) -> None:
@@ -43,7 +43,9 @@ class TrackerGroup(Tracker):
         """Finish the services, but leave open the W&B run, to which the user's code may log."""
         self._call_each_service(
             lambda one: (
-                send_results(one, summary) if _can_defer_wandb_close(one) else one.finish(summary)
+                upload_summary_and_artifacts(one, summary)
+                if _can_defer_wandb_close(one)
+                else one.finish(summary)
             )
         )
 
@@ -86,7 +88,7 @@ def _summarize_error(error: Exception) -> str:
     return first or type(error).__name__
 
 
-class Tracking(Callback, SharedResource):
+class Tracking(Callback, ResourceOwningCallback):
     """Callback that sends the metrics and the summary of a run to its trackers.
 
     Attributes:
@@ -134,5 +136,5 @@ class Tracking(Callback, SharedResource):
     def _restrict_seed_files(self) -> None:
         """In a differentially private run, make the files that contain the seed owner-only."""
         folder, config, *_ = self._start_arguments
-        if is_private(config):
+        if uses_differential_privacy(config):
             protect_seed_files(folder)

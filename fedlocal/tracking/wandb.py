@@ -7,9 +7,9 @@ from inspect import signature
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from fedlocal.tracking.earlier_rounds import read_earlier_rows, read_offline_rounds
-from fedlocal.tracking.tracker import load_run_id, save_run_id
-from fedlocal.tracking.wandb_history import LOGGED_ROUND, SharedHistory, has_open_runs
+from fedlocal.tracking.earlier_rounds import read_metrics_before_resume, read_offline_wandb_rounds
+from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id
+from fedlocal.tracking.wandb_history import LOGGED_ROUND, WandbHistoryWriter, has_open_wandb_runs
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION
 from fedlocal.utils.run_warnings import warn
 
@@ -86,7 +86,7 @@ class WandbTracker:
             wandb.setup(wandb.Settings(run_id=run_id))
         self._folder = folder
         is_stacked = getcurrent().parent is not None
-        is_only_run = not (is_stacked and has_open_runs())
+        is_only_run = not (is_stacked and has_open_wandb_runs())
         # The output of a private run stays here, and stacked jobs share their output.
         console: dict[str, Any] = {"console": "off"} if config.get("privacy") or is_stacked else {}
         if not config.get("name"):
@@ -109,12 +109,12 @@ class WandbTracker:
         # W&B counts steps on its own where runs are resumed offline.
         self._run.define_metric("*", step_metric="round")
         self._run.define_metric(LOGGED_ROUND, hidden=True)
-        save_run_id(folder, "wandb", self._run.id)
+        save_tracker_run_id(folder, "wandb", self._run.id)
         has_steps = mode not in ("disabled", "shared")
-        sent = _find_sent_rounds(self._run, folder, has_steps) if resumed else set[int]()
-        self._history = SharedHistory(self._run, sent, has_steps)
+        sent = _find_logged_rounds(self._run, folder, has_steps) if resumed else set[int]()
+        self._history = WandbHistoryWriter(self._run, sent, has_steps)
         self._history.attach(is_only_run)
-        for row in read_earlier_rows(folder, resumed):
+        for row in read_metrics_before_resume(folder, resumed):
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
@@ -123,7 +123,7 @@ class WandbTracker:
 
     def finish(self, summary: dict[str, Any] | None) -> None:
         """Send the summary and files, then close the run (as failed if `summary` is None)."""
-        send_results(self, summary)
+        upload_summary_and_artifacts(self, summary)
         close_run(self, summary)
 
     def _send_files(self) -> None:
@@ -142,7 +142,7 @@ class WandbTracker:
             self._run.log_artifact(artifact)
 
 
-def send_results(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
+def upload_summary_and_artifacts(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
     """Upload a finished run's summary and, if enabled, its artifacts, without closing the W&B run.
 
     Nothing is sent if `summary` is None, which means that training failed or was interrupted.
@@ -171,7 +171,7 @@ def _choose_run_id(folder: Path, sweep: str | None, completed_rounds: int) -> st
         completed_rounds: Number of rounds completed before a resume; 0 for a new run.
     """
     agent_id = os.environ.get("WANDB_RUN_ID")
-    saved_id = load_run_id(folder, "wandb") if completed_rounds else None
+    saved_id = load_tracker_run_id(folder, "wandb") if completed_rounds else None
     if not agent_id or (saved_id and saved_id.startswith(f"{agent_id}-")):
         return saved_id
     if sweep is None or folder.parts[-2:] == (Path(sweep).name, "0"):
@@ -179,7 +179,7 @@ def _choose_run_id(folder: Path, sweep: str | None, completed_rounds: int) -> st
     return f"{agent_id}-{sha256(bytes(folder.absolute())).hexdigest()[:8]}"
 
 
-def _find_sent_rounds(run: Any, folder: Path, has_step_counter: bool) -> set[int]:
+def _find_logged_rounds(run: Any, folder: Path, has_step_counter: bool) -> set[int]:
     """Return the round numbers already logged to W&B, which a resumed run must not log again.
 
     Args:
@@ -192,7 +192,7 @@ def _find_sent_rounds(run: Any, folder: Path, has_step_counter: bool) -> set[int
     if last is None:
         # Up to version 0.7, the step was the round, unless the user's calls had advanced it.
         last = min(run.step - 1, run.summary.get("round", 0)) if has_step_counter else 0
-    return read_offline_rounds(folder, run.id).union(range(1, int(last) + 1))
+    return read_offline_wandb_rounds(folder, run.id).union(range(1, int(last) + 1))
 
 
 def _filter_valid_tags(tags: list[str]) -> list[str]:

@@ -1,7 +1,7 @@
 """Share the history of a W&B run between fedlocal's rounds and the user's `wandb.log` calls.
 
 W&B has one step counter for each run. It drops a row whose step is behind the counter, and merges
-a row without a step into the open one. Both writers therefore go through `SharedHistory`.
+a row without a step into the open one. Both writers therefore go through `WandbHistoryWriter`.
 """
 
 from collections.abc import Collection, Mapping
@@ -12,11 +12,11 @@ from typing import Any
 LOGGED_ROUND = "fedlocal_round"
 
 # The jobs of a stacked sweep are open together, each in its own context.
-_open_histories: list["SharedHistory"] = []
+_open_histories: list["WandbHistoryWriter"] = []
 _current_history = ContextVar["SharedHistory | None"]("wandb_history", default=None)
 
 
-class SharedHistory:
+class WandbHistoryWriter:
     """Writer that merges fedlocal's metrics and the user's `wandb.log` calls into one W&B run.
 
     W&B's step equals the round until the user's code advances the step.
@@ -88,7 +88,7 @@ class SharedHistory:
         wandb.log = _log_to_current_run
 
 
-def has_open_runs() -> bool:
+def has_open_wandb_runs() -> bool:
     """Return whether fedlocal has started a W&B run in this process and not yet finished it."""
     return bool(_open_histories)
 

@@ -16,7 +16,7 @@ DISK_FULL_BYTES = 1 << 16
 DRAFT_PREFIX = ".draft-"
 
 
-def remove_drafts(folder: Path) -> None:
+def remove_interrupted_writes(folder: Path) -> None:
     """Delete the temporary `.draft-*` folders that interrupted atomic writes left under `folder`.
 
     The caller must hold the folder's lock, so that no other process is still writing to them.
@@ -50,8 +50,8 @@ def write_atomically(
         elif isinstance(content, str):
             draft.write_text(content, encoding="utf-8")
         else:
-            _call_writer(content, draft)
-            apply_umask(Path(folder))
+            _write_detecting_full_disk(content, draft)
+            reset_file_permissions(Path(folder))
         if mode is not None:
             draft.chmod(mode)
         # Without fsync, a system crash could persist the rename but not the content.
@@ -60,7 +60,7 @@ def write_atomically(
         draft.replace(path)
 
 
-def sync_folder(folder: Path) -> None:
+def fsync_folder(folder: Path) -> None:
     """Fsync a folder, if the system can, so that its new entries survive a power failure."""
     with suppress(OSError):
         descriptor = os.open(folder, os.O_RDONLY)
@@ -70,7 +70,7 @@ def sync_folder(folder: Path) -> None:
             os.close(descriptor)
 
 
-def apply_umask(folder: Path) -> None:
+def reset_file_permissions(folder: Path) -> None:
     """Give all files under a temporary folder the default permissions of a newly created file.
 
     Libraries such as safetensors write through a temporary file, and so leave a result that only
@@ -87,7 +87,7 @@ def apply_umask(folder: Path) -> None:
             path.chmod(S_IMODE(mode))
 
 
-def _call_writer(writer: Callable[[Path], Any], path: Path) -> None:
+def _write_detecting_full_disk(writer: Callable[[Path], Any], path: Path) -> None:
     """Call a function that writes `path`, and report its failure on a full disk as ENOSPC.
 
     Raises:

@@ -110,7 +110,7 @@ class BufferPool:
 
     def _map_new_buffer(self, nbytes: int) -> mmap.mmap:
         self._mapped_bytes += nbytes
-        return _map_zero_pages(nbytes)
+        return _create_anonymous_mmap(nbytes)
 
 
 def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
@@ -119,7 +119,7 @@ def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     return pool.allocate(shape, dtype) if pool else torch.empty(shape, dtype=dtype, device="cpu")
 
 
-def release_zero_pages(tensor: Tensor) -> Tensor:
+def remap_if_all_zero(tensor: Tensor) -> Tensor:
     """Return a large all-zero CPU tensor as a copy that takes no physical memory until written to.
 
     The copy is backed by a fresh anonymous memory map. A tensor that is small, has a nonzero value
@@ -127,11 +127,11 @@ def release_zero_pages(tensor: Tensor) -> Tensor:
     """
     if not tensor.is_cpu or tensor.nbytes < MIN_POOLED_BYTES or tensor.any():
         return tensor
-    array = np.frombuffer(_map_zero_pages(tensor.nbytes), np.uint8)
+    array = np.frombuffer(_create_anonymous_mmap(tensor.nbytes), np.uint8)
     return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape)
 
 
-def _map_zero_pages(nbytes: int) -> mmap.mmap:
+def _create_anonymous_mmap(nbytes: int) -> mmap.mmap:
     """Map anonymous zero-filled memory, which a forked process does not share."""
     return mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
 

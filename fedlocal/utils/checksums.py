@@ -30,7 +30,7 @@ def write_checksums(folder: Path, pending_files: Mapping[str, bytes]) -> None:
     write_atomically(folder / CHECKSUMS, "".join(lines))
 
 
-def renew_checksums(folder: Path, file_names: Collection[str]) -> None:
+def update_checksums(folder: Path, file_names: Collection[str]) -> None:
     """Recompute the entries of the named files in a folder's SHA256SUMS, after rewriting them.
 
     Other entries stay unchanged, and none are added. Without a SHA256SUMS file, nothing happens.
@@ -49,7 +49,7 @@ def renew_checksums(folder: Path, file_names: Collection[str]) -> None:
         write_atomically(path, "".join(renewed))
 
 
-def check_unchanged(path: Path) -> None:
+def verify_checksum(path: Path) -> None:
     """Verify a file against the SHA256SUMS in its folder; do nothing if there is no SHA256SUMS.
 
     Raises:

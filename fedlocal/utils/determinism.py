@@ -7,7 +7,7 @@ from torch.backends import cudnn
 
 
 @contextmanager
-def use_cudnn_mode(deterministic: bool | None) -> Iterator[None]:
+def use_cudnn_determinism(deterministic: bool | None) -> Iterator[None]:
     """Set cuDNN's process-wide `deterministic` and `benchmark` flags inside the context.
 
     A CUDA graph keeps the kernels of its capture, so a run has one mode from beginning to end.

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.utils.gpu_assignment import read_assigned_gpu
-from fedlocal.utils.run_warnings import get_logger, log_once
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)
 
@@ -58,12 +58,14 @@ def _resolve_auto_device() -> str:
         warnings.filterwarnings("ignore", "CUDA initialization|.*NVML")
         if torch.cuda.is_available():
             return "cuda"
-        if torch.version.cuda and (reason := _explain_unused_gpu()):
-            log_once(log, f"device=auto uses the CPU although this machine has a GPU: {reason}")
+        if torch.version.cuda and (reason := _explain_cuda_unavailable()):
+            log_warning_once(
+                log, f"device=auto uses the CPU although this machine has a GPU: {reason}"
+            )
     return "mps" if torch.backends.mps.is_available() else "cpu"
 
 
-def _explain_unused_gpu() -> str:
+def _explain_cuda_unavailable() -> str:
     """Return why CUDA does not start on a machine with an NVIDIA GPU; "" on other machines."""
     try:
         torch.zeros(1, device="cuda")

@@ -2,7 +2,7 @@ r"""Escape users' text for the terminal, table or page in which it is shown.
 
 | place | function | what it changes |
 |---|---|---|
-| a terminal line, a message, a log | `escape_controls` | control characters become `\x1b`, `\n` |
+| a terminal line, a message, a log | `escape_control_characters` | control characters become `\x1b`, `\n` |
 | a table or a progress bar of rich | `escape_rich` | the same; brackets and colons are no markup |
 | a cell of a Markdown table | `escape_markdown` | the same; backslashes or entities for markup |
 | LaTeX | `escape_latex` | the same; commands for characters with a meaning |
@@ -53,10 +53,10 @@ def escape_surrogates(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def escape_controls(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     r"""Escape control characters as Python does, so that the text stays on one line.
 
-    >>> print(escape_controls("red\x1b[31m"))
+    >>> print(escape_control_characters("red\x1b[31m"))
     red\x1b[31m
     """
     return CONTROL_CHARACTERS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
@@ -69,7 +69,7 @@ def escape_rich(text: str) -> "Text":
     """
     from rich.text import Text
 
-    return Text(escape_controls(text))
+    return Text(escape_control_characters(text))
 
 
 def escape_markdown(text: str) -> str:
@@ -78,7 +78,9 @@ def escape_markdown(text: str) -> str:
     >>> print(escape_markdown("[4,3] *a* b_c [x](y)"))
     [4,3] \*a\* b_c [x]\(y)
     """
-    return MARKDOWN_SYNTAX.sub(r"\\\g<0>", escape_controls(text)).translate(MARKDOWN_ENTITIES)
+    return MARKDOWN_SYNTAX.sub(r"\\\g<0>", escape_control_characters(text)).translate(
+        MARKDOWN_ENTITIES
+    )
 
 
 def escape_latex(text: str) -> str:
@@ -88,7 +90,7 @@ def escape_latex(text: str) -> str:
     5\% of -{}-x
     """
     # Two hyphens would become a dash.
-    return re.sub("-(?=-)", "-{}", escape_controls(text).translate(LATEX_ESCAPES))
+    return re.sub("-(?=-)", "-{}", escape_control_characters(text).translate(LATEX_ESCAPES))
 
 
 def escape_matplotlib(text: str) -> str:
@@ -103,7 +105,7 @@ def escape_matplotlib(text: str) -> str:
     fonts = [get_font(findfont(FontProperties(family=[name]))) for name in families]
     shown = (
         sign if any(font.get_char_index(ord(sign)) for font in fonts) else ascii(sign)[1:-1]
-        for sign in escape_controls(text)
+        for sign in escape_control_characters(text)
     )
     return "".join(shown).replace("$", r"\$")
 
@@ -116,7 +118,7 @@ def escape_html(text: str) -> "Markup":
     """
     from markupsafe import escape
 
-    return escape(escape_controls(text))
+    return escape(escape_control_characters(text))
 
 
 def escape_csv_cell(text: str) -> str:

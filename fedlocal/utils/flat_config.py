@@ -19,13 +19,13 @@ def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     return flat
 
 
-def is_gpu_selection(key: str, value: Any) -> bool:
+def is_non_cpu_device_setting(key: str, value: Any) -> bool:
     """Return whether a configuration entry sets `device` to anything other than the CPU.
 
     This includes "auto". Runs that differ only in such an entry
     count as the same experiment. For example, a run may be resumed on another GPU.
 
-    >>> [is_gpu_selection("device", name) for name in ("auto", "cuda", "cuda:1", "cpu")]
+    >>> [is_non_cpu_device_setting("device", name) for name in ("auto", "cuda", "cuda:1", "cpu")]
     [True, True, True, False]
     """
     return key == "device" and "cpu" not in str(value)

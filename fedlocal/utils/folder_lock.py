@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fedlocal.utils.run_layout import LOCK
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.source_code import identify_code
+from fedlocal.utils.source_code import get_version_with_source_hash
 
 try:
     import fcntl
@@ -82,10 +82,10 @@ def _format_version_suffix() -> str:
 
     Lock files of versions before 0.5 lack this suffix.
     """
-    return f" (fedlocal {identify_code()})"
+    return f" (fedlocal {get_version_with_source_hash()})"
 
 
-def is_in_use(folder: Path) -> bool:
+def is_folder_locked(folder: Path) -> bool:
     """Return whether a process holds the lock of a folder."""
     if fcntl is None:
         return False

@@ -75,7 +75,7 @@ def count_visible_gpus() -> int:
     return 0 if kind is None else torch.get_device_module(kind).device_count()
 
 
-def measure_free_memory() -> list[float]:
+def measure_free_gpu_fractions() -> list[float]:
     """Return the free fraction of each visible GPU's memory; [] without a GPU.
 
     The fractions are rounded to tenths, so that idle GPUs are equal and a job's plan does not

@@ -22,7 +22,7 @@ PORTS = range(20000, 32000)
 SPECIAL_STEPS = 0xFFFFFFF0
 
 
-class TaskGroup(NamedTuple):
+class SlurmTaskInfo(NamedTuple):
     """The tasks of one srun or submitit job, and this process's rank among them.
 
     Attributes:
@@ -50,7 +50,7 @@ def count_ranks() -> int:
     return int(os.environ.get(WORLD_SIZE_VARIABLE, "1"))
 
 
-def find_task_group() -> TaskGroup | None:
+def read_slurm_task_info() -> SlurmTaskInfo | None:
     """Read this process's rank and group size from the environment of Slurm's srun or submitit.
 
     The result is None if neither of them launched the process, as in a plain Slurm batch script, or
@@ -62,13 +62,13 @@ def find_task_group() -> TaskGroup | None:
     if env.get("SUBMITIT_EXECUTOR") == "local" and "SUBMITIT_LOCAL_GLOBALID" in env:
         rank = int(env["SUBMITIT_LOCAL_GLOBALID"])
         size = int(env["SUBMITIT_LOCAL_NTASKS"])
-        return TaskGroup(f"submitit {env['SUBMITIT_LOCAL_JOB_ID']}", rank, size, rank, LOOPBACK)
+        return SlurmTaskInfo(f"submitit {env['SUBMITIT_LOCAL_JOB_ID']}", rank, size, rank, LOOPBACK)
     # A batch script also has SLURM_PROCID and SLURM_NTASKS, although it is a single process.
     step = env.get("SLURM_STEP_ID", env.get("SLURM_STEPID", ""))
     if "SLURM_PROCID" not in env or not step.isdecimal() or int(step) >= SPECIAL_STEPS:
         return None
     nodes = env.get("SLURM_STEP_NODELIST", env.get("SLURM_JOB_NODELIST", ""))
-    return TaskGroup(
+    return SlurmTaskInfo(
         name=f"slurm {env.get('SLURM_JOB_ID')}.{step} {env.get('SLURM_RESTART_COUNT', 0)}",
         rank=int(env["SLURM_PROCID"]),
         size=int(env.get("SLURM_STEP_NUM_TASKS", env.get("SLURM_NTASKS", "1"))),
@@ -83,7 +83,7 @@ def export_torchrun_variables() -> None:
     `torch.distributed` needs them: `RANK`, `WORLD_SIZE`, `LOCAL_RANK` and, unless already set,
     `MASTER_ADDR` and `MASTER_PORT`. In any other process, nothing changes.
     """
-    if (tasks := find_task_group()) is None:
+    if (tasks := read_slurm_task_info()) is None:
         return
     ranks = {
         RANK_VARIABLE: tasks.rank,

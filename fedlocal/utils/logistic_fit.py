@@ -67,7 +67,7 @@ def compute_likelihood_sums(
     return LikelihoodSums(likelihood, x.T @ compute_residuals(logits, y), (x.T * weights) @ x)
 
 
-def fit_by_newton(
+def fit_logistic_by_newton(
     compute_sums: Callable[[FloatArray], LikelihoodSums], num_coefficients: int
 ) -> LogisticFit:
     """Fit a logistic regression by Newton's method; return the coefficients and their covariance.
@@ -80,7 +80,7 @@ def fit_by_newton(
         num_coefficients: Number d of coefficients.
 
     >>> x, y = np.ones((4, 1)), np.array([0, 1, 1, 1])
-    >>> fit = fit_by_newton(lambda at: compute_likelihood_sums(x, y, at), 1)
+    >>> fit = fit_logistic_by_newton(lambda at: compute_likelihood_sums(x, y, at), 1)
     >>> float(np.exp(fit.coefficients[0]).round(9))
     3.0
     """

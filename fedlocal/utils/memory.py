@@ -40,7 +40,7 @@ def retain_freed_memory() -> None:
 
 
 @cache
-def keep_large_blocks() -> None:
+def retain_large_freed_blocks() -> None:
     """Make glibc's malloc keep even very large freed blocks (above 31 MiB) for reuse.
 
     Otherwise they go back to the system at once, and a round of a ResNet-18 spends a quarter of its

@@ -14,7 +14,7 @@ from fedlocal.utils.memory import is_out_of_memory, read_available_memory_with_s
 _MIN_CHECKED_BYTES = 1 << 26
 
 
-def check_model_fits(nbytes: int, copies: int = 1) -> None:
+def check_model_fits_in_memory(nbytes: int, copies: int = 1) -> None:
     """Raise MemoryError unless `copies` more copies of a model fit into the free RAM and swap.
 
     `nbytes` is the size of the model's parameters. Models of up to 64 MiB are not checked.
@@ -24,7 +24,7 @@ def check_model_fits(nbytes: int, copies: int = 1) -> None:
 
 
 @contextmanager
-def refuse_oversized_models() -> Iterator[None]:
+def guard_parameter_memory() -> Iterator[None]:
     """Raise MemoryError once the parameters created in the context exceed the available memory.
 
     A layer registers a parameter before it writes to it, so the memory is not yet in use.
@@ -51,13 +51,13 @@ def refuse_oversized_models() -> Iterator[None]:
         # Under a `ulimit`, the allocation fails before its parameter is registered.
         if is_out_of_memory(error) and total > _MIN_CHECKED_BYTES:
             raise MemoryError(
-                f"{_describe_size(sum(each.nbytes for each in alive.values()))}, and its next"
+                f"{_describe_model_size(sum(each.nbytes for each in alive.values()))}, and its next"
                 " tensor does not fit"
             ) from error
         raise
 
 
-def _describe_size(nbytes: int) -> str:
+def _describe_model_size(nbytes: int) -> str:
     """Return the clause that states the size of a model's parameters in an out-of-memory error."""
     return f"the model's parameters take at least {decimal(nbytes)}"
 
@@ -66,4 +66,6 @@ def _check_copies_fit(nbytes: int, copies: int, available: int) -> None:
     """Raise MemoryError if `copies` copies of `nbytes` exceed the available bytes."""
     if copies * nbytes > available:
         more = f", a run needs memory for {copies} copies of them" if copies > 1 else ""
-        raise MemoryError(f"{_describe_size(nbytes)}{more}, and {decimal(available)} are available")
+        raise MemoryError(
+            f"{_describe_model_size(nbytes)}{more}, and {decimal(available)} are available"
+        )

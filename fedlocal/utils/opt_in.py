@@ -5,7 +5,9 @@ from typing import TypeVar
 Hook = TypeVar("Hook")
 
 
-def find_opted_in_class(instance: object, method_name: str, mixin: type[Hook]) -> type[Hook] | None:
+def find_method_owner_with_mixin(
+    instance: object, method_name: str, mixin: type[Hook]
+) -> type[Hook] | None:
     """Return the class that implements an object's method, if that class directly inherits a mixin.
 
     A class lists a mixin such as `ReadsSums` among its bases to promise something about its own

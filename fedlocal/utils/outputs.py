@@ -9,7 +9,7 @@ from hashlib import sha256
 from tempfile import TemporaryFile
 from typing import IO, Any
 
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 
 
 class ErrorIgnoringFile(io.FileIO):
@@ -32,7 +32,7 @@ class OneLine(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:
         """Format a record, escaping control characters if it comes from fedlocal."""
         text = super().formatMessage(record)
-        return escape_controls(text) if record.name.startswith("fedlocal") else text
+        return escape_control_characters(text) if record.name.startswith("fedlocal") else text
 
 
 class DuplicateLogFilter:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.text_encoding import find_encoding
+from fedlocal.utils.text_encoding import detect_encoding
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -42,7 +42,7 @@ _LFS_ENTRIES = 2000
 class FileRefused(ValueError):
     """Raised when an input file cannot be used, for example because it is malformed or too large.
 
-    The message is one line that is ready to show to the user, so `explain_parse_errors` does not
+    The message is one line that is ready to show to the user, so `wrap_parse_errors` does not
     wrap it again.
     """
 
@@ -58,11 +58,11 @@ def require_regular_file(path: Path) -> Path:
         if path.exists():
             raise FileRefused(f"{path} is no regular file but a folder, a pipe or a device")
         raise FileNotFoundError(f"there is no file {path}")
-    check_lfs_pointer(path)
+    reject_lfs_pointer(path)
     return path
 
 
-def check_lfs_pointer(path: Path) -> None:
+def reject_lfs_pointer(path: Path) -> None:
     """Raise FileRefused if the file is a Git LFS pointer instead of the actual data.
 
     A repository that was cloned without Git LFS has such placeholders for its large files.
@@ -102,7 +102,7 @@ def is_macos_metadata(path: Path) -> bool:
 
 
 @contextmanager
-def explain_memory_errors(path: Path, advice: str = "") -> Iterator[None]:
+def wrap_memory_errors(path: Path, advice: str = "") -> Iterator[None]:
     """Convert an out-of-memory error while loading a file to a one-line `FileRefused`.
 
     Args:
@@ -128,7 +128,7 @@ def _describe_oversized_file(path: Path, advice: str = "") -> str:
 
 
 @contextmanager
-def explain_parse_errors(path: Path, format_name: str, advice: str = "") -> Iterator[None]:
+def wrap_parse_errors(path: Path, format_name: str, advice: str = "") -> Iterator[None]:
     """Convert any exception raised while parsing a file to a one-line `FileRefused`.
 
     Libraries document few of the exceptions that damaged files cause in them.
@@ -141,7 +141,7 @@ def explain_parse_errors(path: Path, format_name: str, advice: str = "") -> Iter
     Raises:
         FileRefused: Any exception was raised.
 
-    >>> with explain_parse_errors(Path("a.json"), "JSON"):
+    >>> with wrap_parse_errors(Path("a.json"), "JSON"):
     ...     json.loads("{")
     Traceback (most recent call last):
     fedlocal.utils.reading.FileRefused: cannot read a.json as JSON (Expecting property name ...
@@ -151,7 +151,7 @@ def explain_parse_errors(path: Path, format_name: str, advice: str = "") -> Iter
     except FileRefused:
         raise
     except Exception as error:
-        check_lfs_pointer(path)
+        reject_lfs_pointer(path)
         advice = explain_lfs_pointer(path) or advice
         reason = " ".join(str(error).split())[:300] or type(error).__name__
         if isinstance(error, RecursionError):
@@ -194,7 +194,7 @@ def read_modification_time(path: Path) -> int:
     return path.stat().st_mtime_ns if path.exists() else 0
 
 
-def read_bytes(path: Path) -> bytes:
+def read_decompressed_bytes(path: Path) -> bytes:
     """Read a whole file, and decompress it if its content is gzipped, regardless of its suffix.
 
     Raises:
@@ -208,13 +208,13 @@ def read_bytes(path: Path) -> bytes:
     # A system may grant more memory than it has, and end the process later.
     if size > SMALL_ARRAY_BYTES and size > virtual_memory().available:
         raise FileRefused(_describe_oversized_file(path))
-    with explain_memory_errors(path):
+    with wrap_memory_errors(path):
         data = path.read_bytes()
     if data[:2] != b"\x1f\x8b":
         return data
     packed = gzip.GzipFile(fileobj=io.BytesIO(data))
     unpacked = io.BytesIO()
-    with explain_parse_errors(path, "a gzip file", "download it again"):
+    with wrap_parse_errors(path, "a gzip file", "download it again"):
         while chunk := packed.read(1 << 20):
             unpacked.write(chunk)
             check_unpacked_size(
@@ -236,8 +236,8 @@ def read_text(path: Path, zeros_are_text: bool = False) -> str:
         ValueError: The file is not a regular file, is too large, is a damaged gzip file, or has
             another encoding.
     """
-    content = read_bytes(path)
-    mark, encoding = find_encoding(content, zeros_are_text=zeros_are_text)
+    content = read_decompressed_bytes(path)
+    mark, encoding = detect_encoding(content, zeros_are_text=zeros_are_text)
     try:
         text = str(memoryview(content)[mark:], encoding)
     except UnicodeDecodeError as error:
@@ -245,7 +245,7 @@ def read_text(path: Path, zeros_are_text: bool = False) -> str:
             f"{path}: not UTF-8 text ({error.reason} at byte {mark + error.start}); save it as"
             " UTF-8"
         ) from None
-    if zeros_are_text and (likely := find_encoding(content).name) != encoding:
+    if zeros_are_text and (likely := detect_encoding(content).name) != encoding:
         log.warning(
             "%s: its zero bytes are read as characters; if it is text in %s, save it as UTF-8",
             path,
@@ -254,7 +254,7 @@ def read_text(path: Path, zeros_are_text: bool = False) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def read_numbers(path: Path) -> list[list[float]]:
+def read_numeric_table(path: Path) -> list[list[float]]:
     """Read the rows of numbers in a text file, as programs and spreadsheets write them.
 
     Tabs, semicolons, commas or spaces separate the numbers. With tabs or semicolons, a number may
@@ -298,7 +298,7 @@ def read_toml(path: Path) -> dict[str, Any]:
         ValueError: The file cannot be read as text, or is not valid TOML.
     """
     text = read_text(path)
-    with explain_parse_errors(path, "TOML"):
+    with wrap_parse_errors(path, "TOML"):
         return tomllib.loads(text)
 
 
@@ -310,7 +310,7 @@ def read_json(path: Path) -> Any:
         ValueError: The file cannot be read as text, or is not valid JSON.
     """
     text = read_text(path)
-    with explain_parse_errors(path, "JSON"):
+    with wrap_parse_errors(path, "JSON"):
         return json.loads(text)
 
 
@@ -326,9 +326,9 @@ def read_npy(path: Path) -> "NDArray[Any]":
     advice = "write it with numpy.save"
     with (
         require_regular_file(path).open("rb") as file,
-        explain_parse_errors(path, "a .npy of numbers", advice),
+        wrap_parse_errors(path, "a .npy of numbers", advice),
     ):
-        array = _validate_array(np.lib.format.read_array(file, allow_pickle=False))
+        array = _require_nonempty_rows(np.lib.format.read_array(file, allow_pickle=False))
         if array.dtype.kind not in "fiub":
             raise ValueError(f"an array of {array.dtype}")
     return array
@@ -346,16 +346,17 @@ def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
     arrays = f"with the plain arrays {' and '.join(names)}" if names else "of plain arrays"
     check_npz(path)
     with (
-        explain_parse_errors(path, f"a .npz {arrays}", _SAVEZ_ADVICE),
+        wrap_parse_errors(path, f"a .npz {arrays}", _SAVEZ_ADVICE),
         np.load(path, allow_pickle=False) as archive,
     ):
         # An archive may contain duplicate names.
         return {
-            name: _validate_array(archive[name]) for name in names or dict.fromkeys(archive.files)
+            name: _require_nonempty_rows(archive[name])
+            for name in names or dict.fromkeys(archive.files)
         }
 
 
-def _validate_array(loaded_value: Any) -> "NDArray[Any]":
+def _require_nonempty_rows(loaded_value: Any) -> "NDArray[Any]":
     """Return a value loaded from a .npy or .npz file as an array, after a check of its shape.
 
     Raises:
@@ -378,7 +379,7 @@ def check_npz(path: Path) -> None:
         FileRefused: The file is missing, is not a zip archive, or is a likely decompression bomb.
     """
     with (
-        explain_parse_errors(path, "a .npz", _SAVEZ_ADVICE),
+        wrap_parse_errors(path, "a .npz", _SAVEZ_ADVICE),
         zipfile.ZipFile(require_regular_file(path)) as archive,
     ):
         size = sum(member.file_size for member in archive.infolist())

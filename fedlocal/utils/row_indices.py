@@ -48,14 +48,14 @@ def find_true_indices(mask: NDArray[np.bool_]) -> Rows:
     return rows
 
 
-def encode_groups(column: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int64]]:
+def encode_and_count_groups(column: NDArray[Any]) -> tuple[NDArray[Any], NDArray[np.int64]]:
     """Encode a column of n group labels as integers, and count the examples of each group.
 
     Returns:
         Each example's index among the G sorted distinct labels, [n], in a small unsigned dtype; and
         the number of examples with each label, [G].
 
-    >>> [each.tolist() for each in encode_groups(np.array([7, 5, 7]))]
+    >>> [each.tolist() for each in encode_and_count_groups(np.array([7, 5, 7]))]
     [[1, 0, 1], [1, 2]]
     """
     values, sizes = np.unique(column, return_counts=True)

@@ -81,10 +81,10 @@ BASELINES_RECORD = "baselines.json"
 FAILED = "failed.txt"
 
 
-def insert_suffix(file_name: str, suffix: str) -> str:
+def insert_before_extension(file_name: str, suffix: str) -> str:
     """Insert a suffix such as ".best" before a file name's extension, or append it without one.
 
-    >>> insert_suffix(MODEL, ".best"), insert_suffix(ADAPTER, ".best")
+    >>> insert_before_extension(MODEL, ".best"), insert_before_extension(ADAPTER, ".best")
     ('model.best.safetensors', 'adapter.best')
     """
     stem, dot, extension = file_name.partition(".")

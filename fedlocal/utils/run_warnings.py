@@ -86,7 +86,7 @@ class WarningLog:
             self._similar[pattern] += 1
 
 
-class _CollectionContext(NamedTuple):
+class _WarningCollectionScope(NamedTuple):
     """The record of one active `with collect_warnings()` block.
 
     Attributes:
@@ -100,7 +100,7 @@ class _CollectionContext(NamedTuple):
     thread: Thread
 
 
-class _ThreadRouter:
+class _ThreadWarningRouter:
     """Decides which run's `WarningLog` receives a warning that a worker thread issues.
 
     The current log is held in a context variable, which new threads do not inherit. This class
@@ -109,14 +109,14 @@ class _ThreadRouter:
     """
 
     def __init__(self) -> None:
-        self._blocks: list[_CollectionContext] = []
+        self._blocks: list[_WarningCollectionScope] = []
         # Threads that were started inside and outside of blocks. A pool may serve several runs.
         self._inside = WeakSet[Thread]()
         self._outside = WeakSet[Thread]()
         # Logs of the private runs whose work may continue in some thread.
         self._private = set[WarningLog]()
 
-    def enter(self, block: _CollectionContext, is_private: bool) -> None:
+    def enter(self, block: _WarningCollectionScope, is_private: bool) -> None:
         """Register a `collect_warnings` context; `is_private` marks differential privacy."""
         with LOG_LOCK:
             if not self._blocks:
@@ -127,7 +127,7 @@ class _ThreadRouter:
                 self._private.add(block.log)
             self._blocks.append(block)
 
-    def leave(self, block: _CollectionContext) -> None:
+    def leave(self, block: _WarningCollectionScope) -> None:
         """Unregister a `collect_warnings` context, and remember the threads started inside it."""
         with LOG_LOCK:
             self._blocks.remove(block)
@@ -182,7 +182,7 @@ def get_logger(name: str) -> RecordingLogger:
 
 _COLLECTOR = _CollectingHandler(logging.WARNING)
 _pending = WarningLog()
-_router = _ThreadRouter()
+_router = _ThreadWarningRouter()
 _current = ContextVar[WarningLog | None]("warning_log", default=None)
 _is_suppressed = ContextVar("warnings_suppressed", default=False)
 
@@ -196,7 +196,7 @@ def _install_collecting_handler() -> None:
 _install_collecting_handler()
 
 
-def take_pending_warnings() -> WarningLog:
+def pop_pre_run_warnings() -> WarningLog:
     """Return the warnings that were issued while no run was active, and clear their buffer.
 
     The next run thus keeps the warnings about its setup, such as the partitioning of its data. Each
@@ -233,7 +233,7 @@ def collect_warnings(
     # Hydra's configuration of logging may have removed it.
     _install_collecting_handler()
     into = into or WarningLog()
-    block = _CollectionContext(into, _current.get(), current_thread())
+    block = _WarningCollectionScope(into, _current.get(), current_thread())
     _router.enter(block, is_private)
     token = _current.set(into)
     try:
@@ -245,10 +245,10 @@ def collect_warnings(
 
 def get_warning_log() -> WarningLog:
     """Return the `WarningLog` that currently collects warnings, or a throwaway one if none does."""
-    return _find_current_log() or WarningLog()
+    return _find_active_warning_log() or WarningLog()
 
 
-def _find_current_log() -> WarningLog | None:
+def _find_active_warning_log() -> WarningLog | None:
     """Return the `WarningLog` of the innermost active `collect_warnings` block, or None.
 
     A worker thread without a block of its own gets the log of the active run, provided that the
@@ -268,7 +268,7 @@ def record_warnings(messages: Mapping[str, str]) -> None:
         messages = {
             text: category for text, category in messages.items() if category == LOG_CATEGORY
         }
-    if (collected := _find_current_log()) is not None:
+    if (collected := _find_active_warning_log()) is not None:
         collected.extend(messages)
     # Another thread may belong to a private run, whose warnings must not reach the next run.
     elif current_thread() is main_thread():
@@ -292,12 +292,12 @@ def warn(message: str, category: type[Warning] = UserWarning, stacklevel: int = 
     collected = get_warning_log()
     count = len(collected.messages)
     record_warning(message, category)
-    if len(collected.messages) > count and _has_blanket_filter(message, category):
-        log_once(get_logger(__name__), message)
+    if len(collected.messages) > count and _is_ignored_by_catch_all(message, category):
+        log_warning_once(get_logger(__name__), message)
     warnings.warn(message, category, stacklevel=stacklevel + 1)  # noqa: TID251
 
 
-def _has_blanket_filter(message: str, category: type[Warning]) -> bool:
+def _is_ignored_by_catch_all(message: str, category: type[Warning]) -> bool:
     """Return whether this warning is hidden by a catch-all such as `simplefilter("ignore")`.
 
     The result is False if a filter for this particular message or category takes precedence.
@@ -314,7 +314,7 @@ def print_warning(message: str) -> None:
     print(f"fedlocal: {message}", file=sys.stderr)
 
 
-def log_once(logger: RecordingLogger, message: str) -> None:
+def log_warning_once(logger: RecordingLogger, message: str) -> None:
     """Show a warning through `logger` only once per process.
 
     Every call still stores the message in the current run's `WarningLog`, so later runs in the same
@@ -322,11 +322,11 @@ def log_once(logger: RecordingLogger, message: str) -> None:
     """
     record_warning(message)
     if logger.isEnabledFor(logging.WARNING):
-        _log_unless_cached(logger.logger, message)
+        _log_first_occurrence(logger.logger, message)
 
 
 @lru_cache(maxsize=MAX_MESSAGES)
-def _log_unless_cached(logger: logging.Logger, message: str) -> None:
+def _log_first_occurrence(logger: logging.Logger, message: str) -> None:
     """Log a warning, unless this function's `lru_cache` has seen the same logger and message."""
     logger.warning("%s", message)
 

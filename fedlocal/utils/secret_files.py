@@ -41,7 +41,7 @@ FILES_WITH_SEED = (
 )
 
 
-def is_private(config: Mapping[Any, Any]) -> bool:
+def uses_differential_privacy(config: Mapping[Any, Any]) -> bool:
     """Return whether a run configuration enables differential privacy.
 
     Configurations that earlier versions of fedlocal saved are recognized too.
@@ -65,7 +65,7 @@ def protect_seed_files(folder: Path, names: Iterable[str] = FILES_WITH_SEED) -> 
                     path.chmod(0o700 if path.is_dir() else OWNER_ONLY_MODE)
 
 
-def inherit_file_mode(*paths: Path) -> int | None:
+def choose_inherited_file_mode(*paths: Path) -> int | None:
     """Return the permissions for a new file that must be as protected as the given existing files.
 
     The result is 0o600 (owner only) if any of the files has that mode, as in a differentially

@@ -82,7 +82,7 @@ class Snapshot:
         if isinstance(value, _IMMUTABLE_TYPES) or id(value) in self._seen or levels == 0:
             return
         self._seen.add(id(value))
-        if record := _track_contents(value, path, self._largest):
+        if record := _create_change_tracker(value, path, self._largest):
             self._records.append(record)
         if isinstance(value, dict | list | tuple | deque):
             for item in islice(value.values() if isinstance(value, dict) else value, _MAX_ITEMS):
@@ -94,10 +94,10 @@ class Snapshot:
 
     def _track_attributes(self, owner: Any, path: str, levels: int) -> None:
         """Track the attributes of an object or class, and their values up to `levels` deep."""
-        before = _read_attributes(owner)
+        before = _read_tracked_attributes(owner)
 
         def find() -> str:
-            now = _read_attributes(owner)
+            now = _read_tracked_attributes(owner)
             return next((f"{path}.{name}" for name in _list_changed_keys(before, now)), "")
 
         self._records.append(_ChangeTracker(find, partial(_restore_attributes, owner, before)))
@@ -105,7 +105,9 @@ class Snapshot:
             self._track_value(value, f"{path}.{name}", levels)
 
 
-def _track_contents(value: Any, attribute_path: str, max_elements: int) -> _ChangeTracker | None:
+def _create_change_tracker(
+    value: Any, attribute_path: str, max_elements: int
+) -> _ChangeTracker | None:
     """Record the state of a container, array or random generator, to detect and undo changes.
 
     Args:
@@ -127,16 +129,22 @@ def _track_contents(value: Any, attribute_path: str, max_elements: int) -> _Chan
         )
 
     if isinstance(value, Tensor | np.ndarray):
-        return _track_array(value, attribute_path, max_elements)
+        return _create_array_change_tracker(value, attribute_path, max_elements)
     if isinstance(value, dict | list | deque | set) and len(value) > max_elements:
         items = value.values() if isinstance(value, dict) else value
-        return record(lambda: (len(value), *islice(items, max_elements)), lambda _: None, _is_same)
+        return record(
+            lambda: (len(value), *islice(items, max_elements)),
+            lambda _: None,
+            _is_same_scalar_or_object,
+        )
     if isinstance(value, dict):
         refill = partial(_refill_container, value, value.update)
         return record(lambda: dict(value), refill, lambda a, b: not _list_changed_keys(a, b))
     if isinstance(value, list | deque | set):
         fill = value.update if isinstance(value, set) else value.extend
-        return record(lambda: tuple(value), partial(_refill_container, value, fill), _is_same)
+        return record(
+            lambda: tuple(value), partial(_refill_container, value, fill), _is_same_scalar_or_object
+        )
     if isinstance(value, torch.Generator):
         return record(value.get_state, value.set_state, torch.equal)
     if isinstance(value, np.random.Generator):
@@ -145,14 +153,16 @@ def _track_contents(value: Any, attribute_path: str, max_elements: int) -> _Chan
     if isinstance(value, np.random.RandomState):
         return record(value.get_state, value.set_state, _has_same_repr)
     if type(value) is random.Random:
-        return record(value.getstate, value.setstate, _is_same)
+        return record(value.getstate, value.setstate, _is_same_scalar_or_object)
     if isinstance(value, count):
         # It cannot be set back.
-        return record(value.__repr__, lambda _: None, _is_same)
+        return record(value.__repr__, lambda _: None, _is_same_scalar_or_object)
     return None
 
 
-def _track_array(array: Any, attribute_path: str, max_elements: int) -> _ChangeTracker:
+def _create_array_change_tracker(
+    array: Any, attribute_path: str, max_elements: int
+) -> _ChangeTracker:
     """Copy an array's values, and return the functions that detect and undo later changes to it.
 
     Args:
@@ -203,7 +213,7 @@ def _refill_container(container: Any, fill: Callable[[Any], object], items: Any)
     fill(items)
 
 
-def _is_same(a: Any, b: Any) -> bool:
+def _is_same_scalar_or_object(a: Any, b: Any) -> bool:
     """Compare two values for change detection: immutable scalars by value, others by identity.
 
     Numbers, strings and bytes must also have the same type. Tuples are compared element by element.
@@ -211,7 +221,7 @@ def _is_same(a: Any, b: Any) -> bool:
     if a is b:
         return True
     if isinstance(a, tuple) and isinstance(b, tuple):
-        return len(a) == len(b) and all(map(_is_same, a, b))
+        return len(a) == len(b) and all(map(_is_same_scalar_or_object, a, b))
     return type(a) is type(b) and isinstance(a, _IMMUTABLE_TYPES) and bool(a == b)
 
 
@@ -221,7 +231,11 @@ def _has_same_repr(a: Any, b: Any) -> bool:
 
 def _list_changed_keys(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> list[Any]:
     """Return the keys that were added, removed or given another value."""
-    changed = [key for key in after if key not in before or not _is_same(before[key], after[key])]
+    changed = [
+        key
+        for key in after
+        if key not in before or not _is_same_scalar_or_object(before[key], after[key])
+    ]
     return changed + [key for key in before if key not in after]
 
 
@@ -235,7 +249,7 @@ def _is_trackable_type(kind: type) -> bool:
     return kind is SimpleNamespace or not (is_standard or issubclass(kind, type))
 
 
-def _read_attributes(owner: Any) -> dict[str, Any]:
+def _read_tracked_attributes(owner: Any) -> dict[str, Any]:
     """Return an object's attributes by name, from its `__dict__` and `__slots__`, for a snapshot.
 
     Cached properties and a torch module's `training` flag are left out. If `owner` is a class, the
@@ -254,7 +268,7 @@ def _restore_attributes(owner: Any, values: dict[str, Any]) -> None:
     """Set an object's attributes to `values`, and delete attributes that are not among them."""
     # The methods of the base type also change frozen dataclasses.
     base: Any = type if isinstance(owner, type) else object
-    for name in _list_changed_keys(values, _read_attributes(owner)):
+    for name in _list_changed_keys(values, _read_tracked_attributes(owner)):
         if name in values:
             base.__setattr__(owner, name, values[name])
         else:

@@ -34,7 +34,7 @@ def hash_fedlocal_sources() -> Mapping[str, str]:
 
 
 @cache
-def identify_code() -> str:
+def get_version_with_source_hash() -> str:
     """Return fedlocal's version plus a hash of its source files, such as `0.6.0+3f2a9c41d07e`.
 
     If the files have changed since this process imported fedlocal, as in a notebook after `git
@@ -49,23 +49,23 @@ def identify_code() -> str:
     return f"{__version__}+{hashlib.sha256(described.encode()).hexdigest()[:12]}"
 
 
-def strip_digest(version: str) -> str:
+def strip_source_hash(version: str) -> str:
     """Remove the "+HASH" suffix, which identifies the source code, from a fedlocal version string.
 
     Versions before 0.6 stored no such suffix, and are returned unchanged.
 
-    >>> strip_digest("0.6.0+3f2a9c41d07e"), strip_digest("0.4.0")
+    >>> strip_source_hash("0.6.0+3f2a9c41d07e"), strip_source_hash("0.4.0")
     ('0.6.0', '0.4.0')
     """
     return version.partition("+")[0]
 
 
-def list_edited_files() -> set[str]:
+def list_uncommitted_sources() -> set[str]:
     """Return the paths of fedlocal's own .py files that have uncommitted changes or are untracked.
 
     The set is empty if fedlocal does not run from a clone, or if git cannot be run.
     """
-    if not is_fedlocal_project(INSTALL_ROOT):
+    if not is_fedlocal_source_tree(INSTALL_ROOT):
         return set()
     options = "--porcelain", "-z", "--no-renames", "--untracked-files=all"
     status = run_git(INSTALL_ROOT, "status", *options, "--", *FEDLOCAL_PACKAGES)
@@ -73,7 +73,7 @@ def list_edited_files() -> set[str]:
     return {entry[3:] for entry in status.split("\0") if entry.endswith(".py")}
 
 
-def is_fedlocal_project(folder: Path) -> bool:
+def is_fedlocal_source_tree(folder: Path) -> bool:
     """Return whether the folder has a pyproject.toml whose project name is "fedlocal".
 
     This tells fedlocal's own source tree from a user's project into which it was installed.

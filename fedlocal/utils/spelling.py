@@ -56,7 +56,7 @@ def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
     return call
 
 
-def accept_field_aliases(kind: type[T]) -> type[T]:
+def accept_american_field_names(kind: type[T]) -> type[T]:
     """Decorate a dataclass so that its constructor also accepts American spellings of its fields.
 
     For example, `optimizer=` sets the field `optimiser`.

@@ -23,7 +23,7 @@ def stable_repr(self: Any) -> str:
     return f"{_STORED_NAMES.get(type(self), type(self).__qualname__)}({', '.join(shown)})"
 
 
-def stored_as(legacy_name: str) -> Callable[[type[Value]], type[Value]]:
+def keep_legacy_repr_name(legacy_name: str) -> Callable[[type[Value]], type[Value]]:
     """Return a class decorator that makes a renamed dataclass keep its old `legacy_name` in its repr.
 
     A saved run is identified by a hash of its components' reprs, which a rename must not change.
@@ -37,7 +37,7 @@ def stored_as(legacy_name: str) -> Callable[[type[Value]], type[Value]]:
     return decorate
 
 
-def get_stored_name(value: object) -> str:
+def get_checkpoint_class_name(value: object) -> str:
     """Return the class name under which an object appears in checkpoints.
 
     This is the old name for a renamed class that has `@stored_as`, and otherwise the current name.

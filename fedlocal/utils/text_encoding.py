@@ -22,7 +22,7 @@ class Encoding(NamedTuple):
     name: str
 
 
-def find_encoding(
+def detect_encoding(
     first_bytes: bytes, user_encoding: str | None = None, zeros_are_text: bool = False
 ) -> Encoding:
     r"""Detect a text file's encoding, and the length of its byte order mark, from its first bytes.
@@ -36,7 +36,7 @@ def find_encoding(
         zeros_are_text: Whether the text may hold the character U+0000. Zero bytes then indicate
             neither UTF-32 nor UTF-16 without a mark.
 
-    >>> find_encoding(b"\xff\xfea\0"), find_encoding(b"\0a\0b")
+    >>> detect_encoding(b"\xff\xfea\0"), detect_encoding(b"\0a\0b")
     (Encoding(mark=2, name='utf-16-le'), Encoding(mark=0, name='utf-16-be'))
     """
     for mark, name in _BYTE_ORDER_MARKS.items():

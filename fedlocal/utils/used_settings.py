@@ -7,7 +7,7 @@ from typing import Any
 STRATEGIES_WITH_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 
-def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
+def read_effective_setting_changes(metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings whose effective value in a run replaced the top-level config value.
 
     For example, a strategy may have its own learning rate, which takes precedence over `lr`.
@@ -19,7 +19,7 @@ def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
         The value that the run actually used, by config key. None marks a setting that was ignored.
 
     >>> strategy = {"_target_": "strategies.diloco", "lr": 0.001}
-    >>> read_used_settings({"config": {"lr": 0.3, "strategy": strategy}})
+    >>> read_effective_setting_changes({"config": {"lr": 0.3, "strategy": strategy}})
     {'lr': 0.001}
     """
     if "used" in metadata:
@@ -30,7 +30,9 @@ def read_used_settings(metadata: Mapping[str, Any]) -> dict[str, Any]:
     return {"lr": strategy["lr"]}
 
 
-def apply_used_settings(overrides: Sequence[str], effective_values: Mapping[str, Any]) -> list[str]:
+def to_effective_overrides(
+    overrides: Sequence[str], effective_values: Mapping[str, Any]
+) -> list[str]:
     """Rewrite a run's command-line overrides to show the values that the run actually used.
 
     Args:
@@ -38,7 +40,7 @@ def apply_used_settings(overrides: Sequence[str], effective_values: Mapping[str,
         effective_values: Actual values by config key. None marks an ignored setting, whose override
             is dropped. Overrides of keys that are not listed stay unchanged.
 
-    >>> apply_used_settings(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
+    >>> to_effective_overrides(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
     ['strategy=diloco', 'lr=0.001']
     """
     pairs = [(override, override.lstrip("+").partition("=")[0]) for override in overrides]

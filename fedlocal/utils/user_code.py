@@ -21,13 +21,13 @@ _LIBRARIES = {"fedlocal", "numpy", "torch", "torchvision", "transformers"}
 _method_packages = set[str]()
 
 
-def register_method_package(module_name: str) -> None:
+def mark_package_as_user_code(module_name: str) -> None:
     """Mark the top-level package of the module named `module_name` as user code, even if installed.
 
     This is called whenever a module defines a subclass of `fedlocal.Method`. Other packages in
     site-packages count as libraries.
     """
-    _method_packages.add(get_package(module_name))
+    _method_packages.add(get_top_level_package(module_name))
 
 
 def is_user_file(file: str | Path, user_packages: Collection[str] | None = None) -> bool:
@@ -62,9 +62,9 @@ def is_user_module(name: str, user_packages: Collection[str] | None = None) -> b
         return True
     if is_core_library(name):
         return False
-    file = get_module_file(name) or get_module_file(get_package(name))
+    file = get_module_file(name) or get_module_file(get_top_level_package(name))
     if file is None:
-        return get_package(name) not in sys.stdlib_module_names
+        return get_top_level_package(name) not in sys.stdlib_module_names
     return is_user_file(file, user_packages)
 
 
@@ -73,7 +73,7 @@ def is_core_library(module_name: str) -> bool:
 
     These libraries do not count as user code, even if they run from a source checkout.
     """
-    return get_package(module_name) in _LIBRARIES
+    return get_top_level_package(module_name) in _LIBRARIES
 
 
 def is_fedlocal_module(name: str) -> bool:
@@ -90,6 +90,6 @@ def get_module_file(name: str) -> str | None:
     return file if isinstance(file, str) else None
 
 
-def get_package(path: str) -> str:
+def get_top_level_package(path: str) -> str:
     """Return the top-level package of a dotted path."""
     return path.partition(".")[0]

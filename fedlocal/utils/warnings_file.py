@@ -62,7 +62,9 @@ def write_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool) 
     """
     path = folder / WARNINGS
     if messages:
-        general = {_omit_folder(text, folder): category for text, category in messages.items()}
+        general = {
+            _replace_run_path_prefix(text, folder): category for text, category in messages.items()
+        }
         entries = [{"category": category, "message": text} for text, category in general.items()]
         content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
         write_atomically(path, f"{content}\n", OWNER_ONLY_MODE if owner_only else None)
@@ -70,7 +72,7 @@ def write_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool) 
         path.unlink()
 
 
-def _omit_folder(message: str, folder: Path) -> str:
+def _replace_run_path_prefix(message: str, folder: Path) -> str:
     """Replace the path of the run's folder at the start of a warning with the words "the run".
 
     The same warning then has the same text in all jobs of a sweep.
@@ -109,4 +111,6 @@ def append_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool)
     """
     stored = WarningLog(read_warnings(folder))
     stored.on_change = partial(_try_write_warnings, folder, stored.messages, owner_only)
-    stored.extend({_omit_folder(text, folder): category for text, category in messages.items()})
+    stored.extend(
+        {_replace_run_path_prefix(text, folder): category for text, category in messages.items()}
+    )

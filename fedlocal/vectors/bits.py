@@ -25,7 +25,7 @@ def pack_bits(values: NDArray[np.int64], bits: int) -> NDArray[np.uint8]:
     >>> pack_bits(np.array([1, 2, 3]), bits=4).tolist()
     [33, 3]
     """
-    layout = _compute_layout(bits)
+    layout = _compute_packing_layout(bits)
     groups = -(-len(values) // layout.integers)
     packed = np.zeros((groups, layout.words), "<u8")
     for first, last in _iter_block_ranges(groups, layout):
@@ -34,7 +34,7 @@ def pack_bits(values: NDArray[np.int64], bits: int) -> NDArray[np.uint8]:
         if len(part) % layout.integers:
             part = np.pad(part, (0, -len(part) % layout.integers))
         joined = _pack_lanes(part.view("<u8"), layout.lane, bits)
-        _write_words(packed[first:last], joined.reshape(last - first, -1), layout)
+        _pack_fields_into_words(packed[first:last], joined.reshape(last - first, -1), layout)
     return packed.reshape(-1).view(np.uint8)[: -(-len(values) * bits // 8)]
 
 
@@ -44,18 +44,20 @@ def unpack_bits(data: bytes, bits: int, length: int) -> NDArray[np.int64]:
     >>> unpack_bits(bytes([33, 3]), bits=4, length=3).tolist()
     [1, 2, 3]
     """
-    layout = _compute_layout(bits)
+    layout = _compute_packing_layout(bits)
     groups = -(-length // layout.integers)
     whole = data.ljust(8 * groups * layout.words, b"\0")
     packed = np.frombuffer(whole, "<u8").reshape(groups, layout.words)
     values = np.empty(groups * layout.integers, np.int64)
     for first, last in _iter_block_ranges(groups, layout):
-        lanes = _unpack_lanes(_read_words(packed[first:last], layout), layout.lane, bits)
+        lanes = _unpack_lanes(
+            _unpack_fields_from_words(packed[first:last], layout), layout.lane, bits
+        )
         values[first * layout.integers : last * layout.integers] = lanes.view(layout.dtype)
     return values[:length]
 
 
-class _Layout(NamedTuple):
+class _BitPackingLayout(NamedTuple):
     """The sizes that are needed to bit-pack small integers into 64-bit words without gaps.
 
     Before packing, each integer occupies a lane: an 8, 16, 32 or 64-bit field of a word. For
@@ -79,15 +81,15 @@ class _Layout(NamedTuple):
         return f"<u{self.lane // 8}"
 
 
-def _compute_layout(bits: int) -> _Layout:
+def _compute_packing_layout(bits: int) -> _BitPackingLayout:
     """Return how integers of `bits` bits are packed into 64-bit words."""
     lane = max(8, 1 << (bits - 1).bit_length())
     width = 64 // lane * bits
     common = gcd(width, 64)
-    return _Layout(lane, width, 64 // lane * (64 // common), width // common)
+    return _BitPackingLayout(lane, width, 64 // lane * (64 // common), width // common)
 
 
-def _iter_block_ranges(num_groups: int, layout: _Layout) -> Iterator[tuple[int, int]]:
+def _iter_block_ranges(num_groups: int, layout: _BitPackingLayout) -> Iterator[tuple[int, int]]:
     """Split the integers to pack or unpack into blocks that fit in the CPU cache.
 
     Args:
@@ -147,7 +149,7 @@ def _unpack_lanes(words: Words, lane_bits: int, value_bits: int) -> Words:
     )
 
 
-def _write_words(packed: Words, fields: Words, layout: _Layout) -> None:
+def _pack_fields_into_words(packed: Words, fields: Words, layout: _BitPackingLayout) -> None:
     """Concatenate bit fields into 64-bit words in place; a field may span two words.
 
     Args:
@@ -162,7 +164,7 @@ def _write_words(packed: Words, fields: Words, layout: _Layout) -> None:
             packed[:, word + 1] |= fields[:, place] >> np.uint64(64 - shift)
 
 
-def _read_words(packed: Words, layout: _Layout) -> Words:
+def _unpack_fields_from_words(packed: Words, layout: _BitPackingLayout) -> Words:
     """Split a bit stream of 64-bit words into consecutive fields of `layout.width` bits.
 
     `packed` has the shape [groups, layout.words]. The result is flat, with one uint64 per field.

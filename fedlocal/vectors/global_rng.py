@@ -9,27 +9,27 @@ from typing import Any
 import numpy as np
 import torch
 
-# Bound here, so that `record_seeding` does not take our own seeds for a user's.
+# Bound here, so that `capture_global_seed_calls` does not take our own seeds for a user's.
 _seed_python = random.seed
 _seed_numpy = np.random.seed
 
 
 @contextmanager
-def seed_globals(seed: int) -> Iterator[None]:
+def use_global_seed(seed: int) -> Iterator[None]:
     """Seed the global random generators of Python, NumPy and PyTorch (CPU) for a `with` block.
 
     `seed` must be below 2^32. The generators' previous states are restored on exit.
     """
-    states = get_global_states()
+    states = get_global_rng_states()
     try:
         set_global_seeds(seed)
         yield
     finally:
-        set_global_states(states)
+        set_global_rng_states(states)
 
 
 @contextmanager
-def follow_torch_seed() -> Iterator[None]:
+def use_torch_seed_for_other_rngs() -> Iterator[None]:
     """Seed Python's and NumPy's global generators with `torch.initial_seed()` for a `with` block.
 
     This makes user code that draws from these generators reproducible. Their previous states are
@@ -55,7 +55,7 @@ def set_global_seeds(seed: int) -> None:
     torch.default_generator.manual_seed(seed)
 
 
-def get_global_states() -> dict[str, Any]:
+def get_global_rng_states() -> dict[str, Any]:
     """Return the global CPU random generators' states, keyed by "python", "numpy" and "torch"."""
     return {
         "python": random.getstate(),
@@ -64,7 +64,7 @@ def get_global_states() -> dict[str, Any]:
     }
 
 
-def set_global_states(states: Mapping[str, Any]) -> None:
+def set_global_rng_states(states: Mapping[str, Any]) -> None:
     """Restore global random generators from states keyed by "python", "numpy" or "torch".
 
     A generator whose key is missing is left unchanged.
@@ -78,20 +78,20 @@ def set_global_states(states: Mapping[str, Any]) -> None:
         setters[name](state)
 
 
-def select_changed_states(previous_states: Mapping[str, Any]) -> dict[str, Any]:
+def get_changed_rng_states(previous_states: Mapping[str, Any]) -> dict[str, Any]:
     """Return the current states of the global random generators that changed since a snapshot.
 
     The snapshot `previous_states` and the result are keyed by "python", "numpy" or "torch". Only
     the generators in the snapshot are compared.
     """
-    current = get_global_states()
+    current = get_global_rng_states()
     return {
         name: current[name]
         for name in previous_states
-        if _serialize_state(current[name]) != _serialize_state(previous_states[name])
+        if _serialize_rng_state(current[name]) != _serialize_rng_state(previous_states[name])
     }
 
 
-def _serialize_state(state: Any) -> bytes:
+def _serialize_rng_state(state: Any) -> bytes:
     """Return a random generator's state as bytes, so that states can be compared."""
     return pickle.dumps(state.numpy() if isinstance(state, torch.Tensor) else state)

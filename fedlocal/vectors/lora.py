@@ -41,7 +41,7 @@ def find_adapters(model: nn.Module) -> tuple[Adapter, ...]:
             matrices.
     """
     adapters = [
-        _read_adapter(name, module)
+        _inspect_lora_layer(name, module)
         for name, module in model.named_modules()
         if isinstance(getattr(module, "lora_A", None), nn.ModuleDict)
         and any(p.requires_grad for key, p in module.named_parameters() if key.startswith("lora_"))
@@ -54,14 +54,14 @@ def find_adapters(model: nn.Module) -> tuple[Adapter, ...]:
     return tuple(adapters)
 
 
-def find_tied_names(model: nn.Module) -> set[str]:
+def find_tied_parameter_names(model: nn.Module) -> set[str]:
     """Return all names of the model's tied parameters, which several modules share."""
     parameters = [p for module in model.modules() for p in module.parameters(recurse=False)]
     holders = Counter(map(id, parameters))
     return {n for n, p in model.named_parameters(remove_duplicate=False) if holders[id(p)] > 1}
 
 
-def _read_adapter(layer_name: str, module: Any) -> Adapter:
+def _inspect_lora_layer(layer_name: str, module: Any) -> Adapter:
     """Return the parameter names and scale of the LoRA adapter in the peft layer `module`.
 
     `layer_name` is the layer's dotted name in the model.

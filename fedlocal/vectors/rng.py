@@ -84,7 +84,7 @@ def iter_client_generators(
         yield rng
 
 
-def derive_client_keys(
+def derive_client_rng_keys(
     seed: int, purpose: Purpose, clients: NDArray[np.int64], round_index: int
 ) -> NDArray[np.uint64]:
     """Hash (seed, purpose, client id, round) to one pseudo-random 64-bit integer per client.
@@ -105,7 +105,7 @@ def map_to_unit_interval(keys: NDArray[np.uint64]) -> NDArray[np.float64]:
     return (keys >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
-def derive_step_keys(
+def derive_step_seeds(
     seed: int, purpose: Purpose, clients: NDArray[np.int64], round_index: int, num_steps: int
 ) -> NDArray[np.int64]:
     """Derive a pseudo-random 64-bit seed per client and local step, [clients, steps].
@@ -113,7 +113,7 @@ def derive_step_keys(
     Each value is a deterministic hash of the seed, purpose, client id, round and step index.
     """
     with np.errstate(over="ignore"):
-        client_keys = derive_client_keys(seed, purpose, clients, round_index)[:, None]
+        client_keys = derive_client_rng_keys(seed, purpose, clients, round_index)[:, None]
         return _splitmix64(client_keys + np.arange(num_steps, dtype=np.uint64)).view(np.int64)
 
 

@@ -178,7 +178,7 @@ class RunningSums:
             if _are_proportional(weights, shares):
                 if (add_up := self._pending.pop(index, None)) is not None:
                     total = self._totals[index] = add_up(total)
-                return (total * _compute_max_magnitude(weights).to(total.dtype)).to(self._dtype)
+                return (total * _compute_max_abs_or_one(weights).to(total.dtype)).to(self._dtype)
         raise ValueError(
             "the updates were added up with other weights than those that are asked for; return"
             " these weights from the component's sum_weights"
@@ -194,7 +194,7 @@ class RunningSums:
 Rows = Tensor | RunningSums
 
 
-def _compute_max_magnitude(weights: Tensor) -> Tensor:
+def _compute_max_abs_or_one(weights: Tensor) -> Tensor:
     """Return the largest absolute weight as a scalar, or 1 if all are zero, for safe division."""
     largest = weights.abs().max()
     return torch.where(largest == 0, 1.0, largest)
@@ -202,7 +202,7 @@ def _compute_max_magnitude(weights: Tensor) -> Tensor:
 
 def _normalize_by_max(weights: Tensor) -> Tensor:
     """Divide the weights by their largest absolute value; all-zero weights stay zero."""
-    return weights / _compute_max_magnitude(weights)
+    return weights / _compute_max_abs_or_one(weights)
 
 
 def _are_proportional(a: Tensor, b: Tensor) -> bool:

@@ -37,7 +37,7 @@ class SharedRows:
         return self.distinct[self.index[rows]]
 
 
-def get_distinct_rows(tree: Tree) -> Tree:
+def unwrap_shared_rows(tree: Tree) -> Tree:
     """Replace each deduplicated tensor (`SharedRows`) in a nested tuple with its distinct rows.
 
     All other leaves are returned unchanged.

@@ -62,7 +62,7 @@ def assemble_rows(indexed_batches: Iterable[tuple[RowIndices, Tree]], num_rows: 
     return stack.rows
 
 
-def accumulate_rows(
+def accumulate_weighted_sum(
     indexed_batches: Iterable[tuple[RowIndices, Tensor]], weights: Tensor
 ) -> RunningSums:
     """Accumulate the weighted sum of rows that come in batches, without stacking all rows.
@@ -73,11 +73,11 @@ def accumulate_rows(
     """
     sums = RunningSums([weights])
     for indices, rows in indexed_batches:
-        add_rows(sums, torch.from_numpy(indices).to(rows.device), rows)
+        add_rows_to_sums(sums, torch.from_numpy(indices).to(rows.device), rows)
     return sums
 
 
-def add_rows(sums: RunningSums, indices: Tensor, rows: Tensor) -> None:
+def add_rows_to_sums(sums: RunningSums, indices: Tensor, rows: Tensor) -> None:
     """Add n rows, such as client updates, to weighted sums in place, and record their L2 norms.
 
     `indices` [n] are the positions of `rows` [n, ...] among all rows, and select their weights.
@@ -85,13 +85,13 @@ def add_rows(sums: RunningSums, indices: Tensor, rows: Tensor) -> None:
     sums.add(indices, rows, l2_norm(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
 
 
-class BlockAssembler:
+class RowReorderBuffer:
     """A reorder buffer that takes tensor rows in any order and releases them in fixed blocks.
 
     The blocks are consecutive runs of `width` row indices from `order`. A block is released once it
     and all earlier blocks are complete, so sums over blocks do not depend on the arrival order.
 
-    >>> blocks = BlockAssembler(order=np.array([2, 0, 1]), width=2)
+    >>> blocks = RowReorderBuffer(order=np.array([2, 0, 1]), width=2)
     >>> [*blocks.add_and_pop_blocks(np.array([0, 1]), torch.tensor([10, 11]))]
     []
     >>> [rows.tolist() for _, rows in blocks.add_and_pop_blocks(np.array([2]), torch.tensor([12]))]

@@ -8,7 +8,7 @@ from torch import Tensor
 _PERIOD = 262_139
 
 
-def draw_noise(like: Tensor, generator: torch.Generator, is_uniform: bool = False) -> Tensor:
+def draw_probe_noise(like: Tensor, generator: torch.Generator, is_uniform: bool = False) -> Tensor:
     """Draw random values with which fedlocal's checks of a model perturb parameters or inputs.
 
     For speed, the values repeat after `_PERIOD` elements, so they are unfit for training or

@@ -4,7 +4,11 @@ import json
 
 import pytest
 
-from fedlocal._compat.added_keys import PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED, list_added_keys
+from fedlocal._compat.added_keys import (
+    PASSED_IF_ACCEPTED,
+    PASSED_IF_REQUIRED,
+    list_keys_added_to_option,
+)
 from fedlocal.config.compose import compose
 from fedlocal.jobs.provenance import load_origin, save_origin
 from tests.released.surface import conf_of
@@ -107,7 +111,8 @@ def test_every_added_key_is_listed():
     for path in (ROOT / "tests/released").glob("*/surface.json"):
         for option, keys in json.loads(path.read_text())["conf"].items():
             listed = [
-                list_added_keys(option, one) for one in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED)
+                list_keys_added_to_option(option, one)
+                for one in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED)
             ]
             # The run, and not the target, takes the seed of a partition.
             for key in now[option].keys() - {*keys, *listed[0], *listed[1], "partition.seed"}:

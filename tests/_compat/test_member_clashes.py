@@ -18,10 +18,14 @@ import torch
 
 import fedlocal
 import strategies
-from fedlocal._compat.member_clashes import find_later_members, resolve_member, view_as_base
+from fedlocal._compat.member_clashes import (
+    find_added_base_members,
+    resolve_override_or_base_member,
+    view_as_base,
+)
 from fedlocal._compat.renames import FIRST_MEMBERS
 from fedlocal.rounds.clock import Clock, Law
-from fedlocal.rounds.clock.overlap import resolve_timing
+from fedlocal.rounds.clock.overlap import disable_unsupported_overlap
 from fedlocal.slots import Component, Sampling, Switches, Timing
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.correction import Proximal
@@ -172,7 +176,7 @@ PARTS = {
 def test_every_later_name_may_be_a_field(slot, default):
     """Whatever base classes have gained, and will gain."""
     part = PARTS[slot]
-    names = find_later_members(type(part))
+    names = find_added_base_members(type(part))
     each = [(name, object, *([field(default="own")] if default else [])) for name in names]
     kind = make_dataclass("Mine", each, bases=(type(part),), frozen=True, kw_only=True)
     own = kind(**vars(part), **({} if default else dict.fromkeys(names, "own")))
@@ -223,8 +227,10 @@ def test_our_components_use_names_as_their_base_classes_do():
     found = [kind for kind in kinds(Component) if kind.__module__.startswith(OURS)]
     assert len(found) > 50
     for kind in found:
-        for name in find_later_members(kind):
-            assert getattr_static(kind, name) is resolve_member(kind, name), f"{kind}.{name}"
+        for name in find_added_base_members(kind):
+            assert getattr_static(kind, name) is resolve_override_or_base_member(kind, name), (
+                f"{kind}.{name}"
+            )
 
 
 @dataclass(frozen=True)
@@ -271,7 +277,7 @@ def test_a_mixing_may_say_that_a_round_waits():
 
     for mixing, timing in ((Waiting(), Timing.BARRIER), (Numbered(), Timing.OVERLAPPED)):
         method = replace(METHOD, mixing=mixing, timing=Timing.OVERLAPPED)
-        assert resolve_timing(method).timing is timing
+        assert disable_unsupported_overlap(method).timing is timing
 
 
 @pytest.mark.parametrize("name", FIRST_MEMBERS)
@@ -292,7 +298,7 @@ VARIABLES |= {"part": Proximal, "component": SGD, "other": SGD}
 @pytest.mark.parametrize("variable", VARIABLES)
 def test_runs_read_later_members_as_ours(variable):
     """`strategy.mixing.screen` could be the helper of a user."""
-    names = "|".join(find_later_members(VARIABLES[variable]))
+    names = "|".join(find_added_base_members(VARIABLES[variable]))
     for package in (fedlocal, strategies):
         for path in Path(package.__file__).parent.rglob("*.py"):
             # There these variables hold resolved components.

@@ -12,7 +12,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.models import logistic
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from partitions.statistics import credit
 from partitions.storage import save_npz
 from strategies.local_sgd import local_sgd
@@ -33,7 +33,7 @@ def calls(scheme: str, num_clients: int, folder) -> int:
             Environment(),
             Observation(),
         )
-        identify_run(sim)
+        compute_run_identity(sim)
         run_single_round(sim, init_run_state(sim))
 
     profile = Profile()

@@ -16,18 +16,18 @@ import pytest
 import torch
 from torch import nn
 
-from fedlocal.data.loaders.seeded_call import record_seeding
+from fedlocal.data.loaders.seeded_call import capture_global_seed_calls
 from fedlocal.flower import flower_internals
 from fedlocal.flower.deploy.manager import EXCEPTION_PREFIX
 from fedlocal.flower.deploy.proxy import NODE_API_PATH
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
-from fedlocal.methods.module_structure import list_hooks
+from fedlocal.methods.module_structure import list_torch_hooks
 from fedlocal.objective.network import uncompiled
 from fedlocal.objective.randomness import keyed_random
 from fedlocal.runtime.tracing.flop_count import count_flops
 from fedlocal.runtime.tracing.recorder import record_graph
 from fedlocal.utils import torch_private
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 FLOWER = Path(flwr.__file__).parent
 
@@ -59,7 +59,7 @@ def normalised():
 
 
 def dispatched():
-    class Seen(torch_private.OperationMode):
+    class Seen(torch_private.LightweightDispatchMode):
         def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
             names.append(str(operation.overloadpacket))
             return operation(*args, **(kwargs or {}))
@@ -71,7 +71,7 @@ def dispatched():
 
 
 def skipped():
-    parent = torch_private.OperationMode.__mro__[1]
+    parent = torch_private.LightweightDispatchMode.__mro__[1]
     found = inspect.getattr_static(parent, "_should_skip_dynamo", None)
     # Earlier versions import nothing.
     assert isinstance(found, classmethod) or torch.__version__ < "2.15"
@@ -91,7 +91,7 @@ def at_work():
 
 def held():
     model = nn.BatchNorm1d(2)
-    parameters, buffers = torch_private.get_tensor_dicts(model)
+    parameters, buffers = torch_private.get_parameter_and_buffer_dicts(model)
     assert {*parameters} == {"weight", "bias"} and "running_mean" in buffers
     parameters["weight"] = torch.full((2,), 7.0)
     assert model.weight[0] == 7
@@ -111,7 +111,7 @@ def hooks():
 
 
 def leave_contexts():
-    settings = torch_private.list_context_accessors()
+    settings = torch_private.list_torch_state_accessors()
     outer = [get() for get, _ in settings]
     with torch.device("meta"), torch.autograd.graph.save_on_cpu():
         for (get, put), value in zip(settings, outer, strict=True):
@@ -151,7 +151,7 @@ def without_memory():
         @classmethod
         def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
             if torch.Tag.inplace_view in func.tags:
-                return torch_private.change_layout(func, args, kwargs or {})
+                return torch_private.run_inplace_view_operation(func, args, kwargs or {})
             return func(torch.full(args[0].shape, 7), *args[1:], **kwargs or {})
 
     huge = Sevens.from_layout(torch.empty(1 << 40, 2, device="meta"), torch.device("cpu"))
@@ -338,20 +338,20 @@ def sweeping():
 
 
 def sources():
-    from fedlocal.config.hydra_state import borrow_hydra
+    from fedlocal.config.hydra_state import initialize_hydra_temporarily
     from fedlocal.config.yaml_files import CachedPackageSource
 
-    with borrow_hydra() as loader:
+    with initialize_hydra_temporarily() as loader:
         (main,) = [source for source in loader.get_sources() if source.provider == "main"]
     assert isinstance(main, CachedPackageSource) and main.is_config("config")
 
 
 def loading():
-    from fedlocal.config.hydra_state import borrow_hydra
+    from fedlocal.config.hydra_state import initialize_hydra_temporarily
     from fedlocal.config.loader import Loader
     from fedlocal.config.users_names import UserFirstRepository
 
-    with borrow_hydra() as loader:
+    with initialize_hydra_temporarily() as loader:
         assert isinstance(loader, Loader) and isinstance(loader.repository, UserFirstRepository)
 
 
@@ -413,7 +413,7 @@ def initializing():
 
 def seeding():
     original = torch.manual_seed
-    with seed_globals(0), record_seeding() as seeded:
+    with use_global_seed(0), capture_global_seed_calls() as seeded:
         torch.manual_seed(0)
     assert [*seeded] == ["torch"] and torch.manual_seed is original
 
@@ -447,7 +447,7 @@ def check_weak_dictionary():
 def check_hook_tables():
     layer = nn.Identity()
     layer.register_forward_hook(print)
-    assert list_hooks(layer) == [print]
+    assert list_torch_hooks(layer) == [print]
 
 
 def check_flat_weights():

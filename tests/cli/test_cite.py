@@ -14,12 +14,12 @@ import pytest
 import yaml
 from pylatexenc.latex2text import LatexNodes2Text
 
-from fedlocal.cli.cite import cite, main, read_option_targets
+from fedlocal.cli.cite import cite, main, read_citable_option_targets
 from tests.support.paths import ROOT
 from tests.support.strategies_in_conf import ALIASES, FILES, NAMES, SETTINGS
 
 REFERENCES = bibtexparser.parse_file(str(ROOT / "strategies/references.bib"))
-RULES = [name for name in read_option_targets() if name not in FILES]
+RULES = [name for name in read_citable_option_targets() if name not in FILES]
 REQUIRED = {"inproceedings": {"booktitle"}, "article": {"journal"}, "misc": {"howpublished"}}
 
 
@@ -37,8 +37,11 @@ def parsed(*names: str) -> list:
 
 def sources(name: str) -> str:
     """The lines that name its papers, of its file or of the class of an attack or a loss."""
-    target = locate(read_option_targets()[name])
-    if "attacks" in read_option_targets()[name] or "losses" in read_option_targets()[name]:
+    target = locate(read_citable_option_targets()[name])
+    if (
+        "attacks" in read_citable_option_targets()[name]
+        or "losses" in read_citable_option_targets()[name]
+    ):
         return plain(inspect.getdoc(target))
     text = Path(inspect.getfile(inspect.unwrap(target))).read_text()
     lines = (ast.get_docstring(ast.parse(text)) or "").splitlines()
@@ -126,7 +129,9 @@ def test_a_strategy_without_an_entry_is_listed_and_refused(tmp_path, monkeypatch
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/__init__.py").write_text("raise AssertionError('imported')")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr("fedlocal.cli.cite.read_option_targets", lambda: {"own": "mine.own"})
+    monkeypatch.setattr(
+        "fedlocal.cli.cite.read_citable_option_targets", lambda: {"own": "mine.own"}
+    )
     main([])
     assert capsys.readouterr().out == "own  no entry\n"
     with pytest.raises(ValueError, match=r"own has no entry in mine/references\.bib; add one"):

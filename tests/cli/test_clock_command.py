@@ -10,7 +10,7 @@ import pytest
 import fedlocal
 from fedlocal.cli.clock import main
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.jobs.run import run_job
 from fedlocal.report import command as report
 from fedlocal.report.analysis.retimed import retime_runs
@@ -52,7 +52,7 @@ def originals(tmp_path_factory):
         folder = root / name
         folder.mkdir()
         composed = compose(f"{COMMON} checkpoint.every=10 {overrides}")
-        run_job(build(composed.cfg), folder, describe_run(composed), sweep="real")
+        run_job(build(composed.cfg), folder, build_run_metadata(composed), sweep="real")
         (folder / "SHA256SUMS").unlink()
         write_seconds(amended(folder, executor="2 processes, each: loop"), seconds)
     return root

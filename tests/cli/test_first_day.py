@@ -10,7 +10,12 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.config.compose import add_option_names, compose, describe_run, format_run_name
+from fedlocal.config.compose import (
+    build_config_for_trackers,
+    build_run_metadata,
+    compose,
+    format_run_name,
+)
 from fedlocal.slots import Compressor, Field
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.device import pick_device
@@ -139,8 +144,8 @@ def test_what_a_run_is_called():
 
 
 def test_trackers_are_told_plain_names():
-    told = describe_run(compose("strategy=vrl_sgd partition=iid tracking=wandb loss=auto"))
-    config = add_option_names(told)
+    told = build_run_metadata(compose("strategy=vrl_sgd partition=iid tracking=wandb loss=auto"))
+    config = build_config_for_trackers(told)
     groups = ("strategy", "partition", "model", "dataset", "loss")
     assert [config[group]["name"] for group in groups] == [
         "vrl_sgd", "iid", "mlp", "digits", "auto",

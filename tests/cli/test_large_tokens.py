@@ -16,14 +16,14 @@ from fedlocal.data.loaders.text import tokens as tokens_module
 from fedlocal.data.windows import lazy_windows, scan_cache, token_stream
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.data.windows.window_table import WindowTable
-from fedlocal.flower.run_comparison import digest_shared_run
+from fedlocal.flower.run_comparison import digest_run_setup
 from fedlocal.objective.steps import accumulation
 from fedlocal.objective.steps.batch_loss import BatchLoss
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohort import build_cohort_work
 from fedlocal.rounds.evaluations import batching, client_scores, scoring
 from fedlocal.rounds.run_state import RoundPlan
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runtime.tracing import trace
 from tests.support import fake_cuda
 from tests.support.choices import sample
@@ -121,7 +121,7 @@ def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_l
     monkeypatch.setattr("fedlocal.data.target_check._TARGETS_PER_BLOCK", 1 << 15)
     mapped = cli(*RUN.split(), *more.split(), "hydra.run.dir=mapped")
     assert mapped.code == 0 and ("privacy" in more or mapped.err == "")
-    monkeypatch.setattr(tokens_module, "create_lazy_examples", in_memory)
+    monkeypatch.setattr(tokens_module, "create_lazy_next_token_examples", in_memory)
     assert cli(*RUN.split(), *more.split(), "hydra.run.dir=loaded").code == 0
     assert outcome(here / "mapped") == outcome(here / "loaded")
 
@@ -217,7 +217,7 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
     runtime = () if "runtime" in more else ("runtime=loop",)
     assert cli(*settings, *runtime, "hydra.run.dir=mapped").code == 0
     assert max(rows) <= 1024 + 512 * ("runtime" in more)
-    monkeypatch.setattr(tokens_module, "create_lazy_examples", in_memory)
+    monkeypatch.setattr(tokens_module, "create_lazy_next_token_examples", in_memory)
     assert cli(*settings, *runtime, "hydra.run.dir=loaded").code == 0
     assert outcome(here / "mapped") == outcome(here / "loaded")
 
@@ -244,14 +244,14 @@ def test_a_step_of_many_parts_is_not_traced(cli, here, monkeypatch, parts, is_tr
 )
 def test_metrics_and_class_weights_are_summed_over_parts(cli, here, monkeypatch, more):
     write(here / "train.bin", 4000)
-    sizes, evaluated_on = [], scoring.interpret_model_outputs
+    sizes, evaluated_on = [], scoring.build_metric_inputs
 
     def counted(objective, output, targets):
         sizes.append(len(output))
         return evaluated_on(objective, output, targets)
 
     for module in (scoring, client_scores):
-        monkeypatch.setattr(module, "interpret_model_outputs", counted)
+        monkeypatch.setattr(module, "build_metric_inputs", counted)
     monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 50 * 8 * 20)
     sets = "dataset.validation_fraction=0.2", "evaluate.clients=true", "evaluate.train_examples=0"
     settings = *RUN.split(), *sets, "rounds=1", "dtype=float64", *more.replace(", ", ",").split()
@@ -342,7 +342,9 @@ def test_a_batch_that_can_neither_be_split_nor_fit_is_refused(
     cli, monkeypatch, small_micro_batches
 ):
     monkeypatch.setattr(large_batches, "read_available_memory", lambda: 10**6)
-    monkeypatch.setattr(large_batches, "find_accumulation_obstacle", lambda *_: "outputs are mixed")
+    monkeypatch.setattr(
+        large_batches, "explain_inexact_accumulation", lambda *_: "outputs are mixed"
+    )
     assert (
         "a full gradient takes all 1,200 windows of a client as one batch, which may not fit into"
         " memory: its logits need 0.00154 GB, and its activations can need many times"
@@ -352,7 +354,7 @@ def test_a_batch_that_can_neither_be_split_nor_fit_is_refused(
 
 def test_max_tokens_may_be_a_whole_float(cli):
     whole, typed = (simulation(f"dataset.max_tokens={most}") for most in ("100000", "1e5"))
-    assert identify_run(typed).data == identify_run(whole).data
+    assert compute_run_identity(typed).data == compute_run_identity(whole).data
     refused = cli(*RUN.split(), "dataset.max_tokens=100.5").refused
     assert "dataset.max_tokens must be a whole number >= 2, got 100.5" in refused
 
@@ -370,11 +372,11 @@ def test_later_runs_read_only_their_batches(cli, here, monkeypatch):
     assert 0 < sum(rows) < WINDOWS / 20
 
 
-@pytest.mark.parametrize("began", [lazy_windows.create_lazy_examples, in_memory])
+@pytest.mark.parametrize("began", [lazy_windows.create_lazy_next_token_examples, in_memory])
 def test_a_run_resumes_on_its_own_tokens_only(cli, here, monkeypatch, never_loaded, began):
     with monkeypatch.context() as earlier:
         # Windows in memory give a checkpoint the digest that fedlocal 0.4 gave it.
-        earlier.setattr(tokens_module, "create_lazy_examples", began)
+        earlier.setattr(tokens_module, "create_lazy_next_token_examples", began)
         assert cli(*RUN.split(), "hydra.run.dir=run").code == 0
     tokens = np.fromfile(here / "train.bin", "<u2")
     np.where(np.arange(len(tokens)) == 12345, (tokens + 1) % 20, tokens).tofile(here / "train.bin")
@@ -387,9 +389,9 @@ def test_a_run_resumes_on_its_own_tokens_only(cli, here, monkeypatch, never_load
 
 def test_digests_tell_partitions_and_test_sets_apart(never_loaded):
     runs = [simulation(more) for more in ("", "", "partition=iid", "dataset.test_windows=5")]
-    first, same, other_partition, other_tests = (identify_run(sim).data for sim in runs)
+    first, same, other_partition, other_tests = (compute_run_identity(sim).data for sim in runs)
     assert first == same and len({first, other_partition, other_tests}) == 3
-    assert digest_shared_run(runs[0]) == digest_shared_run(runs[1]) != digest_shared_run(runs[2])
+    assert digest_run_setup(runs[0]) == digest_run_setup(runs[1]) != digest_run_setup(runs[2])
 
 
 def test_a_stacked_sweep_is_one_batch(cli, here, never_loaded):
@@ -412,7 +414,7 @@ def test_a_device_gives_the_numbers_of_the_host(monkeypatch, copied):
     with fake_cuda.present(float64=False):
         sim = simulation("device=gpu")
         end = final(sim).server.anchor.cpu()
-        assert identify_run(sim).data == identify_run(host).data
+        assert compute_run_identity(sim).data == compute_run_identity(host).data
         assert copied or sim.objective.x._table.loaded is sim.objective.y._table.loaded is None
     torch.testing.assert_close(end, final(host).server.anchor)
 

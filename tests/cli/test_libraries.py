@@ -7,13 +7,13 @@ import pytest
 
 SCRIPT = """
 import gc, sys, types
-from fedlocal.cli.libraries import import_libraries
+from fedlocal.cli.libraries import import_libraries_and_freeze_gc
 
 # Stands in for torch and the code of a run.
 sys.modules["fedlocal.config.build"] = types.ModuleType("build")
 {before}
 count = gc.get_freeze_count()
-import_libraries()
+import_libraries_and_freeze_gc()
 print(gc.get_freeze_count() > count, gc.isenabled())
 """
 

@@ -5,8 +5,8 @@ import re
 import pytest
 
 from fedlocal.cli.tracebacks import FULL_TRACEBACK_VARIABLE, print_traceback
-from fedlocal.runtime.explanation import explain_execution
-from fedlocal.runtime.group_size import describe_groups
+from fedlocal.runtime.explanation import format_execution_notice
+from fedlocal.runtime.group_size import describe_vmap_groups
 from fedlocal.utils.checks import check_integer
 
 QUICK = ("dataset=quadratic", "K=2", "H=2", "rounds=2", "runtime=loop")
@@ -151,20 +151,20 @@ def test_a_run_says_how_it_ran_and_both_directions_of_its_bytes(cli):
     ("about", "line"),
     [
         (
-            f"{describe_groups(1, [3])}, in parallel threads; local steps recorded; one client at a"
+            f"{describe_vmap_groups(1, [3])}, in parallel threads; local steps recorded; one client at a"
             " time: why",
             "3 clients train separately, in parallel threads; the local step is traced once and"
             " replayed; clients are not batched: why",
         ),
         (
-            f"{describe_groups(64, [2, 1])}; local steps run eagerly, as why",
+            f"{describe_vmap_groups(64, [2, 1])}; local steps run eagerly, as why",
             "2 groups of up to 2 clients, each batched by torch.vmap, because their mini-batches"
             " differ in size; local steps run without tracing, because why",
         ),
     ],
 )
 def test_the_execution_is_explained(about, line):
-    assert explain_execution(about) == f"execution: {line}"
+    assert format_execution_notice(about) == f"execution: {line}"
 
 
 def test_a_sweep_names_its_jobs_and_the_users_method(cli, here):

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from fedlocal.config.data import build_dataset, share_datasets
+from fedlocal.config.data import build_dataset, cache_datasets_across_jobs
 from fedlocal.rounds import single_round
 from tests.support.run_folders import (
     left,
@@ -69,7 +69,7 @@ def test_jobs_with_equal_data_load_them_once():
     def loaded(*overrides):
         return build_dataset(composed("dataset=digits", *overrides))
 
-    with share_datasets():
+    with cache_datasets_across_jobs():
         one = loaded("seed=0")
         assert loaded("seed=1") is one
         assert loaded("dataset.flat=false") is not one

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from fedlocal.config.arguments import route_custom_targets
+from fedlocal.config.arguments import drop_target_from_builtin_jobs
 from fedlocal.report import write
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.curves import draw_training_curves
@@ -157,13 +157,13 @@ def test_a_target_is_that_of_the_option_own(group):
     one, other = f"{group}.{inside}=mine.a", f"{group}.{inside}=mine.b"
     plain, own = f"{group}=plain", f"{group}=own"
     jobs = [[option, target] for option in (plain, own) for target in (one, other)]
-    assert route_custom_targets(jobs) == [[plain], [own, one], [own, other]]
+    assert drop_target_from_builtin_jobs(jobs) == [[plain], [own, one], [own, other]]
     # Without a choice between options it may stand beside any.
-    assert route_custom_targets(jobs[:2]) == jobs[:2]
+    assert drop_target_from_builtin_jobs(jobs[:2]) == jobs[:2]
     with pytest.raises(
         ValueError, match=f"replace each of {group}=a,b; give it to {group}=a,b,own"
     ):
-        route_custom_targets([[f"{group}=a", one], [f"{group}=b", one]])
+        drop_target_from_builtin_jobs([[f"{group}=a", one], [f"{group}=b", one]])
 
 
 def settings(option: Path) -> set[str]:

@@ -5,7 +5,7 @@ from itertools import product
 from omegaconf import OmegaConf
 
 from fedlocal.cli.sweep_jobs import assign_job_folders
-from fedlocal.config.arguments import route_custom_targets
+from fedlocal.config.arguments import drop_target_from_builtin_jobs
 
 
 def test_jobs_that_differ_in_numbers_are_composed_once_to_find_copies(tmp_path):
@@ -34,4 +34,4 @@ def test_own_targets_are_assigned_without_comparing_all_pairs_of_jobs():
     seeds = [Counted(f"seed={seed}") for seed in range(300)]
     each = product(seeds, ["loss=mse", "loss=own"], ["loss._target_=a.f", "loss._target_=a.g"])
     jobs = [[*job] for job in each]
-    assert len(route_custom_targets(jobs)) == 900 and Counted.comparisons < 5 * len(jobs)
+    assert len(drop_target_from_builtin_jobs(jobs)) == 900 and Counted.comparisons < 5 * len(jobs)

@@ -13,7 +13,7 @@ import fedlocal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.models import mlp
-from fedlocal.rounds.progress import Progress, add_new_columns
+from fedlocal.rounds.progress import Progress, backfill_history_columns
 
 CLIENTS = "evaluate.clients=true"
 
@@ -109,7 +109,7 @@ def test_the_terminal_tells_how_well_numbers_are_predicted(cli, here):
     # A checkpoint of a version without R2.
     before = Progress(None, [{"round": 1, "test_loss": 0.5}], [])
     job = build(compose(" ".join(given)).cfg)
-    row = add_new_columns(job.simulation, before).history[0]
+    row = backfill_history_columns(job.simulation, before).history[0]
     assert (row["test_loss"], row["test_r2"]) == (0.5, None)
 
 

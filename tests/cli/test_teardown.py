@@ -11,7 +11,7 @@ from tests.support.paths import ROOT
 # Stands in for the installed script, and for a library with a finalizer and an exit handler.
 SCRIPT = """
 import atexit, os, sys
-from fedlocal.cli.teardown import skip_teardown
+from fedlocal.cli.teardown import register_fast_exit
 
 class Finalized:
     def __del__(self, write=os.write):
@@ -21,7 +21,7 @@ kept = Finalized()
 atexit.register(print, "handler", end="")
 print("buffered", end=" ")
 {before}
-skip_teardown()
+register_fast_exit()
 {after}
 """
 

@@ -19,7 +19,7 @@ from fedlocal.cli.baseline_jobs import add_baselines
 from fedlocal.config.client_optimizer import unwrap_optimizer
 from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.compose import compose
-from fedlocal.config.per_strategy import route_strategy_settings
+from fedlocal.config.per_strategy import drop_other_strategies_overrides
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
@@ -43,7 +43,7 @@ def baselines(here):
     def add(line):
         job = line.split()
         jobs, lines = add_baselines([job], composed(["hydra.sweep.dir=none"]), composed)
-        return [composed(one) for one in route_strategy_settings(jobs)[0][1:]], lines
+        return [composed(one) for one in drop_other_strategies_overrides(jobs)[0][1:]], lines
 
     return add
 

@@ -11,8 +11,8 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import fedlocal
 from fedlocal.config.client_optimizer import DEFINED_BY_SGD, unwrap_optimizer
-from fedlocal.config.components import build_companion
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.components import build_personalized_model_trainer
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.slots.inner import SGD, Adam, AdamW
 from tests.support.strategies_in_conf import CONF, NAMES, composed, strategy_of
@@ -137,12 +137,16 @@ def test_personalized_models_get_the_optimizer_and_their_weight_decay_once(name,
     own: Any = strategy_of(name, "inner=adam", DECAYED).companion
     cfg = composed("inner=adam", f"companion={name}")
     assert own.inner == Adam(1.0, "reset", weight_decay=decay)
-    assert build_companion(cfg, strategy_of("fedavg", "inner=adam", DECAYED)) == own
+    assert (
+        build_personalized_model_trainer(cfg, strategy_of("fedavg", "inner=adam", DECAYED)) == own
+    )
 
 
 def test_a_companion_keeps_the_weight_decay_that_it_is_given():
     cfg = composed("inner=adamw", "companion=ditto", "companion.weight_decay=0.3")
-    found: Any = build_companion(cfg, strategy_of("fedavg", "inner=adamw", DECAYED))
+    found: Any = build_personalized_model_trainer(
+        cfg, strategy_of("fedavg", "inner=adamw", DECAYED)
+    )
     assert found.inner == AdamW(1.0, "reset", weight_decay=0.3)
 
 
@@ -183,7 +187,7 @@ def test_betas_have_no_effect_with_sgd(caplog):
 def test_a_run_stores_the_learning_rate_that_it_uses(line, lr, tmp_path):
     (tmp_path / "experiment").mkdir()
     (tmp_path / "experiment/mine.yaml").write_text("# @package _global_\nlr: 0.1\n")
-    config = describe_run(compose(f"{line.format(folder=tmp_path)} inner=adam rate=cosine"))[
+    config = build_run_metadata(compose(f"{line.format(folder=tmp_path)} inner=adam rate=cosine"))[
         "config"
     ]
     assert config["lr"] == config["strategy"]["lr"] == config["rate"]["lr"] == lr

@@ -6,7 +6,7 @@ import pytest
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.utils.run_warnings import _log_unless_cached
+from fedlocal.utils.run_warnings import _log_first_occurrence
 from partitions import Partition
 
 # The sites have unequal sizes. The test file has another order, and lacks the site 2.
@@ -85,7 +85,7 @@ def test_a_client_has_the_test_rows_of_its_sites(here, settings, sites):
     ],
 )
 def test_other_clients_hold_out_training_rows(here, settings, warning, caplog):
-    _log_unless_cached.cache_clear()
+    _log_first_occurrence.cache_clear()
     job = build_job(here, settings)
     assert job.simulation.clients.sizes.tolist() == [len(rows) * 4 // 5 for rows in job.partition]
     assert caplog.text.count(warning) == 1

@@ -8,8 +8,8 @@ import pytest
 from PIL import Image
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
-from fedlocal.jobs.kept_settings import restore_settings
+from fedlocal.config.compose import build_run_metadata, compose
+from fedlocal.jobs.kept_settings import restore_original_defaults
 
 SIZES = [90, 60, 30, 20]
 NPZ = "dataset=npz dataset.path=sites.npz model=logistic rounds=1 H=1"
@@ -34,7 +34,9 @@ def sites(here):
 def split_of(line: str) -> tuple[str, list[int]]:
     composed = compose(line)
     job = build(composed.cfg)
-    return describe_run(composed)["choices"]["partition"], [len(held) for held in job.partition]
+    return build_run_metadata(composed)["choices"]["partition"], [
+        len(held) for held in job.partition
+    ]
 
 
 def experiment(text: str) -> str:
@@ -101,7 +103,7 @@ def test_a_run_resumes_with_the_clients_of_its_data(cli):
     assert done.code == 0 and "4 clients by natural" in done.out and "keeps" not in done.out
     # Flower's processes compose the run again, with the settings that it keeps.
     composed = compose(NPZ)
-    kept = restore_settings(composed.cfg, composed.overrides, Path("run"))
+    kept = restore_original_defaults(composed.cfg, composed.overrides, Path("run"))
     assert split_of(" ".join([NPZ, *kept])) == ("natural", SIZES)
 
 

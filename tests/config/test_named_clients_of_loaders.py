@@ -9,7 +9,7 @@ import pytest
 from PIL import Image
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 
 # Five spellings of four names, with 24 examples each.
@@ -120,7 +120,7 @@ LOADERS = [
 def split_of(line):
     composed = compose(line)
     job = build(composed.cfg)
-    return describe_run(composed)["choices"]["partition"], sorted(map(len, job.partition))
+    return build_run_metadata(composed)["choices"]["partition"], sorted(map(len, job.partition))
 
 
 @pytest.mark.parametrize("loader", LOADERS)

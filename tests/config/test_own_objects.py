@@ -14,8 +14,8 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.custom import as_dataset
-from fedlocal.runs.checkpoints.legacy_digests import describe_value
-from fedlocal.runs.record.description import digest_settings
+from fedlocal.runs.checkpoints.legacy_digests import describe_reproducibly
+from fedlocal.runs.record.description import digest_settings_and_model
 from strategies import fedavg
 
 FILE = """
@@ -104,7 +104,7 @@ def test_all_together(mine):
     job = built(f"{given} +model.width=7 +loss.gamma=1 +dataset.size=24 +strategy.share=0.5")
     assert job.simulation.strategy.inner.lr == fedavg(0.05).inner.lr
     assert len(job.labels) == 24 and len(job.simulation.start) == 7 * 5 + 8 * 3
-    assert describe_value(job.simulation.objective.loss) == f"{name}.focal(gamma=1)"
+    assert describe_reproducibly(job.simulation.objective.loss) == f"{name}.focal(gamma=1)"
 
 
 @pytest.mark.parametrize("group", GROUPS)
@@ -212,9 +212,9 @@ def test_a_loss_of_ones_own(mine):
     one, two = built(f"{given} +loss.factor=2.0"), built(f"{given} +loss.factor=3.0")
     loss = one.simulation.objective.loss
     assert (loss.factor.item(), loss.factor.dtype) == (2.0, torch.float64)
-    assert digest_settings(one.simulation) != digest_settings(two.simulation)
+    assert digest_settings_and_model(one.simulation) != digest_settings_and_model(two.simulation)
     again = built(f"{given} +loss.factor=2.0")
-    assert digest_settings(one.simulation) == digest_settings(again.simulation)
+    assert digest_settings_and_model(one.simulation) == digest_settings_and_model(again.simulation)
 
 
 def test_a_keyword_that_a_loss_does_not_have():

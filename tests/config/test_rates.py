@@ -7,7 +7,7 @@ from torch.optim import lr_scheduler as schedulers
 
 from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.rates import build_lr_schedule
-from fedlocal.config.type_checks import check_settings
+from fedlocal.config.type_checks import check_config_keys_and_types
 from fedlocal.report.runs import read_rows
 from tests.support.strategies_in_conf import composed
 
@@ -31,7 +31,7 @@ def warm(lr, warmup_steps):
 
 def configure(settings):
     cfg = composed(*RUN, *settings.split())
-    check_settings(cfg)
+    check_config_keys_and_types(cfg)
     return cfg
 
 

@@ -3,7 +3,7 @@
 import pytest
 from hydra.core.override_parser.types import RangeSweep
 
-from fedlocal.config.rounding import round_setting
+from fedlocal.config.rounding import remove_float_noise
 
 
 @pytest.mark.parametrize("step", [1e-5, 1e-4, 0.001, 0.01, 0.02, 0.05, 0.1, -0.1, 0.2, 0.3, 1.1])
@@ -11,7 +11,7 @@ def test_a_range_through_zero_has_a_zero(step):
     for count in range(1, 41):
         start = round(-count * step, 9)
         *_, residue = RangeSweep(start=start, stop=step / 2, step=step).range()
-        assert round_setting(residue) == 0, start
+        assert remove_float_noise(residue) == 0, start
 
 
 def test_small_values_stay():
@@ -25,4 +25,4 @@ def test_small_values_stay():
         10**-16.5,
         10**-29.5,
     ]
-    assert [value for value in (*decimals, *epsilons) if round_setting(value) != value] == []
+    assert [value for value in (*decimals, *epsilons) if remove_float_noise(value) != value] == []

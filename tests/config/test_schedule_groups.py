@@ -10,7 +10,7 @@ from omegaconf import DictConfig
 from fedlocal.config.build import build
 from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.type_checks import check_settings
+from fedlocal.config.type_checks import check_config_keys_and_types
 from fedlocal.slots import Period, Rate
 from fedlocal.slots.inner.base import ConstantRate
 from fedlocal.slots.inner.lr_schedules import (
@@ -112,7 +112,7 @@ def test_a_schedule_that_misses_the_number_of_steps_says_how_many_it_takes(given
 def checked(*overrides: str) -> DictConfig:
     more = [key for line in overrides for key in NEEDED.get(line, [])]
     cfg = composed("H=4", "rounds=20", "lr=0.2", *overrides, *more)
-    check_settings(cfg)
+    check_config_keys_and_types(cfg)
     return cfg
 
 

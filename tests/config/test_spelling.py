@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from fedlocal import Vmapped
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import Dataset
-from fedlocal.flower.deploy.allow.literals import parse_settings
+from fedlocal.flower.deploy.allow.literals import parse_literal_overrides
 from fedlocal.flower.deploy.allow.overrides import check_overrides
 from fedlocal.flower.deploy.allow.reply import _read_overrides
 from fedlocal.flower.deploy.allow.rules import NotAllowed
@@ -116,7 +116,9 @@ def test_a_subclass_keeps_its_own_field():
     ],
 )
 def test_both_spellings_store_the_same_run(line):
-    american, british = (describe_run(compose(one)) for one in (line, to_stored_spelling(line)))
+    american, british = (
+        build_run_metadata(compose(one)) for one in (line, to_stored_spelling(line))
+    )
     assert json.dumps(american) == json.dumps(british)
 
 
@@ -193,15 +195,15 @@ def test_sites_receive_the_stored_keys(tmp_path):
     ],
 )
 def test_a_rule_takes_the_alias_under_a_builtin_strategy_only(chosen, rule):
-    check_overrides(parse_settings(f"{chosen} +{to_stored_spelling(rule)}"), [rule], {})
+    check_overrides(parse_literal_overrides(f"{chosen} +{to_stored_spelling(rule)}"), [rule], {})
     with pytest.raises(NotAllowed):
         line = f"strategy=mine +{to_stored_spelling(rule)}"
-        check_overrides(parse_settings(line), [rule, "strategy=mine"], {})
+        check_overrides(parse_literal_overrides(line), [rule, "strategy=mine"], {})
 
 
 def test_a_rule_takes_the_alias_and_admits_nothing_else():
     rule = f"{QUANTIZER}._target_={BINS}"
-    check_overrides(parse_settings(f"uplink=qtopk {to_stored_spelling(rule)}"), [rule], {})
+    check_overrides(parse_literal_overrides(f"uplink=qtopk {to_stored_spelling(rule)}"), [rule], {})
     for line in (
         f"uplink=qtopk {QUANTIZER}._target_=other.Class",
         f"uplink=qtopk {to_stored_spelling(QUANTIZER)}._target_=other.Class",
@@ -210,4 +212,4 @@ def test_a_rule_takes_the_alias_and_admits_nothing_else():
     ):
         rules = [rule, "model.optimizer", "uplink.compressor._target_=mine.Own"]
         with pytest.raises(NotAllowed):
-            check_overrides(parse_settings(line), rules, {})
+            check_overrides(parse_literal_overrides(line), rules, {})

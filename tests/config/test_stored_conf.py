@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from fedlocal.config.compose import compose
-from fedlocal.config.stored_conf import STORED_CONF_PREFIX, save_conf
+from fedlocal.config.stored_conf import STORED_CONF_PREFIX, save_config_snapshot
 from fedlocal.flower.runtime import FlowerEngine
-from fedlocal.jobs.job_names import format_log_name
+from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.version import __version__
 
@@ -27,7 +27,7 @@ COPY = Path("s/stored_conf.json")
 def earlier(here):
     """Store a conf/ with other defaults, another recipe, and without two of today's keys."""
     COPY.parent.mkdir()
-    save_conf(COPY, __version__)
+    save_config_snapshot(COPY, __version__)
     content = json.loads(COPY.read_text())
     texts = content["files"]
     for old, new in {
@@ -107,7 +107,7 @@ def test_flower_gets_overrides_that_compose_the_same_job(earlier, cli, monkeypat
 
     def record(self, job, folder, about, sweep):
         configs.append(compose(shlex.join(about["overrides"])).cfg)
-        names.append(format_log_name(folder, about, sweep))
+        names.append(format_job_log_label(folder, about, sweep))
         raise KeyboardInterrupt
 
     monkeypatch.setattr(FlowerEngine, "run_job", record)

@@ -7,12 +7,12 @@ from omegaconf import OmegaConf
 
 from fedlocal.config.build import build
 from fedlocal.config.components import build_configured_strategy
-from fedlocal.config.compose import add_option_names, compose, describe_run
+from fedlocal.config.compose import build_config_for_trackers, build_run_metadata, compose
 from fedlocal.config.unused_settings import (
     CONDITIONAL_SETTINGS,
     INDIRECT_TOP_LEVEL_KEYS,
     fill_step_counts,
-    find_unread_settings,
+    find_unused_lr_and_step_settings,
 )
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
@@ -59,7 +59,7 @@ def test_what_is_not_read_changes_nothing_and_all_else_does(line):
         other = cfg.copy()
         other[key] = 3 * cfg[key]
         same = trained(cfg, key) == trained(other, key)
-        assert same == (key in find_unread_settings(cfg)), key
+        assert same == (key in find_unused_lr_and_step_settings(cfg)), key
 
 
 LINES = {
@@ -136,11 +136,11 @@ def test_a_setting_that_counts_with_another_one_does_nothing_without(key, caplog
 
 def test_names_and_trackers_have_what_was_used():
     run = compose("strategy=sign_sgd lr=0.3 H=5 steps=20")
-    told = describe_run(run)
+    told = build_run_metadata(run)
     assert told["name"] == "strategy=sign_sgd,lr=0.01,steps=20"
     assert (told["config"]["lr"], told["overrides"][1]) == (0.3, "lr=0.3")
     told["used"] = fill_step_counts(told["used"], build(run.cfg).simulation)
-    assert [add_option_names(told)[key] for key in ("lr", "H", "steps")] == [0.01, 1, 20]
+    assert [build_config_for_trackers(told)[key] for key in ("lr", "H", "steps")] == [0.01, 1, 20]
 
 
 def test_tables_have_the_step_size_that_was_used(cli, here):

@@ -12,7 +12,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.utils.run_warnings import _log_unless_cached
+from fedlocal.utils.run_warnings import _log_first_occurrence
 from tests.support.paths import ROOT
 
 SMALL = ("dataset=synthetic", "model=logistic", "K=4", "H=2", "rounds=2", "device=cpu")
@@ -54,7 +54,7 @@ def own(here) -> str:
         path = here / f"conf/{name}.yaml"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    _log_unless_cached.cache_clear()
+    _log_first_occurrence.cache_clear()
     return f"hydra.searchpath=[file://{here}/conf]"
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data import Dataset
-from fedlocal.data.dataset import dataset_from_fields
+from fedlocal.data.dataset import coerce_loader_result
 from tests.support.paths import ROOT
 
 PACKAGE = ROOT / "fedlocal"
@@ -197,12 +197,12 @@ def test_an_object_with_the_same_fields_is_a_dataset():
         **{name: getattr(given, name) for name in ("x_train", "y_train", "x_test", "y_test")}
     )
     with pytest.raises(ValueError) as error:
-        dataset_from_fields(own, "mine.load")
+        coerce_loader_result(own, "mine.load")
     assert str(error.value) == (
         "dataset: mine.load returned a SimpleNamespace without num_classes; return"
         " fedlocal.data.Dataset(name, x_train, y_train, x_test, y_test, num_classes)"
     )
     own.num_classes, own.client_ids = 2, [0, 1, 1]
-    data = dataset_from_fields(own, "mine.load")
+    data = coerce_loader_result(own, "mine.load")
     assert (data.name, data.client_ids.tolist()) == ("mine.load", [0, 1, 1])
-    assert dataset_from_fields(given, "mine.load") is given
+    assert coerce_loader_result(given, "mine.load") is given

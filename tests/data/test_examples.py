@@ -9,10 +9,10 @@ from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 
 import fedlocal
 from fedlocal import Clients
-from fedlocal.data.arrays import place_like
-from fedlocal.data.examples import convert_examples
+from fedlocal.data.arrays import match_device_and_float_dtype
+from fedlocal.data.examples import examples_to_tensors
 from fedlocal.data.pixels import Pixels
-from fedlocal.data.target_check import check_targets
+from fedlocal.data.target_check import check_class_index_targets
 from strategies.local_sgd import local_sgd
 
 X, Y = torch.arange(6.0).view(3, 2), torch.tensor([0, 1, 1])
@@ -58,45 +58,45 @@ GOOD = {
 
 @pytest.mark.parametrize("name", GOOD)
 def test_every_form_gives_the_same_tensors(name):
-    x, y = convert_examples(GOOD[name], "client 0")
+    x, y = examples_to_tensors(GOOD[name], "client 0")
     assert torch.equal(x.float(), X) and torch.equal(y, Y)
     assert y.dtype == torch.int64 and not x.requires_grad
 
 
 @pytest.mark.parametrize("dtype", [torch.uint8, torch.int8, torch.int16, torch.int32, torch.bool])
 def test_short_labels_become_int64(dtype):
-    assert convert_examples((X, Y.to(dtype)), "client 0")[1].dtype == torch.int64
-    assert convert_examples((X, Y.to(dtype)), "client 0")[1].tolist() == [0, 1, 1]
+    assert examples_to_tensors((X, Y.to(dtype)), "client 0")[1].dtype == torch.int64
+    assert examples_to_tensors((X, Y.to(dtype)), "client 0")[1].tolist() == [0, 1, 1]
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_short_floats_become_float32(dtype):
-    x, y = convert_examples((X.to(dtype), X.to(dtype)), "client 0")
+    x, y = examples_to_tensors((X.to(dtype), X.to(dtype)), "client 0")
     assert x.dtype == y.dtype == torch.float32 and torch.equal(x, X)
 
 
 def test_unsigned_numpy_labels():
-    assert convert_examples((X, np.array([0, 2**40, 1], np.uint64)), "c")[1].tolist() == [
+    assert examples_to_tensors((X, np.array([0, 2**40, 1], np.uint64)), "c")[1].tolist() == [
         0,
         2**40,
         1,
     ]
     with pytest.raises(ValueError, match=f"^c: y has {2**63}, which is too large for int64$"):
-        convert_examples((X, np.array([0, 2**63, 1], np.uint64)), "c")
+        examples_to_tensors((X, np.array([0, 2**63, 1], np.uint64)), "c")
 
 
 def test_a_transform_is_applied_once():
     items = Items([(X[0], 0), (X[1], 1)], transform=lambda x: x + torch.rand(()))
-    x, _ = convert_examples(items, "client 0")
+    x, _ = examples_to_tensors(items, "client 0")
     assert items.read == 2 and x.shape == (2, 2)
 
 
 def test_pictures_as_bytes_need_their_meaning():
     pixels = Pixels((0.5,), (0.25,))
     x = torch.zeros(3, 1, 2, 2, dtype=torch.uint8)
-    assert convert_examples((x, Y), "test", pixels)[0].dtype == torch.uint8
+    assert examples_to_tensors((x, Y), "test", pixels)[0].dtype == torch.uint8
     with pytest.raises(ValueError, match="needs uint8 images"):
-        convert_examples((x.float(), Y), "test", pixels)
+        examples_to_tensors((x.float(), Y), "test", pixels)
 
 
 MARK = "; mark a missing target by a number, for the loss and scoring.ignore_index"
@@ -180,7 +180,7 @@ def test_one_line_names_the_client(given, message):
 def test_pil_pictures_are_named():
     image = pytest.importorskip("PIL.Image")
     with pytest.raises(ValueError) as error:
-        convert_examples([(image.new("L", (2, 2)), 0)], "client 0")
+        examples_to_tensors([(image.new("L", (2, 2)), 0)], "client 0")
     assert str(error.value) == (
         "client 0: x of example 0 is a PIL image; give the dataset transform=ToTensor()"
     )
@@ -263,11 +263,11 @@ def test_a_test_set_of_another_precision_is_cast():
 def test_numbers_that_the_runs_dtype_does_not_hold():
     large = torch.tensor([[1e300, 0.0]], dtype=torch.float64)
     with pytest.raises(ValueError) as error:
-        place_like(large, torch.zeros(1), "x")
+        match_device_and_float_dtype(large, torch.zeros(1), "x")
     assert str(error.value) == (
         "x has numbers too large for float32, up to 1e+300; scale them, or run with dtype=float64"
     )
-    assert place_like(large, torch.zeros(1, dtype=torch.float64), "x") is large
+    assert match_device_and_float_dtype(large, torch.zeros(1, dtype=torch.float64), "x") is large
 
 
 @pytest.mark.parametrize(
@@ -280,7 +280,7 @@ def test_numbers_that_the_runs_dtype_does_not_hold():
     ],
 )
 def test_targets_that_are_classes(shape, targets):
-    check_targets(shape, targets)
+    check_class_index_targets(shape, targets)
 
 
 ONE_HOT = torch.eye(3)[[0, 2, 1, 1]]
@@ -342,5 +342,5 @@ WRONG = [
 @pytest.mark.parametrize(("shape", "targets", "message"), WRONG)
 def test_targets_that_are_no_classes(shape, targets, message):
     with pytest.raises(ValueError) as error:
-        check_targets(shape, targets)
+        check_class_index_targets(shape, targets)
     assert str(error.value) == message

@@ -9,11 +9,11 @@ import pytest
 from fedlocal import data
 from fedlocal.data.clients import Clients
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
-from fedlocal.data.stratified_split import split_validation
-from fedlocal.data.tables.machines.agreement import build_data_outline, read_outline
+from fedlocal.data.stratified_split import split_off_validation_set
+from fedlocal.data.tables.machines.agreement import build_data_format_json, parse_data_format_json
 from fedlocal.data.tables.machines.description import describe_table
-from fedlocal.data.tables.machines.joining import join_descriptions
-from fedlocal.data.tables.preparation import read_preparation
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
+from fedlocal.data.tables.preparation import read_table_preprocessing
 
 NUMBERS, TEXTS = "means, deviations and medians of numbers", "categories of texts"
 ALWAYS = "the choice of columns"
@@ -36,12 +36,12 @@ def test_tables(table):
 
 
 def test_tables_of_nodes(table, tmp_path):
-    shared = join_descriptions({"a": describe_table(table, least=1)})
+    shared = build_shared_preprocessing({"a": describe_table(table, least=1)})
     (tmp_path / "columns.json").write_text(shared.to_json())
     told = (NUMBERS, TEXTS, "names of classes", ALWAYS)
     for given in ({"columns": str(tmp_path / "columns.json")}, {"own": str(table)}):
         assert on_nodes(2, **given).learnt == told
-    assert read_outline(build_data_outline(shared))["learnt"] == [*told]
+    assert parse_data_format_json(build_data_format_json(shared))["learnt"] == [*told]
     # Machines may have such a file, and the server none.
     assert on_nodes(2, [3], 2, learnt=[NUMBERS]).learnt == (NUMBERS,)
     assert on_nodes(2, [3], 2).learnt == ()
@@ -51,7 +51,7 @@ def test_files_of_earlier_versions(table, tmp_path):
     stored = json.loads(data.csv(table).preparation.to_json())
     del stored["learnt"]
     (tmp_path / "old.json").write_text(json.dumps(stored))
-    assert read_preparation(tmp_path / "old.json").learnt == data.csv(table).learnt
+    assert read_table_preprocessing(tmp_path / "old.json").learnt == data.csv(table).learnt
 
 
 def test_texts(tmp_path):
@@ -105,4 +105,4 @@ def test_clients_keep_what_their_table_has_learnt(table):
 def test_sets_that_were_cut_off_the_clients_examples(table):
     assert data.digits().set_aside == data.csv(table).set_aside == ("test",)
     assert data.csv(table, test=str(table)).set_aside == ()
-    assert split_validation(data.digits(), 0.1).set_aside == ("test", "validation")
+    assert split_off_validation_set(data.digits(), 0.1).set_aside == ("test", "validation")

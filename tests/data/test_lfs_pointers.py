@@ -10,7 +10,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from tests.support.data.user_files import KINDS
 
 POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 123456\n"
@@ -97,7 +97,7 @@ def test_a_failure_in_a_folder_keeps_its_own_reason(tmp_path):
     write_pointer(tmp_path / "unused.bin")
     with (
         pytest.raises(ValueError, match=rf"\(no config\); .*{ADVICE}"),
-        explain_parse_errors(tmp_path, "it"),
+        wrap_parse_errors(tmp_path, "it"),
     ):
         raise OSError("no config")
 

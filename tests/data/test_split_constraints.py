@@ -12,7 +12,7 @@ from fedlocal.data import csv, on_nodes, read_table
 from fedlocal.data.clients import Clients
 from fedlocal.data.held_out import hold_out_client_examples
 from fedlocal.data.tables.machines.description import describe_table
-from fedlocal.data.tables.machines.joining import join_descriptions
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 
 KNOWN = '{"columns": {"who": {"mean": 0, "scale": 1}}, "target": {"outcome": [0, 1]}}'
 
@@ -128,7 +128,7 @@ def test_clients_from_python_set_whole_groups_aside(saved):
 def test_a_machine_sets_whole_groups_aside_and_the_server_as_many_rows(saved, tmp_path, by):
     path = saved(visits())
     told = describe_table(path, group="patient_id" if by == "describe" else None)
-    (tmp_path / "columns.json").write_text(join_descriptions({"a": told}).to_json())
+    (tmp_path / "columns.json").write_text(build_shared_preprocessing({"a": told}).to_json())
     line = "dataset=on_nodes K=3 evaluate.clients=true rounds=1"
     line += " dataset.group=patient_id" * (by == "run")
     job = build(compose(f"{line} dataset.own={path} dataset.own_client=1").cfg)

@@ -8,7 +8,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import Dataset, quadratic
-from fedlocal.data.stratified_split import split_validation, subsample_dataset
+from fedlocal.data.stratified_split import split_off_validation_set, subsample_dataset
 
 
 def data(owners=None, sizes=(800, 200)):
@@ -58,7 +58,7 @@ def test_a_part_has_another_minimiser():
     assert whole.optimum is not None
     assert (
         subsample_dataset(whole, 20).optimum is None
-        and split_validation(whole, 0.5).optimum is None
+        and split_off_validation_set(whole, 0.5).optimum is None
     )
 
 

@@ -13,7 +13,12 @@ from flwr.common.config import get_fused_config_from_dir, validate_config
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedlocal.flower.app_bundle import END_MARKER_VARIABLE, announce_end, to_plain_config, write_app
+from fedlocal.flower.app_bundle import (
+    END_MARKER_VARIABLE,
+    print_outcome_on_exit,
+    to_plain_config,
+    write_app,
+)
 from tests.support.paths import ROOT
 
 NASTY = [
@@ -134,14 +139,14 @@ def test_names_are_checked_before_anything_is_written(tmp_path, name, server, cl
 
 def test_the_end_is_announced_behind_the_mark(monkeypatch, capsys):
     monkeypatch.setenv(END_MARKER_VARIABLE, "4f1e")
-    with announce_end():
+    with print_outcome_on_exit():
         print("working")
     assert capsys.readouterr().out == "working\n4f1e completed\n"
 
 
 def test_a_failure_is_announced_in_one_line(monkeypatch, capsys):
     monkeypatch.setenv(END_MARKER_VARIABLE, "4f1e")
-    with pytest.raises(ValueError), announce_end():
+    with pytest.raises(ValueError), print_outcome_on_exit():
         raise ValueError("two\n  lines")
     out, err = capsys.readouterr()
     assert out == "4f1e failed: ValueError: two lines\n"
@@ -150,8 +155,8 @@ def test_a_failure_is_announced_in_one_line(monkeypatch, capsys):
 
 def test_without_a_mark_nothing_is_said(monkeypatch, capsys):
     monkeypatch.delenv(END_MARKER_VARIABLE, raising=False)
-    with pytest.raises(KeyError), announce_end():
+    with pytest.raises(KeyError), print_outcome_on_exit():
         raise KeyError("x")
-    with announce_end():
+    with print_outcome_on_exit():
         pass
     assert capsys.readouterr() == ("", "")

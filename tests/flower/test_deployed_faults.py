@@ -7,7 +7,7 @@ import pytest
 from safetensors.torch import load_file
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
@@ -103,7 +103,7 @@ def assert_same_run(there, tmp_path):
     here = tmp_path / "here"
     here.mkdir()
     composed = compose(OVERRIDES)
-    run_job(build(composed.cfg), here, describe_run(composed), None)
+    run_job(build(composed.cfg), here, build_run_metadata(composed), None)
     weights = [load_file(folder / "model.safetensors") for folder in (here, there)]
     for key, value in weights[0].items():
         assert float((weights[1][key] - value).abs().max()) < 1e-12

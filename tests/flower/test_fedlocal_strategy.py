@@ -11,12 +11,12 @@ from flwr.serverapp import ServerApp
 from safetensors.torch import load_file
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.fedlocal_strategy import FedLocal
 from fedlocal.flower.inprocess import run_in_process
-from fedlocal.flower.server_app import _install_warning_handler
+from fedlocal.flower.server_app import _install_log_handler
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
@@ -133,7 +133,7 @@ def test_the_server_app_leaves_the_same_folder(tmp_path):
     here, there = tmp_path / "here", tmp_path / "there"
     here.mkdir()
     composed = compose(overrides)
-    run_job(build(composed.cfg), here, describe_run(composed), None)
+    run_job(build(composed.cfg), here, build_run_metadata(composed), None)
     config = {"overrides": overrides, "folder": str(there), "sweep": ""}
     run_in_process(server_app, client_app, 3, config)
 
@@ -166,7 +166,7 @@ def dies_and_goes_on(tmp_path, monkeypatch, overrides, empty):
     here, there = tmp_path / "here", tmp_path / "there"
     here.mkdir()
     composed = compose(overrides)
-    run_job(build(composed.cfg), here, describe_run(composed), None)
+    run_job(build(composed.cfg), here, build_run_metadata(composed), None)
     # The nodes' folders outlive the run that is broken off.
     nodes = [{"state": str(tmp_path / f"node{i}")} for i in range(3)]
     config = {"overrides": overrides, "folder": str(there), "sweep": ""}
@@ -204,7 +204,7 @@ def test_warnings_say_that_they_are_some(monkeypatch, capsys):
     monkeypatch.setattr(ours, "handlers", [])
     monkeypatch.setattr(ours, "propagate", False)
     for _ in range(2):
-        _install_warning_handler()
+        _install_log_handler()
     logging.getLogger("fedlocal.somewhere").warning("client %d is refused", 3)
     # The engine's user sees the lines that have the word.
     assert capsys.readouterr().err == "WARNING :   client 3 is refused\n"

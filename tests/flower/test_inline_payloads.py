@@ -5,7 +5,11 @@ from flwr.app import ConfigRecord, RecordDict
 
 from fedlocal.flower import client_app, server_app
 from fedlocal.flower.deploy.processes import MARKER_VARIABLE
-from fedlocal.flower.inline_payloads import MAX_INLINE_BYTES, inline_payloads, restore_payloads
+from fedlocal.flower.inline_payloads import (
+    MAX_INLINE_BYTES,
+    inline_payloads,
+    restore_inlined_payloads,
+)
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.records import decode_reply, encode_reply
 
@@ -15,7 +19,7 @@ def test_only_small_payloads_lose_their_array(size, caplog):
     content = encode_reply([b"x" * size])
     inline_payloads(content)
     assert bool(content.array_records) == (size > MAX_INLINE_BYTES)
-    assert restore_payloads(content) == (size <= MAX_INLINE_BYTES)
+    assert restore_inlined_payloads(content) == (size <= MAX_INLINE_BYTES)
     assert [*decode_reply(content, 1)] == [b"x" * size]
     assert not caplog.records
 
@@ -23,7 +27,7 @@ def test_only_small_payloads_lose_their_array(size, caplog):
 @pytest.mark.parametrize("payloads", ["x", [b"x"], 1, b"too long"])
 def test_malformed_payloads_are_refused(payloads):
     content = RecordDict({**encode_reply([b"x"]), "uploads": ConfigRecord({"payloads": payloads})})
-    restore_payloads(content)
+    restore_inlined_payloads(content)
     with pytest.raises(ValueError, match=r"no payloads|was expected"):
         decode_reply(content, 1)
 

@@ -18,15 +18,15 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.tables.machines.description import describe_table
-from fedlocal.data.tables.machines.joining import join_descriptions
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.flower import FedLocal
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
-from fedlocal.flower.run_comparison import digest_shared_run
+from fedlocal.flower.run_comparison import digest_run_setup
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
-from fedlocal.runs.record.description import digest_settings
+from fedlocal.runs.record.description import digest_settings_and_model
 from tests.support.choices import sample
 from tests.support.flower.site_files import (
     COMMON,
@@ -145,7 +145,7 @@ def test_tables_in_different_orders_are_refused_or_prepared_alike(tmp_path):
         told[str(i)] = describe_table(folder / "t.csv", "ill")
         configs.append({"data": str(folder / "t.csv")})
     columns = tmp_path / "columns.json"
-    columns.write_text(join_descriptions(told).to_json())
+    columns.write_text(build_shared_preprocessing(told).to_json())
     configs = [each | {"columns": str(columns)} for each in configs]
     common = "dataset=on_nodes K=2 H=2 rounds=3 batch_size=4 dtype=float64 model=logistic"
     test = tmp_path / "hospital 1/t.csv"
@@ -231,7 +231,7 @@ def test_the_server_hears_what_machines_have_learnt_from_their_rows(tmp_path):
         table.to_csv(tmp_path / f"{i}.csv", index=False)
         told[str(i)] = describe_table(tmp_path / f"{i}.csv")
         configs.append({"data": str(tmp_path / f"{i}.csv")})
-    (tmp_path / "columns.json").write_text(join_descriptions(told).to_json())
+    (tmp_path / "columns.json").write_text(build_shared_preprocessing(told).to_json())
     common = "dataset=on_nodes K=2 H=1 rounds=1 model=logistic privacy=example privacy.delta=0.01"
     overrides = f"{common} dataset.input_shape=[1] dataset.num_classes=2"
     privacy = json.loads((run(tmp_path, overrides, configs) / "summary.json").read_text())[
@@ -388,8 +388,8 @@ def test_a_machine_with_other_data_of_the_same_name_is_known(tmp_path):
     sim = build(compose(overrides).cfg).simulation
     np.savez(path, x_train=x, y_train=2 - y)
     other = build(compose(overrides).cfg).simulation
-    assert digest_settings(sim) == digest_settings(other)
-    assert digest_shared_run(sim) != digest_shared_run(other)
+    assert digest_settings_and_model(sim) == digest_settings_and_model(other)
+    assert digest_run_setup(sim) != digest_run_setup(other)
 
 
 @pytest.mark.parametrize("more", ["", "checkpoint.best=test_loss", "evaluate.clients=true"])

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 import fedlocal
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.flower import FedLocal, node_models
@@ -23,7 +23,7 @@ from fedlocal.flower.client import handlers, node_build
 from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.method_payloads import (
     decode_payload,
-    decode_set_scores,
+    decode_scores_by_eval_set,
     decode_update,
     encode_payload,
 )
@@ -78,7 +78,7 @@ def run_locally(tmp_path_factory):
             compose(f"{SHARED} {NET} {RUN} {overrides}"),
             tmp_path_factory.mktemp("run"),
         )
-        run_job(build(composed.cfg), folder, describe_run(composed), None)
+        run_job(build(composed.cfg), folder, build_run_metadata(composed), None)
         return folder
 
     return run
@@ -421,7 +421,7 @@ def test_a_malformed_reply_is_refused(change):
 @pytest.mark.parametrize("score", [3, [{"loss": "low"}, {}], [{}, {"accuracy": {"right": 1}}]])
 def test_malformed_scores_are_refused(score):
     with pytest.raises(ValueError):
-        decode_set_scores(encode_payload(pack(None, "", {}), client=score))
+        decode_scores_by_eval_set(encode_payload(pack(None, "", {}), client=score))
 
 
 def test_a_truncated_payload_is_refused_whatever_its_checksum():

@@ -10,7 +10,7 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.flower.node import Node, list_partition_clients
 from fedlocal.flower.records import decode_node_state
-from fedlocal.flower.run_comparison import digest_shared_run
+from fedlocal.flower.run_comparison import digest_run_setup
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.clock import Clock
@@ -18,7 +18,7 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.diagnostics import GRADIENT_COLUMNS, Diagnostics
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.messages.formats import MessageFormats
-from fedlocal.rounds.messages.payload import check_flower_messages
+from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.run_state import ClientState
 from fedlocal.rounds.simulation import Simulation
@@ -243,7 +243,7 @@ def test_surveys_of_gradients(kind):
 def test_surveys_have_no_averaged_buffers():
     line = "asks for gradients before the round, in messages without the model's buffers"
     with pytest.raises(ValueError, match=line):
-        check_flower_messages(simulation("averaged", mime(0.1, 3)))
+        check_flower_supports_strategy(simulation("averaged", mime(0.1, 3)))
 
 
 @in_turn(local_sgd(0.1, 3), double_compression(0.1, 3))
@@ -339,7 +339,7 @@ def digest_of(change, options: ModelOptions, dtype: torch.dtype | None = None) -
         Environment(Loop(), "cpu", dtype),
         Observation(),
     )
-    return digest_shared_run(sim)
+    return digest_run_setup(sim)
 
 
 @pytest.mark.parametrize(
@@ -370,6 +370,6 @@ def test_machines_with_other_phases_are_told_apart():
 def test_a_finished_run_has_the_digest_that_it_had():
     # The model that it leaves shares its tensors with the objective.
     sim = simulation("all", local_sgd(0.1, 3), rounds=1)
-    before = digest_shared_run(sim)
+    before = digest_run_setup(sim)
     build_run_result(sim, run_to_completion(sim, initial_progress(sim)))
-    assert digest_shared_run(sim) == before
+    assert digest_run_setup(sim) == before

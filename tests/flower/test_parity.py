@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.engine import Engine, run_app
 from fedlocal.flower.inprocess import run_in_process
@@ -70,7 +70,7 @@ def test_every_strategy_on_the_simulation_engine(tmp_path):
         composed = compose(line)
         expected.append(tmp_path / "here" / str(index))
         expected[-1].mkdir(parents=True)
-        run_job(build(composed.cfg), expected[-1], describe_run(composed), None)
+        run_job(build(composed.cfg), expected[-1], build_run_metadata(composed), None)
     assert_same(there(place, jobs), expected, jobs)
 
 

@@ -19,7 +19,7 @@ from fedlocal.flower.records import RESTART_SEED, read_restart_seed
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.rounds.privacy.restarts import Restart, apply_restarts
+from fedlocal.rounds.privacy.restarts import Restart, apply_privacy_restarts
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.slot_trainer import run_to_completion
@@ -63,7 +63,7 @@ def check_stored_run(summary: dict[str, Any]) -> None:
     """Compare the resumed run of 0.4 with one in this process, and with dp-accounting."""
     assert (summary["round"], charges(summary)) == (16, [(6, 7)])
     sim = build(compose(PRIVATE_ON_NODES.replace("=flower", "=vmapped")).cfg).simulation
-    again = apply_restarts(sim, [Restart(**one) for one in summary["privacy"]["restarts"]])
+    again = apply_privacy_restarts(sim, [Restart(**one) for one in summary["privacy"]["restarts"]])
     expected = run_to_completion(
         again, run_to_completion(replace(sim, rounds=6), initial_progress(sim))
     )

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.flower import process_groups
-from fedlocal.flower.process_groups import open_process_group
+from fedlocal.flower.process_groups import open_subprocess_group
 
 pytestmark = pytest.mark.skipif(not Path("/proc/self").exists(), reason="looks into /proc")
 
@@ -31,7 +31,7 @@ def start_sleepers(start) -> set[int]:
 def test_nothing_outlives_the_block(tmp_path):
     folder = tmp_path / "folder"
     (folder / "deep").mkdir(parents=True)
-    with open_process_group(folder) as start:
+    with open_subprocess_group(folder) as start:
         pids = start_sleepers(start) | start_sleepers(start)
         assert len(pids) == 4 and all(map(running, pids))
         assert {os.getpgid(pid) for pid in pids}.isdisjoint({os.getpgrp()})
@@ -41,7 +41,7 @@ def test_nothing_outlives_the_block(tmp_path):
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, ValueError])
 def test_nothing_outlives_an_exception(tmp_path, error):
-    with pytest.raises(error), open_process_group(tmp_path) as start:
+    with pytest.raises(error), open_subprocess_group(tmp_path) as start:
         pids = start_sleepers(start)
         raise error
     assert not any(map(running, pids))
@@ -50,7 +50,7 @@ def test_nothing_outlives_an_exception(tmp_path, error):
 def test_a_program_that_does_not_exist(tmp_path):
     with (
         pytest.raises(FileNotFoundError, match="no-such-program"),
-        open_process_group(tmp_path) as go,
+        open_subprocess_group(tmp_path) as go,
     ):
         pids = start_sleepers(go)
         go(["no-such-program"])
@@ -58,7 +58,7 @@ def test_a_program_that_does_not_exist(tmp_path):
 
 
 def test_nothing_outlives_the_block_when_the_guard_was_killed(tmp_path):
-    with open_process_group(tmp_path) as start:
+    with open_subprocess_group(tmp_path) as start:
         pids = start_sleepers(start)
         os.kill(os.getpgid(min(pids)), signal.SIGKILL)
     # Killed now, and gone a moment later: nobody is left to wait for the moment.

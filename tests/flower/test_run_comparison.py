@@ -11,14 +11,18 @@ import pytest
 from fedlocal.config import build as building
 from fedlocal.config.compose import compose
 from fedlocal.flower.client import node_build
-from fedlocal.flower.run_comparison import PARTS, find_differences, fingerprint_run_parts
+from fedlocal.flower.run_comparison import (
+    PARTS,
+    fingerprint_settings_and_tensors,
+    list_fingerprint_mismatches,
+)
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.traffic import SECURE
 
 DESCRIBE = """
 import json, sys
-from tests.flower.test_run_comparison import build, fingerprint_run_parts
-print(json.dumps([fingerprint_run_parts(build(line)) for line in sys.argv[1:]]))
+from tests.flower.test_run_comparison import build, fingerprint_settings_and_tensors
+print(json.dumps([fingerprint_settings_and_tensors(build(line)) for line in sys.argv[1:]]))
 """
 
 
@@ -49,21 +53,24 @@ def test_portable_kernels_build_the_same_runs():
     portable = os.environ | {"ATEN_CPU_CAPABILITY": "default"}
     output = subprocess.check_output([sys.executable, "-c", DESCRIBE, *lines], env=portable)
     for line, described in zip(lines, json.loads(output.splitlines()[-1]), strict=True):
-        assert find_differences(build(line), described) == []
+        assert list_fingerprint_mismatches(build(line), described) == []
 
 
 def test_one_changed_value_is_found():
     sim = build("model.frozen=[*bias]")
     described, (name, frozen) = (
-        fingerprint_run_parts(sim),
+        fingerprint_settings_and_tensors(sim),
         next(iter(sim.objective.constants.items())),
     )
     frozen[3] += 1e-3
-    assert find_differences(sim, described) == [f"the frozen tensor {name}"]
+    assert list_fingerprint_mismatches(sim, described) == [f"the frozen tensor {name}"]
     x = sim.clients.x.clone()
     x[1000] = x[1000].flip(0)
     other = replace(sim, clients=replace(sim.clients, x=x), batch_size=5)
-    assert find_differences(other, fingerprint_run_parts(sim)) == ["batch_size", "the inputs"]
+    assert list_fingerprint_mismatches(other, fingerprint_settings_and_tensors(sim)) == [
+        "batch_size",
+        "the inputs",
+    ]
 
 
 @pytest.mark.parametrize("settings", [f"strategy=scaffold {SECURE}", "strategy=fedlocal.Method"])

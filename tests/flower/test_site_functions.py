@@ -10,14 +10,14 @@ import pytest
 from flwr.app import RecordDict
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import on_nodes
 from fedlocal.flower.client.node_build import clear_node_caches, get_or_build_node
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.deploy import checks, doctor
 from fedlocal.flower.deploy.machine_settings import load_node_settings
-from fedlocal.flower.deploy.membership import create_site
+from fedlocal.flower.deploy.membership import create_site_with_join_request
 from fedlocal.flower.handshake import encode_handshake
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.transport import NodesMissing
@@ -71,7 +71,7 @@ def test_a_study_equals_its_simulation(lab, form, stated, settings):
     found = lab.weights(), read_scores(lab)
     lab.folder = lab.home / "simulated"
     lab.folder.mkdir()
-    run_job(build(composed.cfg), lab.folder, describe_run(composed), None)
+    run_job(build(composed.cfg), lab.folder, build_run_metadata(composed), None)
     assert found == (lab.weights(), read_scores(lab))
 
 
@@ -213,7 +213,7 @@ def test_doctor_advises_a_budget_only_for_a_table(tmp_path, data, monkeypatch):
 
 
 def test_the_template_of_a_node_names_functions(tmp_path):
-    create_site(tmp_path / "north", "north")
+    create_site_with_join_request(tmp_path / "north", "north")
     assert "FILE.py:NAME" in (tmp_path / "north/node.toml").read_text()
 
 

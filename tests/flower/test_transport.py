@@ -10,7 +10,12 @@ from flwr.common import constant
 from fedlocal.flower import server_app
 from fedlocal.flower.flower_internals import use_server_identity
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.refusals import REQUEST_FAILED, RUN_MISMATCH, add_sender, encode_refusal
+from fedlocal.flower.refusals import (
+    REQUEST_FAILED,
+    RUN_MISMATCH,
+    add_site_name_and_version,
+    encode_refusal,
+)
 from fedlocal.flower.server import site_registry
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.transport import NodesMissing, exchange_messages
@@ -61,12 +66,12 @@ def met(monkeypatch, replies, expected):
 
 def greeting(partition, count):
     about = {"partition-id": partition, "num-partitions": count, "examples": 0}
-    return add_sender(RecordDict({"machine": ConfigRecord(about)}), str(partition))
+    return add_site_name_and_version(RecordDict({"machine": ConfigRecord(about)}), str(partition))
 
 
 def test_refusals_end_the_wait_once_enough_nodes_have_answered(monkeypatch):
     replies = {
-        node: add_sender(encode_refusal(RUN_MISMATCH, why), str(node))
+        node: add_site_name_and_version(encode_refusal(RUN_MISMATCH, why), str(node))
         for node, why in enumerate("aba")
     }
     for expected in (3, None):

@@ -22,10 +22,10 @@ from fedlocal.objective.losses import CrossEntropy
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.fixed_widths import split_into_fixed_widths
+from fedlocal.runtime.fixed_widths import split_clients_into_fixed_sizes
 from fedlocal.runtime.tracing import layer_updates
 from fedlocal.runtime.tracing.backends import BackendSelector
-from fedlocal.runtime.tracing.cuda_graphs import CapturedScan, _is_replay_close
+from fedlocal.runtime.tracing.cuda_graphs import CudaGraphStepLoop, _is_replay_close
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.slots.period import Epochs
 from fedlocal.vectors.trees import leaves, scan, tree_map
@@ -45,7 +45,9 @@ METHODS = [*BASIC, *sample((one for one in KINDS if one.id not in BASIC), 20)]
 
 
 def captured(step, device="gpu:0"):
-    return CapturedScan(TracedFunction(step, BackendSelector("recorded", 1)), torch.device(device))
+    return CudaGraphStepLoop(
+        TracedFunction(step, BackendSelector("recorded", 1)), torch.device(device)
+    )
 
 
 STEPS = {
@@ -253,7 +255,7 @@ class Centered(nn.BatchNorm1d):
 
 @given(st.integers(1, 300), st.integers(1, 300))
 def test_batches_cover_each_client_once_with_little_waste(clients, widest):
-    batches = [*split_into_fixed_widths(clients, widest)]
+    batches = [*split_clients_into_fixed_sizes(clients, widest)]
     assert [k for rows, _ in batches for k in range(clients)[rows]] == [*range(clients)]
     assert all(rows.stop - rows.start <= width for rows, width in batches)
     assert sum(width for _, width in batches) <= 1.125 * clients

@@ -179,4 +179,4 @@ def test_the_compiler_is_asked_for_deterministic_reductions(gpu, device, determi
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(_inductor, "standalone_compile", compiler)
         patch.setattr(cudnn, "deterministic", deterministic)
-        assert torch_private.compile_graph(None, [torch.ones(1, device=device)]) is asked
+        assert torch_private.compile_with_inductor(None, [torch.ones(1, device=device)]) is asked

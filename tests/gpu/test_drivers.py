@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from fedlocal.utils.device import pick_device
-from fedlocal.utils.run_warnings import _log_unless_cached
+from fedlocal.utils.run_warnings import _log_first_occurrence
 
 TOO_OLD = (
     "The NVIDIA driver on your system is too old (found version 12040). Please update your GPU"
@@ -40,7 +40,7 @@ def machine(monkeypatch):
 
     monkeypatch.setattr(torch.version, "cuda", "13.2")
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
-    _log_unless_cached.cache_clear()
+    _log_first_occurrence.cache_clear()
     return fail
 
 

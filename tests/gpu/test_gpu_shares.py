@@ -144,7 +144,7 @@ def test_the_command_passes_the_share_to_the_engines_processes(gpu, cli, monkeyp
         raise ConfigError(f"share {env[MEMORY_SHARE_VARIABLE]}")
 
     monkeypatch.setattr(engines, "create_flower_home", lambda: tmp_path)
-    monkeypatch.setattr(engines, "open_process_group", lambda home: nullcontext(start))
+    monkeypatch.setattr(engines, "open_subprocess_group", lambda home: nullcontext(start))
     outcome = cli("runtime=flower", "runtime.supernodes=3", "device=gpu", "dataset=synthetic")
     assert outcome.err == "fedlocal: share 0.25\n"
 
@@ -198,7 +198,7 @@ def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via
     for name in ("init_process_group", "new_group"):
         monkeypatch.setattr(dist, name, lambda backend, **_: started.append(backend) or backend)
     monkeypatch.setattr(dist, "all_gather_object", gather)
-    rendezvous.connect()
+    rendezvous.join_process_group()
     ranks, group = set_up_ranks(CUDA), "nccl" if via == CUDA else None
     assert (ranks.exchange_device, ranks.group) == (torch.device(via), group) and set_up_ranks(
         CUDA

@@ -12,7 +12,7 @@ import strategies
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.cli.check.cases import AUTOCAST, list_all_cases
-from fedlocal.cli.check.inputs import write_inputs, write_language_model
+from fedlocal.cli.check.inputs import write_language_model, write_synthetic_data_files
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.simulation import init_run_state
@@ -101,7 +101,7 @@ def option_on_the_cpu(line):
 @WIDTHS
 @pytest.mark.parametrize("line", quick(OPTIONS, "downlink=qsgd", "model.batch_norm=true"))
 def test_every_option(line, float64, here):
-    write_inputs(here)
+    write_synthetic_data_files(here)
     if line == "model=causal_lm":
         pytest.importorskip("peft")
         # The run on the CPU is cached, so each test writes the same weights.

@@ -34,8 +34,8 @@ def only_counted(monkeypatch):
     monkeypatch.setattr(
         TracedFunction, "_check_program", lambda self, _, eager: self._build_program(eager.trees)
     )
-    monkeypatch.setattr(construction, "is_rowwise", lambda *_: True)
-    monkeypatch.setattr(construction, "check_gradient", lambda *_: None)
+    monkeypatch.setattr(construction, "is_output_batch_independent", lambda *_: True)
+    monkeypatch.setattr(construction, "check_gradient_matches_backward", lambda *_: None)
     for module in (batch_checks, trial_examples):
         monkeypatch.setattr(module, "NUM_TRIAL_EXAMPLES", 2)
     # The compiler has no code for the stand-in.

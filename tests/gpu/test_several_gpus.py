@@ -116,7 +116,7 @@ def test_the_parent_never_queries_a_gpu(monkeypatch):
 
 
 def test_jobs_run_if_the_query_dies(monkeypatch):
-    monkeypatch.setattr(processes, "measure_free_memory", lambda: os._exit(1))
+    monkeypatch.setattr(processes, "measure_free_gpu_fractions", lambda: os._exit(1))
     assert places_of(2, 2) == [(None, 0.5)] * 2
 
 

@@ -13,7 +13,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.report.command import main as report
 from fedlocal.runs.local_run import run_to_result
-from fedlocal.runs.results.model_privacy import Guarantee, read_guarantee
+from fedlocal.runs.results.model_privacy import Guarantee, read_dp_guarantee
 from fedlocal.runs.results.pretrained import save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 
@@ -40,7 +40,7 @@ def test_a_copied_model_is_charged_even_in_a_run_on_other_data(summary, here):
     for copy in ("copy.safetensors", "other/model.safetensors"):
         shutil.copy("first/model.safetensors", copy)
         summary(*PRIVATE, f"model.initial_weights={copy}")
-        assert read_guarantee(here / "run/model.safetensors") == (2 * first["epsilon"], 2e-5)
+        assert read_dp_guarantee(here / "run/model.safetensors") == (2 * first["epsilon"], 2e-5)
 
 
 def test_weights_of_unknown_origin_give_a_warning(cli, summary):
@@ -56,7 +56,7 @@ def test_a_result_saves_the_epsilon_of_all_rounds_and_hides_its_seed(here):
     assert result.best is not None and len(result.best.history) < 3
     result.save(here / "last")
     result.best.save(here / "best")
-    found = [read_guarantee(file) for file in here.glob("*/model*.safetensors")]
+    found = [read_dp_guarantee(file) for file in here.glob("*/model*.safetensors")]
     assert found == [(result.privacy["epsilon"], 1e-5)] * 3
     assert collect_modes(here, SEED) == collect_modes(here / "state/checkpoint") == {0o600}
 
@@ -66,13 +66,16 @@ def test_metadata_are_reproducible(tmp_path):
     for file in files:
         save_tensors({"ä": torch.arange(3)}, file, Guarantee(inf, 0.1))
     assert len({file.read_bytes() for file in files}) == 1
-    assert load_file(files[0])["ä"].tolist() == [0, 1, 2] and read_guarantee(files[0]) == (inf, 0.1)
+    assert load_file(files[0])["ä"].tolist() == [0, 1, 2] and read_dp_guarantee(files[0]) == (
+        inf,
+        0.1,
+    )
 
 
 def test_a_negative_epsilon_is_refused(tmp_path):
     save_tensors({}, file := tmp_path / "a.safetensors", Guarantee(-1, 0))
     with pytest.raises(ValueError, match="must be at least 0"):
-        read_guarantee(file)
+        read_dp_guarantee(file)
 
 
 def test_adapters_with_a_guarantee_load_in_peft(tmp_path):
@@ -81,7 +84,7 @@ def test_adapters_with_a_guarantee_load_in_peft(tmp_path):
     first, second = (torch.nn.Sequential(torch.nn.Linear(2, 2)) for _ in range(2))
     model = PeftModel(first, LoraConfig(target_modules=["0"]))
     save_pretrained(model, (), {}, tmp_path, Guarantee(2, 0.1))
-    assert read_guarantee(tmp_path / "adapter_model.safetensors") == (2, 0.1)
+    assert read_dp_guarantee(tmp_path / "adapter_model.safetensors") == (2, 0.1)
     PeftModel.from_pretrained(second, tmp_path)
 
 

@@ -84,7 +84,7 @@ def test_a_run_resumes_under_a_later_commit_of_its_version(cli, clone, has_git):
     origin = provenance.load_origin(Path("run"))
     del origin.config["partition"]["self_balancing"]
     provenance.save_origin(Path("run"), origin)
-    before = source_code.identify_code()
+    before = source_code.get_version_with_source_hash()
     if has_git:
         clone.pull()
     else:
@@ -92,7 +92,7 @@ def test_a_run_resumes_under_a_later_commit_of_its_version(cli, clone, has_git):
         clone.edit()
     assert "holds another run: lr: " in cli(*RUN, "rounds=3", "lr=0.7").refused
     outcome = cli("resume=run", "rounds=3")
-    now = source_code.identify_code()
+    now = source_code.get_version_with_source_hash()
     assert before != now and f"fedlocal {before} and is resumed with {now}" in outcome.err
     assert read_summary("run")["params_sha256"] == read_summary("whole")["params_sha256"]
 
@@ -230,11 +230,11 @@ def test_a_call_says_whether_its_settings_were_compared(here, clone, capsys, mon
 
 def test_code_that_changed_after_its_import_equals_no_other_code(clone, monkeypatch):
     monkeypatch.setattr(source_code, "IMPORTED_AT", time.time_ns() - 10**10)
-    stale = source_code.identify_code()
+    stale = source_code.get_version_with_source_hash()
     # A new process imports the changed files.
     monkeypatch.setattr(source_code, "IMPORTED_AT", time.time_ns())
     clone.forget()
-    assert (fresh := source_code.identify_code()) != stale
+    assert (fresh := source_code.get_version_with_source_hash()) != stale
     monkeypatch.setattr(source_code, "IMPORTED_AT", time.time_ns())
     clone.forget()
-    assert source_code.identify_code() == fresh
+    assert source_code.get_version_with_source_hash() == fresh

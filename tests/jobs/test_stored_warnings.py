@@ -18,7 +18,7 @@ from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.runtime.stacked import batcher
 from fedlocal.utils import run_warnings, warnings_file
-from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.run_warnings import get_logger, warn
 from fedlocal.utils.warnings_file import read_warnings
 from partitions import classes_per_client
@@ -113,7 +113,7 @@ def test_a_resume_adds_warnings_and_a_reuse_changes_nothing(cli, here):
     assert "finished before" in cli("resume=run").out
     assert digests(here / "run") == before
     for name in (here / "run/SHA256SUMS").read_text().split()[1::2]:
-        check_unchanged(here / "run" / name)
+        verify_checksum(here / "run" / name)
 
 
 @pytest.mark.parametrize("method", [local_sgd(0.1, 1), fedlocal.Method(lr=0.1, period=1)])
@@ -150,7 +150,7 @@ def test_a_warning_below_the_level_of_logging_is_stored_and_not_shown(here, capl
 
 def test_a_job_that_fails_before_its_first_round_keeps_its_warnings(cli, here, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.cli.job_output.print_setup", None)
+        patch.setattr("fedlocal.cli.job_output.print_job_startup_notes", None)
         assert cli(*QUICK, "+unread=1", "hydra.run.dir=run").code == 1
     assert "nothing reads" in read_text("run")
     assert cli(*QUICK, "hydra.run.dir=run").code == 0
@@ -226,8 +226,8 @@ def test_a_pool_warns_each_run_until_one_was_private(
     def warn_in_pool(*arguments):
         pool.submit(log.warning, "in a thread").result()
 
-    monkeypatch.setattr(run_warnings, "_router", run_warnings._ThreadRouter())
-    monkeypatch.setattr("fedlocal.jobs.run.set_thread_count", warn_in_pool)
+    monkeypatch.setattr(run_warnings, "_router", run_warnings._ThreadWarningRouter())
+    monkeypatch.setattr("fedlocal.jobs.run.auto_set_thread_count", warn_in_pool)
     with ThreadPoolExecutor(1) as pool:
         if is_command:
             assert cli(*QUICK, *PRIVATE * is_private, "hydra.run.dir=a").code == 0
@@ -257,7 +257,7 @@ def test_a_reuse_stores_its_warning_once_if_it_can(privacy, cli, here, monkeypat
     assert path.stat().st_mtime_ns == written.st_mtime_ns
     assert (here / "run/SHA256SUMS").read_text() == sums
     for name in sums.split()[1::2]:
-        check_unchanged(here / "run" / name)
+        verify_checksum(here / "run" / name)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.evaluations.scoring import Examples, score_model
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.runs.record.description import digest_settings
+from fedlocal.runs.record.description import digest_settings_and_model
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.rng import Purpose, create_generator
 from strategies import fedavg, local_sgd, mime, scaffold
@@ -197,7 +197,7 @@ def test_full_gradients_and_evaluations_see_them_as_they_are():
 def test_none_is_nothing():
     runs = [simulation(local_sgd(0.1, 2), augment=augment) for augment in (None, NoAugment())]
     assert largest_difference(*map(final, runs)) == 0
-    assert digest_settings(runs[0]) == digest_settings(runs[1])
+    assert digest_settings_and_model(runs[0]) == digest_settings_and_model(runs[1])
 
 
 def test_bytes_are_changed_as_numbers():

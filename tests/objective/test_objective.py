@@ -22,7 +22,7 @@ from fedlocal.objective.precision import use_product_precision
 from fedlocal.rounds.evaluations.scoring import Examples, score_model
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
-from fedlocal.runs.record.description import digest_settings
+from fedlocal.runs.record.description import digest_settings_and_model
 from fedlocal.runtime import Loop, Vmapped
 from partitions import dirichlet
 from partitions.statistics import credit
@@ -250,9 +250,11 @@ OPTIONS = [
 
 def test_runs_with_other_options_have_other_digests():
     sims = [simulation(local_sgd(0.1, 2), dtype=torch.float32, **given) for given in [{}, *OPTIONS]]
-    digests = [digest_settings(sim) for sim in sims]
+    digests = [digest_settings_and_model(sim) for sim in sims]
     assert len(set(digests)) == len(sims)
-    assert digests[0] == digest_settings(simulation(local_sgd(0.1, 2), dtype=torch.float32))
+    assert digests[0] == digest_settings_and_model(
+        simulation(local_sgd(0.1, 2), dtype=torch.float32)
+    )
 
 
 def changed(model, name):
@@ -265,7 +267,7 @@ def changed(model, name):
 
 def digest(model, **options):
     sim = ragged.simulation(local_sgd(0.1, 2), model=model, options=ModelOptions(**options))
-    return digest_settings(sim)
+    return digest_settings_and_model(sim)
 
 
 @pytest.mark.parametrize(

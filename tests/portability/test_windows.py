@@ -87,7 +87,7 @@ def test_memory_is_managed_without_glibc(windows):
     for call in (
         memory.release_freed_memory,
         memory.keep_one_heap,
-        memory.keep_large_blocks.__wrapped__,
+        memory.retain_large_freed_blocks.__wrapped__,
     ):
         call()
     with track_peak_memory(torch.device("cpu")) as peak:

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from torchvision.transforms.functional import resize, to_pil_image, to_tensor
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.data import mnist
 from fedlocal.models import lenet5
 from partitions import niid_bench
@@ -58,7 +58,7 @@ def test_mcmahan_mnist_has_the_papers_split_and_network(cli, here):
 
 
 def test_mcmahan_mnist_is_not_comparable():
-    record = describe_run(compose("experiment=mcmahan_mnist dataset.root=DIR"))["published"]
+    record = build_run_metadata(compose("experiment=mcmahan_mnist dataset.root=DIR"))["published"]
     assert "learning rates" in record["incomparable"][0]
 
 
@@ -86,7 +86,10 @@ def test_vrl_sgd_paper_begins_with_its_warm_start(cli, here):
     blocks = np.argsort(job.labels, kind="stable").reshape(8, 7500)
     assert [sorted(held) for held in job.partition] == np.sort(blocks).tolist()
     assert job.simulation.rounds == 1152
-    assert [one["value"] for one in describe_run(run)["published"]["results"]] == [0.0301, 98.7]
+    assert [one["value"] for one in build_run_metadata(run)["published"]["results"]] == [
+        0.0301,
+        98.7,
+    ]
 
 
 def test_niid_bench_has_the_client_sizes_of_the_published_split():

@@ -11,7 +11,7 @@ import torch
 import yaml
 from hydra.utils import instantiate
 
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.model import build_model_factory
 from tests.support.paths import ROOT
 
@@ -40,7 +40,7 @@ def swept(recipe):
 
 
 def values_of(run):
-    record = describe_run(run)["published"]
+    record = build_run_metadata(run)["published"]
     assert record["changed"] == []
     return [result["value"] for result in record["results"]]
 
@@ -86,17 +86,19 @@ def test_a_single_run_has_published_results_also_from_an_npz_file(recipe, values
 )
 def test_niid_bench_is_comparable_on_its_own_split_and_on_iid_data(typed, values):
     assert values_of(run := composed(NIID, typed)) == values
-    assert "incomparable" not in describe_run(run)["published"]
+    assert "incomparable" not in build_run_metadata(run)["published"]
 
 
 def test_another_split_is_not_comparable():
-    assert "one fixed split" in describe_run(composed(NIID))["published"]["incomparable"][0]
+    assert "one fixed split" in build_run_metadata(composed(NIID))["published"]["incomparable"][0]
     other = composed(NIID, "partition=niid_bench partition.seed=1")
-    assert describe_run(other)["published"]["changed"] == ["partition=niid_bench"]
+    assert build_run_metadata(other)["published"]["changed"] == ["partition=niid_bench"]
 
 
 def test_the_alpha_of_fl_simulators_table_is_named_as_a_change():
-    record = describe_run(composed(SIMULATOR, "strategy=fedavg partition.alpha=0.3"))["published"]
+    record = build_run_metadata(composed(SIMULATOR, "strategy=fedavg partition.alpha=0.3"))[
+        "published"
+    ]
     assert record["changed"] == ["partition.alpha=0.3"]
     assert "partition.alpha=6, 3 and 1" in record["deviations"][0]
 

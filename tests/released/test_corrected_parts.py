@@ -59,7 +59,7 @@ def test_a_behavior_that_no_checkpoint_stores_is_named(ends, caplog, case, words
 
 
 def test_a_run_on_nodes_warns_that_its_components_change(ends, caplog, monkeypatch):
-    monkeypatch.setattr(legacy_behavior, "is_on_nodes", lambda sim: True)
+    monkeypatch.setattr(legacy_behavior, "runs_on_flower_nodes", lambda sim: True)
     assert train("uplink", 6, "uplink") != ends["uplink"]
     assert "changes after round 2" in caplog.text and "keeps a fault" not in caplog.text
 

@@ -15,7 +15,7 @@ from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.command import main as report
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.runs.results.result_files import write_summary
+from fedlocal.runs.results.result_files import write_checksums_and_summary
 from fedlocal.utils.formats import FORMAT, apply_legacy_settings
 from partitions import storage
 from tests.released.stored import (
@@ -173,7 +173,7 @@ def test_all_jobs_of_a_sweep_read_alike(here, cli):
     origin = load_origin(here / "sweep/0")
     save_origin(here / "sweep/0", origin._replace(versions={"fedlocal": "0.2.0"}))
     summary = json.loads((here / "sweep/0/summary.json").read_text())
-    write_summary(here / "sweep/0", summary | {"data_sha256": None})
+    write_checksums_and_summary(here / "sweep/0", summary | {"data_sha256": None})
     assert cli("resume=sweep").code == 0
     assert load_origin(here / "sweep/1").config["dataset"]["reading"] == 1
 

@@ -6,7 +6,7 @@ from shutil import copytree
 import pytest
 
 from fedlocal.methods.containers import _find_named_tuple
-from fedlocal.runs.checkpoints.legacy_digests import describe_value
+from fedlocal.runs.checkpoints.legacy_digests import describe_reproducibly
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.compress.feedback import FeedbackState
 from tests.released.stored_method_states import METHODS, run
@@ -23,5 +23,5 @@ def test_a_stored_run_continues_like_a_new_one(name, tmp_path, caplog):
 
 def test_moved_compressors_keep_their_stored_descriptions_and_states():
     module = "fedlocal.slots.compress.wrappers"
-    assert describe_value(ErrorFeedback(TopK(0.5))).startswith(f"{module}.ErrorFeedback ")
+    assert describe_reproducibly(ErrorFeedback(TopK(0.5))).startswith(f"{module}.ErrorFeedback ")
     assert _find_named_tuple(f"{module}:FeedbackState", ("residual", "inner")) is FeedbackState

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.config.compose import compose
-from fedlocal.utils.run_warnings import _log_unless_cached
+from fedlocal.utils.run_warnings import _log_first_occurrence
 from tests.released.stored import end_of
 from tests.released.stored_recipe_sweeps import KEYS, SWEEPS, write_inputs
 
@@ -39,7 +39,7 @@ def test_a_setting_that_an_edited_file_adds_is_named(cli):
 
 
 def test_a_new_run_says_how_to_get_the_recipes_value(caplog):
-    _log_unless_cached.cache_clear()
+    _log_first_occurrence.cache_clear()
     line = "hydra.searchpath=[file://mine] experiment=decay"
     advice = "+per_strategy.feddyn.rate.factor=0.9995"
     assert compose(f"{line} strategy=feddyn {advice}").cfg.rate.factor == 0.9995

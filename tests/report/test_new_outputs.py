@@ -9,7 +9,7 @@ from scipy.special import expit
 from sklearn.metrics import accuracy_score, roc_auc_score
 
 import fedlocal
-from fedlocal.data.tables.preparation import read_preparation
+from fedlocal.data.tables.preparation import read_table_preprocessing
 from tests.support.flower.lab import write_table
 from tests.support.scoring.tables import LAYERS, build_model, compute_risk, list_overrides
 
@@ -25,7 +25,7 @@ def test_against_scikit_learn_on_the_saved_model(summary, here, last, strategy):
     write_table(here / "test.csv", 40, 1)
     run = summary(*TABLE, *list_overrides(last), f"strategy={strategy}", "metrics=auroc")
     table = pd.read_csv("test.csv")
-    preparation = read_preparation(here / "run/preparation.json")
+    preparation = read_table_preprocessing(here / "run/preparation.json")
     positive = preparation.target.classes[1]
     model = build_model([2], 2, last)
     model.load_state_dict(load_file("run/model.safetensors"))

@@ -3,7 +3,11 @@
 import numpy as np
 import pytest
 
-from fedlocal.report.overrides import build_labels, describe_majority_values, list_varied_keys
+from fedlocal.report.overrides import (
+    build_labels_from_settings,
+    describe_prevailing_settings,
+    list_varied_keys,
+)
 
 KEYS = ("name", "strategy", "dataset", "dataset._target_", "H", "K", "partition.alpha")
 
@@ -21,7 +25,7 @@ def test_different_settings_have_different_labels(seed):
         for _ in range(30)
     }
     settings = [dict(zip(KEYS, row, strict=True)) for row in sorted(rows)]
-    found = build_labels(settings)
+    found = build_labels_from_settings(settings)
     assert len(set(found)) == len(settings), (found, settings)
 
 
@@ -31,21 +35,24 @@ def test_names_stand_for_what_they_determine():
         {"name": "FedBN", "model.buffers": "personal", "H": "1", "lr": "0.1"},
         {"name": "FedBN", "model.buffers": "personal", "H": "5", "lr": "0.1"},
     ]
-    assert build_labels(rows) == ["FedAvg", "FedBN  H=1", "FedBN  H=5"]
+    assert build_labels_from_settings(rows) == ["FedAvg", "FedBN  H=1", "FedBN  H=5"]
     assert list_varied_keys(rows) == ["name", "H"]
     unnamed = [*rows, rows[0] | {"name": "", "lr": "0.2"}]
-    assert build_labels(unnamed)[3] == "buffers=average  H=1  lr=0.2"
+    assert build_labels_from_settings(unnamed)[3] == "buffers=average  H=1  lr=0.2"
 
 
 def test_a_step_size_is_said_once():
     rows = [{"H": "1", "lr": lr, "strategy.lr": lr} for lr in ("0.003", "0.1")]
-    assert build_labels(rows) == ["lr=0.003", "lr=0.1"]
+    assert build_labels_from_settings(rows) == ["lr=0.003", "lr=0.1"]
 
 
 def test_what_nearly_all_share_is_said_once():
     rows = [{"K": "8", "H": str(steps)} for steps in range(7)] + [{"K": "4", "H": "9"}]
-    assert build_labels(rows)[0] == "H=0" and build_labels(rows)[-1] == "K=4  H=9"
     assert (
-        describe_majority_values(rows) == "unless named: K=8"
-        and describe_majority_values(rows[:-1]) == ""
+        build_labels_from_settings(rows)[0] == "H=0"
+        and build_labels_from_settings(rows)[-1] == "K=4  H=9"
+    )
+    assert (
+        describe_prevailing_settings(rows) == "unless named: K=8"
+        and describe_prevailing_settings(rows[:-1]) == ""
     )

@@ -45,7 +45,11 @@ def read_python_markdown(text):
 
 def test_the_renderer_of_mkdocs_shows_texts_as_they_were_typed():
     for text in (*TEXTS, "<script>a</script>", "R&D ~$5 &amp;"):
-        assert read_python_markdown(text) == read_markdown(text) == escaping.escape_controls(text)
+        assert (
+            read_python_markdown(text)
+            == read_markdown(text)
+            == escaping.escape_control_characters(text)
+        )
 
 
 def read_latex(text):
@@ -75,7 +79,7 @@ def read_csv(text):
 
 def test_texts_are_read_back_as_they_were_typed():
     for text in TEXTS:
-        shown = escaping.escape_controls(text)
+        shown = escaping.escape_control_characters(text)
         assert shown.isprintable(), shown
         assert read_terminal(text) == read_markdown(text) == read_latex(text) == shown
         assert read_figure(text) == shown.replace("漢字", r"\u6f22\u5b57")
@@ -94,7 +98,7 @@ def test_a_report_has_them_in_every_file_and_on_the_terminal(tmp_path, capsys):
     assert (tmp_path / "heat.png").exists()
     printed = "".join(capsys.readouterr().out.split())
     drawn = "".join("".join(ElementTree.parse(figure).getroot().itertext()).split())
-    shown = [escaping.escape_controls(text) for text in TEXTS]
+    shown = [escaping.escape_control_characters(text) for text in TEXTS]
     for name in ("summary", "groups"):
         assert {"own._note_", *shown} <= set(cells((tmp_path / f"{name}.md").read_text()))
         tex = LatexNodes2Text(strict_latex_spaces=True).latex_to_text(

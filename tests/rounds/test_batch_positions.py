@@ -149,7 +149,9 @@ def test_a_resumed_run_has_the_same_bits_and_keeps_its_order(kind, tmp_path):
 
 def test_a_run_from_before_the_setting_keeps_the_default(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.runs.checkpoints.identity.identify_code", lambda: "0.7.0")
+        patch.setattr(
+            "fedlocal.runs.checkpoints.identity.get_version_with_source_hash", lambda: "0.7.0"
+        )
         simulate(FEDAVG, "round", 1, resume=tmp_path)
     record = load_record(tmp_path / CHECKPOINT)
     settings = {key: text for key, text in record.settings.items() if key != "batch_order"}

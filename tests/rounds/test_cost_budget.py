@@ -8,7 +8,7 @@ import strategies
 from fedlocal import Evaluate, Goal
 from fedlocal.config.search import choose_search_direction, choose_search_metric
 from fedlocal.report.analysis.final_metrics import FinalResults
-from fedlocal.report.analysis.series import AXES, compute_series
+from fedlocal.report.analysis.series import AXES, compute_learning_curve
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import FinishedRun, Group, read_rows
 from fedlocal.rounds.cost_budget import CostBudget
@@ -148,4 +148,4 @@ def test_a_mean_curve_ends_at_the_budget(tmp_path):
         return FinishedRun(label="", folder=tmp_path, summary=summary, history=rows)
 
     group = Group("", {}, (create_run(2, 4), create_run(1, 2, 3, 4)))
-    assert compute_series(group, "loss", AXES[-1]).x == [1.5, 3, 3.5, 4]
+    assert compute_learning_curve(group, "loss", AXES[-1]).x == [1.5, 3, 3.5, 4]

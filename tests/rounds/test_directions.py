@@ -9,7 +9,7 @@ import strategies
 from fedlocal.objective.metrics import TopK
 from fedlocal.report.analysis.final_metrics import get_metric_direction
 from fedlocal.report.command import main as report
-from fedlocal.rounds.directions import infer_direction
+from fedlocal.rounds.directions import infer_higher_is_better
 from fedlocal.rounds.goal import is_larger_better
 from tests.support.problems import ragged
 from tests.support.report.folders import run_folder
@@ -76,13 +76,15 @@ NAMES = {
 
 @pytest.mark.parametrize("expected", NAMES)
 def test_names_are_read_as_whole_words(expected):
-    assert [name for name in NAMES[expected].split() if infer_direction(name) is not expected] == []
+    assert [
+        name for name in NAMES[expected].split() if infer_higher_is_better(name) is not expected
+    ] == []
 
 
 def test_a_declaration_does_not_apply_to_another_metric():
     declared = {"fit": True, "bad_fit": False, "fit_loss": None}
     columns = "test_fit", "client_tuned_fit_mean", "test_fit_1", "test_bad_fit", "test_fit_loss"
-    assert [infer_direction(one, declared) for one in columns] == [True] * 3 + [False] * 2
+    assert [infer_higher_is_better(one, declared) for one in columns] == [True] * 3 + [False] * 2
 
 
 def keep_best(method, name, rounds=4, mode="auto", **options):

@@ -16,7 +16,7 @@ from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.rounds.sum_readers import list_stack_readers
+from fedlocal.rounds.sum_readers import list_components_needing_each_update
 from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.runs.callbacks import Callback
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
@@ -26,7 +26,7 @@ from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import Median
 from fedlocal.utils import buffer_pool
-from fedlocal.utils.buffer_pool import BufferPool, release_zero_pages
+from fedlocal.utils.buffer_pool import BufferPool, remap_if_all_zero
 from fedlocal.vectors.trees import leaves, tree_map
 from strategies.scaffold import ControlVariates
 from tests.support.large_cohorts import PeakBytes, as_if_large
@@ -34,7 +34,9 @@ from tests.support.problems import ragged
 from tests.support.strategies_in_conf import ANY_MODEL, one_of_each, strategy_of
 
 SYNCHRONOUS = [name for name in ANY_MODEL if strategy_of(name).timing is not Timing.ASYNCHRONOUS]
-SUMMING = [name for name in SYNCHRONOUS if not list_stack_readers(strategy_of(name))]
+SUMMING = [
+    name for name in SYNCHRONOUS if not list_components_needing_each_update(strategy_of(name))
+]
 # Clients move towards models of their own, or the server reads or remembers each update.
 STACKED = """beer choco_sgd cooperative_sgd d2 d_pasgd d_psgd dynamic_averaging eager_diloco easgd
 fedproto fedvarp ifca k_gt local_only mifa moniqua noloco overlap_local_sgd
@@ -294,7 +296,7 @@ def test_only_a_whole_buffer_of_the_pool_is_kept_without_a_copy():
 @pytest.mark.parametrize("value", [0.0, 2.0])
 def test_an_initial_state_keeps_its_values(value):
     state = torch.zeros(2, 1 << 16, dtype=torch.float64).index_fill_(1, torch.tensor([7]), value)
-    kept = release_zero_pages(state)
+    kept = remap_if_all_zero(state)
     assert torch.equal(kept, state) and (kept is state) == bool(value)
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from fedlocal import DropOut
 from fedlocal.rounds.extensions.faults import check_participation
 from fedlocal.slots.sampling import UniformSampling
-from fedlocal.vectors.rng import Purpose, derive_client_keys
+from fedlocal.vectors.rng import Purpose, derive_client_rng_keys
 
 cohort = UniformSampling().cohort
 
@@ -46,7 +46,7 @@ def test_a_cohort_is_sorted_exact_and_repeatable(percent, count, seed):
 
 
 def test_a_cohort_holds_the_clients_of_the_smallest_keys():
-    keys = derive_client_keys(5, Purpose.SAMPLING, np.arange(40), 2)
+    keys = derive_client_rng_keys(5, Purpose.SAMPLING, np.arange(40), 2)
     for share in (0.1, 0.5):
         members = cohort(40, share, 5, 2)
         assert set(members.tolist()) == set(np.argsort(keys)[: int(40 * share)].tolist())
@@ -103,16 +103,18 @@ def test_pairs_meet_as_often_as_they_should():
 @given(seed=SEEDS, round_index=st.integers(0, 2**31), count=st.integers(1, 50), data=st.data())
 def test_a_key_belongs_to_its_client(seed, round_index, count, data):
     clients = np.arange(count)
-    keys = derive_client_keys(seed, Purpose.SAMPLING, clients, round_index)
+    keys = derive_client_rng_keys(seed, Purpose.SAMPLING, clients, round_index)
     assert len(set(keys.tolist())) == count and keys.dtype == np.uint64
     order = np.array(data.draw(st.permutations(range(count))))
     some = order[: data.draw(st.integers(1, count))]
-    assert np.array_equal(derive_client_keys(seed, Purpose.SAMPLING, some, round_index), keys[some])
+    assert np.array_equal(
+        derive_client_rng_keys(seed, Purpose.SAMPLING, some, round_index), keys[some]
+    )
 
 
 def test_keys_of_neighbours_do_not_collide():
     grid = [
-        derive_client_keys(seed, purpose, np.arange(60), t)
+        derive_client_rng_keys(seed, purpose, np.arange(60), t)
         for seed in (-1, 0, 1, 2)
         for purpose in (Purpose.SAMPLING, Purpose.FAULTS)
         for t in range(60)
@@ -121,7 +123,7 @@ def test_keys_of_neighbours_do_not_collide():
 
 
 def test_keys_are_uniform():
-    keys = derive_client_keys(0, Purpose.SAMPLING, np.arange(200_000), 0) / 2**64
+    keys = derive_client_rng_keys(0, Purpose.SAMPLING, np.arange(200_000), 0) / 2**64
     counts, _ = np.histogram(keys, bins=100, range=(0, 1))
     chi_square = ((counts - 2000) ** 2 / 2000).sum()
     assert abs(chi_square - 99) < 5 * np.sqrt(2 * 99)

@@ -16,8 +16,8 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.extensions.order import attach_extensions
-from fedlocal.rounds.memory_needs import list_single_update_readers
-from fedlocal.rounds.optimizer_reset import drop_optimizer_state, is_optimizer_state_reset
+from fedlocal.rounds.memory_needs import list_individual_update_readers
+from fedlocal.rounds.optimizer_reset import drop_optimizer_state, resets_optimizer_each_round
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction, ReadsSums
 from fedlocal.slots.inner import SGD
@@ -72,7 +72,7 @@ def check_paths(make, block):
     # Only a small run stores the buffers that every round resets.
     expected = (
         server,
-        drop_optimizer_state(clients) if is_optimizer_state_reset(sim.strategy) else clients,
+        drop_optimizer_state(clients) if resets_optimizer_each_round(sim.strategy) else clients,
     )
     pairs = zip(leaves(held(streamed)), leaves(expected), strict=True)
     assert max(float((x - y).abs().max()) for x, y in pairs if x.numel()) < 1e-12
@@ -103,7 +103,7 @@ def test_sampled_clients_with_unequal_steps_and_batch_norm(name, block):
 @pytest.mark.parametrize("clusters", [1, 3])
 def test_clients_that_choose_a_model(clusters, runtime, block):
     strategy = strategies.ifca(0.05, 2, clusters, spread=0.5)
-    assert list_single_update_readers(ragged.simulation(strategy)) == []
+    assert list_individual_update_readers(ragged.simulation(strategy)) == []
     check_paths(lambda: ragged.simulation(strategy, runtime, participation=0.8), block)
 
 
@@ -125,7 +125,7 @@ def test_private_means(mean, block):
     # About half of the updates are longer.
     mixing = mean(clip=0.08, noise=0.1, expected=4.0, num_clients=len(ragged.SIZES))
     strategy = replace(strategies.fedavg(0.05, 2), mixing=mixing)
-    assert list_single_update_readers(ragged.simulation(strategy)) == []
+    assert list_individual_update_readers(ragged.simulation(strategy)) == []
     check_paths(lambda: ragged.simulation(strategy, participation=0.8), block)
 
 
@@ -147,7 +147,7 @@ def test_a_subclass_of_a_private_mean_gets_the_stack():
         pass
 
     strategy = replace(strategies.fedavg(0.01, 2), mixing=Own())
-    assert list_single_update_readers(ragged.simulation(strategy)) == ["mixing=Own"]
+    assert list_individual_update_readers(ragged.simulation(strategy)) == ["mixing=Own"]
 
 
 def test_a_sampling_that_observes_norms():
@@ -270,13 +270,13 @@ class BySteps(Correction, ReadsSums):
 
 def test_a_subclass_that_overrides_mix_gets_the_stack():
     strategy = replace(strategies.fedavg(0.01, 2), mixing=Largest("examples"))
-    assert list_single_update_readers(ragged.simulation(strategy)) == ["mixing=Largest"]
+    assert list_individual_update_readers(ragged.simulation(strategy)) == ["mixing=Largest"]
     check_paths(lambda: ragged.simulation(strategy), 1)
 
 
 def test_a_users_component_opts_in():
     strategy = replace(strategies.fedavg(0.01), correction=BySteps(), period=Epochs(2))
-    assert list_single_update_readers(ragged.simulation(strategy)) == []
+    assert list_individual_update_readers(ragged.simulation(strategy)) == []
     check_paths(lambda: ragged.simulation(strategy), 1)
 
 

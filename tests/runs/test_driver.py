@@ -15,8 +15,8 @@ from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.runs.callbacks import MetricsFile, OnRound
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.driver import drive_run
-from fedlocal.runs.resume import ResumeRules, resume_run
-from fedlocal.runs.trainer import RunSettings, Step, Trainer
+from fedlocal.runs.resume import ResumeRules, resume_or_start_run
+from fedlocal.runs.trainer import RoundLoopSettings, Trainer, TrainerRoundOutput
 from fedlocal.utils.interrupt import Interrupted
 
 
@@ -31,7 +31,7 @@ class Weight(NamedTuple):
 class Halving(Trainer):
     """A method without slots, whose rounds halve one weight."""
 
-    settings = RunSettings(
+    settings = RoundLoopSettings(
         rounds=9,
         device=torch.device("cpu"),
         goal=Goal(metric="local_loss", mode="min", target=1.0, stop=True),
@@ -45,7 +45,9 @@ class Halving(Trainer):
         state = Weight(progress.state.value / 2, progress.state.round_index + 1)
         row = {"round": state.round_index, "local_loss": float(state.value), "answered": 1}
         one = np.ones(1, dtype=np.int64)
-        return Step(state, row, RoundRecord(progress.state.round_index, one - 1, one, one, one))
+        return TrainerRoundOutput(
+            state, row, RoundRecord(progress.state.round_index, one - 1, one, one, one)
+        )
 
     def build_result(self, progress):
         return float(progress.state.value), float(progress.best.state.value), len(progress.records)
@@ -61,7 +63,7 @@ def test_another_trainer_gets_checkpoints_callbacks_a_goal_and_a_resume(tmp_path
 
     def drive(held):
         drive_run(
-            resume_run(Halving(), rules),
+            resume_or_start_run(Halving(), rules),
             [OnRound(rows.append)],
             folder=tmp_path,
             recorders=[MetricsFile(tmp_path / "metrics.csv")],

@@ -3,7 +3,7 @@ import torch
 
 from fedlocal.runtime.group_size import (
     CPU_BYTES,
-    choose_group_size,
+    choose_vmap_group_size,
     estimate_peak_bytes,
     split_into_groups,
 )
@@ -21,7 +21,7 @@ def test_size_follows_the_memory():
     x = torch.zeros(10, 4)
 
     def size(executor, need):
-        return choose_group_size(executor, 10, lambda: need, x)
+        return choose_vmap_group_size(executor, 10, lambda: need, x)
 
     assert size("auto", 1) == size("vectorised", CPU_BYTES) == 10
     assert size("auto", CPU_BYTES // 3) == size("chunked", CPU_BYTES // 3) == 3
@@ -33,9 +33,9 @@ def test_nothing_is_measured_where_nothing_depends_on_it():
         raise AssertionError
 
     x = torch.zeros(4)
-    assert choose_group_size("vectorised", 9, never, x) == 9
-    assert choose_group_size("sequential", 9, never, x) == 1
-    assert choose_group_size("auto", 1, never, x) == 1
+    assert choose_vmap_group_size("vectorised", 9, never, x) == 9
+    assert choose_vmap_group_size("sequential", 9, never, x) == 1
+    assert choose_vmap_group_size("auto", 1, never, x) == 1
 
 
 def test_peak_counts_what_is_alive_at_once_and_views_never():

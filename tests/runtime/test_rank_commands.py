@@ -16,7 +16,7 @@ from fedlocal.cli.main import main
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runtime import Distributed
-from fedlocal.utils.launchers import PORTS, export_torchrun_variables, find_task_group
+from fedlocal.utils.launchers import PORTS, export_torchrun_variables, read_slurm_task_info
 from tests.support.ranks import run_tasks, srun_variables
 
 # The schedule's length follows from `rounds`, and a longer resume keeps it.
@@ -166,7 +166,7 @@ def test_the_variables_of_a_step_on_several_nodes():
         step = srun_variables(5, 8) | {"SLURM_LOCALID": "1", "SLURM_STEP_NODELIST": "gpu[08-09]"}
         with patch.dict(os.environ, step | changed, clear=True):
             export_torchrun_variables()
-            assert find_task_group() is None
+            assert read_slurm_task_info() is None
             names = "RANK", "WORLD_SIZE", "LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT"
             return [os.environ.get(name) for name in names]
 

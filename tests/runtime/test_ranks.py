@@ -23,7 +23,7 @@ from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ranks.group import Ranks
-from fedlocal.rounds.ranks.state_file import StateFile
+from fedlocal.rounds.ranks.state_file import ReceivedStateStore
 from fedlocal.rounds.ranks.tables import PartialTable, list_stored_clients
 from fedlocal.runs import rank_start
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
@@ -348,7 +348,7 @@ def test_received_states_leave_the_memory_after_they_were_read(tmp_path):
         return int(mapping.partition("Rss:")[2].split()[0]) * 1024
 
     state = torch.ones(1, 1 << 18), (torch.tensor([True]), torch.zeros(1, 0), ())
-    file = StateFile(tmp_path)
+    file = ReceivedStateStore(tmp_path)
     pieces = file.store((np.array([k]), state) for k in range(3))
     for _ in range(2):
         assert count_resident() == 0

@@ -23,8 +23,8 @@ def test_the_number_follows_from_the_run(two_threads, monkeypatch):
     small, pictures = simulation(local_sgd(0.1, 1)), of_pictures(local_sgd(0.1, 1))
     found = []
     for sim in (small, pictures, small):
-        thread_count.set_thread_count(sim)
+        thread_count.auto_set_thread_count(sim)
         found.append(torch.get_num_threads())
     monkeypatch.setattr(thread_count, "SMALL_STEP_MULTIPLICATIONS", 1)
-    thread_count.set_thread_count(small)
+    thread_count.auto_set_thread_count(small)
     assert [*found, torch.get_num_threads()] == [1, 2, 1, 2]

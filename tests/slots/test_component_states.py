@@ -13,7 +13,7 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
@@ -93,7 +93,7 @@ def test_its_state_is_in_checkpoints_and_on_the_server_of_nodes(tmp_path):
     _, whole, ledger = in_process(sim)
     half = replace(sim, rounds=3)
     progress = run_to_completion(half, initial_progress(half))
-    save_checkpoint(tmp_path, Checkpoint(identify_run(sim), progress))
+    save_checkpoint(tmp_path, Checkpoint(compute_run_identity(sim), progress))
     loaded = load_checkpoint(tmp_path, torch.device("cpu"))
     again = run_to_completion(sim, loaded.progress).state
     _, remote, on_nodes = Rig(sim, 2).run()

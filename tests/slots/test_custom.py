@@ -15,8 +15,8 @@ from torch import nn
 import fedlocal
 from fedlocal.flower.user_app.strategy_checks import (
     can_send_state_dict,
-    check_loop_strategy,
-    check_strategy_states,
+    check_client_state_supported,
+    check_supports_user_loop,
 )
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.guard import Guard
@@ -439,9 +439,9 @@ def test_a_wrapped_optimizer_is_given_the_real_vector():
 def test_a_flower_app_checks_a_correction_with_the_real_vector():
     kind, lengths = sized(ExchangesOwn, "control")
     method = replace(local_sgd(0.1, H), correction=kind())
-    check_loop_strategy(method)
+    check_supports_user_loop(method)
     with pytest.raises(ValueError, match="its own control variate"):
-        check_strategy_states(method, torch.zeros(P))
+        check_client_state_supported(method, torch.zeros(P))
     assert lengths == {("control", P)}
 
 

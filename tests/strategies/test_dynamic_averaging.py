@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from fedlocal.rounds.messages.packing import OVERHEAD
-from fedlocal.rounds.messages.payload import check_flower_messages
+from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.slots.compress import TopK
 from fedlocal.slots.inner.sgd import Momentum
 from fedlocal.slots.strategy import Strategy
@@ -101,4 +101,4 @@ def test_messages_over_flower_are_refused():
     with pytest.raises(
         ValueError, match=r"AverageOnAlarm.*in the middle of a round, which is not supported"
     ):
-        check_flower_messages(sim)
+        check_flower_supports_strategy(sim)

@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
+from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import QSGD
 from fedlocal.slots.correction import Chain, Proximal
@@ -53,4 +53,4 @@ def test_refusals():
     with pytest.raises(ValueError, match="all clients share one model"):
         simulate(PROBLEM, replace(k_gt(), mixing=WeightedMean()), 1)
     with pytest.raises(ValueError, match="your app sends the same one to all clients"):
-        check_loop_strategy(k_gt())
+        check_supports_user_loop(k_gt())

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
+from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.period import Epochs
 from strategies.scaffold import scaffold
@@ -59,4 +59,4 @@ def test_an_unknown_form_is_refused_and_option_one_warns():
 
 def test_a_users_own_flower_app_is_refused():
     with pytest.raises(ValueError, match="moves the model after each step"):
-        check_loop_strategy(scaffold(form="niid_bench"))
+        check_supports_user_loop(scaffold(form="niid_bench"))

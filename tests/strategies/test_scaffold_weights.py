@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from fedlocal import Clock, Deadline
-from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
-from fedlocal.rounds.sum_readers import list_stack_readers
+from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
+from fedlocal.rounds.sum_readers import list_components_needing_each_update
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.mixing import Median, WeightedMean
 from fedlocal.slots.period import Epochs
@@ -45,7 +45,7 @@ def reference(problem, lr, steps, cohorts, option, server_lr=1.0):
 def test_follows_the_reference_with_unequal_steps(option, participation, cohort):
     problem = repeated_rows()
     strategy = scaffold(0.01, Epochs(1), 0.7, option, weights="examples")
-    assert list_stack_readers(strategy) == []
+    assert list_components_needing_each_update(strategy) == []
     with cohort():
         result = simulate(problem, strategy, 6, batch_size=1, participation=participation)
     cohorts = [record.clients for record in result.ledger.records]
@@ -98,4 +98,4 @@ def test_unknown_weights_and_a_users_own_flower_app_are_refused():
     with pytest.raises(ValueError, match="must be uniform, examples or batch_size, got 'size'"):
         scaffold(weights="size")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="needs the numbers of examples of all clients"):
-        check_loop_strategy(scaffold(weights="examples"))
+        check_supports_user_loop(scaffold(weights="examples"))

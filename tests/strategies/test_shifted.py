@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
+from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
 from fedlocal.rounds.messages.payload import pack_broadcast, unpack_broadcast
 from fedlocal.slots.compress import (
     QSGD,
@@ -129,7 +129,7 @@ def test_biased_compressors_are_refused(make, biased):
         (lambda: end(replace(marina(), correction=NoCorrection())), "leave correction= out"),
         (lambda: end(strategy_of("marina", "correction=sharpness_aware")), "leave correction= out"),
         (
-            lambda: check_loop_strategy(ef21()),
+            lambda: check_supports_user_loop(ef21()),
             "the same learning rates on the server and the clients",
         ),
     ],

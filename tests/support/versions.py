@@ -44,7 +44,7 @@ class Clone:
 
     def forget(self):
         source_code.hash_fedlocal_sources.cache_clear()
-        source_code.identify_code.cache_clear()
+        source_code.get_version_with_source_hash.cache_clear()
 
     def pull(self):
         self.edit()

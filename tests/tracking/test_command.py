@@ -12,7 +12,7 @@ import yaml
 
 import fedlocal.rounds.single_round
 from fedlocal.tracking import WandbTracker
-from fedlocal.tracking.wandb_history import SharedHistory
+from fedlocal.tracking.wandb_history import WandbHistoryWriter
 from tests.support.paths import ROOT
 
 SMALL = ("dataset=quadratic", "K=2", "H=2", "rounds=2")
@@ -159,7 +159,7 @@ def test_offline_sweep(request, here, tmp_path, where):
 def test_several_in_a_sweep_each_on_its_own(cli, here, home, monkeypatch):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    monkeypatch.setattr("fedlocal.tracking.mlflow._create_client", failing("no store"))
+    monkeypatch.setattr("fedlocal.tracking.mlflow._create_mlflow_client", failing("no store"))
     chosen = ("tracking=several", "tracking.use=[mlflow,wandb,tensorboard]")
     with pytest.warns(UserWarning) as caught:
         settings = ("tracking.wandb.mode=offline", "tracking.wandb.artifacts=false")
@@ -404,7 +404,7 @@ def failing(words: str):
 def in_place_of_wandb(monkeypatch, run: SimpleNamespace) -> None:
     def start(self, *_):
         self._run = run
-        self._history = SharedHistory(run, (), has_steps=False)
+        self._history = WandbHistoryWriter(run, (), has_steps=False)
 
     monkeypatch.setattr(WandbTracker, "start", start)
 

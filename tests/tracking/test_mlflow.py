@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal.tracking import MlflowTracker
 from fedlocal.tracking.mlflow import _get_or_create_experiment
-from fedlocal.tracking.tracker import load_run_id
+from fedlocal.tracking.tracker import load_tracker_run_id
 from tests.support.report.metrics_file import write_rounds
 
 # MLflow's store uses what SQLAlchemy is about to drop.
@@ -97,7 +97,7 @@ def test_a_run_its_crash_and_what_follows(tmp_path, store):
     assert files == {"summary.json", "partition.npz", "model.safetensors"}
     # A new run in the same folder is another one; here it breaks off.
     begin(0).finish(None)
-    other = load_run_id(folder, "mlflow")
+    other = load_tracker_run_id(folder, "mlflow")
     assert other not in (None, run_id)
     assert client.get_run(other).info.status == "FAILED"
     assert client.list_artifacts(other) == []
@@ -114,7 +114,7 @@ def test_what_is_missing_before_a_resumed_run_is_sent_once(tmp_path, store):
     tracker.log(rows[0])
     tracker.log(rows[1])
     # A store of files writes one metric after the other, and a kill may come in between.
-    run_id = load_run_id(folder, "mlflow")
+    run_id = load_tracker_run_id(folder, "mlflow")
     client.log_batch(run_id, metrics=[Metric("train_loss", 1 / 3, 0, 3)])
     tracker = MlflowTracker(uri=store)
     tracker.start(folder, CONFIG, "a run", None, 4)
@@ -145,7 +145,7 @@ def test_two_jobs_that_make_the_experiment_at_once(store):
 def test_a_server_that_is_not_there(tmp_path, store):
     with pytest.raises(Exception, match="refused"):
         MlflowTracker(uri="http://127.0.0.1:9").start(tmp_path, {}, "a run", None, 0)
-    assert load_run_id(tmp_path, "mlflow") is None
+    assert load_tracker_run_id(tmp_path, "mlflow") is None
 
 
 def test_a_user_without_a_name(tmp_path, store, monkeypatch):
@@ -154,4 +154,4 @@ def test_a_user_without_a_name(tmp_path, store, monkeypatch):
     monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
     folder = run_folder(tmp_path)
     MlflowTracker(uri=store).start(folder, {}, "a run", None, 0)
-    assert load_run_id(folder, "mlflow")
+    assert load_tracker_run_id(folder, "mlflow")

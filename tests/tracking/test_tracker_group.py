@@ -5,7 +5,11 @@ import warnings
 import pytest
 
 from fedlocal.tracking import MlflowTracker, TensorBoardTracker, TrackerGroup
-from fedlocal.tracking.tracker import delete_run_ids, load_run_id, save_run_id
+from fedlocal.tracking.tracker import (
+    delete_tracker_run_ids,
+    load_tracker_run_id,
+    save_tracker_run_id,
+)
 
 
 class Service:
@@ -69,17 +73,20 @@ def test_no_service_is_fine(tmp_path):
 
 
 def test_ids_are_kept_while_a_run_is_resumed_and_not_for_another(tmp_path):
-    assert load_run_id(tmp_path, "wandb") is None
-    save_run_id(tmp_path, "wandb", "a")
-    save_run_id(tmp_path, "mlflow", "b")
-    save_run_id(tmp_path, "wandb", "c")
+    assert load_tracker_run_id(tmp_path, "wandb") is None
+    save_tracker_run_id(tmp_path, "wandb", "a")
+    save_tracker_run_id(tmp_path, "mlflow", "b")
+    save_tracker_run_id(tmp_path, "wandb", "c")
     track(tmp_path, Service("It"), resumed=3)
-    assert (load_run_id(tmp_path, "wandb"), load_run_id(tmp_path, "mlflow")) == ("c", "b")
+    assert (load_tracker_run_id(tmp_path, "wandb"), load_tracker_run_id(tmp_path, "mlflow")) == (
+        "c",
+        "b",
+    )
     assert json.loads((tmp_path / "tracking.json").read_text()) == {"wandb": "c", "mlflow": "b"}
     track(tmp_path, Service("It"))
-    assert load_run_id(tmp_path, "wandb") is None
+    assert load_tracker_run_id(tmp_path, "wandb") is None
     assert list(tmp_path.iterdir()) == []
-    delete_run_ids(tmp_path)
+    delete_tracker_run_ids(tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal import simulate
-from fedlocal.objective.checks.rowwise_check import is_rowwise
+from fedlocal.objective.checks.rowwise_check import is_output_batch_independent
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd, mime
@@ -135,4 +135,6 @@ class Sequential(nn.Module):
     ],
 )
 def test_models_by_whether_they_look_at_each_example_by_itself(model, rowwise):
-    assert is_rowwise(model.double().eval(), torch.randn(128, 4).double()) == rowwise
+    assert (
+        is_output_batch_independent(model.double().eval(), torch.randn(128, 4).double()) == rowwise
+    )

@@ -60,7 +60,7 @@ def faults():
     return resource.getrusage(0).ru_minflt - before
 
 fresh = min(faults(), faults())
-memory.keep_large_blocks()
+memory.retain_large_freed_blocks()
 assert min(faults(), faults()) < fresh / 4
 held = psutil.Process().memory_info().rss
 memory.release_freed_memory()
@@ -78,5 +78,5 @@ def test_large_blocks_are_kept_only_with_memory_to_spare(monkeypatch, free, kept
     calls = []
     monkeypatch.setattr(cohort_runner, "LARGEST_BLOCK_BYTES", 1000)
     monkeypatch.setattr(cohort_runner, "read_available_memory", lambda: free)
-    monkeypatch.setattr(cohort_runner, "keep_large_blocks", lambda: calls.append(True))
+    monkeypatch.setattr(cohort_runner, "retain_large_freed_blocks", lambda: calls.append(True))
     assert build(composed("device=cpu")).simulation.runner and any(calls) == kept

@@ -26,7 +26,7 @@ def test_construction_stops_at_the_layer_that_does_not_fit(four_megabytes):
     layers = []
     with (
         pytest.raises(MemoryError, match=r"at least 5\.0 MB"),
-        model_size.refuse_oversized_models(),
+        model_size.guard_parameter_memory(),
     ):
         layers.extend(nn.Linear(500, 500, bias=False) for _ in range(100))
     assert len(layers) == 4
@@ -36,12 +36,12 @@ def test_construction_stops_at_the_layer_that_does_not_fit(four_megabytes):
 def test_a_failed_allocation_names_the_parameters_so_far(four_megabytes):
     layers = []
     with pytest.raises(MemoryError, match=r"at least 1\.0 MB, and its next tensor does not fit"):
-        with model_size.refuse_oversized_models():
+        with model_size.guard_parameter_memory():
             layers.extend(nn.Linear(n, n, bias=False) for n in (500, 10**9))
 
 
 def test_tied_replaced_and_lazy_parameters_count_once_at_most(four_megabytes):
-    with model_size.refuse_oversized_models():
+    with model_size.guard_parameter_memory():
         first, others = nn.Linear(500, 500), [nn.LazyLinear(3)]
         for _ in range(10):
             others.append(nn.Linear(500, 500))

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedlocal.data.clients.poisson import draw_poisson
+from fedlocal.data.clients.poisson import draw_poisson_batches
 from fedlocal.data.stratified_split import _sample_stratified
 from fedlocal.utils import row_indices
 
@@ -22,7 +22,7 @@ def test_rows_of_a_mask_take_four_bytes_each():
 @pytest.mark.parametrize("batch_size", [1, 10, 50])
 def test_poisson_batches_are_filled_up_with_the_first_other_examples(batch_size):
     examples = np.arange(100, 150)
-    drawn, sizes = draw_poisson(examples, 30, batch_size, np.random.default_rng(0))
+    drawn, sizes = draw_poisson_batches(examples, 30, batch_size, np.random.default_rng(0))
     joins = np.random.default_rng(0).random((30, 50)) < batch_size / 50
     order = np.argsort(~joins, axis=1, kind="stable")[:, : drawn.shape[1]]
     assert np.array_equal(drawn, examples[order]) and np.array_equal(sizes[:, 0], joins.sum(1))

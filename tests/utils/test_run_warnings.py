@@ -15,8 +15,8 @@ from fedlocal.utils.run_warnings import (
     WarningLog,
     collect_warnings,
     get_logger,
+    pop_pre_run_warnings,
     suppress_warnings,
-    take_pending_warnings,
     warn,
 )
 from fedlocal.utils.warnings_file import UNREADABLE_MESSAGE, read_warnings, start_saving_warnings
@@ -33,7 +33,7 @@ def test_a_python_warning_keeps_its_category_and_place():
 
 @pytest.mark.parametrize("chosen", [{}, {"message": "od"}, {"category": UserWarning}])
 def test_only_a_specific_filter_hides_a_warning(chosen, caplog):
-    run_warnings._log_unless_cached.cache_clear()
+    run_warnings._log_first_occurrence.cache_clear()
     with collect_warnings() as collected, warnings.catch_warnings(action="ignore"):
         warnings.filterwarnings("ignore", **chosen)
         warn("odd")
@@ -92,19 +92,19 @@ def test_a_hidden_warning_is_formatted_like_a_shown_one(hiding, monkeypatch, cap
 
 @pytest.mark.parametrize("trial", [_suppress_output, silence_warnings])
 def test_a_silent_trial_neither_stores_nor_uses_up_a_warning(trial, caplog):
-    run_warnings._log_unless_cached.cache_clear()
+    run_warnings._log_first_occurrence.cache_clear()
     with collect_warnings() as collected:
         with trial():
-            run_warnings.log_once(get_logger(log.name), "odd")
+            run_warnings.log_warning_once(get_logger(log.name), "odd")
         assert not collected.messages
-        run_warnings.log_once(get_logger(log.name), "odd")
+        run_warnings.log_warning_once(get_logger(log.name), "odd")
     assert [*collected.messages] == caplog.messages == ["odd"]
 
 
 @pytest.fixture
 def pool(monkeypatch):
     """A thread that starts at its first task, in a process without earlier runs."""
-    monkeypatch.setattr(run_warnings, "_router", run_warnings._ThreadRouter())
+    monkeypatch.setattr(run_warnings, "_router", run_warnings._ThreadWarningRouter())
     with ThreadPoolExecutor(1) as pool:
         yield pool
 
@@ -132,7 +132,7 @@ def test_a_thread_of_unknown_origin_warns_no_run(pool):
         pool.submit(log.warning, "older than the run").result()
         assert Context().run(collect_from_new_thread) == []
     assert not collected.messages
-    assert not take_pending_warnings().messages
+    assert not pop_pre_run_warnings().messages
 
 
 def test_a_private_thread_cannot_warn_the_next_run_through_a_new_thread(pool):

@@ -9,7 +9,7 @@ import pytest
 from fedlocal import data
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.rounds.extensions.availability_trace import read_trace
-from fedlocal.utils.reading import read_json, read_numbers, read_text, read_toml
+from fedlocal.utils.reading import read_json, read_numeric_table, read_text, read_toml
 from tests.support.data.frames import read_frame
 
 # The byte order mark, and the codec.
@@ -29,7 +29,7 @@ def table(path):
 FORMATS = {
     "json": ('{"é": 1}', read_json),
     "toml": ('name = "é"\n', read_toml),
-    "numbers": ("1,2\n3,4\n", read_numbers),
+    "numbers": ("1,2\n3,4\n", read_numeric_table),
     "table": ("größe,y\n1,é\n3,v\n", table),
     "arff": (ARFF, table),
     "libsvm": ("0 1:0.5\n1 2:3\n" * 5, lambda path: data.libsvm(path).x_train.tolist()),

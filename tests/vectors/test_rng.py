@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from fedlocal.vectors.rng import (
     Purpose,
     create_generator,
-    derive_client_keys,
+    derive_client_rng_keys,
     iter_client_generators,
 )
 
@@ -63,14 +63,14 @@ def test_streams_of_neighbours_are_not_correlated():
 @pytest.mark.parametrize("seed", [-1, -(2**63), 0, 2**63, 2**64 - 1])
 def test_any_64_bit_seed(seed):
     assert 0 <= create_generator(seed, Purpose.MODEL).random() < 1
-    assert len(derive_client_keys(seed, Purpose.SAMPLING, np.arange(3), 0)) == 3
+    assert len(derive_client_rng_keys(seed, Purpose.SAMPLING, np.arange(3), 0)) == 3
 
 
 @pytest.mark.parametrize("seed", [-3, 0, 5])
 def test_a_numpy_seed_is_the_same_seed(seed):
     assert draws((np.int64(seed), Purpose.BATCHES, 1, 2)) == draws((seed, Purpose.BATCHES, 1, 2))
     keys = [
-        derive_client_keys(s, Purpose.SAMPLING, np.arange(3), 0) for s in (seed, np.int64(seed))
+        derive_client_rng_keys(s, Purpose.SAMPLING, np.arange(3), 0) for s in (seed, np.int64(seed))
     ]
     assert np.array_equal(*keys)
 
@@ -84,7 +84,7 @@ def test_the_streams_of_a_run_never_change():
     """They are part of a run's identity. A failure here belongs into the changelog's Numerics."""
     assert draws((0, Purpose.BATCHES, 0, 0), 2) == FROZEN[0]
     assert draws((-1, Purpose.FAULTS, 7, 9), 2) == FROZEN[1]
-    assert derive_client_keys(-1, Purpose.SAMPLING, np.array([0, 7]), 9).tolist() == FROZEN[2]
+    assert derive_client_rng_keys(-1, Purpose.SAMPLING, np.array([0, 7]), 9).tolist() == FROZEN[2]
     assert {p.name: int(p) for p in Purpose} == {
         "BATCHES": 1,
         "SAMPLING": 2,

@@ -8,7 +8,12 @@ from hypothesis import strategies as st
 
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.running_sums import RunningSums
-from fedlocal.vectors.stacking import BlockAssembler, accumulate_rows, add_rows, assemble_rows
+from fedlocal.vectors.stacking import (
+    RowReorderBuffer,
+    accumulate_weighted_sum,
+    add_rows_to_sums,
+    assemble_rows,
+)
 from fedlocal.vectors.trees import weighted_mean
 
 
@@ -22,7 +27,7 @@ def test_a_sum_of_parts_is_that_of_numpy(seed, count):
     rng = np.random.default_rng(seed)
     rows, weights = rng.normal(size=(count, 5)), rng.normal(size=count)
     parts = [(places, torch.tensor(rows[places])) for places in random_parts(rng, count)]
-    sums = accumulate_rows(parts, torch.tensor(weights))
+    sums = accumulate_weighted_sum(parts, torch.tensor(weights))
     np.testing.assert_allclose(weighted_mean(sums, torch.tensor(3 * weights)), 3 * weights @ rows)
     np.testing.assert_allclose(l2_norm(sums), np.sqrt((rows**2).sum(1)))
     assert np.array_equal(assemble_rows(parts, count), rows)
@@ -32,7 +37,7 @@ def test_a_sum_of_parts_is_that_of_numpy(seed, count):
 def test_blocks_do_not_depend_on_the_order_of_arrival(seed, count, width):
     rng = np.random.default_rng(seed)
     order = rng.permutation(count)
-    blocks = BlockAssembler(order, width)
+    blocks = RowReorderBuffer(order, width)
     found = [
         (places.tolist(), rows.tolist())
         for part in random_parts(rng, count)
@@ -44,14 +49,14 @@ def test_blocks_do_not_depend_on_the_order_of_arrival(seed, count, width):
 
 def two_of_three():
     sums = RunningSums([torch.tensor([1.0, 2.0, 1.0])])
-    add_rows(sums, torch.tensor([0, 1]), torch.tensor([[1.0], [10.0]]))
+    add_rows_to_sums(sums, torch.tensor([0, 1]), torch.tensor([[1.0], [10.0]]))
     return sums
 
 
 def test_weights_may_change_by_a_common_factor():
     sums, weights = two_of_three(), torch.tensor([1.0, 2.0, 8.0])
     sums.reweigh([weights])
-    add_rows(sums, torch.tensor([2]), torch.tensor([[100.0]]))
+    add_rows_to_sums(sums, torch.tensor([2]), torch.tensor([[100.0]]))
     assert sums.weighted(weights).tolist() == [821.0]
 
 
@@ -64,5 +69,7 @@ def test_other_weights_are_refused():
 
 def test_a_sum_of_float16_does_not_overflow():
     rows = torch.full((100, 2), 1000.0, dtype=torch.float16)
-    sums = accumulate_rows([(np.array([row]), rows[:1]) for row in range(100)], rows.new_ones(100))
+    sums = accumulate_weighted_sum(
+        [(np.array([row]), rows[:1]) for row in range(100)], rows.new_ones(100)
+    )
     torch.testing.assert_close(sums.mean(0), rows[0])

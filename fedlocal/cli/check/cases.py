@@ -160,7 +160,7 @@ _QUICK = (
 )
 
 
-class Case(NamedTuple):
+class DeviceTestCase(NamedTuple):
     """A short run that tests one option or setting in `fedlocal-check`.
 
     Attributes:
@@ -195,7 +195,7 @@ class Case(NamedTuple):
         return ""
 
 
-def list_all_cases() -> list[Case]:
+def list_all_cases() -> list[DeviceTestCase]:
     """Return all the short test runs of `fedlocal-check`.
 
     They cover the options of the config groups in `GROUPS`, further settings, and model code that
@@ -209,20 +209,20 @@ def list_all_cases() -> list[Case]:
     ]
     return [
         *map(_build_case, options),
-        *map(Case, _SETTINGS),
-        *(Case(f"+model.idiom={name}", f"{_CUSTOM_MODEL}.WithIdiom") for name in IDIOMS),
-        *starmap(Case, _GPU_PATHS.items()),
+        *map(DeviceTestCase, _SETTINGS),
+        *(DeviceTestCase(f"+model.idiom={name}", f"{_CUSTOM_MODEL}.WithIdiom") for name in IDIOMS),
+        *starmap(DeviceTestCase, _GPU_PATHS.items()),
     ]
 
 
-def list_quick_cases() -> list[Case]:
+def list_quick_cases() -> list[DeviceTestCase]:
     """Return the test runs of `fedlocal-check --quick`, which need no optional dependency."""
     return [*map(_build_case, _QUICK)]
 
 
-def _build_case(option: str) -> Case:
+def _build_case(option: str) -> DeviceTestCase:
     """Return the case for an override such as "model=gpt", with the settings that it requires."""
-    return Case(
+    return DeviceTestCase(
         option,
         "participation=0.5" if "sampling=" in option else _REQUIRED_OVERRIDES.get(option, ""),
     )

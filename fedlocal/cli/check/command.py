@@ -3,7 +3,7 @@
 import argparse
 import sys
 
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -27,15 +27,15 @@ def main(arguments: list[str] | None = None) -> None:
     )
     options = parser.parse_args(arguments)
     # After the arguments: torch takes seconds to import.
-    from fedlocal.cli.check.report import print_report
+    from fedlocal.cli.check.report import run_checks_and_print_report
     from fedlocal.utils.device import pick_device
 
     try:
         device = pick_device(options.device)
     except ValueError as error:
-        reason = escape_controls(str(error)).replace("device=", "--device ")
+        reason = escape_control_characters(str(error)).replace("device=", "--device ")
         parser.exit(2, f"fedlocal-check: {reason}\n")
     try:
-        sys.exit(0 if print_report(device, options.quick) else 1)
+        sys.exit(0 if run_checks_and_print_report(device, options.quick) else 1)
     except KeyboardInterrupt:
         parser.exit(130, "fedlocal-check: interrupted\n")

@@ -15,9 +15,9 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from fedlocal.cli.check.cases import AUTOCAST, Case
+from fedlocal.cli.check.cases import AUTOCAST, DeviceTestCase
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import initial_progress
@@ -27,7 +27,7 @@ from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime.tracing import backends
 from fedlocal.runtime.tracing.trace import shorten_error
-from fedlocal.utils.determinism import use_cudnn_mode
+from fedlocal.utils.determinism import use_cudnn_determinism
 from fedlocal.utils.device import has_float64
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import MODEL, SUMMARY
@@ -49,7 +49,7 @@ class Outcome(NamedTuple):
         difference: Largest difference from the reference, as a fraction of the case's tolerance.
     """
 
-    case: Case
+    case: DeviceTestCase
     status: Literal["passed", "failed", "skipped"]
     detail: str
     difference: float = 0.0
@@ -85,7 +85,7 @@ def compute_tolerance(dtype: str) -> float:
     return torch.finfo(getattr(torch, dtype)).eps ** 0.5
 
 
-def compare_with_cpu(case: Case, device: torch.device) -> Outcome:
+def compare_with_cpu(case: DeviceTestCase, device: torch.device) -> Outcome:
     """Compare a case on the device with a full-precision `runtime=loop` run on the CPU."""
     if case.skip_reason:
         return Outcome(case, "skipped", case.skip_reason)
@@ -117,7 +117,7 @@ def compare_with_cpu(case: Case, device: torch.device) -> Outcome:
     return Outcome(case, "passed", actual.executor, difference / tolerance)
 
 
-def is_reproducible(case: Case, device: torch.device) -> bool:
+def is_reproducible(case: DeviceTestCase, device: torch.device) -> bool:
     """Return whether two runs of a case with the default settings give the same bits."""
     line = f"{case.overrides} device={device}"
     return torch.equal(_run_in_process(line).models[0], _run_in_process(line).models[0])
@@ -140,7 +140,7 @@ def _run_in_process(overrides: str) -> _FinalResults:
     # Steps are recorded, and captured where the device can, as in every long run.
     recorded = "" if "runtime=loop" in overrides else "runtime.program=recorded"
     job = build(compose(f"{recorded} {overrides}").cfg)
-    with use_cudnn_mode(job.deterministic):
+    with use_cudnn_determinism(job.deterministic):
         if isinstance(sim := job.simulation, Simulation):
             result = build_run_result(sim, run_to_completion(sim, initial_progress(sim)))
         else:
@@ -154,7 +154,7 @@ def _run_on_flower(overrides: str) -> _FinalResults:
     job = build(composed.cfg)
     folder = Path(mkdtemp(dir="."))
     assert job.engine is not None
-    history = job.engine.run_job(job, folder, describe_run(composed), None)
+    history = job.engine.run_job(job, folder, build_run_metadata(composed), None)
     start = job.strategy_simulation.start.cpu()
     nodes = read_json(folder / SUMMARY)["node_devices"]
     if not all(name.startswith(job.strategy_simulation.start.device.type) for name in nodes):

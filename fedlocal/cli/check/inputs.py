@@ -19,7 +19,7 @@ _ARRAYS = {
 }
 
 
-def write_inputs(folder: Path) -> None:
+def write_synthetic_data_files(folder: Path) -> None:
     """Write the small synthetic data files that the test runs of `fedlocal-check` read.
 
     They hold vectors, images, segmentation masks, texts, and clients' step times and availability.
@@ -28,7 +28,7 @@ def write_inputs(folder: Path) -> None:
     for name, (shape, count) in _ARRAYS.items():
         x = rng.standard_normal(shape, np.float32)
         y = np.arange(shape[0]) % count
-        _write_arrays(folder / name, x, y)
+        _write_npz_dataset(folder / name, x, y)
     classes = np.arange(60) % 2
     lines = [" ".join(rng.choice(_WORDS, 6)) for _ in classes]
     tables = {
@@ -41,10 +41,10 @@ def write_inputs(folder: Path) -> None:
         (folder / name).write_text("\n".join(rows) + "\n", encoding="utf-8")
     x = rng.standard_normal((200, 1, 8, 8), np.float32)
     y = rng.integers(3, size=(200, 8, 8))
-    _write_arrays(folder / "masks.npz", x, y)
+    _write_npz_dataset(folder / "masks.npz", x, y)
 
 
-def _write_arrays(path: Path, x: NDArray[np.float32], y: NDArray[np.int64]) -> None:
+def _write_npz_dataset(path: Path, x: NDArray[np.float32], y: NDArray[np.int64]) -> None:
     """Write inputs and labels as an npz dataset whose last examples are the test set."""
     cut = -_NUM_TEST_EXAMPLES
     np.savez(path, x_train=x[:cut], y_train=y[:cut], x_test=x[cut:], y_test=y[cut:])

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from fedlocal.cli.check.cases import Case, list_all_cases, list_quick_cases
+from fedlocal.cli.check.cases import DeviceTestCase, list_all_cases, list_quick_cases
 from fedlocal.cli.check.comparison import (
     Outcome,
     choose_comparison_dtype,
@@ -21,11 +21,11 @@ from fedlocal.cli.check.comparison import (
     describe_error,
     is_reproducible,
 )
-from fedlocal.cli.check.inputs import write_inputs, write_language_model
+from fedlocal.cli.check.inputs import write_language_model, write_synthetic_data_files
 from fedlocal.cli.check.speed import WORKLOADS, BenchmarkSize, benchmark_workload
-from fedlocal.runtime.tracing.cuda_graphs import has_cuda_graphs
+from fedlocal.runtime.tracing.cuda_graphs import supports_cuda_graphs
 from fedlocal.utils.device import describe_device, get_gpu_memory_budget
-from fedlocal.utils.escaping import escape_controls, escape_markdown
+from fedlocal.utils.escaping import escape_control_characters, escape_markdown
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import collect_warnings, suppress_warnings
 from fedlocal.utils.version import __version__
@@ -38,7 +38,7 @@ ON_CPU = BenchmarkSize(clients=2, steps=3, rounds=3)
 _PROGRESS_INTERVAL = 20
 
 
-def print_report(device: torch.device, quick: bool) -> bool:
+def run_checks_and_print_report(device: torch.device, quick: bool) -> bool:
     """Run all checks and print their results; return whether none failed."""
     cases = list_quick_cases() if quick else list_all_cases()
     print(f"## fedlocal-check{' --quick' * quick}\n\n{_describe_environment(device)}", flush=True)
@@ -46,16 +46,16 @@ def print_report(device: torch.device, quick: bool) -> bool:
     temporary = TemporaryDirectory(prefix="fedlocal-check-", ignore_cleanup_errors=True)
     with temporary as folder, chdir(folder):
         with _suppress_output():
-            write_inputs(Path())
+            write_synthetic_data_files(Path())
             if not quick:
                 write_language_model(Path())
-        count = _print_comparisons(cases, device)
+        count = _run_and_print_cpu_comparisons(cases, device)
         passed = [
             not count["failed"],
-            _print_reproducibility(
+            _check_and_print_reproducibility(
                 [case for case in cases if case.name in REPRODUCIBILITY_CASES], device
             ),
-            _print_speed(device, quick),
+            _run_and_print_benchmarks(device, quick),
         ]
     has_skips = all(passed) and count["skipped"] > 0
     print(f"\n**{'Passed' if all(passed) else 'Failed'}{', with skipped cases' * has_skips}.**")
@@ -78,7 +78,9 @@ def _describe_environment(device: torch.device) -> str:
     )
 
 
-def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[str]:
+def _run_and_print_cpu_comparisons(
+    cases: Sequence[DeviceTestCase], device: torch.device
+) -> Counter[str]:
     """Run each case on the device and on the CPU, and print how well the results agree.
 
     Returns:
@@ -98,7 +100,7 @@ def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[s
         f" difference is {largest:.1e} (a ratio above 1 fails)."
     )
     notes = [(o.case.name, o.status, o.detail) for o in outcomes if o.status != "passed"]
-    if has_cuda_graphs(device):
+    if supports_cuda_graphs(device):
         captured = sum("captured as" in outcome.detail for outcome in passed)
         print(f"CUDA graphs were used in {format_count(captured, 'case')}.")
         notes += [(o.case.name, o.status, o.detail) for o in passed if "without a CUDA" in o.detail]
@@ -106,7 +108,7 @@ def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[s
     return count
 
 
-def _compare_cases(cases: Sequence[Case], device: torch.device) -> Iterator[Outcome]:
+def _compare_cases(cases: Sequence[DeviceTestCase], device: torch.device) -> Iterator[Outcome]:
     """Yield the outcome of each case against its CPU reference, and print the progress."""
     for done, case in enumerate(cases):
         if done % _PROGRESS_INTERVAL == 0:
@@ -116,7 +118,7 @@ def _compare_cases(cases: Sequence[Case], device: torch.device) -> Iterator[Outc
         yield outcome
 
 
-def _print_reproducibility(cases: Sequence[Case], device: torch.device) -> bool:
+def _check_and_print_reproducibility(cases: Sequence[DeviceTestCase], device: torch.device) -> bool:
     """Print whether two runs of each case are bit-identical; return whether no run raised.
 
     A difference is not a failure, because torch does not promise identical results.
@@ -135,7 +137,7 @@ def _print_reproducibility(cases: Sequence[Case], device: torch.device) -> bool:
     return passed
 
 
-def _print_speed(device: torch.device, quick: bool) -> bool:
+def _run_and_print_benchmarks(device: torch.device, quick: bool) -> bool:
     """Benchmark fedlocal against a plain PyTorch loop, and print their time and peak memory.
 
     With `quick`, only the first model is measured.
@@ -178,7 +180,8 @@ def _print_speed(device: torch.device, quick: bool) -> bool:
 def _print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     """Print a Markdown table, unless it has no rows."""
     lines = [
-        f"| {' | '.join(escape_markdown(escape_controls(cell)) for cell in row)} |" for row in rows
+        f"| {' | '.join(escape_markdown(escape_control_characters(cell)) for cell in row)} |"
+        for row in rows
     ]
     if lines:
         print("", f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines, sep="\n")

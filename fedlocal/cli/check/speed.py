@@ -70,7 +70,7 @@ class BenchmarkSize(NamedTuple):
     rounds: int
 
 
-class Cost(NamedTuple):
+class BenchmarkMeasurement(NamedTuple):
     """The measured time and memory of a workload.
 
     Attributes:
@@ -86,7 +86,7 @@ class Cost(NamedTuple):
 
 def benchmark_workload(
     workload: Workload, size: BenchmarkSize, device: torch.device
-) -> tuple[Cost, Cost]:
+) -> tuple[BenchmarkMeasurement, BenchmarkMeasurement]:
     """Measure time and memory; return (fedlocal's cost, the plain PyTorch loop's cost)."""
     clients = [_generate_examples(workload, size.steps) for _ in range(size.clients)]
     pytorch_cost = _measure_rounds(
@@ -98,7 +98,9 @@ def benchmark_workload(
     return fedlocal_cost, pytorch_cost
 
 
-def _measure_rounds(round_iterator: _Rounds, size: BenchmarkSize, device: torch.device) -> Cost:
+def _measure_rounds(
+    round_iterator: _Rounds, size: BenchmarkSize, device: torch.device
+) -> BenchmarkMeasurement:
     """Run the rounds, and measure the median time per client step and the peak memory."""
     seconds = []
     execution = ""
@@ -109,7 +111,9 @@ def _measure_rounds(round_iterator: _Rounds, size: BenchmarkSize, device: torch.
             # Rounds 1, 2, 4 and 8 record the step, or compare the recording with the model.
             if number & (number - 1):
                 seconds.append(read_synchronized_time(device) - began)
-        return Cost(median(seconds) / (size.clients * size.steps), peak(), execution)
+        return BenchmarkMeasurement(
+            median(seconds) / (size.clients * size.steps), peak(), execution
+        )
 
 
 def _generate_examples(workload: Workload, steps: int) -> _Examples:

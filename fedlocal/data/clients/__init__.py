@@ -17,19 +17,22 @@ from torch import Tensor
 from fedlocal.data.arrays import check_finite
 from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
 from fedlocal.data.clients.batches import compute_batch_quotas, draw_batch_pairs, draw_batches
-from fedlocal.data.clients.chunks import check_chunks, iterate_indices
-from fedlocal.data.clients.poisson import draw_poisson
+from fedlocal.data.clients.chunks import (
+    check_client_indices_and_weights,
+    iterate_merged_index_arrays,
+)
+from fedlocal.data.clients.poisson import draw_poisson_batches
 from fedlocal.data.examples import (
     check_compatible_examples,
-    convert_examples,
-    list_client_datasets,
-    log_column_choice,
+    examples_to_tensors,
+    log_hf_column_selection,
+    validate_client_datasets,
 )
-from fedlocal.data.memory_check import check_data_fit
+from fedlocal.data.memory_check import check_data_fits_in_memory
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.split_constraints import Ties
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.spelling import accept_field_aliases
+from fedlocal.utils.spelling import accept_american_field_names
 from fedlocal.vectors.rng import Purpose, iter_client_generators
 
 
@@ -51,7 +54,7 @@ class PreparedClients(list[Any]):
         self.ties = ties
 
 
-@accept_field_aliases
+@accept_american_field_names
 @dataclass(frozen=True, eq=False)
 class Clients:
     """The training examples of all clients: one shared pool, and each client's indices into it.
@@ -90,7 +93,7 @@ class Clients:
             raise ValueError(f"the pool has {len(self.x)} inputs and {len(self.y)} targets")
         check_finite(self.x, "x of the pool")
         check_finite(self.y, "y of the pool")
-        check_chunks(self.chunks, len(self.counts), len(self.x))
+        check_client_indices_and_weights(self.chunks, len(self.counts), len(self.x))
 
     @classmethod
     def of(cls, clients: Iterable[Any]) -> "Clients":
@@ -105,13 +108,17 @@ class Clients:
             ValueError: A client's examples are invalid, or incompatible with those of other
                 clients.
         """
-        datasets = list_client_datasets(clients)
+        datasets = validate_client_datasets(clients)
         names = [f"client {i}" for i in range(len(datasets))]
-        log_column_choice(datasets[0], names[0])
-        pairs = [convert_examples(each, name) for each, name in zip(datasets, names, strict=True)]
+        log_hf_column_selection(datasets[0], names[0])
+        pairs = [
+            examples_to_tensors(each, name) for each, name in zip(datasets, names, strict=True)
+        ]
         check_compatible_examples(pairs, names)
         sizes = np.array([len(x) for x, _ in pairs])
-        check_data_fit("clients", int(sizes.sum()), sum(part[0].nbytes for part in pairs[0]))
+        check_data_fits_in_memory(
+            "clients", int(sizes.sum()), sum(part[0].nbytes for part in pairs[0])
+        )
         parts = np.split(np.arange(sizes.sum()), np.cumsum(sizes)[:-1])
         return cls(
             x=torch.cat([x for x, _ in pairs]),
@@ -129,7 +136,7 @@ class Clients:
     @property
     def held(self) -> IntArray:
         """Sorted indices of the examples that any client holds; not cached, to save memory."""
-        return np.flatnonzero(compute_assigned_mask(self))
+        return np.flatnonzero(compute_assigned_example_mask(self))
 
     @cached_property
     def sizes(self) -> IntArray:
@@ -198,7 +205,9 @@ class Clients:
         """
         return [
             draw_batches(self.chunks[client], count, get_client_batch_size(batch_size, client), rng)
-            for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
+            for client, count, rng in _zip_clients_with_batch_rngs(
+                members, steps, seed, round_index
+            )
         ]
 
     def cohort_pairs(
@@ -218,7 +227,9 @@ class Clients:
             draw_batch_pairs(
                 self.chunks[client], count, get_client_batch_size(batch_size, client), rng, least
             )
-            for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
+            for client, count, rng in _zip_clients_with_batch_rngs(
+                members, steps, seed, round_index
+            )
         ]
 
     def poisson_batches(
@@ -233,17 +244,19 @@ class Clients:
 
         Returns:
             For each client in `members`, padded example indices [steps, b], and the actual and
-            expected batch size of each step [steps, 2]; see `draw_poisson`.
+            expected batch size of each step [steps, 2]; see `draw_poisson_batches`.
         """
         return [
-            draw_poisson(
+            draw_poisson_batches(
                 self.examples(client), count, get_client_batch_size(batch_size, client), rng
             )
-            for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
+            for client, count, rng in _zip_clients_with_batch_rngs(
+                members, steps, seed, round_index
+            )
         ]
 
 
-def _zip_with_generators(
+def _zip_clients_with_batch_rngs(
     client_ids: IntArray, steps: IntArray, seed: int, round_index: int
 ) -> Iterator[tuple[int, int, np.random.Generator]]:
     """Yield (client id, local steps, random generator for mini-batches) for a round's clients.
@@ -259,7 +272,7 @@ def _zip_with_generators(
     )
 
 
-def are_all_remote(local_clients: Sequence[int] | None) -> bool:
+def are_all_clients_remote(local_clients: Sequence[int] | None) -> bool:
     """Return whether no client's examples are in this process, as on a deployment's server.
 
     Args:
@@ -269,10 +282,10 @@ def are_all_remote(local_clients: Sequence[int] | None) -> bool:
     return local_clients == ()
 
 
-def compute_assigned_mask(clients: Clients) -> NDArray[np.bool_]:
+def compute_assigned_example_mask(clients: Clients) -> NDArray[np.bool_]:
     """Return a mask [n] over `clients.x` of the examples that at least one client holds."""
     # Marking is faster than sorting, and several clients may hold the same examples.
     marked = np.zeros(len(clients.x), dtype=bool)
-    for part in iterate_indices(clients.chunks):
+    for part in iterate_merged_index_arrays(clients.chunks):
         marked[part] = True
     return marked

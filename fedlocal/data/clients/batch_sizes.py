@@ -9,7 +9,7 @@ from fedlocal.utils.checks import check_integer
 BatchSize = int | tuple[int, ...] | None
 
 
-def is_per_client(batch_size: Any) -> bool:
+def is_per_client_batch_size(batch_size: Any) -> bool:
     """Return whether `batch_size` lists sizes per client, rather than one size for all."""
     is_sequence = isinstance(batch_size, Sequence) and not isinstance(batch_size, str | bytes)
     return is_sequence or getattr(batch_size, "ndim", 0) > 0
@@ -21,12 +21,12 @@ def list_batch_sizes(batch_size: Any) -> list[int]:
     >>> list_batch_sizes(None), list_batch_sizes(8), list_batch_sizes((8, 32))
     ([0], [8], [8, 32])
     """
-    return [*map(int, batch_size)] if is_per_client(batch_size) else [batch_size or 0]
+    return [*map(int, batch_size)] if is_per_client_batch_size(batch_size) else [batch_size or 0]
 
 
 def check_batch_size(batch_size: Any) -> None:
     """Raise ValueError unless a `batch_size` is None, a count or a list of positive counts."""
-    if is_per_client(batch_size) and len(batch_size):
+    if is_per_client_batch_size(batch_size) and len(batch_size):
         for place, size in enumerate(batch_size):
             check_integer(
                 f"batch_size[{place}]",

@@ -25,7 +25,7 @@ def compute_batch_quotas(chunks: Chunks, batch_size: int | None) -> list[int]:
     give less than one example is merged with the previous one. A `batch_size` of None takes all
     examples.
     """
-    return [quota for _, quota in merge_into_pools(chunks, batch_size)]
+    return [quota for _, quota in merge_chunks_into_strata(chunks, batch_size)]
 
 
 def draw_batches(
@@ -41,7 +41,7 @@ def draw_batches(
         return chunks[0][_draw_shuffled_batches(rng, len(chunks[0]), batch_size, steps)]
     columns = [
         pool[_draw_batch_positions(rng, len(pool), quota, steps)]
-        for pool, quota in merge_into_pools(chunks, batch_size)
+        for pool, quota in merge_chunks_into_strata(chunks, batch_size)
     ]
     return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
 
@@ -78,7 +78,7 @@ def plan_batch_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntAr
     if batch_size is None or 2 * batch_size > len(chunks[0]):
         all_rows = np.concatenate(chunks)
         return [(all_rows, len(all_rows) // 2)]
-    pools = merge_into_pools(chunks, batch_size)
+    pools = merge_chunks_into_strata(chunks, batch_size)
     return [(pool, min(quota, len(pool) // 2)) for pool, quota in pools]
 
 
@@ -94,7 +94,7 @@ def interleave_batch_pairs(indices_by_subset: list[IntArray]) -> IntArray:
     return both.swapaxes(1, 2).reshape(steps, -1)
 
 
-def merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
+def merge_chunks_into_strata(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
     """Group a client's index arrays (`chunks`) into strata: subsets that are sampled separately.
 
     Every stratum is sampled at the rate `batch_size / len(chunks[0])`, at most 1; None takes all
@@ -140,7 +140,7 @@ def _draw_shuffled_batches(
         num_examples >= LARGE_POOL_SIZE
         and MIN_POOL_TO_DRAW_RATIO * steps * batch_size <= num_examples
     ):
-        return _draw_permutation_prefix(rng, num_examples, steps * batch_size).reshape(
+        return _sample_distinct_indices(rng, num_examples, steps * batch_size).reshape(
             steps, batch_size
         )
     per_pass = num_examples // batch_size
@@ -151,7 +151,7 @@ def _draw_shuffled_batches(
     return orders[:, : per_pass * batch_size].reshape(-1, batch_size)[:steps]
 
 
-def _draw_permutation_prefix(
+def _sample_distinct_indices(
     rng: np.random.Generator, population_size: int, count: int
 ) -> IntArray:
     """Sample `count` distinct integers from 0..size-1, without building a full permutation.

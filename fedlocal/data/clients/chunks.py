@@ -12,7 +12,9 @@ from fedlocal.utils.row_indices import BLOCK
 Chunks = Sequence[IntArray]
 
 
-def check_chunks(client_indices: Sequence[Chunks], num_weights: int, num_examples: int) -> None:
+def check_client_indices_and_weights(
+    client_indices: Sequence[Chunks], num_weights: int, num_examples: int
+) -> None:
     """Raise ValueError unless each client has a weight, an example, and in-range indices.
 
     Args:
@@ -31,7 +33,9 @@ def check_chunks(client_indices: Sequence[Chunks], num_weights: int, num_example
                 f"client {client} holds no example of its own; use fewer clients, or a"
                 " partition with min_size of at least 1"
             )
-    if not all(_are_in_bounds(part, num_examples) for part in iterate_indices(client_indices)):
+    if not all(
+        _are_in_bounds(part, num_examples) for part in iterate_merged_index_arrays(client_indices)
+    ):
         validity = (
             _are_in_bounds(np.concatenate(chunks), num_examples) for chunks in client_indices
         )
@@ -39,7 +43,7 @@ def check_chunks(client_indices: Sequence[Chunks], num_weights: int, num_example
         raise ValueError(f"client {client} holds indices outside 0..{num_examples - 1}")
 
 
-def iterate_indices(client_indices: Sequence[Chunks]) -> Iterator[IntArray]:
+def iterate_merged_index_arrays(client_indices: Sequence[Chunks]) -> Iterator[IntArray]:
     """Yield the example indices of all clients in a few arrays, for fast vectorized scans.
 
     Each client has one or more index arrays. Small arrays are concatenated, and large ones are

@@ -8,7 +8,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import iterate_row_slices
 
 
-def draw_poisson(
+def draw_poisson_batches(
     example_indices: IntArray, steps: int, batch_size: int | None, rng: np.random.Generator
 ) -> tuple[IntArray, IntArray]:
     """Draw mini-batches by Poisson sampling: each example is included independently.

@@ -15,7 +15,11 @@ import numpy as np
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
-from fedlocal.data.clients.batches import interleave_batch_pairs, merge_into_pools, plan_batch_pairs
+from fedlocal.data.clients.batches import (
+    interleave_batch_pairs,
+    merge_chunks_into_strata,
+    plan_batch_pairs,
+)
 from fedlocal.data.clients.epochs import EpochPlan, plan_epoch
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.utils.arrays import IntArray
@@ -38,7 +42,7 @@ def check_batch_order(batch_order: Any) -> None:
 
 
 @dataclass(eq=False)
-class _Pool:
+class _SubsetBatchSampler:
     """A sampler that draws a fixed number of examples per step from a subset of a client's data.
 
     It samples a block of consecutive steps at a time, and caches the last block.
@@ -93,7 +97,9 @@ class BatchSequences:
     order: BatchOrder
     seed: int
     smallest_half: int = 0
-    _pools: dict[int, list[_Pool]] = field(default_factory=dict, init=False, repr=False)
+    _pools: dict[int, list[_SubsetBatchSampler]] = field(
+        default_factory=dict, init=False, repr=False
+    )
 
     def draw(self, client: int, position: int, steps: int) -> IntArray:
         """Return example indices [steps, b] for a client that has taken `position` batches."""
@@ -114,7 +120,7 @@ class BatchSequences:
             self.seed, Purpose.BATCH_SEQUENCE, client, block, pool * _POOL_STRIDE
         )
 
-    def _get_or_create_pools(self, client: int) -> list[_Pool]:
+    def _get_or_create_pools(self, client: int) -> list[_SubsetBatchSampler]:
         """Return a client's mini-batch samplers, from the cache if possible."""
         pools = self._pools.get(client)
         if pools is None:
@@ -126,12 +132,14 @@ class BatchSequences:
                 self._pools[client] = pools
         return pools
 
-    def _create_pools(self, client: int) -> list[_Pool]:
+    def _create_pools(self, client: int) -> list[_SubsetBatchSampler]:
         """Create a mini-batch sampler for each subset of a client's data; [] for full batches."""
         clients = self.clients
         chunks = clients.chunks[client]
         size = get_client_batch_size(self.batch_size, client)
-        create = _create_shuffled_pool if self.order == "epoch" else _create_replacement_pool
+        create = (
+            _create_shuffled_sampler if self.order == "epoch" else _create_sampler_with_replacement
+        )
         if self.smallest_half:
             if clients.sizes[client] < 2 * self.smallest_half:
                 return []
@@ -139,18 +147,20 @@ class BatchSequences:
         if isinstance(clients, LoaderClients):
             epoch = plan_epoch(clients, client, sum(clients.batch_quotas(client, self.batch_size)))
             if epoch.is_weighted:
-                return [_create_weighted_pool(clients.examples(client), epoch)]
+                return [_create_weighted_sampler(clients.examples(client), epoch)]
             size = clients.select_batch_size(client, self.batch_size)
         if size is None or size >= len(chunks[0]):
             return []
-        return [create(rows, quota) for rows, quota in merge_into_pools(chunks, size)]
+        return [create(rows, quota) for rows, quota in merge_chunks_into_strata(chunks, size)]
 
 
-def _create_shuffled_pool(rows: IntArray, width: int) -> _Pool:
+def _create_shuffled_sampler(rows: IntArray, width: int) -> _SubsetBatchSampler:
     """Create a sampler that draws mini-batches from `rows` in shuffled epochs."""
     passes = ceil(_MIN_BLOCK_DRAWS / len(rows))
     steps = passes * (len(rows) // width)
-    return _Pool(rows, steps, partial(_draw_shuffled_epochs, len(rows), passes, width))
+    return _SubsetBatchSampler(
+        rows, steps, partial(_draw_shuffled_epochs, len(rows), passes, width)
+    )
 
 
 def _draw_shuffled_epochs(size: int, passes: int, width: int, rng: np.random.Generator) -> IntArray:
@@ -163,10 +173,12 @@ def _draw_shuffled_epochs(size: int, passes: int, width: int, rng: np.random.Gen
     return orders[:, : size - size % width].reshape(-1, width)
 
 
-def _create_replacement_pool(rows: IntArray, width: int) -> _Pool:
+def _create_sampler_with_replacement(rows: IntArray, width: int) -> _SubsetBatchSampler:
     """Create a sampler that draws mini-batches from `rows` with replacement."""
     steps = ceil(_MIN_BLOCK_DRAWS / width)
-    return _Pool(rows, steps, partial(_draw_with_replacement, len(rows), steps, width))
+    return _SubsetBatchSampler(
+        rows, steps, partial(_draw_with_replacement, len(rows), steps, width)
+    )
 
 
 def _draw_with_replacement(size: int, steps: int, width: int, rng: np.random.Generator) -> IntArray:
@@ -174,7 +186,9 @@ def _draw_with_replacement(size: int, steps: int, width: int, rng: np.random.Gen
     return rng.integers(size, size=(steps, width)).astype(np.min_scalar_type(size))
 
 
-def _create_weighted_pool(example_indices: IntArray, epoch_plan: EpochPlan) -> _Pool:
+def _create_weighted_sampler(
+    example_indices: IntArray, epoch_plan: EpochPlan
+) -> _SubsetBatchSampler:
     """Create a mini-batch sampler over `example_indices` that imitates a `WeightedRandomSampler`.
 
     `epoch_plan` gives the weights, the batch size, and whether to sample with replacement.
@@ -187,7 +201,7 @@ def _create_weighted_pool(example_indices: IntArray, epoch_plan: EpochPlan) -> _
     block = EpochPlan(
         epoch_plan.size, steps * epoch_plan.batch_size, epoch_plan.batch_size, epoch_plan.options
     )
-    return _Pool(example_indices, steps, partial(_draw_weighted_batches, block))
+    return _SubsetBatchSampler(example_indices, steps, partial(_draw_weighted_batches, block))
 
 
 def _draw_weighted_batches(block: EpochPlan, rng: np.random.Generator) -> IntArray:

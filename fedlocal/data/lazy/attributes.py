@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.utils.run_warnings import get_logger, log_once
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)
 
@@ -23,12 +23,15 @@ def walk_datasets(datasets: Iterable[Any]) -> Iterator[Any]:
         yield from walk_datasets(_list_wrapped_datasets(dataset))
 
 
-def has_dataset_attribute(datasets: Iterable[Any], attribute_name: str) -> bool:
+def any_dataset_has_attribute(datasets: Iterable[Any], attribute_name: str) -> bool:
     """Return whether any dataset, or a dataset that it wraps, has the attribute `attribute_name`."""
-    return any(_get_attribute(one, attribute_name) is not None for one in walk_datasets(datasets))
+    return any(
+        _get_unforwarded_attribute(one, attribute_name) is not None
+        for one in walk_datasets(datasets)
+    )
 
 
-def read_example_attribute(
+def read_per_example_attribute(
     datasets: Mapping[str, Any], joined_inputs: Tensor, attribute_name: str
 ) -> NDArray[Any]:
     """Read a per-example attribute of datasets, such as `client_ids`, as integers or strings [n].
@@ -42,7 +45,7 @@ def read_example_attribute(
     Raises:
         ValueError: A set does not have one integer or string for each example.
     """
-    reader = _AttributeReader(attribute_name)
+    reader = _PerExampleAttributeReader(attribute_name)
     parts = [reader.read(dataset, name) for name, dataset in datasets.items()]
     opened = joined_inputs.stream.examples.sets if isinstance(joined_inputs, StreamedInputs) else ()
     for at, one in enumerate(opened):
@@ -53,7 +56,7 @@ def read_example_attribute(
     )
 
 
-class _AttributeReader:
+class _PerExampleAttributeReader:
     """Reads a dataset attribute that has one value per example, such as `client_ids`.
 
     It looks through `Subset`, `ConcatDataset` and `DataLoader` wrappers. The values are cached per
@@ -79,9 +82,9 @@ class _AttributeReader:
 
     def _collect_values(self, dataset: Any, name: str) -> NDArray[np.object_]:
         """Read the attribute from a dataset, or else assemble it from the datasets it wraps."""
-        if (listed := _get_attribute(dataset, self._key)) is not None:
+        if (listed := _get_unforwarded_attribute(dataset, self._key)) is not None:
             if getattr_static(dataset, self._key, None) is None:
-                log_once(
+                log_warning_once(
                     log,
                     f"{type(dataset).__name__} has {self._key} only through __getattr__; they are"
                     " wrong if it reorders its examples, so give it that attribute itself",
@@ -105,7 +108,7 @@ def _list_wrapped_datasets(dataset: Any) -> Sequence[Any]:
     return dataset.datasets if isinstance(dataset, ConcatDataset) else ()
 
 
-def _get_attribute(dataset: Any, attribute_name: str) -> Any:
+def _get_unforwarded_attribute(dataset: Any, attribute_name: str) -> Any:
     """Return the attribute `attribute_name` of a dataset, or None if the dataset has no such attribute.
 
     A `Subset`, `ConcatDataset` or `DataLoader` must define the attribute itself: per-example values

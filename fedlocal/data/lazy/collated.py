@@ -19,13 +19,17 @@ from fedlocal.data.lazy.inspection import (
     ExampleMetadata,
     MetadataRequest,
     select_spaced_rows,
-    stack_labels,
-    warn_of_full_pass,
+    stack_labels_if_complete,
+    warn_of_slow_target_scan,
 )
-from fedlocal.data.lazy.listings import concatenate_listed_labels
+from fedlocal.data.lazy.listings import concat_labels_without_loading
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.stream import Stream
-from fedlocal.data.lazy.structures import digest_values, iterate_values, place_batch
+from fedlocal.data.lazy.structures import (
+    hash_nested_values,
+    iterate_leaf_values,
+    move_and_cast_batch,
+)
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.run_warnings import get_logger
@@ -92,20 +96,20 @@ class CollatedStream(Stream):
         for batch in prefetcher.iterate(requests * 2 + reseeded_requests):
             first = batch[0] if isinstance(batch, tuple | list) and batch else batch
             shapes.add(tuple(first.shape[1:]) if isinstance(first, Tensor) else ())
-            digests.append(digest_values(batch))
+            digests.append(hash_nested_values(batch))
         self.input_shape = shapes.pop() if len(shapes) == 1 else ()
         digest, again, reseeded = map("".join, np.reshape(digests, (3, -1)))
         self.is_repeatable = digest == again
         self.is_random = digest != reseeded
         self.is_accumulating = False
         if self.is_repeatable and self.is_random:
-            last = "".join(map(digest_values, prefetcher.iterate(requests)))
+            last = "".join(map(hash_nested_values, prefetcher.iterate(requests)))
             self.is_accumulating = last != digest
         labels = self._find_labels(sample, count, has_forward)
         self.has_labels = labels is not None
         self.targets = torch.zeros(count, dtype=torch.int64) if labels is None else labels
         hashed = digest, self.examples.starts, self.examples.digest_files_and_options()
-        self.digest = digest_values((hashed, self.targets))
+        self.digest = hash_nested_values((hashed, self.targets))
         self.sample_digest = digest
 
     def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
@@ -136,8 +140,8 @@ class CollatedStream(Stream):
         The labels that the datasets list are preferred. All examples are read if the `sample` has
         labels, and the list is missing or, without `has_forward`, contradicts the sample.
         """
-        listed = concatenate_listed_labels([one.items for one in self.examples.sets], {})
-        sample_labels = stack_labels([one.label for one in sample])
+        listed = concat_labels_without_loading([one.items for one in self.examples.sets], {})
+        sample_labels = stack_labels_if_complete([one.label for one in sample])
         if sample_labels is None or (has_forward and listed is not None):
             return listed
         if (
@@ -145,7 +149,7 @@ class CollatedStream(Stream):
             and listed[select_spaced_rows(count)].tolist() == sample_labels.tolist()
         ):
             return listed.to(sample_labels.dtype)
-        warn_of_full_pass(self.name, count)
+        warn_of_slow_target_scan(self.name, count)
         blocks = np.split(np.arange(count), range(_LABELS_PER_REQUEST, count, _LABELS_PER_REQUEST))
         labels = list[float | None]()
         first_examples = dict[int, ExampleMetadata]()
@@ -154,7 +158,7 @@ class CollatedStream(Stream):
         ):
             self._check_shapes(rows, metadata, first_examples)
             labels += [one.label for one in metadata]
-        return stack_labels(labels)
+        return stack_labels_if_complete(labels)
 
     def _check_shapes(
         self,
@@ -185,7 +189,7 @@ class CollatedStream(Stream):
         """
         name = self.examples.describe_item(request.rows[0])
         LAST_READ_EXAMPLE.set(name)
-        values = () if self._has_warned or request.seeds is not None else iterate_values(batch)
+        values = () if self._has_warned or request.seeds is not None else iterate_leaf_values(batch)
         dense = (one for one in values if isinstance(one, Tensor) and one.layout == torch.strided)
         if any(one.is_floating_point() and one.isnan().any() for one in dense):
             self._has_warned = True
@@ -215,12 +219,14 @@ class CollatedInputs(StreamedInputs):
 
     def collate(self) -> Any:
         """Read these examples as one batch."""
-        return place_batch(self.stream.take_batch(BatchRequest(self.rows, self.seeds)), self)
+        return move_and_cast_batch(
+            self.stream.take_batch(BatchRequest(self.rows, self.seeds)), self
+        )
 
     def iterate_batches(self, requests: Sequence[BatchRequest]) -> Iterator[Any]:
         """Yield the batch of each request."""
         batches = self.stream.iterate([*map(self.to_stream_request, requests)])
-        return (place_batch(batch, self) for batch in batches)
+        return (move_and_cast_batch(batch, self) for batch in batches)
 
     def read_batch(
         self, rows: Tensor, draws: Tensor | None, targets: Tensor | None = None

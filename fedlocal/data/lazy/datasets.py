@@ -10,11 +10,11 @@ from torch.utils.data import Dataset, TensorDataset, default_collate
 
 from fedlocal.data.arrays import as_inputs, as_targets
 from fedlocal.data.examples import extract_inputs_and_targets, item_to_tensor_pair
-from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.examples import BatchRequest, LazyDataset, LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.listings import concatenate_listed_labels
-from fedlocal.data.lazy.stream import ExampleStream, PairBatch, stack_pairs
+from fedlocal.data.lazy.listings import concat_labels_without_loading
+from fedlocal.data.lazy.stream import ExampleStream, PairBatch, concat_pair_batches
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import set_global_seeds
@@ -28,10 +28,12 @@ def can_stream(dataset: Any) -> bool:
     This holds for Hugging Face datasets, and for any torch `Dataset` except a `TensorDataset`.
     """
     is_dataset = isinstance(dataset, Dataset) and not isinstance(dataset, TensorDataset)
-    return is_dataset or is_hugging_face(dataset)
+    return is_dataset or is_hf_dataset(dataset)
 
 
-def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> StreamedInputs:
+def create_streamed_inputs(
+    examples: LazyExamples, workers: int, allows_nan: bool
+) -> StreamedInputs:
     """Return a lazy input tensor that reads datasets of (x, y) pairs on demand.
 
     The targets are held in memory, in the result's `stream.targets`.
@@ -46,7 +48,7 @@ def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> Stre
     """
     collate = partial(_collate_pairs, allows_nan=allows_nan)
     sets = [_PairDataset(s.name, s.items, collate, s.options, s.generators) for s in examples.sets]
-    labels = concatenate_listed_labels([one.items for one in sets], {})
+    labels = concat_labels_without_loading([one.items for one in sets], {})
     kind = _NanTolerantStream if allows_nan else ExampleStream
     stream = kind(LazyExamples(sets), workers, labels, examples.digest_files_and_options())
     return StreamedInputs.from_stream(stream)
@@ -94,7 +96,7 @@ class _PairDataset(LazyDataset):
 
     def read_item(self, index: int, seed: int) -> _DatasetItem:
         name = self.describe_item(index)
-        if not is_hugging_face(self.items):
+        if not is_hf_dataset(self.items):
             return _DatasetItem(super().read_item(index, seed), self.name, index, name)
         set_global_seeds(seed)
         x, y = extract_inputs_and_targets(self.items.select([index]), name)
@@ -113,16 +115,19 @@ def _collate_pairs(items: Sequence[_DatasetItem], allows_nan: bool) -> PairBatch
             with suppress(ValueError):
                 # In a worker, this stacks directly into shared memory.
                 inputs, targets = default_collate(examples)
-                return _convert_batch(inputs, targets, items[0].name, allows_nan)
+                return _to_validated_cpu_batch(inputs, targets, items[0].name, allows_nan)
         each = zip(examples, items, strict=True)
-        return stack_pairs(
-            [_convert_batch(x[None], y[None], item.name, allows_nan) for (x, y), item in each]
+        return concat_pair_batches(
+            [
+                _to_validated_cpu_batch(x[None], y[None], item.name, allows_nan)
+                for (x, y), item in each
+            ]
         )
     except ValueError as error:
         raise FileRefused(str(error)) from None
 
 
-def _convert_batch(x: Tensor, y: Tensor, display_name: str, allows_nan: bool) -> PairBatch:
+def _to_validated_cpu_batch(x: Tensor, y: Tensor, display_name: str, allows_nan: bool) -> PairBatch:
     """Validate a batch's inputs and targets, and convert them to plain CPU tensors."""
     # A subclass, such as MONAI's, may lack operations of a tensor.
     x = x.as_subclass(Tensor)

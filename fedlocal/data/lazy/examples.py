@@ -10,18 +10,18 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
-from fedlocal.data.lazy.listings import digest_files, find_example_file
+from fedlocal.data.lazy.listings import find_example_file, hash_file_names_and_sizes
 from fedlocal.data.lazy.loader_options import LoaderOptions, unpack_loader
 from fedlocal.data.lazy.own_generators import (
     DatasetGenerators,
-    find_generators,
-    find_used_generators,
+    find_rngs_in_attributes,
+    find_rngs_in_callable,
 )
-from fedlocal.data.lazy.structures import digest_values, is_array, map_nested_values
+from fedlocal.data.lazy.structures import hash_nested_values, is_array, map_nested_values
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
-from fedlocal.vectors.global_rng import seed_globals, set_global_seeds
-from fedlocal.vectors.rng import Purpose, create_generator, derive_client_keys
+from fedlocal.vectors.global_rng import set_global_seeds, use_global_seed
+from fedlocal.vectors.rng import Purpose, create_generator, derive_client_rng_keys
 
 # Beginnings of the notes on errors of the user's code.
 _READING_NOTE = "while reading"
@@ -66,10 +66,10 @@ def draw_transform_seeds(
         The seeds, [steps, b].
     """
     rng = create_generator(run_seed, Purpose.TRANSFORMS, client, round_index, block_offset)
-    return _as_seeds(rng.bit_generator.random_raw(batch_indices.shape))
+    return _to_32_bit_seeds(rng.bit_generator.random_raw(batch_indices.shape))
 
 
-def _as_seeds(random_uint64: Any) -> IntArray:
+def _to_32_bit_seeds(random_uint64: Any) -> IntArray:
     """Keep the upper 32 bits of random uint64 values, since `np.random.seed` accepts only 32."""
     return (random_uint64 >> np.uint64(32)).astype(np.int64)
 
@@ -127,7 +127,7 @@ class LazyDataset:
 
     def find_collate_generators(self) -> DatasetGenerators:
         """Return the generators that only the `collate_fn` uses."""
-        found = find_used_generators(self.collate) if self.options else ()
+        found = find_rngs_in_callable(self.collate) if self.options else ()
         return DatasetGenerators([one for one in found if one not in self.generators.generators])
 
     def _collate(self, items: list[Any], first: int) -> Any:
@@ -187,10 +187,10 @@ class LazyExamples:
         """
         rows, seeds = request
         if seeds is None:
-            seeds = _as_seeds(derive_client_keys(0, Purpose.EVALUATION, rows, 0))
+            seeds = _to_32_bit_seeds(derive_client_rng_keys(0, Purpose.EVALUATION, rows, 0))
         dataset_indices = self.find_dataset_indices(rows)
         sets = [self.sets[dataset_index] for dataset_index in dataset_indices.tolist()]
-        with seed_globals(0), ExitStack() as restored:
+        with use_global_seed(0), ExitStack() as restored:
             for one in dict.fromkeys(sets):
                 restored.enter_context(one.generators.preserve_states())
             yield [
@@ -206,12 +206,12 @@ class LazyExamples:
         """Hash the names and sizes of the datasets' files, and the options of their loaders."""
         listing = (one.items for one in self.sets if find_example_file(one.items, 0))
         files = (find_example_file(items, row) for items in listing for row in range(len(items)))
-        return digest_files(filter(None, files)) + self.digest_options()
+        return hash_file_names_and_sizes(filter(None, files)) + self.digest_options()
 
     def digest_options(self) -> bytes:
         """Return a digest of the options of the sets' loaders; empty without a loader."""
         options = [vars(one.options) | {"loader": 0} for one in self.sets if one.options]
-        return digest_values(options).encode() * bool(options)
+        return hash_nested_values(options).encode() * bool(options)
 
 
 def open_lazy_dataset(dataset: Any, display_name: str) -> LazyDataset:
@@ -232,7 +232,7 @@ def open_lazy_dataset(dataset: Any, display_name: str) -> LazyDataset:
     if len(items) == 0:
         raise ValueError(f"{display_name} has no examples; at least 1 is needed")
     return LazyDataset(
-        display_name, items, collate, options, DatasetGenerators(find_generators(items))
+        display_name, items, collate, options, DatasetGenerators(find_rngs_in_attributes(items))
     )
 
 

@@ -189,11 +189,11 @@ class StreamedInputs(TensorWithoutMemory):
         kwargs = kwargs or {}
         if (result := run_decomposition(func, args, kwargs)) is not NotImplemented:
             return result
-        if (result := _dispatch_lazily(func, args, kwargs)) is not NotImplemented:
+        if (result := _try_op_without_loading(func, args, kwargs)) is not NotImplemented:
             return result
         if is_mutating_operation(func) and isinstance(args[0], cls):
             raise ValueError("streamed inputs cannot be changed in place; change a .clone()")
-        args, kwargs = map_aggregate((args, kwargs), load_inputs)
+        args, kwargs = map_aggregate((args, kwargs), materialize_if_streamed)
         return func(*args, **kwargs)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
@@ -206,12 +206,12 @@ class StreamedInputs(TensorWithoutMemory):
         return f"StreamedInputs(size={tuple(self.shape)}, device='{self.device}')"
 
 
-def load_inputs(value: Any) -> Any:
+def materialize_if_streamed(value: Any) -> Any:
     """Read a lazy `StreamedInputs` tensor fully into memory; return any other value unchanged."""
     return value.read() if isinstance(value, StreamedInputs) else value
 
 
-def _dispatch_lazily(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _try_op_without_loading(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Apply the ATen operator `func` to `StreamedInputs` without reading any example, if possible.
 
     Concatenating or splitting along the first dimension, detaching, and device or float casts give

@@ -8,7 +8,12 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.lazy.examples import BatchRequest, LazyDataset, LazyExamples
-from fedlocal.data.lazy.structures import digest_values, is_array, is_plain_pair, iterate_values
+from fedlocal.data.lazy.structures import (
+    hash_nested_values,
+    is_array,
+    is_flat_xy_pair,
+    iterate_leaf_values,
+)
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -68,7 +73,7 @@ class MetadataRequest(BatchRequest):
             return [self._read_metadata(*place) for place in places]
 
     def _read_metadata(self, source: LazyDataset, row: int, seed: int) -> ExampleMetadata:
-        return _extract_metadata(source.read_item(row, seed), source.describe_item(row))
+        return _extract_example_metadata(source.read_item(row, seed), source.describe_item(row))
 
 
 class ReproducibilityProbe(MetadataRequest):
@@ -81,15 +86,17 @@ class ReproducibilityProbe(MetadataRequest):
 
     def _read_metadata(self, source: LazyDataset, row: int, seed: int) -> ExampleMetadata:
         item = source.read_item(row, seed)
-        example = _extract_metadata(item, source.describe_item(row))
-        first = digest_values(item)
-        if digest_values(source.read_item(row, seed)) != first:
-            fault = UNREPEATABLE_MESSAGE if digest_values(item) == first else OVERWRITTEN_MESSAGE
+        example = _extract_example_metadata(item, source.describe_item(row))
+        first = hash_nested_values(item)
+        if hash_nested_values(source.read_item(row, seed)) != first:
+            fault = (
+                UNREPEATABLE_MESSAGE if hash_nested_values(item) == first else OVERWRITTEN_MESSAGE
+            )
             return example._replace(fault=fault)
-        if digest_values(source.read_item(row, seed ^ 1)) == first:
+        if hash_nested_values(source.read_item(row, seed ^ 1)) == first:
             return example
         # An in-place cutout is idempotent under one seed, but another seed's erasure persists.
-        is_restored = digest_values(source.read_item(row, seed)) == first
+        is_restored = hash_nested_values(source.read_item(row, seed)) == first
         return example._replace(is_random=True, fault="" if is_restored else ACCUMULATING_MESSAGE)
 
 
@@ -98,14 +105,14 @@ def select_spaced_rows(num_examples: int, max_rows: int = _SAMPLE_SIZE) -> IntAr
     return np.unique(np.linspace(0, num_examples - 1, max_rows).astype(np.int64))
 
 
-def stack_labels(labels: Sequence[float | None]) -> Tensor | None:
+def stack_labels_if_complete(labels: Sequence[float | None]) -> Tensor | None:
     """Return labels as int64 or float64, [n]; None if one is missing or not finite."""
     if None in labels or not np.isfinite(array := np.array(labels)).all():
         return None
     return torch.from_numpy(array if array.dtype.kind == "f" else array.astype(np.int64))
 
 
-def warn_of_full_pass(dataset_name: str, num_examples: int) -> None:
+def warn_of_slow_target_scan(dataset_name: str, num_examples: int) -> None:
     """Warn that startup is slow because all `num_examples` examples are read to collect their targets.
 
     `dataset_name` is the dataset's name. Nothing is logged for fewer than 10,000 examples.
@@ -119,15 +126,15 @@ def warn_of_full_pass(dataset_name: str, num_examples: int) -> None:
         )
 
 
-def _extract_metadata(item: Any, example_name: str) -> ExampleMetadata:
+def _extract_example_metadata(item: Any, example_name: str) -> ExampleMetadata:
     """Return the shapes, scalar label and structure of a dataset item."""
-    shapes = tuple([*one.shape] for one in iterate_values(item) if is_array(one) and one.ndim)
+    shapes = tuple([*one.shape] for one in iterate_leaf_values(item) if is_array(one) and one.ndim)
     last = item[-1] if isinstance(item, tuple | list) and len(item) > 1 else None
     label = np.asarray(last.tolist() if isinstance(last, Tensor) and not last.ndim else None)
     if isinstance(last, int | float | np.generic | np.ndarray):
         label = np.asarray(last)
     is_label = label.ndim == 0 and label.dtype.kind in "biuf"
-    is_pair = is_plain_pair(item) and not any(isinstance(part, str) for part in item)
+    is_pair = is_flat_xy_pair(item) and not any(isinstance(part, str) for part in item)
     kinds = {str(getattr(part, "dtype", type(part).__name__)) for part in item} if is_pair else ()
     is_converted = any(kind.removeprefix("torch.") not in _PRESERVED_DTYPES for kind in kinds)
     return ExampleMetadata(

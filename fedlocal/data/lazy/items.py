@@ -11,10 +11,10 @@ from torch.utils.data import default_collate
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.examples import BatchRequest
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.structures import place_batch
+from fedlocal.data.lazy.structures import move_and_cast_batch
 from fedlocal.data.pixels import Scale
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 
 class ItemReader(ABC):
@@ -109,12 +109,12 @@ class _RawItemReader(ItemReader):
     def collate(self, items: list[Any], seed: int) -> Any:
         with (
             self._examples.locate_examples(BatchRequest(self._rows[:1])) as locations,
-            seed_globals(seed),
+            use_global_seed(seed),
         ):
             dataset, row, _ = locations[0]
             # The function may be called twice, and may remove entries of its examples.
             batch = dataset.read_and_collate(lambda: [*map(copy, items)], row)
-        return place_batch(batch, self._like)
+        return move_and_cast_batch(batch, self._like)
 
 
 def _unbatch_pairs(x: Tensor, y: Tensor, normalization: Scale | None) -> list[Any]:

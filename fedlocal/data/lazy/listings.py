@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
-from fedlocal.data.hf_columns import find_target_column, is_hugging_face, read_column_array
+from fedlocal.data.hf_columns import find_target_column, is_hf_dataset, read_column_array
 
 
-def concatenate_listed_labels(
+def concat_labels_without_loading(
     datasets: Sequence[Any], label_cache: dict[int, Tensor | None]
 ) -> Tensor | None:
     """Concatenate the class labels of several datasets without loading their examples.
@@ -30,12 +30,14 @@ def concatenate_listed_labels(
     """
     for dataset in datasets:
         if id(dataset) not in label_cache:
-            label_cache[id(dataset)] = _find_listed_labels(dataset, label_cache)
+            label_cache[id(dataset)] = _find_labels_without_loading(dataset, label_cache)
     found = [labels for dataset in datasets if (labels := label_cache[id(dataset)]) is not None]
     return torch.cat(found) if len(found) == len(datasets) else None
 
 
-def _find_listed_labels(dataset: Any, label_cache: dict[int, Tensor | None]) -> Tensor | None:
+def _find_labels_without_loading(
+    dataset: Any, label_cache: dict[int, Tensor | None]
+) -> Tensor | None:
     """Return a dataset's class labels [n] without loading its examples, or None if impossible.
 
     The labels come from the attribute `targets` or `labels`, or from a Hugging Face target column.
@@ -43,11 +45,11 @@ def _find_listed_labels(dataset: Any, label_cache: dict[int, Tensor | None]) -> 
     labels of the datasets inside a `Subset` or `ConcatDataset` by `id`.
     """
     if isinstance(dataset, ConcatDataset):
-        return concatenate_listed_labels(dataset.datasets, label_cache)
+        return concat_labels_without_loading(dataset.datasets, label_cache)
     if isinstance(dataset, Subset):
-        whole = concatenate_listed_labels([dataset.dataset], label_cache)
+        whole = concat_labels_without_loading([dataset.dataset], label_cache)
         return None if whole is None else whole[torch.as_tensor(dataset.indices, dtype=torch.int64)]
-    if is_hugging_face(dataset):
+    if is_hf_dataset(dataset):
         try:
             listed = read_column_array(dataset, find_target_column(dataset) or "", "dataset")
         except ValueError:
@@ -83,7 +85,7 @@ def find_example_file(dataset: Any, index: int) -> str | None:
     return str(path) if isinstance(path, str | PathLike) else None
 
 
-def digest_files(files: Iterable[str]) -> bytes:
+def hash_file_names_and_sizes(files: Iterable[str]) -> bytes:
     """Hash the base names and sizes of files, skipping those that cannot be accessed.
 
     Directories and modification times are left out, so that a copy of the data has the same hash.

@@ -19,7 +19,7 @@ from torch.utils.data import (
 
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 log = get_logger(__name__)
 
@@ -80,18 +80,22 @@ def unpack_loader(loader: DataLoader[Any], loader_name: str) -> tuple[Any, Loade
     if type(batches) is not BatchSampler:
         rows, size, share = _probe_sampler(lambda: batches, count)
         options = LoaderOptions(loader, size, drop_last=False, epoch_share=share)
-        return _create_subset(items, rows, loader_name), options
+        return _subset_from_sampler_indices(items, rows, loader_name), options
     sampler: Any = batches.sampler
     options = LoaderOptions(loader, batches.batch_size, batches.drop_last)
     if type(sampler) is SubsetRandomSampler:
-        return _create_subset(items, [*map(int, sampler.indices)], loader_name), options
+        return _subset_from_sampler_indices(
+            items, [*map(int, sampler.indices)], loader_name
+        ), options
     if type(sampler) is WeightedRandomSampler:
         weights = _read_sampler_weights(sampler, count, loader_name)
     elif type(sampler) in (RandomSampler, SequentialSampler) and len(sampler.data_source) == count:
         weights = np.ones(count) if getattr(sampler, "replacement", False) else None
     else:
         rows, _, share = _probe_sampler(lambda: zip(sampler), count)
-        return _create_subset(items, rows, loader_name), replace(options, epoch_share=share)
+        return _subset_from_sampler_indices(items, rows, loader_name), replace(
+            options, epoch_share=share
+        )
     return items, replace(
         options,
         weights=weights,
@@ -142,7 +146,7 @@ def _describe_unused_options(options: LoaderOptions, for_evaluation: bool) -> It
         )
 
 
-def _create_subset(dataset: Any, rows: list[int], dataset_name: str) -> Subset[Any]:
+def _subset_from_sampler_indices(dataset: Any, rows: list[int], dataset_name: str) -> Subset[Any]:
     """Return `Subset(dataset, rows)` for the indices that a `DataLoader`'s sampler has yielded.
 
     If an index is repeated, a warning with the dataset's `dataset_name` is logged.
@@ -198,7 +202,7 @@ def _probe_sampler(
                 break
         return sorted(rows)
 
-    with seed_globals(0):
+    with use_global_seed(0):
         rows = list_epoch()
         length = len(rows)
         if length > limit or rows != list_epoch():

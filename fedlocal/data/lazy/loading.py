@@ -9,14 +9,18 @@ import torch
 from torch.utils.data import Dataset, IterableDataset
 
 from fedlocal.data.examples import extract_inputs_and_targets
-from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.datasets import can_stream
 from fedlocal.data.lazy.examples import LazyExamples, is_array_dataset, open_lazy_dataset
 from fedlocal.data.lazy.inspection import ReproducibilityProbe, select_spaced_rows
-from fedlocal.data.lazy.own_generators import DatasetGenerators, find_generators, read_global_states
-from fedlocal.data.lazy.structures import is_plain_pair
+from fedlocal.data.lazy.own_generators import (
+    DatasetGenerators,
+    find_rngs_in_attributes,
+    snapshot_global_rng_states,
+)
+from fedlocal.data.lazy.structures import is_flat_xy_pair
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 log = get_logger(__name__)
 
@@ -24,7 +28,7 @@ log = get_logger(__name__)
 _NUM_REREAD_EXAMPLES = 2
 
 
-def load_pairs(
+def load_xy_datasets_into_memory(
     datasets_by_name: Mapping[str, Any],
     seed: int | None,
     cleanup: ExitStack,
@@ -57,37 +61,37 @@ def load_pairs(
         for one in datasets_by_name.values()
         if isinstance(one, list) and one and not is_array_dataset(one)
     )
-    if not all(is_plain_pair(one[0]) for one in lists):
+    if not all(is_flat_xy_pair(one[0]) for one in lists):
         return [], False
     if not datasets:
         return [
             extract_inputs_and_targets(dataset, name) for name, dataset in datasets_by_name.items()
         ], False
     generators_by_id = {
-        id(one): one for dataset in datasets.values() for one in find_generators(dataset)
+        id(one): one for dataset in datasets.values() for one in find_rngs_in_attributes(dataset)
     }
     generators = DatasetGenerators([*generators_by_id.values()])
     cleanup.enter_context(generators.preserve_states())
-    with nullcontext() if seed is None else seed_globals(seed % (1 << 32)):
+    with nullcontext() if seed is None else use_global_seed(seed % (1 << 32)):
         if generators.is_unseeded:
             on_random_draw()
             generators.seed(torch.initial_seed() + crc32(next(iter(datasets_by_name)).encode()))
-        global_states = read_global_states()
+        global_states = snapshot_global_rng_states()
         dataset_states = generators.read_states()
         pairs = []
-        unseen = {name: one for name, one in datasets.items() if not is_hugging_face(one)}
+        unseen = {name: one for name, one in datasets.items() if not is_hf_dataset(one)}
         for name, dataset in datasets_by_name.items():
             peeked = _PeekedDataset(unseen.pop(name)) if name in unseen else None
-            if peeked and not is_plain_pair(peeked.first):
+            if peeked and not is_flat_xy_pair(peeked.first):
                 return [], False
-            if peeked and read_global_states() != global_states:
+            if peeked and snapshot_global_rng_states() != global_states:
                 on_random_draw()
                 if seed is not None:
                     # Read each remaining set's first item, to match the draws of stored runs.
                     _ = [unseen.pop(later)[0] for later in [*unseen]]
                     peeked = None
             pairs.append(extract_inputs_and_targets(peeked or dataset, name))
-        if read_global_states() != global_states:
+        if snapshot_global_rng_states() != global_states:
             on_random_draw()
         elif generators.read_states() == dataset_states:
             # A further read could take the numbers of a generator that later sets use too.

@@ -21,12 +21,12 @@ from fedlocal.data.arrays import is_missing_value_error
 from fedlocal.data.examples import (
     UnequalShapes,
     check_compatible_examples,
-    convert_examples,
-    log_column_choice,
+    examples_to_tensors,
+    log_hf_column_selection,
 )
-from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.collated import CollatedInputs, CollatedStream
-from fedlocal.data.lazy.datasets import can_stream, stream_pairs
+from fedlocal.data.lazy.datasets import can_stream, create_streamed_inputs
 from fedlocal.data.lazy.examples import (
     LazyDataset,
     LazyExamples,
@@ -41,10 +41,10 @@ from fedlocal.data.lazy.inspection import (
     select_spaced_rows,
 )
 from fedlocal.data.lazy.loader_options import warn_of_unused_options
-from fedlocal.data.lazy.loading import load_pairs
+from fedlocal.data.lazy.loading import load_xy_datasets_into_memory
 from fedlocal.data.lazy.prefetch import Prefetcher
-from fedlocal.data.lazy.structures import is_plain_pair
-from fedlocal.data.memory_check import DataTooLarge, check_data_fit
+from fedlocal.data.lazy.structures import is_flat_xy_pair
+from fedlocal.data.memory_check import DataTooLarge, check_data_fits_in_memory
 from fedlocal.data.pixels import Pixels
 from fedlocal.utils.run_warnings import get_logger
 
@@ -129,17 +129,15 @@ class DatasetOpener:
             )
         if wants_stream and joined.lazy is None:
             joined = joined._replace(lazy=self._concatenate_lazily(datasets))
-        _warn_of_loading_differences(datasets, joined, is_evaluated)
+        _warn_of_dataloader_deviations(datasets, joined, is_evaluated)
         return joined
 
     def _needs_collation(self, dataset: Any) -> bool:
         """Return whether a dataset's batches must reach the model as `collate_fn` returns them."""
         if is_array_dataset(dataset):
-            return not is_plain_pair(dataset)
+            return not is_flat_xy_pair(dataset)
         if isinstance(dataset, DataLoader):
-            is_plain = dataset.collate_fn is default_collate and not is_hugging_face(
-                dataset.dataset
-            )
+            is_plain = dataset.collate_fn is default_collate and not is_hf_dataset(dataset.dataset)
             return self.has_forward or self.is_eager or not is_plain
         return self.has_forward or (
             isinstance(dataset, TensorDataset) and len(dataset.tensors) != 2
@@ -153,7 +151,9 @@ class DatasetOpener:
         With `may_collate`, pairs that fail validation are collated and reach the model unchanged.
         """
         try:
-            raw_pairs, is_random = load_pairs(datasets, seed, self.cleanup, self.record_random_draw)
+            raw_pairs, is_random = load_xy_datasets_into_memory(
+                datasets, seed, self.cleanup, self.record_random_draw
+            )
         except ValueError as error:
             is_ragged = isinstance(error, UnequalShapes) and not self.is_single
             if is_ragged or isinstance(error, DataTooLarge) or is_missing_value_error(error):
@@ -177,7 +177,9 @@ class DatasetOpener:
             return self._open_lazily(datasets, refusal=error)
         sizes = [len(x) for x, _ in pairs]
         if len(pairs) > 1:
-            check_data_fit("clients", sum(sizes), sum(part[0].nbytes for part in pairs[0]))
+            check_data_fits_in_memory(
+                "clients", sum(sizes), sum(part[0].nbytes for part in pairs[0])
+            )
         x, y = pairs[0] if len(pairs) == 1 else map(torch.cat, zip(*pairs, strict=True))
         return JoinedDatasets(x, y, sizes, is_random)
 
@@ -187,7 +189,7 @@ class DatasetOpener:
 
     def convert_pair(self, given: tuple[Any, Any], name: str) -> tuple[Tensor, Tensor]:
         """Convert a dataset's loaded (inputs, targets) to validated tensors."""
-        return convert_examples(given, name, self.pixels)
+        return examples_to_tensors(given, name, self.pixels)
 
     def _open_lazily(
         self,
@@ -219,15 +221,13 @@ class DatasetOpener:
         accumulating = [one.name for one in sample if one.fault == ACCUMULATING_MESSAGE]
         if faulty is not None:
             self._report_irreproducibility(faulty.fault, faulty.name)
-        has_pairs = all(one.is_pair for one in sample) or any(
-            map(is_hugging_face, datasets.values())
-        )
+        has_pairs = all(one.is_pair for one in sample) or any(map(is_hf_dataset, datasets.values()))
         is_converted = lazy.loaders and any(one.is_converted for one in sample)
         is_random = any(one.is_random for one in sample)
         if may_stack and has_pairs and not is_converted and faulty is None:
             prefetcher.stop()
             try:
-                x = stream_pairs(lazy, workers, allows_nan=self.is_eager)
+                x = create_streamed_inputs(lazy, workers, allows_nan=self.is_eager)
             except ValueError as error:
                 if is_missing_value_error(error, allows_nan=self.is_eager) and not lazy.loaders:
                     raise
@@ -256,7 +256,7 @@ class DatasetOpener:
 
     def _wrap_dataset(self, dataset: Any, name: str) -> LazyDataset:
         """Wrap one dataset for lazy reading; a user's `forward` gets Hugging Face tensors."""
-        if self.has_forward and is_hugging_face(dataset) and dataset.format["type"] is None:
+        if self.has_forward and is_hf_dataset(dataset) and dataset.format["type"] is None:
             dataset = dataset.with_format("torch", columns=dataset.format["columns"])
         return open_lazy_dataset(dataset, name)
 
@@ -270,7 +270,7 @@ class DatasetOpener:
         log.warning("%s", fault.format(name))
 
 
-def warn_of_random_evaluation(dataset_name: str) -> None:
+def warn_of_random_eval_transforms(dataset_name: str) -> None:
     """Warn that the evaluation set `dataset_name` has random transforms, which may distort its scores."""
     log.warning(
         "%s: scores are measured on examples with one fixed draw of their random transforms; if"
@@ -279,7 +279,7 @@ def warn_of_random_evaluation(dataset_name: str) -> None:
     )
 
 
-def _warn_of_loading_differences(
+def _warn_of_dataloader_deviations(
     datasets: Mapping[str, Any], joined: JoinedDatasets, for_evaluation: bool
 ) -> None:
     """Warn where fedlocal reads a user's datasets differently from a plain `DataLoader` loop.
@@ -297,11 +297,11 @@ def _warn_of_loading_differences(
         loaders = {one.name: one.options for one in joined.lazy.sets if one.options}
         warn_of_unused_options(loaders, for_evaluation)
     if joined.is_random and for_evaluation:
-        warn_of_random_evaluation(name.partition(" of client")[0])
+        warn_of_random_eval_transforms(name.partition(" of client")[0])
     elif joined.is_random and joined.lazy is None:
         log.warning(
             "the training examples are loaded, so their random transforms are drawn only once;"
             " stream=True, or dataset.stream=true, draws them anew in every step"
         )
     if not for_evaluation and not isinstance(joined.x, CollatedInputs):
-        log_column_choice(first, name)
+        log_hf_column_selection(first, name)

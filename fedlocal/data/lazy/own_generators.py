@@ -79,28 +79,26 @@ class DatasetGenerators:
                 _set_generator_state(generator, state)
 
 
-def find_generators(dataset: Any) -> list[Any]:
+def find_rngs_in_attributes(dataset: Any) -> list[Any]:
     """Search an object's attributes recursively for random generators."""
-    return _search_generators(dataset, _list_child_objects)
+    return _search_for_rngs(dataset, _list_child_objects)
 
 
-def find_used_generators(function: Any) -> list[Any]:
+def find_rngs_in_callable(function: Any) -> list[Any]:
     """Find the random generators in a callable's attributes, closure, globals and arguments."""
     global_rng = getattr(random.random, "__self__", None)
     return [
-        one
-        for one in _search_generators(function, _list_referenced_objects)
-        if one is not global_rng
+        one for one in _search_for_rngs(function, _list_referenced_objects) if one is not global_rng
     ]
 
 
-def read_global_states() -> list[bytes]:
+def snapshot_global_rng_states() -> list[bytes]:
     """Return the states of the global generators of Python, NumPy and PyTorch."""
     states = random.getstate(), np.random.get_state(), _get_generator_state(torch.default_generator)
     return [*map(pickle.dumps, states)]
 
 
-def _search_generators(root: Any, list_children: Callable[[Any], Sequence[Any]]) -> list[Any]:
+def _search_for_rngs(root: Any, list_children: Callable[[Any], Sequence[Any]]) -> list[Any]:
     """Search breadth-first for random generators; `list_children` returns an object's children."""
     seen = {id(root): root}
     level = [root]

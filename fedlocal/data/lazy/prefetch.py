@@ -198,7 +198,7 @@ class Prefetcher:
         loader = DataLoader(
             WorkerDataset(self.examples),
             batch_size=None,
-            sampler=_schedule_tasks(self._queues, ahead * self.workers),
+            sampler=_generate_prefetch_tasks(self._queues, ahead * self.workers),
             num_workers=self.workers,
             prefetch_factor=ahead,
             timeout=max((one.timeout for one in user_loaders), default=0),
@@ -212,7 +212,7 @@ class Prefetcher:
 
 
 @contextmanager
-def stop_workers_on_exit() -> Iterator[None]:
+def prefetch_worker_scope() -> Iterator[None]:
     """Stop all prefetching worker processes when the `with` block ends.
 
     A run's result would otherwise keep them alive.
@@ -224,15 +224,17 @@ def stop_workers_on_exit() -> Iterator[None]:
             prefetcher.stop()
 
 
-def _schedule_tasks(
+def _generate_prefetch_tasks(
     queues: WeakValueDictionary[int, BatchQueue], prefetch_depth: int
 ) -> Iterator[ReadTask]:
     """Yield read tasks for the workers forever, up to `prefetch_depth` batches in advance per queue."""
     while True:
-        yield _claim_next_task(queues, prefetch_depth)
+        yield _claim_next_prefetch_task(queues, prefetch_depth)
 
 
-def _claim_next_task(queues: WeakValueDictionary[int, BatchQueue], prefetch_depth: int) -> ReadTask:
+def _claim_next_prefetch_task(
+    queues: WeakValueDictionary[int, BatchQueue], prefetch_depth: int
+) -> ReadTask:
     """Pick the next batch for a worker to prefetch, and mark it as submitted in its queue.
 
     The started queue with the fewest prefetched batches comes first, then the queue that starts

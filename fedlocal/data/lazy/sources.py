@@ -128,7 +128,7 @@ class OrderedBatches:
 
     def __init__(self, examples: ExampleSet, size: int, is_rowwise: bool = True) -> None:
         self._source = examples.source
-        self._rows = split_evaluation_rows(examples.source.x, examples.rows, size, is_rowwise)
+        self._rows = split_into_eval_batches(examples.source.x, examples.rows, size, is_rowwise)
         self.sizes = [*map(len, self._rows)]
         self.dataset = ExampleDataset(examples)
 
@@ -139,7 +139,7 @@ class OrderedBatches:
         return self._source.iterate([*map(BatchRequest, self._rows)])
 
 
-def split_evaluation_rows(
+def split_into_eval_batches(
     x: Tensor, rows: IntArray, batch_size: int, is_batch_independent: bool = True
 ) -> list[IntArray]:
     """Split the example indices `rows` of the inputs `x` into evaluation batches.
@@ -149,7 +149,7 @@ def split_evaluation_rows(
     False). No batch mixes datasets that are collated separately.
     """
     batch_size = batch_size if is_batch_independent else max(1, len(rows))
-    if not isinstance(x, StreamedInputs) or not len(rows) or not is_batched_per_dataset(x):
+    if not isinstance(x, StreamedInputs) or not len(rows) or not needs_per_dataset_batches(x):
         return _split_into_batches(rows, batch_size)
     examples = x.stream.examples
     dataset_indices = examples.find_dataset_indices(x.rows[rows])
@@ -162,7 +162,7 @@ def split_evaluation_rows(
     ]
 
 
-def is_batched_per_dataset(x: Tensor) -> bool:
+def needs_per_dataset_batches(x: Tensor) -> bool:
     """Return whether batches of `x` must not mix examples of the datasets concatenated in it.
 
     This holds for lazily read inputs that come from `DataLoader`s or go through a `collate_fn`,

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from fedlocal.data.arrays import format_dtype
 from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
-from fedlocal.data.lazy.inspection import select_spaced_rows, warn_of_full_pass
+from fedlocal.data.lazy.inspection import select_spaced_rows, warn_of_slow_target_scan
 from fedlocal.data.lazy.prefetch import BatchQueue, Prefetcher
-from fedlocal.data.lazy.structures import digest_values
+from fedlocal.data.lazy.structures import hash_nested_values
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
 
@@ -125,7 +125,7 @@ class ExampleStream(Stream):
         for part in (inputs, self.targets):
             digest.update(part.contiguous().numpy().data)
         self.digest = digest.hexdigest()
-        self.sample_digest = digest_values(inputs)
+        self.sample_digest = hash_nested_values(inputs)
 
     def iterate(self, requests: Sequence[BatchRequest]) -> Iterator[PairBatch]:
         """Yield the checked batch of each request."""
@@ -190,7 +190,7 @@ class ExampleStream(Stream):
 
     def _read_targets(self, count: int) -> Tensor:
         """Read all examples for their targets."""
-        warn_of_full_pass(self.name, count)
+        warn_of_slow_target_scan(self.name, count)
         targets = self.first_example.y.new_empty(count, *self.first_example.y.shape[1:])
         for block_slice, batch in self._read_unchecked_blocks(np.arange(count)):
             _check_same_shape_and_dtype(self.first_example, batch)
@@ -210,7 +210,7 @@ class ExampleStream(Stream):
         return batch
 
 
-def stack_pairs(batches: Sequence[PairBatch]) -> PairBatch:
+def concat_pair_batches(batches: Sequence[PairBatch]) -> PairBatch:
     """Join batches; raise FileRefused unless their examples have one shape and dtype."""
     for example in batches:
         _check_same_shape_and_dtype(batches[0], example)

@@ -24,7 +24,7 @@ def is_array(value: Any) -> bool:
     return isinstance(value, Tensor | np.ndarray)
 
 
-def is_plain_pair(value: Any) -> bool:
+def is_flat_xy_pair(value: Any) -> bool:
     """Return whether a value is a two-element tuple or list (x, y) without further nesting.
 
     Neither element may be a mapping, or a list or tuple that contains tensors or NumPy arrays.
@@ -55,7 +55,7 @@ def map_nested_values(
     return type(value)(*parts) if hasattr(value, "_fields") else type(value)(parts)
 
 
-def map_fields(function: Callable[[Any], Any], value: Any) -> Any:
+def map_dataclass_fields(function: Callable[[Any], Any], value: Any) -> Any:
     """Return a copy of a dataclass instance, with a function applied to each attribute."""
     mapped = copy(value)
     names = {field.name for field in fields(value) if hasattr(value, field.name)}
@@ -65,7 +65,7 @@ def map_fields(function: Callable[[Any], Any], value: Any) -> Any:
     return mapped
 
 
-def place_batch(batch: Any, like: Tensor) -> Any:
+def move_and_cast_batch(batch: Any, like: Tensor) -> Any:
     """Return a batch on the device of `like`, with its floating-point tensors in that dtype.
 
     The tensors in a dataclass keep their dtypes.
@@ -89,30 +89,34 @@ def _move_to_device(value: Any, device: torch.device) -> Any:
         return value.to(device)
     if device.type == "cpu" or not is_dataclass(value) or isinstance(value, type):
         return value
-    return map_fields(partial(map_nested_values, partial(_move_to_device, device=device)), value)
+    return map_dataclass_fields(
+        partial(map_nested_values, partial(_move_to_device, device=device)), value
+    )
 
 
-def iterate_values(value: Any, max_depth: int = _MAX_SEARCH_DEPTH) -> Iterator[Any]:
+def iterate_leaf_values(value: Any, max_depth: int = _MAX_SEARCH_DEPTH) -> Iterator[Any]:
     """Yield the arrays, numbers and strings in a value's containers and attributes."""
     if isinstance(value, Tensor | int | float | str | bytes):
         yield value
     elif hasattr(value, "__array_interface__"):
         array = np.asarray(value)
-        yield from iterate_values(array.tolist(), max_depth) if array.dtype.hasobject else [array]
+        yield from (
+            iterate_leaf_values(array.tolist(), max_depth) if array.dtype.hasobject else [array]
+        )
     elif max_depth and not (ismodule(value) or isinstance(value, type | Dataset)):
         members = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
         parts = (members[key] for key in sorted(members, key=str))
         for part in value if isinstance(value, tuple | list) else parts:
-            yield from iterate_values(part, max_depth - 1)
+            yield from iterate_leaf_values(part, max_depth - 1)
 
 
-def digest_values(value: Any) -> str:
+def hash_nested_values(value: Any) -> str:
     """Return a SHA-256 hex digest of the arrays, numbers and strings nested in a value.
 
     Strings that are absolute paths are skipped, so that moving a dataset keeps its digest.
     """
     digest = hashlib.sha256()
-    for one in iterate_values(value):
+    for one in iterate_leaf_values(value):
         if isinstance(one, Tensor):
             one = _tensor_to_bytes(one)
         if isinstance(one, np.ndarray):

@@ -9,10 +9,10 @@ from typing import Any
 
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
-from fedlocal.data.hf_columns import find_target_column, is_hugging_face
+from fedlocal.data.hf_columns import find_target_column, is_hf_dataset
 from fedlocal.data.tables.machines.class_numbering import (
     ClassNumbering,
-    find_difference,
+    describe_numbering_difference,
     index_class_names,
 )
 from fedlocal.utils.run_warnings import get_logger
@@ -36,10 +36,10 @@ def list_class_numberings(datasets_by_name: Mapping[str, Any]) -> list[ClassNumb
 
     `datasets_by_name` maps a display name to a dataset, `DataLoader`, `Subset` or `ConcatDataset`.
     """
-    return _collect_numberings(datasets_by_name, {})
+    return _collect_class_numberings(datasets_by_name, {})
 
 
-def _collect_numberings(
+def _collect_class_numberings(
     datasets_by_name: Mapping[str, Any], cache: dict[int, ClassNumbering]
 ) -> list[ClassNumbering]:
     """Return the distinct mappings from class name to label index that some datasets declare.
@@ -50,7 +50,7 @@ def _collect_numberings(
     """
     distinct = dict[object, ClassNumbering]()
     for name, dataset in datasets_by_name.items():
-        for numbering in _find_numberings(name, dataset, cache):
+        for numbering in _find_nested_class_numberings(name, dataset, cache):
             distinct.setdefault((numbering.is_strict, *numbering.numbers.items()), numbering)
     return [*distinct.values()]
 
@@ -80,7 +80,7 @@ def _warn_of_numbering_conflict(numberings: Iterable[ClassNumbering], advice: st
     names = set[str]()
     for numbering in numberings:
         for other in earlier:
-            if difference := find_difference(other, numbering):
+            if difference := describe_numbering_difference(other, numbering):
                 log.warning("%s; labels are joined by number, so %s", difference, advice)
                 return
         # Thousands of clients are not compared in pairs.
@@ -89,7 +89,7 @@ def _warn_of_numbering_conflict(numberings: Iterable[ClassNumbering], advice: st
             names.update(numbering.numbers)
 
 
-def _find_numberings(
+def _find_nested_class_numberings(
     dataset_name: str, dataset: Any, cache: dict[int, ClassNumbering]
 ) -> list[ClassNumbering]:
     """Return the mappings from class name to label index that apply to one dataset.
@@ -112,16 +112,16 @@ def _find_numberings(
             f"part {number} of {dataset_name}": one for number, one in enumerate(dataset.datasets)
         }
     if id(dataset) not in cache:
-        cache[id(dataset)] = _read_numbering(dataset_name, dataset)
+        cache[id(dataset)] = _read_class_numbering(dataset_name, dataset)
     numbering = cache[id(dataset)]
     if not numbering.numbers or any(map(_has_target_transform, parts.values())):
-        return _collect_numberings(parts, cache)
+        return _collect_class_numberings(parts, cache)
     getitem = getattr(type(dataset), "__getitem__", None)
     keeps_labels = getitem in (None, Subset.__getitem__, ConcatDataset.__getitem__)
-    return (keeps_labels and _collect_numberings(parts, cache)) or [numbering]
+    return (keeps_labels and _collect_class_numberings(parts, cache)) or [numbering]
 
 
-def _read_numbering(dataset_name: str, dataset: Any) -> ClassNumbering:
+def _read_class_numbering(dataset_name: str, dataset: Any) -> ClassNumbering:
     """Read the mapping from class name to label index that a dataset declares; it may be empty.
 
     The source is a Hugging Face `ClassLabel`, or the attribute `class_to_idx` or `classes`.
@@ -130,7 +130,7 @@ def _read_numbering(dataset_name: str, dataset: Any) -> ClassNumbering:
     with release 0.7, only two sources get that mark: a `ClassLabel`, and a `class_to_idx` that
     counts 0, 1, 2, ... and does not belong to a wrapper such as `Subset`.
     """
-    if is_hugging_face(dataset):
+    if is_hf_dataset(dataset):
         is_transformed = dataset.format["type"] == "custom"
         target = None if is_transformed else dataset.features.get(find_target_column(dataset))
         return ClassNumbering(

@@ -15,12 +15,12 @@ from fedlocal.data.dataset import (
     Dataset,
     are_segmentation_masks,
     are_token_targets,
-    dataset_from_fields,
+    coerce_loader_result,
 )
-from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.attributes import (
-    has_dataset_attribute,
-    read_example_attribute,
+    any_dataset_has_attribute,
+    read_per_example_attribute,
     walk_datasets,
 )
 from fedlocal.data.lazy.collated import CollatedInputs
@@ -30,12 +30,12 @@ from fedlocal.data.loaders.class_lists import warn_of_dataset_class_conflicts
 from fedlocal.data.loaders.custom_arrays import ARRAY_FIELDS, build_dataset_from_arrays
 from fedlocal.data.loaders.custom_clients import (
     CustomSplit,
-    assign_display_names,
-    has_client_list,
-    infer_client_fields,
-    is_dataset,
+    has_per_client_datasets,
+    infer_client_id_kwargs,
+    is_dataset_or_loader,
+    key_datasets_by_display_name,
 )
-from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
+from fedlocal.data.loaders.huggingface_identifiers import warn_of_misjudged_id_columns
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
@@ -130,7 +130,7 @@ class _CustomSetOpener(DatasetOpener):
         super().record_random_draw()
 
 
-def get_origin(dataset: Dataset) -> DataOrigin:
+def get_data_origin(dataset: Dataset) -> DataOrigin:
     """Return the record of how a dataset's examples are read (lazily, with random transforms).
 
     A dataset without such a record gets the default: in memory, and without randomness.
@@ -173,23 +173,23 @@ def as_dataset(
     """
     short_name = name.rpartition(".")[2]
     opener = _CustomSetOpener(**options)
-    if has_client_list(made):
-        _check_client_lists(made, short_name, is_site=needs_ids is None)
+    if has_per_client_datasets(made):
+        _check_client_dataset_lists(made, short_name, is_site=needs_ids is None)
     if sets := _extract_train_test_sets(
-        made, opener.has_forward or _has_arrays_to_collate(made, opener)
+        made, opener.has_forward or _has_nonstandard_arrays(made, opener)
     ):
-        dataset = _build_dataset_from_sets(sets, short_name, opener, needs_ids)
+        dataset = _build_dataset_from_splits(sets, short_name, opener, needs_ids)
     elif isinstance(made, tuple | list):
         dataset = build_dataset_from_arrays(
             made, short_name, opener.least_classes, opener.expects_float_labels
         )
     else:
-        dataset = dataset_from_fields(made, name)
-    _warn_of_unseen_classes(dataset)
+        dataset = coerce_loader_result(made, name)
+    _warn_of_test_only_classes(dataset)
     return dataset
 
 
-def _check_client_lists(loader_result: Any, dataset_name: str, is_site: bool) -> None:
+def _check_client_dataset_lists(loader_result: Any, dataset_name: str, is_site: bool) -> None:
     """Raise ValueError if a data function's lists of per-client datasets are malformed.
 
     `is_site` marks the function of one deployment site, which must not return lists at all.
@@ -213,7 +213,7 @@ def _check_client_lists(loader_result: Any, dataset_name: str, is_site: bool) ->
         )
 
 
-def _has_arrays_to_collate(loader_result: Any, opener: _CustomSetOpener) -> bool:
+def _has_nonstandard_arrays(loader_result: Any, opener: _CustomSetOpener) -> bool:
     """Return whether a data function returned (x, y) arrays that must bypass `Dataset`'s checks.
 
     A custom model with an explicit loss may use scalar inputs, or negative or multidimensional
@@ -227,7 +227,7 @@ def _has_arrays_to_collate(loader_result: Any, opener: _CustomSetOpener) -> bool
     return is_pair and opener.needs_collation(*opener.convert_pair(loader_result[:2], "dataset"))
 
 
-def _warn_of_unseen_classes(dataset: Dataset) -> None:
+def _warn_of_test_only_classes(dataset: Dataset) -> None:
     """Log the classes that only test examples have, which no client can learn."""
     if dataset.num_classes is None or dataset.y_test is None or dataset.here is not None:
         return
@@ -260,20 +260,20 @@ def _extract_train_test_sets(loader_result: Any, wraps_arrays: bool) -> Sequence
     if wraps_arrays and len(sets) == len(ARRAY_FIELDS):
         sets = tuple(sets[:2]), tuple(sets[2:])
     if len(sets) not in (1, 2) or not (
-        has_client_list(loader_result) or all(map(_is_dataset_or_array_pair, sets))
+        has_per_client_datasets(loader_result) or all(map(_is_dataset_or_array_pair, sets))
     ):
         return ()
     if not wraps_arrays:
         return () if sets[0] is loader_result and isinstance(loader_result, tuple) else sets
-    return [*map(_wrap_arrays, sets)]
+    return [*map(_wrap_pair_in_tensor_dataset, sets)]
 
 
-def _wrap_arrays(value: Any) -> Any:
+def _wrap_pair_in_tensor_dataset(value: Any) -> Any:
     """Wrap an (x, y) tuple of arrays in a `TensorDataset`; return other values unchanged."""
     return TensorDataset(*map(torch.as_tensor, value)) if isinstance(value, tuple) else value
 
 
-def _build_dataset_from_sets(
+def _build_dataset_from_splits(
     sets: Sequence[Any],
     dataset_name: str,
     opener: _CustomSetOpener,
@@ -289,7 +289,7 @@ def _build_dataset_from_sets(
             site.
     """
     named_sets = [
-        assign_display_names(one, role, dataset_name)
+        key_datasets_by_display_name(one, role, dataset_name)
         for one, role in zip(sets, ("train", "test"), strict=False)
     ]
     warn_of_dataset_class_conflicts(named_sets[0] | named_sets[-1])
@@ -302,7 +302,8 @@ def _build_dataset_from_sets(
     are_plain = are_plain and not opener.needs_collation(*opened[0][:2])
     if not are_plain:
         opened = [
-            _reopen_as_collated(*each, opener) for each in zip(named_sets, opened, strict=True)
+            _ensure_read_via_collate_fn(*each, opener)
+            for each in zip(named_sets, opened, strict=True)
         ]
     parts = [
         CustomSplit(named_sets[index], opened[index], isinstance(one, list))
@@ -311,14 +312,14 @@ def _build_dataset_from_sets(
     client_fields = (
         {}
         if needs_client_ids is None
-        else infer_client_fields(parts, dataset_name, needs_client_ids)
+        else infer_client_id_kwargs(parts, dataset_name, needs_client_ids)
     )
     if not are_plain:
         dataset = _build_collated_dataset(opened, dataset_name, origin)
         return replace(
             dataset, categories=_find_partition_labels(named_sets[0], dataset), **client_fields
         )
-    warn_of_identifiers(*([*one.values()] for one in named_sets))
+    warn_of_misjudged_id_columns(*([*one.values()] for one in named_sets))
     arrays = [part for one in opened for part in one[:2]]
     plain = build_dataset_from_arrays(
         arrays, dataset_name, opener.least_classes, opener.expects_float_labels
@@ -327,7 +328,7 @@ def _build_dataset_from_sets(
     return OpenedDataset(**field_values | client_fields, origin=origin)
 
 
-def _reopen_as_collated(
+def _ensure_read_via_collate_fn(
     sets_by_name: Mapping[str, Any], opened: JoinedDatasets, opener: _CustomSetOpener
 ) -> JoinedDatasets:
     """Open datasets again so that their batches reach the model as a `collate_fn` returns them.
@@ -337,7 +338,7 @@ def _reopen_as_collated(
     """
     if isinstance(opened.x, CollatedInputs):
         return opened
-    wrapped = {key: _wrap_arrays(one) for key, one in sets_by_name.items()}
+    wrapped = {key: _wrap_pair_in_tensor_dataset(one) for key, one in sets_by_name.items()}
     return replace(opener, has_forward=True).open_datasets(wrapped)
 
 
@@ -350,12 +351,12 @@ def _find_partition_labels(sets_by_name: Mapping[str, Any], dataset: Dataset) ->
     set and data digest.
     """
     sets = sets_by_name.values()
-    if not any(map(is_hugging_face, walk_datasets(sets))) or not has_dataset_attribute(
+    if not any(map(is_hf_dataset, walk_datasets(sets))) or not any_dataset_has_attribute(
         sets, "targets"
     ):
         return None
     try:
-        targets = read_example_attribute(sets_by_name, dataset.x_train, "targets")
+        targets = read_per_example_attribute(sets_by_name, dataset.x_train, "targets")
     except ValueError as error:
         log.warning("partitions ignore the attribute `targets` of %s", error)
         return None
@@ -397,6 +398,6 @@ def _build_collated_dataset(
 def _is_dataset_or_array_pair(value: Any) -> bool:
     """Return whether a value is a dataset, a `DataLoader` or an (x, y) tuple of arrays."""
     if isinstance(value, tuple):
-        arrays = (hasattr(part, "shape") and not is_hugging_face(part) for part in value)
+        arrays = (hasattr(part, "shape") and not is_hf_dataset(part) for part in value)
         return len(value) == 2 and all(arrays)
-    return is_dataset(value)
+    return is_dataset_or_loader(value)

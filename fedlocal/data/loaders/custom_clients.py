@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from torch.utils.data import DataLoader, Dataset
 
-from fedlocal.data.hf_columns import is_hugging_face
-from fedlocal.data.lazy.attributes import has_dataset_attribute, read_example_attribute
+from fedlocal.data.hf_columns import is_hf_dataset
+from fedlocal.data.lazy.attributes import any_dataset_has_attribute, read_per_example_attribute
 from fedlocal.data.lazy.opening import JoinedDatasets
 from fedlocal.data.loaders.names import factorize_names
 from fedlocal.utils.arrays import IntArray
@@ -36,7 +36,7 @@ class CustomSplit:
     @property
     def has_client_ids(self) -> bool:
         """True if any set has `client_ids`."""
-        return has_dataset_attribute(self.sets_by_name.values(), _CLIENT_IDS_ATTRIBUTE)
+        return any_dataset_has_attribute(self.sets_by_name.values(), _CLIENT_IDS_ATTRIBUTE)
 
     @property
     def set_indices(self) -> IntArray:
@@ -44,21 +44,23 @@ class CustomSplit:
         return np.repeat(np.arange(len(self.sets_by_name)), self.examples.sizes)
 
 
-def is_dataset(value: Any) -> bool:
+def is_dataset_or_loader(value: Any) -> bool:
     """Return whether this is a `Dataset` of torch or Hugging Face, or a `DataLoader`."""
-    return isinstance(value, Dataset | DataLoader) or is_hugging_face(value)
+    return isinstance(value, Dataset | DataLoader) or is_hf_dataset(value)
 
 
-def has_client_list(loader_result: Any) -> bool:
+def has_per_client_datasets(loader_result: Any) -> bool:
     """Return whether a user's data function has returned a list with one dataset per client.
 
     The list may be the whole `loader_result`, or an element of a (train, test) tuple.
     """
     parts = loader_result if isinstance(loader_result, tuple) else (loader_result,)
-    return any(isinstance(part, list) and any(map(is_dataset, part[:1])) for part in parts)
+    return any(
+        isinstance(part, list) and any(map(is_dataset_or_loader, part[:1])) for part in parts
+    )
 
 
-def assign_display_names(sets: Any, split_name: str, dataset_name: str) -> dict[str, Any]:
+def key_datasets_by_display_name(sets: Any, split_name: str, dataset_name: str) -> dict[str, Any]:
     """Return a dataset, or a list of per-client datasets, as a dict keyed by display name.
 
     Args:
@@ -76,14 +78,14 @@ def assign_display_names(sets: Any, split_name: str, dataset_name: str) -> dict[
         for k, dataset in enumerate(sets)
     }
     for key, dataset in sets_by_name.items():
-        if not is_dataset(dataset):
+        if not is_dataset_or_loader(dataset):
             raise ValueError(f"{key} is a {type(dataset).__name__}; give a Dataset or a DataLoader")
         if not isinstance(dataset, DataLoader) and not dataset:
             raise ValueError(f"{key} has no examples; at least 1 is needed")
     return sets_by_name
 
 
-def infer_client_fields(
+def infer_client_id_kwargs(
     splits: Sequence[CustomSplit], dataset_name: str, needs_client_ids: Callable[[], bool]
 ) -> dict[str, Any]:
     """Work out which client owns each example that a user's data function has returned.
@@ -111,7 +113,7 @@ def infer_client_fields(
                 " for a training set and a test set, return a tuple",
                 dataset_name,
             )
-        return _build_client_fields_from_list(splits, dataset_name)
+        return _client_id_kwargs_from_list(splits, dataset_name)
     if not train.has_client_ids:
         return {}
     if not needs_client_ids():
@@ -121,7 +123,7 @@ def infer_client_fields(
             dataset_name,
         )
         return {}
-    return _build_client_fields(*_factorize_client_ids(splits, dataset_name), dataset_name) | {
+    return _build_client_id_kwargs(*_factorize_client_ids(splits, dataset_name), dataset_name) | {
         "has_optional_ids": True
     }
 
@@ -140,7 +142,7 @@ def _factorize_client_ids(
         into that list.
     """
     ids = [
-        read_example_attribute(split.sets_by_name, split.examples.x, _CLIENT_IDS_ATTRIBUTE)
+        read_per_example_attribute(split.sets_by_name, split.examples.x, _CLIENT_IDS_ATTRIBUTE)
         for split in splits
         if split.has_client_ids
     ]
@@ -155,9 +157,7 @@ def _factorize_client_ids(
     return names, np.split(numbers, [len(ids[0])])[: len(ids)]
 
 
-def _build_client_fields_from_list(
-    splits: Sequence[CustomSplit], dataset_name: str
-) -> dict[str, Any]:
+def _client_id_kwargs_from_list(splits: Sequence[CustomSplit], dataset_name: str) -> dict[str, Any]:
     """Return `Dataset`'s client id and name arguments for data given as one dataset per client.
 
     Clients are numbered by list position. If each training set has a single, distinct value of
@@ -171,7 +171,7 @@ def _build_client_fields_from_list(
         position_of[first_ids] = np.arange(len(first_ids))
         if np.array_equal(position_of[ids[0]], positions[0]):
             client_ids = [*(position_of[one] for one in ids), *positions[len(ids) :]]
-            return _build_client_fields(
+            return _build_client_id_kwargs(
                 [names[first] for first in first_ids], client_ids, dataset_name
             )
     if any(split.has_client_ids for split in splits):
@@ -180,10 +180,10 @@ def _build_client_fields_from_list(
             " the ids count only if each training set in the list has one id of its own",
             dataset_name,
         )
-    return _build_client_fields(None, positions, dataset_name)
+    return _build_client_id_kwargs(None, positions, dataset_name)
 
 
-def _build_client_fields(
+def _build_client_id_kwargs(
     client_names: Sequence[str] | None, client_ids_by_split: Sequence[IntArray], dataset_name: str
 ) -> dict[str, Any]:
     """Return the `Dataset` arguments `client_names`, `client_ids` and any `test_client_ids`.

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes
+from fedlocal.utils.reading import FileRefused, read_decompressed_bytes, wrap_parse_errors
 
 # First bytes of files, by the program that unpacks them.
 _COMPRESSION_SIGNATURES = {
@@ -60,7 +60,7 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
     Raises:
         ValueError: Another type than unsigned bytes, or a length that disagrees with the header.
     """
-    data = read_bytes(path)
+    data = read_decompressed_bytes(path)
     if len(data) < 4 or data[:3] != b"\x00\x00\x08":
         raise ValueError(f"{path}: not an idx file of unsigned bytes (begins {data[:4].hex()})")
     offset = 4 + 4 * data[3]
@@ -71,7 +71,7 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
             f"{path}: the header promises {list(shape)} values but {len(values)} follow; "
             "is the file cut off?"
         )
-    with explain_parse_errors(path, "an idx file of images or labels"):
+    with wrap_parse_errors(path, "an idx file of images or labels"):
         return values.reshape(shape)
 
 

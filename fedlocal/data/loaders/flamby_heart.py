@@ -29,7 +29,7 @@ _EPSILON = 1e-9
 FITTED_STATISTICS = "each hospital's means and deviations"
 
 
-class _Patients(NamedTuple):
+class _PatientExamples(NamedTuple):
     """The examples of some patients of one hospital.
 
     Attributes:
@@ -76,7 +76,7 @@ def flamby_heart(path: str | Path) -> Dataset:
     )
 
 
-def _preprocess_hospital(folder: Path, hospital: str) -> tuple[_Patients, _Patients]:
+def _preprocess_hospital(folder: Path, hospital: str) -> tuple[_PatientExamples, _PatientExamples]:
     """Return the standardized training and test patients of a hospital, in the file's order."""
     x, y = _encode_complete_rows(*read_hospital(folder, hospital, "flamby_heart"))
     if len(y) < 4:
@@ -86,10 +86,10 @@ def _preprocess_hospital(folder: Path, hospital: str) -> tuple[_Patients, _Patie
         )
     is_test = np.isin(np.arange(len(y)), _choose_test_rows(y))
     x = (x - x[~is_test].mean(0)) / (x[~is_test].std(0, ddof=1) + _EPSILON)
-    return _Patients(x[~is_test], y[~is_test]), _Patients(x[is_test], y[is_test])
+    return _PatientExamples(x[~is_test], y[~is_test]), _PatientExamples(x[is_test], y[is_test])
 
 
-def _encode_complete_rows(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
+def _encode_complete_rows(table: FloatArray, y: NDArray[np.int64]) -> _PatientExamples:
     """Drop patients with missing values, and encode the others as FLamby's 13 features.
 
     `table` has one hospital's raw columns, and `y` its labels. The columns slope, ca and thal are
@@ -103,7 +103,7 @@ def _encode_complete_rows(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
         columns[name] == level for name in _ONE_HOT_COLUMNS for level in CATEGORY_LEVELS[name][1:]
     ]
     x = np.column_stack([*(columns[name] for name in _NUMERIC_COLUMNS), *levels])
-    return _Patients(x[is_complete], y[is_complete])
+    return _PatientExamples(x[is_complete], y[is_complete])
 
 
 def _choose_test_rows(y: NDArray[np.int64]) -> IntArray:
@@ -120,12 +120,12 @@ def _choose_test_rows(y: NDArray[np.int64]) -> IntArray:
     return np.asarray(rows)
 
 
-def _concat_hospitals(hospitals: tuple[_Patients, ...]) -> tuple[Tensor, Tensor]:
+def _concat_hospitals(hospitals: tuple[_PatientExamples, ...]) -> tuple[Tensor, Tensor]:
     """Return the concatenated float32 inputs and the labels of all hospitals."""
     x, y = (torch.from_numpy(np.concatenate(part)) for part in zip(*hospitals, strict=True))
     return x.float(), y
 
 
-def _build_client_ids(hospitals: tuple[_Patients, ...]) -> NDArray[np.int64]:
+def _build_client_ids(hospitals: tuple[_PatientExamples, ...]) -> NDArray[np.int64]:
     """Return the hospital index of each patient, [n]."""
     return np.repeat(np.arange(len(hospitals)), [len(each.y) for each in hospitals])

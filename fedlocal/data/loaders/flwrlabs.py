@@ -15,10 +15,10 @@ from fedlocal.data.loaders.huggingface_folders import (
 )
 from fedlocal.data.loaders.huggingface_repos import load_hub_splits
 from fedlocal.data.loaders.names import factorize_names
-from fedlocal.utils.reading import explain_parse_errors, require_regular_file
+from fedlocal.utils.reading import require_regular_file, wrap_parse_errors
 
 
-class SingleSplit(NamedTuple):
+class UnsplitTable(NamedTuple):
     """All examples of a Flower Labs dataset, which is published without a train/test split.
 
     Attributes:
@@ -38,13 +38,13 @@ class SingleSplit(NamedTuple):
         return names, name_indices[encoded.indices.to_numpy()]
 
 
-def load_single_split(
+def load_flwrlabs_table(
     dataset_name: str,
     columns: Sequence[str],
     path: str | Path | None,
     revision: str | None,
     download: bool,
-) -> SingleSplit:
+) -> UnsplitTable:
     """Load a Flower Labs dataset that has only one split, from the Hugging Face Hub or from disk.
 
     Args:
@@ -79,7 +79,7 @@ def load_single_split(
     for column in columns:
         if count := table[column].null_count:
             raise ValueError(f"{source}: {column} has {count} missing values; copy the data again")
-    return SingleSplit(source, table.select([*columns]))
+    return UnsplitTable(source, table.select([*columns]))
 
 
 def _read_snapshot_splits(name: str, columns: Sequence[str], folder: Path) -> dict[str, Any]:
@@ -100,7 +100,7 @@ def _read_local_table(name: str, path: Path, columns: Sequence[str]) -> Any:
     file = path if path.is_file() else path / f"{name}.csv"
     if not file.is_file():
         return _get_only_split(str(path), load_folder_splits(name, path))
-    with explain_parse_errors(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
+    with wrap_parse_errors(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
         return csv.read_csv(
             require_regular_file(file),
             parse_options=csv.ParseOptions(newlines_in_values=True),

@@ -27,12 +27,12 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.tables.public_file import read_public_file
+from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.data.tables.schema_check import find_schema_warnings
 from fedlocal.data.tables.target import Target
 from fedlocal.data.terms import Term
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.reading import explain_parse_errors, read_text
+from fedlocal.utils.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -116,7 +116,7 @@ def heart_disease(
             terms = []
         else:
             missing_counts = np.isnan(np.concatenate(train)).sum(0).tolist()
-            terms = _describe_features(pooled, missing_counts)
+            terms = _build_feature_metadata(pooled, missing_counts)
         x_train, x_test = (
             _encode_hospitals(part, statistics, indicators) for part in (train, test)
         )
@@ -165,7 +165,9 @@ def _load_public_preprocessing(
             "dataset heart_disease: per_hospital fits the statistics that preparation already"
             " provides; set only one of the two"
         )
-    public = replace(read_public_file(public_ranges_file), target=Target("disease", ("0", "1")))
+    public = replace(
+        read_public_column_metadata(public_ranges_file), target=Target("disease", ("0", "1"))
+    )
     preprocessing = public.build_preparation(dataset_folder, COLUMNS, COLUMNS)
     for line in preprocessing.lines():
         log.warning("%s", line)
@@ -228,7 +230,7 @@ def read_hospital(
     file = require_file(
         folder / f"processed.{hospital}.data", loader_name, "one of UCI's four processed files"
     )
-    with explain_parse_errors(file, "CSV"):
+    with wrap_parse_errors(file, "CSV"):
         text = read_text(file)
         # A spreadsheet may have saved the file with another separator.
         separator = max(",;\t", key=text.count)
@@ -287,7 +289,7 @@ def _choose_fill_value(column_name: str, observed_values: FloatArray) -> float:
     return float(np.median(observed_values)) if len(observed_values) else 0.0
 
 
-def _describe_features(statistics: _ColumnStatistics, missing_counts: list[int]) -> list[Term]:
+def _build_feature_metadata(statistics: _ColumnStatistics, missing_counts: list[int]) -> list[Term]:
     """Return the source column, and the category or scaling, of each of the 22 encoded features.
 
     Reports use this to show model coefficients in the original units. `missing_counts` has the

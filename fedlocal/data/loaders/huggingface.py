@@ -19,18 +19,18 @@ from fedlocal.data.hf_columns import (
     read_column_array,
     read_input_columns,
 )
-from fedlocal.data.hf_images import order_channels
-from fedlocal.data.loaders.huggingface_classes import unify_class_lists, unify_column_types
+from fedlocal.data.hf_images import maybe_move_channels_first
+from fedlocal.data.loaders.huggingface_classes import unify_class_indices, unify_column_types
 from fedlocal.data.loaders.huggingface_folders import load_folder_splits, require_datasets_package
 from fedlocal.data.loaders.huggingface_identifiers import choose_identifier_columns
-from fedlocal.data.loaders.huggingface_repos import find_snapshot, load_hub_splits
+from fedlocal.data.loaders.huggingface_repos import find_revision_folder, load_hub_splits
 from fedlocal.data.loaders.huggingface_splits import (
     SPLIT_NAMES_BY_ROLE,
     choose_splits,
     find_candidate_splits,
 )
-from fedlocal.data.loaders.names import factorize_names, unify_names
-from fedlocal.data.loaders.text.public_vocabulary import read_public_words
+from fedlocal.data.loaders.names import factorize_names, map_to_canonical_spellings
+from fedlocal.data.loaders.text.public_vocabulary import build_public_word_vocabulary
 from fedlocal.data.loaders.text.scripts import needs_character_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.vocabulary import (
@@ -44,7 +44,7 @@ from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -173,7 +173,7 @@ def huggingface(
         contents = read_column_array(all_examples, columns.inputs[0], str(path))
         public_words = None
         if preparation is not None:
-            public_words = read_public_words(
+            public_words = build_public_word_vocabulary(
                 preparation, "huggingface", max_words, reading, splits_scripts
             )
         texts = TokenizedTexts(
@@ -192,7 +192,7 @@ def huggingface(
         x = read_input_columns(all_examples, columns, str(path), size)
         num_tokens = None if x.is_floating_point() else int(x.max()) + 1
     if columns.kind == "numbers" and x.dim() == 4:
-        x = order_channels(x, channels_last, f"{path}: {columns.inputs[0]}")
+        x = maybe_move_channels_first(x, channels_last, f"{path}: {columns.inputs[0]}")
     elif channels_last:
         log.warning("%s: dataset.channels_last has no effect without arrays [H, W, C]", path)
     train, test, *validation_rows = rows
@@ -264,7 +264,7 @@ def _load_splits(
         )
     folder = Path(path).expanduser()
     is_in_cache = loader_version > 4 and folder.name.startswith("datasets--")
-    return folder, read((find_snapshot(folder) if is_in_cache else None) or folder)
+    return folder, read((find_revision_folder(folder) if is_in_cache else None) or folder)
 
 
 def _drop_columns(
@@ -331,10 +331,12 @@ def _concat_splits(path: Path, splits: Sequence[Any], columns: set[Any]) -> Any:
     """
     from datasets import concatenate_datasets
 
-    with explain_parse_errors(path, "splits with the same columns"):
+    with wrap_parse_errors(path, "splits with the same columns"):
         selected = [part.select_columns([*columns]) for part in splits]
         source = f"{path}: the splits"
-        return concatenate_datasets(unify_column_types(unify_class_lists(selected, source), source))
+        return concatenate_datasets(
+            unify_column_types(unify_class_indices(selected, source), source)
+        )
 
 
 def _read_targets(
@@ -403,7 +405,7 @@ def _merge_label_spellings(
         The merged names and the renumbered `values`; None if no names merge or a value is negative.
     """
     labels = getattr(dataset.features[column], "names", None) or []
-    names = unify_names(labels, f"{dataset_name}: {column}")
+    names = map_to_canonical_spellings(labels, f"{dataset_name}: {column}")
     index_by_name = {each: index for index, each in enumerate(dict.fromkeys(names.values()))}
     if len(index_by_name) == len(labels) or values.min() < 0:
         return None

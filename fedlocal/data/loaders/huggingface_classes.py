@@ -12,7 +12,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def read_features(file: Path) -> Any:
+def read_parquet_hf_schema(file: Path) -> Any:
     """Return the `datasets.Features` of a Parquet file without reading its rows."""
     from datasets import Features
     from pyarrow.parquet import read_schema
@@ -20,7 +20,7 @@ def read_features(file: Path) -> Any:
     return Features.from_arrow_schema(read_schema(file))
 
 
-def find_class_conflicts(features: Sequence[Any]) -> list[str]:
+def find_conflicting_label_columns(features: Sequence[Any]) -> list[str]:
     """Return the `ClassLabel` columns whose class names differ between `datasets.Features`."""
     columns = dict.fromkeys(column for each in features for column in each)
     return [
@@ -28,7 +28,7 @@ def find_class_conflicts(features: Sequence[Any]) -> list[str]:
     ]
 
 
-def unify_class_lists(datasets: Sequence[Any], display_name: str) -> list[Any]:
+def unify_class_indices(datasets: Sequence[Any], display_name: str) -> list[Any]:
     """Renumber the `ClassLabel` columns of datasets so that a class has one index in all of them.
 
     The shared class list has the names in order of first appearance. `display_name` describes the
@@ -38,7 +38,7 @@ def unify_class_lists(datasets: Sequence[Any], display_name: str) -> list[Any]:
         ValueError: A column that must be renumbered has a label without a class name.
     """
     datasets = [*datasets]
-    for column in find_class_conflicts([dataset.features for dataset in datasets]):
+    for column in find_conflicting_label_columns([dataset.features for dataset in datasets]):
         names = [
             *dict.fromkeys(
                 name for dataset in datasets for name in _get_class_names(dataset.features, column)

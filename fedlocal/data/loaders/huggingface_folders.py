@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.data.loaders.huggingface_classes import (
-    find_class_conflicts,
-    read_features,
-    unify_class_lists,
+    find_conflicting_label_columns,
+    read_parquet_hf_schema,
+    unify_class_indices,
 )
 from fedlocal.data.loaders.huggingface_splits import assign_files_to_splits
 from fedlocal.data.loaders.huggingface_tables import CSV_SUFFIXES, read_tables
@@ -18,9 +18,9 @@ from fedlocal.data.loaders.text.json_records import JSON_SUFFIXES
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.utils.reading import (
     FileRefused,
-    explain_parse_errors,
     is_macos_metadata,
     require_regular_file,
+    wrap_parse_errors,
 )
 from fedlocal.utils.run_warnings import get_logger
 
@@ -104,7 +104,7 @@ def load_folder_splits(
         return _read_json_or_csv_splits(
             path, assign_files_to_splits(path, files, reading, subset), client
         )
-    with explain_parse_errors(path, "a dataset", _FORMAT_ADVICE):
+    with wrap_parse_errors(path, "a dataset", _FORMAT_ADVICE):
         saved = load_from_disk(str(path))
     if not isinstance(saved, Mapping):
         return {"all": saved}
@@ -146,11 +146,11 @@ def _read_parquet_shards(folder: Path, files: Sequence[Path], match_classes_by_n
 
     features = []
     for file in files:
-        with explain_parse_errors(file, "a Parquet file", "download it again"):
+        with wrap_parse_errors(file, "a Parquet file", "download it again"):
             # Spark writes a folder with this ending.
             if not file.is_dir():
-                features.append(read_features(require_regular_file(file)))
-    conflicts = find_class_conflicts(features)
+                features.append(read_parquet_hf_schema(require_regular_file(file)))
+    conflicts = find_conflicting_label_columns(features)
     shards = format_name_list([file.name for file in files])
     if conflicts and not match_classes_by_name:
         log.warning(
@@ -160,11 +160,11 @@ def _read_parquet_shards(folder: Path, files: Sequence[Path], match_classes_by_n
             shards,
             format_name_list(conflicts),
         )
-    with explain_parse_errors(folder, "Parquet files with the same columns"):
+    with wrap_parse_errors(folder, "Parquet files with the same columns"):
         if not (conflicts and match_classes_by_name):
             return to_huggingface_dataset(read_table([*files]))
         parts = [to_huggingface_dataset(read_table([file])) for file in files]
-        return concatenate_datasets(unify_class_lists(parts, f"{folder}: the shards {shards}"))
+        return concatenate_datasets(unify_class_indices(parts, f"{folder}: the shards {shards}"))
 
 
 def _read_json_or_csv_splits(
@@ -182,7 +182,7 @@ def _read_json_or_csv_splits(
 
     def read_splits(names: Sequence[str]) -> dict[str, Any]:
         files = [file for name in names for file in splits[name]]
-        with explain_parse_errors(folder, "a dataset", _FORMAT_ADVICE):
+        with wrap_parse_errors(folder, "a dataset", _FORMAT_ADVICE):
             tables = dict(zip(files, read_tables(files, client_column), strict=True))
             parts = {name: [tables[file] for file in splits[name]] for name in names}
             return {

@@ -11,10 +11,10 @@ from fedlocal.data.hf_columns import (
     ID_COLUMN_PATTERN,
     find_target_column,
     infer_column_selection,
-    is_hugging_face,
-    list_scalar_columns,
+    is_hf_dataset,
+    list_tabular_feature_columns,
 )
-from fedlocal.data.tables.columns import filter_by_dtype
+from fedlocal.data.tables.columns import filter_column_names_by_dtype
 from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS, find_identifier_columns
 from fedlocal.utils.run_warnings import get_logger
 
@@ -43,7 +43,7 @@ def choose_identifier_columns(
         dataset_name: The dataset's name in messages.
     """
     target = target or find_target_column(train)
-    reason_by_column, index_like_columns = _find_ambiguous_id_columns([train], eval_splits, target)
+    reason_by_column, index_like_columns = _find_misjudged_id_columns([train], eval_splits, target)
     ids = {*reason_by_column, *filter(ID_COLUMN_PATTERN.fullmatch, train.column_names)} - {
         *columns_to_keep
     }
@@ -64,7 +64,7 @@ def choose_identifier_columns(
     return ids
 
 
-def warn_of_identifiers(train_sets: Sequence[Any], eval_sets: Sequence[Any] = ()) -> None:
+def warn_of_misjudged_id_columns(train_sets: Sequence[Any], eval_sets: Sequence[Any] = ()) -> None:
     """Warn about columns of a user's Hugging Face tables that are probably in the wrong role.
 
     One warning is for a row identifier that is used as a model input. The other is for a feature
@@ -75,13 +75,13 @@ def warn_of_identifiers(train_sets: Sequence[Any], eval_sets: Sequence[Any] = ()
         train_sets: The training sets of a run; all but Hugging Face tables are ignored.
         eval_sets: The run's test and validation sets.
     """
-    train_sets, eval_sets = ([*filter(is_hugging_face, sets)] for sets in (train_sets, eval_sets))
+    train_sets, eval_sets = ([*filter(is_hf_dataset, sets)] for sets in (train_sets, eval_sets))
     try:
         columns = infer_column_selection(train_sets[0], "client 0")
     except (IndexError, ValueError):
         # There is no table, or its ambiguous columns are reported when they are read.
         return
-    reason_by_column, index_like_columns = _find_ambiguous_id_columns(
+    reason_by_column, index_like_columns = _find_misjudged_id_columns(
         train_sets, eval_sets, columns.target
     )
     if len(reason_by_column) < len(columns.inputs):
@@ -92,7 +92,7 @@ def warn_of_identifiers(train_sets: Sequence[Any], eval_sets: Sequence[Any] = ()
         log.warning(_UNUSED_COLUMN_WARNING, key, _INDEX_NAME_REASON, fix)
 
 
-def _find_ambiguous_id_columns(
+def _find_misjudged_id_columns(
     train_sets: Sequence[Any], eval_sets: Sequence[Any], target: str | None
 ) -> tuple[dict[str, str], dict[str, bool]]:
     """Find the columns whose names mislead about whether they are row identifiers.
@@ -112,7 +112,7 @@ def _find_ambiguous_id_columns(
     """
     import pandas as pd
 
-    if not (names := list_scalar_columns(train_sets[0], target)):
+    if not (names := list_tabular_feature_columns(train_sets[0], target)):
         return {}, {}
     tables = (
         each.select_columns([*{*names} & {*each.column_names}])
@@ -128,7 +128,7 @@ def _find_ambiguous_id_columns(
     for joined in (pd.concat(frames[: len(train_sets)]), all_rows):
         if len(joined) >= MIN_IDENTIFIER_ROWS:
             reason_by_column |= find_identifier_columns([joined], names)
-    index_like_columns = filter_by_dtype(
+    index_like_columns = filter_column_names_by_dtype(
         all_rows,
         [
             key

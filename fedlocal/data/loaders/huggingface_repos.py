@@ -8,7 +8,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.loaders.huggingface_classes import find_class_conflicts, read_features
+from fedlocal.data.loaders.huggingface_classes import (
+    find_conflicting_label_columns,
+    read_parquet_hf_schema,
+)
 from fedlocal.data.loaders.huggingface_folders import list_json_and_csv_files, list_parquet_files
 from fedlocal.utils.run_warnings import get_logger
 
@@ -69,7 +72,7 @@ def load_hub_splits(
     return splits
 
 
-def find_snapshot(repo_cache_folder: Path, revision: str | None = None) -> Path | None:
+def find_revision_folder(repo_cache_folder: Path, revision: str | None = None) -> Path | None:
     """Return the folder with one revision's files in the Hugging Face cache; None if not found.
 
     Args:
@@ -94,7 +97,7 @@ def _find_cached_snapshot(repo: str, revision: str | None) -> Path | None:
     from huggingface_hub import constants
 
     root = Path(constants.HF_HUB_CACHE, f"datasets--{repo.replace('/', '--')}")
-    snapshot = find_snapshot(root, revision)
+    snapshot = find_revision_folder(root, revision)
     if snapshot and (list_parquet_files(snapshot) or list_json_and_csv_files(snapshot)):
         return snapshot
     return None
@@ -109,8 +112,8 @@ def _has_class_conflicts(snapshot: Path) -> bool:
     for file in list_parquet_files(snapshot):
         # `datasets` has read all files that are needed.
         with suppress(OSError, ValueError):
-            features[file.parent].append(read_features(file))
-    return any(map(find_class_conflicts, features.values()))
+            features[file.parent].append(read_parquet_hf_schema(file))
+    return any(map(find_conflicting_label_columns, features.values()))
 
 
 def _load_splits_and_commit(
@@ -120,10 +123,10 @@ def _load_splits_and_commit(
     from datasets import load_dataset
 
     try:
-        with _silence_hub_logs(), _set_offline_mode(not download):
+        with _silence_hub_logs(), _offline_mode_scope(not download):
             loaded: Any = load_dataset(repo, name=subset, revision=revision)
     except Exception as error:
-        raise _explain_load_error(error, repo, download) from error
+        raise _translate_load_error(error, repo, download) from error
     splits = {str(name): part for name, part in loaded.items()}
     first = next(iter(splits.values()))
     # The cache has a folder for each commit.
@@ -165,7 +168,7 @@ def _check_revision(repo: str, revision: str, commit: str, download: bool) -> No
         )
 
 
-def _explain_load_error(error: Exception, repo: str, download: bool) -> Exception:
+def _translate_load_error(error: Exception, repo: str, download: bool) -> Exception:
     """Translate an error of `datasets.load_dataset` into an exception that suggests a remedy.
 
     The exception is returned, not raised. `download` tells whether downloading `repo` was allowed.
@@ -198,7 +201,7 @@ def _explain_load_error(error: Exception, repo: str, download: bool) -> Exceptio
 
 
 @contextmanager
-def _set_offline_mode(is_offline: bool) -> Iterator[None]:
+def _offline_mode_scope(is_offline: bool) -> Iterator[None]:
     """Put `datasets` in offline mode within the block, if `is_offline` is set.
 
     This changes its config, since the package reads HF_HUB_OFFLINE only on import.

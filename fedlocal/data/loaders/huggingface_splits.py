@@ -11,7 +11,7 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.reading import explain_parse_errors, read_text
+from fedlocal.utils.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -46,7 +46,7 @@ def assign_files_to_splits(
             files of `subset`.
     """
     names = [file.relative_to(path) for file in files]
-    splits = _read_declared_splits(path, names, subset) if loader_version > 2 or subset else {}
+    splits = _read_dataset_card_splits(path, names, subset) if loader_version > 2 or subset else {}
     if not splits and subset not in (None, "default"):
         raise ValueError(
             f"{path} has no files of the subset {subset}; check dataset.subset, or add"
@@ -93,7 +93,9 @@ def _infer_splits(
             }
         )
     else:
-        splits = _group_by_shard_name(relative_paths) or _group_by_split_word(path, relative_paths)
+        splits = _group_shards_by_split(relative_paths) or _group_by_split_word(
+            path, relative_paths
+        )
         used = {name for split_files in splits.values() for name in split_files}
         # Remaining files form splits that are chosen automatically only if no other split exists.
         splits |= _group_by_split(
@@ -138,7 +140,7 @@ def _find_split_word(name: str, names_by_role: Mapping[str, Sequence[str]]) -> s
     )
 
 
-def _read_declared_splits(
+def _read_dataset_card_splits(
     path: Path, relative_paths: Sequence[Path], subset: str | None
 ) -> dict[str, list[Path]]:
     """Return the files of each split that the dataset card (README.md) declares; {} if none.
@@ -156,11 +158,12 @@ def _read_declared_splits(
     card = path / "README.md"
     if not card.is_file():
         return {}
-    with explain_parse_errors(card, "the card of a dataset"):
+    with wrap_parse_errors(card, "the card of a dataset"):
         head = re.match(r"\s*---\n(.*?)\n---", read_text(card), re.DOTALL)
         configs = (yaml.safe_load(head[1]) or {}).get("configs", []) if head else []
         splits_by_config = {
-            each["config_name"]: _list_split_files(path, each, relative_paths) for each in configs
+            each["config_name"]: _match_card_config_files(path, each, relative_paths)
+            for each in configs
         }
         marked_defaults = [each["config_name"] for each in configs if each.get("default")]
     present = [
@@ -186,7 +189,7 @@ def _read_declared_splits(
     return splits
 
 
-def _list_split_files(
+def _match_card_config_files(
     path: Path, config: Mapping[str, Any], relative_paths: Sequence[Path]
 ) -> dict[str, list[Path]]:
     """Return the files of each split that one configuration of a dataset card declares.
@@ -213,7 +216,7 @@ def _list_split_files(
     return {split: files for split, files in splits.items() if files}
 
 
-def _group_by_shard_name(relative_paths: Sequence[Path]) -> dict[str, list[Path]]:
+def _group_shards_by_split(relative_paths: Sequence[Path]) -> dict[str, list[Path]]:
     """Group files that are named like `data/SPLIT-00000-of-00002.parquet` by their SPLIT.
 
     Files outside `data/` are left out, unless all files are such shards in one folder. That is the

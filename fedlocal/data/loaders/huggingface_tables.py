@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.data.loaders.text.json_records import JSON_SUFFIXES, read_records
-from fedlocal.data.tables.files.frames import read_sheet, warn_of_non_numeric
+from fedlocal.data.tables.files.frames import read_table_file, warn_of_almost_numeric_columns
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_warnings import get_logger
 
@@ -73,14 +73,16 @@ def _read_csv_columns(files: Sequence[Path], client_column: str | None) -> list[
     """
 
     def read_sheets(texts: set[str]) -> list[Any]:
-        return [read_sheet(file, header=True, texts=texts, client=client_column) for file in files]
+        return [
+            read_table_file(file, header=True, texts=texts, client=client_column) for file in files
+        ]
 
     def find_text_columns(sheet: Any) -> set[str]:
         return {*sheet.frame.select_dtypes(exclude=["number", "bool"]).columns}
 
     sheets = read_sheets(set())
     for sheet in sheets:
-        warn_of_non_numeric(sheet.path, sheet.non_numeric)
+        warn_of_almost_numeric_columns(sheet.path, sheet.non_numeric)
         if sheet.notes:
             log.warning("%s: read as %s", sheet.path, sheet.notes)
     texts = set[str]().union(*map(find_text_columns, sheets))

@@ -17,8 +17,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.names import unify_names
-from fedlocal.data.loaders.text.public_vocabulary import read_public_characters, read_public_words
+from fedlocal.data.loaders.names import map_to_canonical_spellings
+from fedlocal.data.loaders.text.public_vocabulary import (
+    build_public_alphabet,
+    build_public_word_vocabulary,
+)
 from fedlocal.data.loaders.text.scripts import needs_character_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.vocabulary import (
@@ -32,7 +35,7 @@ from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.target_check import count_classes
-from fedlocal.utils.reading import explain_parse_errors, is_macos_metadata, read_json
+from fedlocal.utils.reading import is_macos_metadata, read_json, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -53,7 +56,7 @@ _MAX_VOCABULARY_WORDS = 20_000
 _OVERLAPPING_WINDOWS = 79
 
 
-class _User(NamedTuple):
+class _LeafUserData(NamedTuple):
     """The examples of one LEAF user, who becomes a client.
 
     Attributes:
@@ -109,7 +112,9 @@ def leaf(
     test = list(_read_users(path / "test"))
     _warn_of_unread_validation(path)
     if reading > 1:
-        canonical = unify_names((str(user.name) for user in (*train, *test)), f"{path}: users")
+        canonical = map_to_canonical_spellings(
+            (str(user.name) for user in (*train, *test)), f"{path}: users"
+        )
         train, test = (
             [u._replace(name=canonical[str(u.name)]) for u in part] for part in (train, test)
         )
@@ -137,7 +142,7 @@ def leaf(
     num_tokens = UNKNOWN_TOKEN + 1 + len(words) if words else None
     fitted_statistics = ()
     if preparation is None:
-        fitted_statistics = _list_fitted_statistics(train[0].x.dtype.kind, alphabet)
+        fitted_statistics = _describe_private_vocabulary(train[0].x.dtype.kind, alphabet)
     data = DatasetWithVocabulary(
         "leaf",
         inputs[0],
@@ -169,13 +174,13 @@ def _warn_of_unread_validation(path: Path) -> None:
             )
 
 
-def _read_users(folder: Path) -> Iterator[_User]:
+def _read_users(folder: Path) -> Iterator[_LeafUserData]:
     """Yield each user who has examples in the JSON files of a folder."""
     for file in sorted(folder.glob("*.json")):
         if is_macos_metadata(file):
             continue
         content = read_json(file)
-        with explain_parse_errors(file, "a file of LEAF"):
+        with wrap_parse_errors(file, "a file of LEAF"):
             if unlisted := sorted({*content["user_data"]} - {*content["users"]}):
                 log.warning(
                     '%s: not in "users", and not read: %s', file, format_name_list(unlisted)
@@ -191,7 +196,7 @@ def _read_users(folder: Path) -> Iterator[_User]:
                         f"user {name} has {len(x)} x and {len(y)} y, and num_samples is {count}"
                     )
                 if count:
-                    yield _User(name, *_convert_user_examples(x, y))
+                    yield _LeafUserData(name, *_convert_user_examples(x, y))
 
 
 def _convert_user_examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
@@ -228,7 +233,7 @@ def _to_code_points(texts: list[str]) -> NDArray[np.uint32]:
     return points.reshape(len(texts), -1)
 
 
-def _choose_alphabet(path: Path, users: list[_User], public_text_file: str | None) -> str:
+def _choose_alphabet(path: Path, users: list[_LeafUserData], public_text_file: str | None) -> str:
     """Return the character vocabulary for next-character prediction.
 
     Args:
@@ -248,7 +253,7 @@ def _choose_alphabet(path: Path, users: list[_User], public_text_file: str | Non
     alphabet = (
         SHAKESPEARE_ALPHABET
         if public_text_file is None
-        else read_public_characters(public_text_file, "leaf")
+        else build_public_alphabet(public_text_file, "leaf")
     )
     if unknown := sorted(characters - {*alphabet}):
         if public_text_file is None:
@@ -260,7 +265,7 @@ def _choose_alphabet(path: Path, users: list[_User], public_text_file: str | Non
     return alphabet
 
 
-def _list_fitted_statistics(input_dtype_kind: str, alphabet: str | None) -> tuple[str, ...]:
+def _describe_private_vocabulary(input_dtype_kind: str, alphabet: str | None) -> tuple[str, ...]:
     """Describe, in short phrases, any vocabulary that was derived from the private examples.
 
     The dataset records these phrases because differential privacy does not cover such statistics.
@@ -276,7 +281,7 @@ def _list_fitted_statistics(input_dtype_kind: str, alphabet: str | None) -> tupl
 
 
 def _concat_users(
-    users: list[_User], index_by_name: Mapping[str, int], alphabet: str | None
+    users: list[_LeafUserData], index_by_name: Mapping[str, int], alphabet: str | None
 ) -> tuple[NDArray[Any], Tensor, NDArray[np.int64]]:
     """Concatenate all users' examples; return the inputs, targets and client index of each.
 
@@ -325,7 +330,7 @@ def _encode_inputs(
     tweets = np.concatenate(inputs_by_split).tolist()
     public_words = None
     if public_text_file is not None:
-        public_words = read_public_words(
+        public_words = build_public_word_vocabulary(
             public_text_file, "leaf", _MAX_VOCABULARY_WORDS, 2, splits_unspaced_text
         )
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.

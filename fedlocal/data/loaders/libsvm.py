@@ -19,7 +19,7 @@ from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.utils.reading import check_unpacked_size, explain_memory_errors, read_text
+from fedlocal.utils.reading import check_unpacked_size, read_text, wrap_memory_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -65,7 +65,7 @@ def libsvm(
             f"dataset.task must be classification, regression or null (None), got {task!r}"
         )
     is_regression = task == "regression"
-    with explain_memory_errors(path):
+    with wrap_memory_errors(path):
         parsed = [_parse_file(file, num_features, is_regression) for file in files]
         x = _build_dense_matrix(files, parsed, num_features)
     targets = np.concatenate([each.labels for each in parsed])

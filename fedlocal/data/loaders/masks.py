@@ -26,7 +26,7 @@ def squeeze_mask_channel(x: NDArray[Any], y: NDArray[Any]) -> NDArray[Any]:
     return y.reshape(len(y), *size) if fits else y
 
 
-def encode_masks(
+def masks_to_class_indices(
     masks: Mapping[str, NDArray[Any]], num_classes: int | None, location: str
 ) -> tuple[dict[str, NDArray[np.int64]], int]:
     """Convert the pixel values of segmentation masks to class indices that count from 0.

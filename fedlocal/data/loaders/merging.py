@@ -11,7 +11,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def merge_test_set(data: Dataset) -> Dataset:
+def merge_test_into_train(data: Dataset) -> Dataset:
     """Return a copy of the dataset whose test examples are moved to the end of the training set.
 
     Raises:

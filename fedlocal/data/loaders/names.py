@@ -8,13 +8,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.data.tables.files.cells import clean_text, merge_width_variants
+from fedlocal.data.tables.files.cells import clean_text, merge_fullwidth_spellings
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 
-def unify_names(spellings: Iterable[str], location: str) -> dict[str, str]:
+def map_to_canonical_spellings(spellings: Iterable[str], location: str) -> dict[str, str]:
     """Map each spelling of a client or class name to one canonical spelling.
 
     Spellings are merged if they differ only in Unicode form, surrounding spaces, kinds of spaces or
@@ -24,11 +24,13 @@ def unify_names(spellings: Iterable[str], location: str) -> dict[str, str]:
         spellings: Names as the data have them.
         location: The file and column that the names come from, for warnings.
 
-    >>> unify_names(["Bern", "Bern "], "sites.npz: client_ids")
+    >>> map_to_canonical_spellings(["Bern", "Bern "], "sites.npz: client_ids")
     {'Bern': 'Bern', 'Bern ': 'Bern'}
     """
     distinct = [*dict.fromkeys(spellings)]
-    names = dict(zip(distinct, merge_width_variants([*map(clean_text, distinct)]), strict=True))
+    names = dict(
+        zip(distinct, merge_fullwidth_spellings([*map(clean_text, distinct)]), strict=True)
+    )
     counts = Counter(names.values())
     if merged := [name for name, count in counts.items() if count > 1]:
         log.warning(
@@ -58,7 +60,7 @@ def factorize_names(
     """
     distinct, indices = np.unique(values, return_inverse=True)
     if merges_spellings and distinct.dtype.kind == "U":
-        names = [*unify_names(distinct.tolist(), location).values()]
+        names = [*map_to_canonical_spellings(distinct.tolist(), location).values()]
         distinct, merged_indices = np.unique(names, return_inverse=True)
         indices = merged_indices[indices]
     return [str(name) for name in distinct], indices.astype(np.int64, copy=False)

@@ -8,11 +8,11 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.arrays import as_float_tensor, as_targets, to_channels_first
+from fedlocal.data.arrays import as_targets, to_channels_first, to_float_model_inputs
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.masks import encode_masks, squeeze_mask_channel
-from fedlocal.data.loaders.merging import merge_test_set
+from fedlocal.data.loaders.masks import masks_to_class_indices, squeeze_mask_channel
+from fedlocal.data.loaders.merging import merge_test_into_train
 from fedlocal.data.loaders.names import factorize_names
 from fedlocal.data.loaders.numpy_files import read_npy_array, read_npz_arrays
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
@@ -88,7 +88,7 @@ def npz(
         raise ValueError(f"{path} is one array; give the folder, with x_train.npy and y_train.npy")
     if not path.is_dir():
         path = require_file(path, "npz", "a numpy .npz with x_train and y_train")
-    arrays, client_names, class_names = _read_numeric_arrays(path, merges_spellings=reading > 2)
+    arrays, client_names, class_names = _read_and_encode_arrays(path, merges_spellings=reading > 2)
     if reading == 1:
         has_float_targets = arrays["y_train"].dtype.kind == "f"
         task = task or ("regression" if has_float_targets else "classification")
@@ -104,7 +104,7 @@ def npz(
     is_classification = _is_classification(path, [*raw_targets.values()], num_classes, task)
     if is_classification and raw_targets["y_train"].ndim != 1:
         _check_mask_shape(path, arrays["x_train"], raw_targets["y_train"])
-        masks, num_classes = encode_masks(raw_targets, num_classes, str(path))
+        masks, num_classes = masks_to_class_indices(raw_targets, num_classes, str(path))
         arrays |= masks
     elif is_classification:
         labels = np.concatenate([*raw_targets.values()])
@@ -117,7 +117,9 @@ def npz(
         num_classes = num_classes or count_classes(labels - label_offset, str(path))
         class_names = class_names or [str(label_offset + label) for label in range(num_classes)]
     tensors = {
-        key: as_float_tensor(arrays[key], f"{path}: {key}") for key in _INPUT_KEYS if key in arrays
+        key: to_float_model_inputs(arrays[key], f"{path}: {key}")
+        for key in _INPUT_KEYS
+        if key in arrays
     }
     targets = {
         key: _convert_targets(path, key, arrays[key], num_classes)
@@ -140,10 +142,10 @@ def npz(
         learnt=(),
         set_aside=(),
     )
-    return normalize_images(merge_test_set(data) if merge_test else data, normalize)
+    return normalize_images(merge_test_into_train(data) if merge_test else data, normalize)
 
 
-def _read_numeric_arrays(
+def _read_and_encode_arrays(
     path: Path, merges_spellings: bool
 ) -> tuple[dict[str, np.ndarray], list[str] | None, list[str] | None]:
     """Read and validate an .npz dataset, replacing string labels and client names by indices.
@@ -153,7 +155,7 @@ def _read_numeric_arrays(
     Returns:
         The arrays by key, the client names and the class names. Names are None for numeric arrays.
     """
-    arrays = read_arrays(path)
+    arrays = read_dataset_arrays(path)
     missing = [key for key in _KNOWN_KEYS[:2] if key not in arrays]
     unknown = [key for key in arrays if key not in _KNOWN_KEYS]
     has_incomplete_pair = any(
@@ -164,10 +166,10 @@ def _read_numeric_arrays(
             f"{path}: has the arrays {sorted(arrays)}; needed are x_train and y_train, and"
             " optional are x_test with y_test, x_val with y_val, client_ids, and test_client_ids"
         )
-    class_names, labels = _encode_names(
+    class_names, labels = _factorize_string_arrays(
         path, {key: arrays[key] for key in _TARGET_KEYS if key in arrays}, merges_spellings
     )
-    client_names, client_ids = _encode_names(
+    client_names, client_ids = _factorize_string_arrays(
         path, {key: arrays[key] for key in _CLIENT_ID_KEYS if key in arrays}, merges_spellings
     )
     arrays |= labels | client_ids
@@ -181,7 +183,7 @@ def _read_numeric_arrays(
     )
 
 
-def _encode_names(
+def _factorize_string_arrays(
     path: Path, arrays: dict[str, np.ndarray], merges_spellings: bool
 ) -> tuple[list[str] | None, dict[str, np.ndarray]]:
     """Replace the class or client names in several arrays by indices into one shared name list.
@@ -218,14 +220,14 @@ def _check_matching_dtypes(path: Path, arrays: dict[str, np.ndarray]) -> None:
     for train, test in pairs:
         if test not in arrays:
             continue
-        if _interpret_dtype(train, arrays[train]) != _interpret_dtype(test, arrays[test]):
+        if _infer_value_kind(train, arrays[train]) != _infer_value_kind(test, arrays[test]):
             raise ValueError(
                 f"{path}: {train} is {arrays[train].dtype} and {test} {arrays[test].dtype}; save"
                 " both in one dtype"
             )
 
 
-def _interpret_dtype(array_name: str, array: np.ndarray) -> str:
+def _infer_value_kind(array_name: str, array: np.ndarray) -> str:
     """Classify an array as "pixels" (uint8 inputs), "fractions" (float targets) or "numbers".
 
     `array_name` is the array's name, such as "x_train", which tells inputs from targets.
@@ -284,10 +286,10 @@ def _convert_targets(path: Path, key: str, y: np.ndarray, num_classes: int | Non
     column = y if y.ndim > 1 else y[:, None]
     # Widen to int64, since uint8 would be treated as pixels.
     wide = column if y.dtype.kind == "f" else as_targets(column, f"{path}: {key}").numpy()
-    return as_float_tensor(wide, f"{path}: {key}")
+    return to_float_model_inputs(wide, f"{path}: {key}")
 
 
-def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
+def read_dataset_arrays(path: Path) -> dict[str, NDArray[Any]]:
     """Read a .npz file, or a folder with a .npy file for each array.
 
     The arrays are returned under their canonical names, so `train_images` becomes `x_train`.

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_npz, require_regular_file
+from fedlocal.utils.reading import FileRefused, read_npz, require_regular_file, wrap_parse_errors
 
 
 def read_npy_array(path: Path) -> NDArray[Any]:
@@ -18,9 +18,9 @@ def read_npy_array(path: Path) -> NDArray[Any]:
         ValueError: The file is not a valid .npy file, or holds Python objects.
     """
     with (
-        _explain_pickle_error(path),
+        _translate_pickle_errors(path),
         require_regular_file(path).open("rb") as file,
-        explain_parse_errors(path, "a .npy of numbers or names", "write it with numpy.save"),
+        wrap_parse_errors(path, "a .npy of numbers or names", "write it with numpy.save"),
     ):
         array = np.lib.format.read_array(file, allow_pickle=False)
         if array.ndim and len(array) > array.nbytes:
@@ -37,9 +37,9 @@ def read_npz_arrays(path: Path, *names: str) -> dict[str, NDArray[Any]]:
         ValueError: The file is invalid, holds Python objects, lacks a named array, or would unpack
             to an excessive size.
     """
-    with _explain_pickle_error(path):
+    with _translate_pickle_errors(path):
         arrays = read_npz(path, *names)
-    with explain_parse_errors(path, "a .npz of numbers or names"):
+    with wrap_parse_errors(path, "a .npz of numbers or names"):
         return {name: _decode_byte_strings(array) for name, array in arrays.items()}
 
 
@@ -49,7 +49,7 @@ def _decode_byte_strings(array: NDArray[Any]) -> NDArray[Any]:
 
 
 @contextmanager
-def _explain_pickle_error(path: Path) -> Iterator[None]:
+def _translate_pickle_errors(path: Path) -> Iterator[None]:
     """Replace NumPy's `allow_pickle` error with advice on saving arrays without Python objects."""
     try:
         yield

@@ -74,7 +74,7 @@ def quadratic(
         if noise:
             # Opposite offsets of equal rows cancel in the full gradient, and are uncorrelated with
             # the choice of the row. The rows' mean squared norm is the trace of the Hessian.
-            design = _draw_row_pairs(rng, design)
+            design = _draw_design_with_paired_rows(rng, design)
             offsets = np.resize([noise, -noise], len(design)) / np.sqrt(eigenvalues.sum())
         designs.append(design)
         targets.append(design @ minimizer + offsets)
@@ -109,7 +109,7 @@ def _draw_design_matrix(
     return (rows * np.sqrt(num_rows * eigenvalues)) @ directions.T
 
 
-def _draw_row_pairs(rng: np.random.Generator, design: FloatArray) -> FloatArray:
+def _draw_design_with_paired_rows(rng: np.random.Generator, design: FloatArray) -> FloatArray:
     """Draw a least-squares matrix whose rows come in identical, adjacent pairs.
 
     The result has the same shape and the same Gram matrix A.T @ A as `design`. Giving the two rows

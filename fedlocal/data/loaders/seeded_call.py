@@ -13,11 +13,11 @@ import torch
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.custom import UnseededDraw
 from fedlocal.vectors.global_rng import (
-    get_global_states,
-    seed_globals,
-    select_changed_states,
+    get_changed_rng_states,
+    get_global_rng_states,
+    set_global_rng_states,
     set_global_seeds,
-    set_global_states,
+    use_global_seed,
 )
 
 # Each global generator with the module and the name of a function that seeds it.
@@ -29,7 +29,7 @@ _SEED_FUNCTIONS = (
 )
 
 
-def call_data_function_once(
+def load_with_seeded_transforms(
     call: Callable[[], Any], read: Callable[..., Dataset], seed: int
 ) -> Dataset:
     """Call the user's function that loads the data, and convert its result to a `Dataset`.
@@ -43,34 +43,36 @@ def call_data_function_once(
         seed: Seed of the random transforms. An RNG that the user's function has seeded keeps the
             state in which the function left it.
     """
-    states_before = get_global_states()
-    with record_seeding() as seeded:
+    states_before = get_global_rng_states()
+    with capture_global_seed_calls() as seeded:
         result = call()
-    states_after = get_global_states()
-    used_generators = {*select_changed_states(states_before)}
+    states_after = get_global_rng_states()
+    used_generators = {*get_changed_rng_states(states_before)}
     # A seed that `fork_rng` has undone does not count.
-    continued_generators = seeded.keys() - (select_changed_states(seeded).keys() - used_generators)
-    with seed_globals(seed):
+    continued_generators = seeded.keys() - (get_changed_rng_states(seeded).keys() - used_generators)
+    with use_global_seed(seed):
         unused_states = {
             name: state
-            for name, state in get_global_states().items()
+            for name, state in get_global_rng_states().items()
             if name not in used_generators
         }
         # The default seed, like the seed that the call had, reads as a plain script does.
         continued_generators |= (
-            used_generators - select_changed_states(states_before).keys()
+            used_generators - get_changed_rng_states(states_before).keys()
             if seed
             else used_generators
         )
         # Under the seed itself, transforms might repeat the numbers that the function has drawn.
         set_global_seeds(crc32(b"transforms", seed))
-        set_global_states(
+        set_global_rng_states(
             unused_states | {name: states_after[name] for name in continued_generators}
         )
         return read(result)
 
 
-def _call_as_in_0_6(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) -> Dataset:
+def _load_with_v0_6_seeding(
+    call: Callable[[], Any], read: Callable[..., Dataset], seed: int
+) -> Dataset:
     """Load a user's data with the seeding of fedlocal 0.6, to reproduce runs of that release.
 
     `call` is the user's data function, and `read` converts its result to a `Dataset`. No RNG is
@@ -79,7 +81,9 @@ def _call_as_in_0_6(call: Callable[[], Any], read: Callable[..., Dataset], seed:
     return read(call())
 
 
-def _call_as_in_0_7(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) -> Dataset:
+def _load_with_v0_7_seeding(
+    call: Callable[[], Any], read: Callable[..., Dataset], seed: int
+) -> Dataset:
     """Load a user's data with the seeding of fedlocal 0.7, to reproduce runs of that release.
 
     `call` is the user's data function, and `read` converts its result to a `Dataset`. If the
@@ -88,16 +92,16 @@ def _call_as_in_0_7(call: Callable[[], Any], read: Callable[..., Dataset], seed:
     """
     with suppress(UnseededDraw):
         return read(call(), is_seeded=False)
-    with seed_globals(seed):
+    with use_global_seed(seed):
         return read(call())
 
 
 # The call of the data function in each release. Releases before 0.6 did as 0.6.
-LEGACY_CALLS_BY_RELEASE = {"0.6": _call_as_in_0_6, "0.7": _call_as_in_0_7}
+LEGACY_CALLS_BY_RELEASE = {"0.6": _load_with_v0_6_seeding, "0.7": _load_with_v0_7_seeding}
 
 
 @contextmanager
-def record_seeding() -> Iterator[dict[str, Any]]:
+def capture_global_seed_calls() -> Iterator[dict[str, Any]]:
     """Record the calls of `random.seed`, `np.random.seed` and `torch.manual_seed` in the block.
 
     Comparing RNG states would miss a seed that equals the one set before the block.
@@ -111,7 +115,7 @@ def record_seeding() -> Iterator[dict[str, Any]]:
         @wraps(seed)
         def record(*arguments: Any, **keywords: Any) -> Any:
             result = seed(*arguments, **keywords)
-            seeded[generator] = get_global_states()[generator]
+            seeded[generator] = get_global_rng_states()[generator]
             return result
 
         return record

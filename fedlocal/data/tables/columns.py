@@ -44,20 +44,20 @@ def format_name_list(names: Collection[str], limit: int = MAX_LISTED_NAMES) -> s
     return shown + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
-def find_column(columns: Sequence[str], column: str | int, option_name: str) -> str:
+def resolve_column_name(columns: Sequence[str], column: str | int, option_name: str) -> str:
     """Return the name of a column that is given by name, in any letter case, or by number from 1.
 
     Raises:
         ValueError: No such column; the message names `option_name`, the option that asked for it.
 
-    >>> find_column(["age", "sex"], 2, "target"), find_column(["age", "sex"], "AGE", "target")
+    >>> resolve_column_name(["age", "sex"], 2, "target"), resolve_column_name(["age", "sex"], "AGE", "target")
     ('sex', 'age')
     """
     if str(column) in columns:
         return str(column)
     if isinstance(column, int) and 1 <= column <= len(columns):
         return columns[column - 1]
-    if matches := match_ignoring_case(columns, [str(column)]):
+    if matches := map_case_variants(columns, [str(column)]):
         return next(iter(matches))
     suggestion = did_you_mean(str(column), columns)
     raise ValueError(
@@ -65,7 +65,7 @@ def find_column(columns: Sequence[str], column: str | int, option_name: str) -> 
     )
 
 
-def find_columns(
+def resolve_column_selectors(
     columns: Sequence[str], selectors: Sequence[str | int] | str | int, option_name: str
 ) -> list[str]:
     """Resolve column names, 1-based numbers or glob patterns to a list of distinct column names.
@@ -74,12 +74,14 @@ def find_columns(
         ValueError: A selector matches no column. The message names `option_name`, the option from
             which the selectors come.
 
-    >>> find_columns(["label", "pixel0", "pixel1"], ["pixel*"], "keep")
+    >>> resolve_column_selectors(["label", "pixel0", "pixel1"], ["pixel*"], "keep")
     ['pixel0', 'pixel1']
     """
     names: list[str] = []
     for selector in [selectors] if isinstance(selectors, str | int) else selectors:
-        names += matching(columns, str(selector)) or [find_column(columns, selector, option_name)]
+        names += matching(columns, str(selector)) or [
+            resolve_column_name(columns, selector, option_name)
+        ]
     return [*dict.fromkeys(names)]
 
 
@@ -90,15 +92,15 @@ def match_columns(columns: Collection[str], pattern: str) -> list[str]:
     """
     if pattern in columns:
         return [pattern]
-    return matching(columns, pattern) or [*match_ignoring_case(columns, [pattern])]
+    return matching(columns, pattern) or [*map_case_variants(columns, [pattern])]
 
 
-def match_ignoring_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
+def map_case_variants(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
     """Map column names to the `wanted` names from which they differ only in letter case.
 
     A wanted name is omitted if a column matches it exactly, or if several columns match it.
 
-    >>> match_ignoring_case(["Age", "sex", "ID", "Id"], ["age", "sex", "id"])
+    >>> map_case_variants(["Age", "sex", "ID", "Id"], ["age", "sex", "id"])
     {'Age': 'age'}
     """
     present = {*columns}
@@ -123,7 +125,9 @@ def with_columns(frame: Frame, values_by_column: Mapping[str, Any]) -> Frame:
     return pd.DataFrame({name: values_by_column.get(name, cells) for name, cells in frame.items()})
 
 
-def filter_by_dtype(frame: Frame, names: Collection[str], dtype_kinds: str) -> list[str]:
+def filter_column_names_by_dtype(
+    frame: Frame, names: Collection[str], dtype_kinds: str
+) -> list[str]:
     """Return those of the columns `names` whose dtype is of one of the given kinds.
 
     `dtype_kinds` is a string of NumPy kind codes: "b" for Boolean, "i" for integer and "f" for
@@ -182,7 +186,7 @@ def column_to_strings(column: Column) -> Column:
     return column.map(str, na_action="ignore")
 
 
-def fold_case(column: Column) -> Column:
+def uppercase_text_column(column: Column) -> Column:
     """Uppercase a text column for case-insensitive comparison; leave other columns unchanged."""
     return column if column.dtype.kind in "bif" else column_to_strings(column).str.upper()
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from fedlocal.data.tables.columns import BadCell, Column, column_to_floats, column_to_strings
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.sheets import locate_cell_errors
+from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.utils.arrays import FloatArray
 
 _ISO_DATE_ADVICE = "write dates as 2024-01-31"
@@ -38,8 +38,8 @@ def parse_time_column(sheets: Sequence[Sheet], column_name: str) -> tuple[FloatA
         column = sheet.frame[column_name]
         values = np.full(len(column), np.nan)
         if len(cells := column.dropna()):
-            with locate_cell_errors([sheet]):
-                dates = _as_date_strings(cells)
+            with add_location_to_cell_errors([sheet]):
+                dates = _to_strings_if_dates(cells)
                 values[cells.index] = (
                     column_to_floats(cells) if dates is None else _parse_timestamps(dates)
                 )
@@ -53,7 +53,7 @@ def parse_time_column(sheets: Sequence[Sheet], column_name: str) -> tuple[FloatA
     return np.concatenate(times), True in file_by_is_date
 
 
-def _as_date_strings(cells: Column) -> Column | None:
+def _to_strings_if_dates(cells: Column) -> Column | None:
     """Return a time column's cells as strings if they need to be parsed as dates.
 
     This applies to text, and to integers such as 20240131. The result is None for other numbers,
@@ -119,7 +119,7 @@ def _guess_date_formats(cells: list[str]) -> list[str]:
     return [*sorted(filter(None, formats)), *_SHORT_DATE_FORMATS]
 
 
-def parse_split_time(test_from: str | float, column_has_dates: bool) -> float:
+def parse_test_start_time(test_from: str | float, column_has_dates: bool) -> float:
     """Convert `test_from`, the time at which a table's test set begins, to a number.
 
     `column_has_dates` says whether the table's time column holds dates. If so, `test_from` is an

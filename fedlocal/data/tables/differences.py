@@ -15,7 +15,7 @@ from fedlocal.data.tables.columns import (
     Column,
     Frame,
     column_to_strings,
-    filter_by_dtype,
+    filter_column_names_by_dtype,
     format_name_list,
     iterate_numeric_blocks,
 )
@@ -48,20 +48,20 @@ def sample_evenly(values: NDArray[Any]) -> NDArray[Any]:
     return values[..., :: max(1, values.shape[-1] // SAMPLE_SIZE)]
 
 
-def get_interdecile_range(sorted_values: FloatArray) -> FloatArray:
+def get_p10_p90_of_sorted(sorted_values: FloatArray) -> FloatArray:
     """Return the 10th and 90th percentiles, [..., 2], of sorted values, [..., n].
 
-    >>> get_interdecile_range(np.arange(20.0))
+    >>> get_p10_p90_of_sorted(np.arange(20.0))
     array([ 2., 17.])
     """
     end = sorted_values.shape[-1] // 10
     return sorted_values[..., [end, -1 - end]]
 
 
-def compute_typical_range(values: FloatArray) -> ValueRange | None:
+def estimate_p10_p90(values: FloatArray) -> ValueRange | None:
     """Estimate the 10th and 90th percentiles, ignoring NaN; None if there are too few values."""
     known = sample_evenly(values[~np.isnan(values)])
-    return get_interdecile_range(np.sort(known)).tolist() if len(known) >= FEW else None
+    return get_p10_p90_of_sorted(np.sort(known)).tolist() if len(known) >= FEW else None
 
 
 def describe_range_gap(ranges: Mapping[str, ValueRange | None]) -> str:
@@ -81,7 +81,7 @@ def describe_range_gap(ranges: Mapping[str, ValueRange | None]) -> str:
     return ""
 
 
-def describe_client_differences(
+def list_client_column_warnings(
     frame: Frame, columns: Sequence[str], client_ids: IntArray, client_names: Sequence[str]
 ) -> list[str]:
     """Return warnings about columns whose ranges or categories differ between clients.
@@ -100,25 +100,25 @@ def describe_client_differences(
     }
     ranges = dict[str, str]()
     unshared = dict[str, list[str]]()
-    numeric_columns = filter_by_dtype(frame, columns[:MAX_COMPARED_COLUMNS], "if")
+    numeric_columns = filter_column_names_by_dtype(frame, columns[:MAX_COMPARED_COLUMNS], "if")
     continuous = set[str]()
     for block_names, block in iterate_numeric_blocks(frame, numeric_columns):
         for name, values in zip(block_names, block, strict=True):
             ranges[name] = describe_range_gap(
-                {client: compute_typical_range(values[indices]) for client, indices in rows.items()}
+                {client: estimate_p10_p90(values[indices]) for client, indices in rows.items()}
             )
             if ranges[name] or len(np.unique(sample_evenly(values))) > MAX_NUMERIC_CATEGORIES:
                 continuous.add(name)
-            if ranges[name] and _has_different_distributions(
+            if ranges[name] and _differ_in_sign_and_skewness(
                 [values[indices] for indices in rows.values()]
             ):
                 ranges[name] = ""
     for name in [name for name in columns[:MAX_COMPARED_COLUMNS] if name not in continuous]:
-        unshared |= _find_unshared_categories(frame[name], client_ids, client_names)
-    return describe_mismatches(ranges, unshared)
+        unshared |= _find_client_specific_values(frame[name], client_ids, client_names)
+    return format_column_mismatch_warnings(ranges, unshared)
 
 
-def _has_different_distributions(client_values: Sequence[FloatArray]) -> bool:
+def _differ_in_sign_and_skewness(client_values: Sequence[FloatArray]) -> bool:
     """Return whether a column's distribution differs between clients in shape, not just in unit.
 
     This suppresses false warnings about mismatched units. A conversion factor preserves signs, and
@@ -136,7 +136,7 @@ def _has_different_distributions(client_values: Sequence[FloatArray]) -> bool:
     return bool(np.ptp((median - low) / (high - low)) > _SKEWNESS_TOLERANCE)
 
 
-def describe_mismatches(
+def format_column_mismatch_warnings(
     range_gap_by_column: Mapping[str, str], clients_by_category: Mapping[str, Collection[str]]
 ) -> list[str]:
     """Format warnings about table columns whose units or spellings may differ between clients.
@@ -163,7 +163,7 @@ def describe_mismatches(
     ]
 
 
-def _find_unshared_categories(
+def _find_client_specific_values(
     column: Column, client_ids: IntArray, client_names: Sequence[str]
 ) -> dict[str, list[str]]:
     """Find the values of a categorical column that clients may be spelling differently.

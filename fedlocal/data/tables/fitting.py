@@ -11,11 +11,11 @@ from fedlocal.data.tables.columns import (
     Frame,
     column_to_floats,
     column_to_strings,
-    filter_by_dtype,
+    filter_column_names_by_dtype,
     format_name_list,
     iterate_numeric_blocks,
 )
-from fedlocal.data.tables.differences import get_interdecile_range, sample_evenly
+from fedlocal.data.tables.differences import get_p10_p90_of_sorted, sample_evenly
 from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS
 from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.target import check_spelling_variants
@@ -30,7 +30,7 @@ MAX_CATEGORIES = 100
 RuleOrReason = Number | Category | str
 
 
-def fit_column_rules(
+def fit_column_preprocessing(
     frame: Frame, columns: Sequence[str], columns_to_keep: Collection[str] = ()
 ) -> dict[str, RuleOrReason]:
     """Fit the preprocessing of each column: standardization for numbers, one-hot for categories.
@@ -50,9 +50,13 @@ def fit_column_rules(
     """
     fitted: dict[str, RuleOrReason] = {}
     integer_columns = (
-        {*filter_by_dtype(frame, columns, "i")} if len(frame) >= MIN_IDENTIFIER_ROWS else ()
+        {*filter_column_names_by_dtype(frame, columns, "i")}
+        if len(frame) >= MIN_IDENTIFIER_ROWS
+        else ()
     )
-    for names, values in iterate_numeric_blocks(frame, filter_by_dtype(frame, columns, "if")):
+    for names, values in iterate_numeric_blocks(
+        frame, filter_column_names_by_dtype(frame, columns, "if")
+    ):
         complete = np.isfinite(values).all(axis=1)
         complete_names = [names[index] for index in np.flatnonzero(complete).tolist()]
         fitted |= _fit_numeric_columns(
@@ -72,12 +76,12 @@ def fit_column_rules(
                 [name], known[None], len(frame) - len(known), (), columns_to_keep
             )
     return {
-        name: fitted.get(name) or _fit_text_column(frame[name], name in columns_to_keep)
+        name: fitted.get(name) or _fit_text_or_bool_encoding(frame[name], name in columns_to_keep)
         for name in columns
     }
 
 
-def select_fitted_inputs(
+def separate_unusable_columns(
     rule_or_reason_by_column: dict[str, RuleOrReason],
     target: str,
     exclusion_reasons: dict[str, str],
@@ -143,7 +147,7 @@ def _fit_numeric_columns(
     # Allow 1%, since even random float64 values collide occasionally in float32.
     merged = _count_distinct(rounded) < 0.99 * num_distinct
     statistics = np.column_stack(
-        [_compute_medians(values, sample), mean, scale, get_interdecile_range(sample)]
+        [_compute_medians(values, sample), mean, scale, get_p10_p90_of_sorted(sample)]
     ).tolist()
     for k, (name, (fill, center, spread, *typical_range)) in enumerate(
         zip(names, statistics, strict=True)
@@ -193,7 +197,7 @@ def _compute_medians(values: FloatArray, sorted_sample: FloatArray) -> FloatArra
     return np.array(medians)
 
 
-def _fit_text_column(column: Column, always_keep: bool) -> RuleOrReason:
+def _fit_text_or_bool_encoding(column: Column, always_keep: bool) -> RuleOrReason:
     """Fit the encoding of a text or Boolean column as model inputs.
 
     With `always_keep`, the column stays an input even if it is constant or has many distinct

@@ -5,7 +5,12 @@ from collections.abc import Collection, Sequence
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Column, Frame, column_to_strings, filter_by_dtype
+from fedlocal.data.tables.columns import (
+    Column,
+    Frame,
+    column_to_strings,
+    filter_column_names_by_dtype,
+)
 from fedlocal.utils.arrays import IntArray
 
 # Column names of identifiers if no value repeats: id, PassengerId, customerID, Patient No.
@@ -46,15 +51,17 @@ def find_identifier_columns(frames: Sequence[Frame], columns: Sequence[str]) -> 
     frames = [frame for frame in frames if len(frame)]
     counters = columns if max(map(len, frames), default=0) > 2 else []
     for frame in frames:
-        counters = _find_row_counters(frame, counters)
+        counters = _find_row_number_columns(frame, counters)
     for name in [name for name in columns if name not in reasons]:
         parts = (frame[name] for frame in frames)
         if name in counters:
             reasons[name] = "is a row counter"
-        elif UNIQUE_ID_NAME.fullmatch(name) and all(_is_unique(frame[name]) for frame in frames):
+        elif UNIQUE_ID_NAME.fullmatch(name) and all(
+            _is_unique_non_float(frame[name]) for frame in frames
+        ):
             reasons[name] = "has a different value in each row"
         elif _is_identifier_name(name) and (
-            count := max(map(_count_identifiers, parts), default=0)
+            count := max(map(_count_distinct_if_id_like, parts), default=0)
         ):
             reasons[name] = f"names {count} records"
     return reasons
@@ -74,7 +81,9 @@ def suggest_group_column(
     import pandas as pd
 
     candidates = [
-        name for name in columns if _is_identifier_name(name) and _count_identifiers(frame[name])
+        name
+        for name in columns
+        if _is_identifier_name(name) and _count_distinct_if_id_like(frame[name])
     ]
     for name in sorted(candidates, key=lambda name: "name" in name.lower()):
         # Clients may number their persons alike.
@@ -112,12 +121,12 @@ def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
     return {} if len(unnamed) == len(names) else dict.fromkeys(unnamed, UNNAMED_COLUMN_REASON)
 
 
-def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
+def _find_row_number_columns(frame: Frame, columns: Collection[str]) -> list[str]:
     """Return those of `columns` that merely number the rows with consecutive integers.
 
     The numbers may be shuffled if the table has at least 10 rows; otherwise they must ascend.
     """
-    integers = frame[filter_by_dtype(frame, columns, "i")]
+    integers = frame[filter_column_names_by_dtype(frame, columns, "i")]
     spans = integers.max() - integers.min()
     return [
         name
@@ -127,7 +136,7 @@ def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
     ]
 
 
-def _count_identifiers(column: Column) -> int:
+def _count_distinct_if_id_like(column: Column) -> int:
     """Count the distinct values of a suspected ID column; return 0 if they do not look like IDs.
 
     A column with fractional numbers, or with at most two distinct values, gives 0. A column with 3
@@ -144,6 +153,6 @@ def _count_identifiers(column: Column) -> int:
     return len(values) if numbered or PERSON_ID_NAME.fullmatch(name) else 0
 
 
-def _is_unique(column: Column) -> bool:
+def _is_unique_non_float(column: Column) -> bool:
     """Return whether a column has no repeated value; always False for floats."""
     return column.dtype.kind != "f" and column.is_unique

@@ -14,7 +14,7 @@ from fedlocal.data.tables.columns import (
     column_to_floats,
     column_to_strings,
     encode_categories,
-    filter_by_dtype,
+    filter_column_names_by_dtype,
     with_columns,
 )
 from fedlocal.data.terms import MISSING, Term
@@ -144,7 +144,7 @@ class Category:
 ColumnRule = Number | Range | Category
 
 
-def parse_column_rule(stored: Mapping[str, Any]) -> ColumnRule:
+def column_rule_from_json(stored: Mapping[str, Any]) -> ColumnRule:
     """Restore a table column's preprocessing, a `Number`, `Range` or `Category`, from JSON."""
     if "values" in stored:
         return Category(stored["name"], tuple(stored["values"]))
@@ -188,7 +188,7 @@ def _encode_numeric_columns_into(
         rules: Maps each column's index in `x` to its fill value, mean and scale, in the order of
             the frame's columns.
     """
-    texts = {*frame.columns} - {*filter_by_dtype(frame, [*frame.columns], "bif")}
+    texts = {*frame.columns} - {*filter_column_names_by_dtype(frame, [*frame.columns], "bif")}
     frame = with_columns(frame, {name: column_to_floats(frame[name]) for name in sorted(texts)})
     fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in rules.values()]).T
     first = min(rules)

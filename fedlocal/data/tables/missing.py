@@ -8,7 +8,7 @@ import numpy as np
 from fedlocal.data.tables.columns import (
     Column,
     Frame,
-    filter_by_dtype,
+    filter_column_names_by_dtype,
     format_name_list,
     iterate_numeric_blocks,
     match_columns,
@@ -65,7 +65,7 @@ def _as_collection(value: Any) -> Collection[Any]:
     return () if value is None else [value]
 
 
-def mask_missing_codes(
+def replace_missing_codes_with_nan(
     sheet: Sheet, codes: Sequence[str], columns: Collection[str], text_columns: Collection[str]
 ) -> Sheet:
     """Return the table with missing-value codes, such as -999, replaced by NaN.
@@ -84,7 +84,7 @@ def mask_missing_codes(
             codes_by_column.setdefault(name, set()).add(parse_cell(value))
     for name, values in codes_by_column.items():
         column = sheet.frame[name]
-        if column.dtype.kind != "b" and (coded := _match_codes(column, values)).any():
+        if column.dtype.kind != "b" and (coded := _find_missing_code_mask(column, values)).any():
             changed[name] = column.mask(coded)
             if column.dtype.kind not in "if" and name not in text_columns:
                 changed[name], unit = parse_text_column(changed[name], sheet.layout.get("decimal"))
@@ -99,7 +99,7 @@ def mask_missing_codes(
     return sheet._replace(frame=frame, units=units, non_numeric=non_numeric)
 
 
-def _match_codes(column: Column, missing_codes: Collection[Any]) -> Column:
+def _find_missing_code_mask(column: Column, missing_codes: Collection[Any]) -> Column:
     """Return a mask of the cells that equal one of the missing-value codes in `missing_codes`."""
     numbers = [value for value in missing_codes if not isinstance(value, str)]
     if column.dtype.kind in "if":
@@ -117,16 +117,19 @@ def _match_codes(column: Column, missing_codes: Collection[Any]) -> Column:
     )
 
 
-def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
+def describe_possible_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
     """Return a warning about outliers that may be missing-value codes, if there are any."""
     suspects = []
     for names, block in (
-        iterate_numeric_blocks(frame, filter_by_dtype(frame, columns, "if")) if len(frame) else ()
+        iterate_numeric_blocks(frame, filter_column_names_by_dtype(frame, columns, "if"))
+        if len(frame)
+        else ()
     ):
         extremes = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
-        for place in np.flatnonzero(_screen_for_codes(block, extremes)).tolist():
+        for place in np.flatnonzero(_screen_columns_for_missing_codes(block, extremes)).tolist():
             suspects += [
-                (names[place], *each) for each in _find_suspect_codes(block[place], extremes[place])
+                (names[place], *each)
+                for each in _find_suspected_missing_codes(block[place], extremes[place])
             ]
     if not suspects:
         return []
@@ -140,7 +143,9 @@ def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
     ]
 
 
-def _screen_for_codes(column_values: FloatArray, extremes: FloatArray) -> FloatArray:
+def _screen_columns_for_missing_codes(
+    column_values: FloatArray, extremes: FloatArray
+) -> FloatArray:
     """Return a mask of the columns that may contain a missing-value code such as -999.
 
     This is a cheap filter before a closer test. It selects a column whose minimum or maximum is a
@@ -162,7 +167,9 @@ def _screen_for_codes(column_values: FloatArray, extremes: FloatArray) -> FloatA
     )
 
 
-def _find_suspect_codes(values: FloatArray, extremes: FloatArray) -> Iterator[tuple[float, int]]:
+def _find_suspected_missing_codes(
+    values: FloatArray, extremes: FloatArray
+) -> Iterator[tuple[float, int]]:
     """Yield (value, row count) for each extreme of a column that may be a missing-value code.
 
     Args:

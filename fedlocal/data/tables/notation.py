@@ -4,9 +4,13 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from fedlocal.data.tables.columns import find_columns, format_name_list, match_ignoring_case
+from fedlocal.data.tables.columns import (
+    format_name_list,
+    map_case_variants,
+    resolve_column_selectors,
+)
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.missing import mask_missing_codes, parse_missing_codes
+from fedlocal.data.tables.missing import parse_missing_codes, replace_missing_codes_with_nan
 from fedlocal.data.tables.units import (
     convert_units,
     is_conversion_applicable,
@@ -60,7 +64,7 @@ class Notation:
         """
 
         def resolve_entry(setting: str, name: str, rest: str) -> str:
-            found = find_columns(columns, name.strip(), setting)
+            found = resolve_column_selectors(columns, name.strip(), setting)
             return f"{name if {*name} & {*'*?['} else found[0]}:{rest}"
 
         missing = tuple(resolve_entry("missing", *code.split(":", 1)) for code in self.missing)
@@ -86,9 +90,9 @@ class Notation:
         """
         present = [name for name in columns if name in sheet.frame] if self != Notation() else []
         if self.missing:
-            sheet = mask_missing_codes(sheet, self.missing, present, texts)
+            sheet = replace_missing_codes_with_nan(sheet, self.missing, present, texts)
             name_columns = [name for name in names if name in sheet.frame and name not in present]
-            sheet = mask_missing_codes(
+            sheet = replace_missing_codes_with_nan(
                 sheet, [c for c in self.missing if c[:2] != "*:"], name_columns, name_columns
             )
         if self.conversions:
@@ -134,7 +138,7 @@ class Notation:
 
 def match_column_case(sheet: Sheet, expected_names: Collection[str]) -> Sheet:
     """Rename the columns that match a `expected_names` name except for letter case, with a warning."""
-    names = match_ignoring_case([*sheet.frame.columns], expected_names)
+    names = map_case_variants([*sheet.frame.columns], expected_names)
     if not names:
         return sheet
     renamed = format_name_list([f"{name} for {other}" for name, other in names.items()])

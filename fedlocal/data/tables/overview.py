@@ -9,7 +9,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import Frame, column_to_floats, encode_categories, fold_case
+from fedlocal.data.tables.columns import (
+    Frame,
+    column_to_floats,
+    encode_categories,
+    uppercase_text_column,
+)
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.escaping import escape_csv_cell
@@ -155,7 +160,7 @@ def count_subset_statistics(
 
     counts: Counts = {ROWS: sum_per_subset(np.ones(len(frame)))}
     if group_column in frame:
-        codes = pd.factorize(fold_case(frame[group_column]))[0]
+        codes = pd.factorize(uppercase_text_column(frame[group_column]))[0]
         codes = np.where(codes < 0, len(frame) + np.arange(len(frame)), codes)
         pairs = np.unique(codes[rows] * len(subsets) + ids)
         counts[COUNT, f"{GROUPS_PREFIX}{group_column}"] = np.bincount(

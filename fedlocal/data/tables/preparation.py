@@ -23,17 +23,17 @@ from fedlocal.data.tables.inputs import (
     ColumnRule,
     Number,
     Range,
+    column_rule_from_json,
     encode_columns,
-    parse_column_rule,
 )
 from fedlocal.data.tables.notation import Notation, match_column_case
-from fedlocal.data.tables.sheets import check_columns, frame_to_sheet
+from fedlocal.data.tables.sheets import check_required_columns, frame_to_sheet
 from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.data.terms import Term
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 
 # Name of the shared preprocessing file, which lies next to each machine's data.
 COLUMNS_FILE = "columns.json"
@@ -117,7 +117,7 @@ class Preparation:
         """
         names = [*(column.name for column in self.columns), *extra_columns]
         sheet = match_column_case(sheet, names)
-        check_columns([sheet], names, f"{TRAINING_DATA_NAME} have")
+        check_required_columns([sheet], names, f"{TRAINING_DATA_NAME} have")
         sheet = self.notation.apply_to_sheet(sheet, names, self.text_columns, [self.group])
         units = {name: sheet.units[name] for name in names if name in sheet.units}
         for name, unit in units.items():
@@ -158,7 +158,7 @@ class Preparation:
     def from_json(cls, stored: Mapping[str, Any]) -> "Preparation":
         """Return the preprocessing that `to_json` has stored."""
         classes = stored["target"]["classes"]
-        columns = tuple(map(parse_column_rule, stored["columns"]))
+        columns = tuple(map(column_rule_from_json, stored["columns"]))
         class_names = None if classes is None else tuple(classes)
         target = Target(**stored["target"] | {"classes": class_names})
         # Format 3 has none of the further keys, and always took from the rows what it could.
@@ -167,7 +167,7 @@ class Preparation:
             columns,
             stored["left_out"],
             stored["source"],
-            tuple(stored.get("learnt", list_fitted_statistics(target, columns))),
+            tuple(stored.get("learnt", list_fitted_statistic_names(target, columns))),
             Notation.from_settings(
                 **stored.get("notation") or {"units": _parse_legacy_units(stored)}
             ),
@@ -216,7 +216,7 @@ class Preparation:
         }
         return [
             f"{self.source}: the target {target.name} is {kind}; {inputs}",
-            *describe_left_out(self.left_out),
+            *describe_excluded_columns_and_rows(self.left_out),
             *(f"{what}: {format_name_list(names)}" for what, names in parts.items() if names),
         ]
 
@@ -230,13 +230,13 @@ def _parse_legacy_units(file_content: Mapping[str, Any]) -> dict[str, str]:
     return {name.rpartition(", ")[2]: unit for name, unit in reversed(notes)}
 
 
-def describe_left_out(reasons: Mapping[str, str]) -> list[str]:
+def describe_excluded_columns_and_rows(reasons: Mapping[str, str]) -> list[str]:
     """Return a log line that lists the excluded columns and rows with reasons; [] for none."""
     named = [f"{name} ({reason})" for name, reason in reasons.items()]
     return [f"left out: {format_name_list(named, MAX_LISTED_REASONS)}"] if named else []
 
 
-def list_fitted_statistics(target: Target, columns: Collection[ColumnRule]) -> tuple[str, ...]:
+def list_fitted_statistic_names(target: Target, columns: Collection[ColumnRule]) -> tuple[str, ...]:
     """Name the kinds of statistics that a fitted preprocessing has taken from the training rows.
 
     An example is "names of classes". Privacy accounting needs this list, since these statistics are
@@ -253,24 +253,24 @@ def list_fitted_statistics(target: Target, columns: Collection[ColumnRule]) -> t
     return tuple(statistic for statistic, is_used in usage.items() if is_used)
 
 
-def read_preparation(path: Path) -> Preparation:
+def read_table_preprocessing(path: Path) -> Preparation:
     """Read a table's fitted preprocessing, a `Preparation`, from a JSON file.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
         ValueError: The file holds no preprocessing.
     """
-    return parse_preparation(path, read_json(path))
+    return parse_table_preprocessing(path, read_json(path))
 
 
-def parse_preparation(path: Path, file_content: Mapping[str, Any]) -> Preparation:
+def parse_table_preprocessing(path: Path, file_content: Mapping[str, Any]) -> Preparation:
     """Build a table's fitted preprocessing from `file_content`, the JSON content of the file `path`.
 
     Raises:
         ValueError: The content is not a preprocessing in a supported format.
     """
-    with explain_parse_errors(path, "the preparation of a table"):
-        check_format(path, file_content["format"])
+    with wrap_parse_errors(path, "the preparation of a table"):
+        check_format_version(path, file_content["format"])
         if "rows" in file_content:
             raise FileRefused(
                 f"{path} describes one table; join those of all machines with `fedlocal-deploy"

@@ -12,7 +12,7 @@ from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.rows import TableRows
 from fedlocal.data.tables.schema_check import find_schema_warnings
-from fedlocal.data.tables.sheets import locate_cell_errors
+from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger
@@ -137,7 +137,7 @@ class PublicKnowledge:
         units = {k: v for entry in rows.sheets for k, v in entry.units.items()}
         combined = rows.sheets[0]._replace(path=path, frame=frame, units=units)
         try:
-            with locate_cell_errors(rows.sheets):
+            with add_location_to_cell_errors(rows.sheets):
                 messages = find_schema_warnings(combined, preparation)
                 preparation.target.encode(frame[preparation.target.name])
         except ValueError as error:

@@ -16,11 +16,11 @@ from unicodedata import normalize
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.inputs import Category, ColumnRule, Number, Range
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.preparation import parse_preparation
+from fedlocal.data.tables.preparation import parse_table_preprocessing
 from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.reading import explain_parse_errors, read_text
+from fedlocal.utils.reading import read_text, wrap_parse_errors
 
 KEYS = ("columns", "target", "about")
 _COLUMN_ADVICE = (
@@ -30,7 +30,9 @@ _COLUMN_ADVICE = (
 _TARGET_ADVICE = 'give its classes, ["no", "yes"], or for numbers {"low": 0, "high": 100}'
 
 
-def read_public_file(source: str | Path | Mapping[str, Any], task: str = "auto") -> PublicKnowledge:
+def read_public_column_metadata(
+    source: str | Path | Mapping[str, Any], task: str = "auto"
+) -> PublicKnowledge:
     """Read a table's publicly known column ranges, categories and classes from JSON.
 
     Args:
@@ -44,24 +46,24 @@ def read_public_file(source: str | Path | Mapping[str, Any], task: str = "auto")
     name = "preparation"
     content = source
     if isinstance(source, str) and source.lstrip().startswith("{"):
-        with explain_parse_errors(Path("dataset.preparation"), "JSON"):
+        with wrap_parse_errors(Path("dataset.preparation"), "JSON"):
             content = json.loads(source)
     elif not isinstance(source, Mapping):
         path = Path(source).expanduser()
         name = str(path)
         text = read_text(path)
-        with explain_parse_errors(path, "JSON"):
+        with wrap_parse_errors(path, "JSON"):
             content = json.loads(text, object_pairs_hook=_build_unique_key_dict)
     if not isinstance(content, Mapping) or not content.get("columns"):
         raise ValueError(f'{name}: needs "columns": {{"age": [0, 100], "sex": ["f", "m"]}}')
     if "format" in content:
-        return _parse_stored_preparation(name, content)
+        return _parse_preprocessing_as_public(name, content)
     for key in content:
         if key not in KEYS:
             raise ValueError(
                 f"{name}: there is no key {key}{did_you_mean(key, KEYS)}; give columns and target"
             )
-    entries = _parse_section(name, "columns", content["columns"])
+    entries = _normalize_column_section(name, "columns", content["columns"])
     columns = {
         key: _parse_column(f"{name}, columns.{key}", key, spec) for key, spec in entries.items()
     }
@@ -86,13 +88,13 @@ def _build_unique_key_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
-def _parse_stored_preparation(file_name: str, content: Mapping[str, Any]) -> PublicKnowledge:
+def _parse_preprocessing_as_public(file_name: str, content: Mapping[str, Any]) -> PublicKnowledge:
     """Convert the JSON content of a stored, fitted preprocessing to `PublicKnowledge`.
 
     This lets a run reuse scales, categories and classes that were fitted on other data, instead of
     computing them from its private rows.
     """
-    preparation = parse_preparation(Path(file_name), content)
+    preparation = parse_table_preprocessing(Path(file_name), content)
     # Reset the diagnostics, which describe the other table's rows.
     columns = tuple(
         replace(each, missing=0, merged=False, unique=False) if isinstance(each, Number) else each
@@ -110,7 +112,7 @@ def _parse_stored_preparation(file_name: str, content: Mapping[str, Any]) -> Pub
     )
 
 
-def _parse_section(file_name: str, key: str, section: Any) -> dict[str, Any]:
+def _normalize_column_section(file_name: str, key: str, section: Any) -> dict[str, Any]:
     """Check that a JSON section maps column names to entries; return it with normalized names.
 
     Normalization applies Unicode NFC and collapses whitespace. `file_name` and the section's `key`
@@ -134,7 +136,7 @@ def _parse_column(location: str, name: str, spec: Any) -> ColumnRule | None:
         if "values" not in spec:
             return _parse_numeric_rule(location, name, spec, _COLUMN_ADVICE)
         spec = spec["values"]
-    elif _are_numbers(spec) and len(spec) == 2:
+    elif _is_finite_number_list(spec) and len(spec) == 2:
         return _parse_numeric_rule(
             location, name, {"low": spec[0], "high": spec[1]}, _COLUMN_ADVICE
         )
@@ -145,7 +147,7 @@ def _parse_column(location: str, name: str, spec: Any) -> ColumnRule | None:
         )
     values = _parse_categories(location, spec, _COLUMN_ADVICE)
     known = [value for value in values if value is not None]
-    if not known or (_are_numbers(spec) and len(spec) == 1):
+    if not known or (_is_finite_number_list(spec) and len(spec) == 1):
         raise ValueError(f"{location}: {json.dumps(spec)} is incomplete; {_COLUMN_ADVICE}")
     # A missing value is the last one.
     return Category(name, (*known, *([None] if None in values else [])))
@@ -153,14 +155,14 @@ def _parse_column(location: str, name: str, spec: Any) -> ColumnRule | None:
 
 def _parse_target(file_name: str, section: Any, task: str) -> Target:
     """Parse the file's `target` entry into classes or a regression scale."""
-    entries = _parse_section(file_name, "target", section)
+    entries = _normalize_column_section(file_name, "target", section)
     if len(entries) != 1:
         raise ValueError(
             f"{file_name}: target must name one column, got {format_name_list(entries) or 'none'}"
         )
     ((column, spec),) = entries.items()
     location = f"{file_name}, target.{column}"
-    if task == "numbers" and _are_numbers(spec) and len(spec) == 2:
+    if task == "numbers" and _is_finite_number_list(spec) and len(spec) == 2:
         spec = {"low": spec[0], "high": spec[1]}
     if isinstance(spec, Mapping) != (task == "numbers") and task != "auto":
         raise ValueError(
@@ -194,7 +196,7 @@ def _parse_numeric_rule(
     """
     keys = {*spec} - {"fill", "unit"}
     values = [spec[key] for key in spec if key != "unit"]
-    if keys not in ({"low", "high"}, {"mean", "scale"}) or not _are_numbers(values):
+    if keys not in ({"low", "high"}, {"mean", "scale"}) or not _is_finite_number_list(values):
         raise ValueError(f"{location}: cannot read {json.dumps(dict(spec))}; {advice}")
     if keys == {"mean", "scale"}:
         if spec["scale"] <= 0:
@@ -212,7 +214,7 @@ def _parse_numeric_rule(
     return Range(name, low, high, fill)
 
 
-def _are_numbers(value: Any) -> bool:
+def _is_finite_number_list(value: Any) -> bool:
     """Return whether a value is a list or tuple of finite numbers."""
     return isinstance(value, list | tuple) and all(
         isinstance(each, int | float) and isfinite(each) for each in value

@@ -15,7 +15,7 @@ TEMPLATE_INSTRUCTIONS = (
 )
 
 
-def build_public_template(dataset: Dataset) -> str:
+def build_column_metadata_template(dataset: Dataset) -> str:
     """Return a JSON template of a table's column names, for the user to add public ranges.
 
     It holds nothing from the rows, and `fedlocal.data.tables.public_file` reads it. The result is

@@ -13,24 +13,24 @@ from numpy.typing import NDArray
 from fedlocal.data.tables.columns import (
     Frame,
     column_to_strings,
-    filter_by_dtype,
-    find_column,
-    find_columns,
+    filter_column_names_by_dtype,
     format_name_list,
+    resolve_column_name,
+    resolve_column_selectors,
 )
-from fedlocal.data.tables.differences import describe_client_differences
-from fedlocal.data.tables.files.frames import Sheet, warn_of_non_numeric
+from fedlocal.data.tables.differences import list_client_column_warnings
+from fedlocal.data.tables.files.frames import Sheet, warn_of_almost_numeric_columns
 from fedlocal.data.tables.identifiers import find_identifier_columns, suggest_group_column
-from fedlocal.data.tables.missing import suggest_missing_codes
+from fedlocal.data.tables.missing import describe_possible_missing_codes
 from fedlocal.data.tables.notation import Notation, match_column_case
 from fedlocal.data.tables.sheets import (
-    check_columns,
+    check_required_columns,
     concatenate_sheets,
     describe_duplicate_files,
-    list_file_clients,
+    map_files_to_clients,
     resolve_column_units,
 )
-from fedlocal.data.tables.target import find_target
+from fedlocal.data.tables.target import guess_target_column
 from fedlocal.data.tables.units import describe_mixed_units
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
@@ -147,20 +147,24 @@ def read_rows(
         sheets.append(match_column_case(sheet, columns | present))
         present |= dict.fromkeys(sheets[-1].frame.columns.tolist())
     if roles.inputs is not None:
-        check_columns(sheets[:1], [next(iter(roles.inputs))], f"is the target in {roles.chosen_by}")
-    resolved = _resolve_roles(path, sheets, [*present], roles)
+        check_required_columns(
+            sheets[:1], [next(iter(roles.inputs))], f"is the target in {roles.chosen_by}"
+        )
+    resolved = _resolve_column_roles(path, sheets, [*present], roles)
     target_columns = [sheet.frame[resolved.target] for sheet in sheets]
     if roles.target is None and any(
         column.dtype.kind == "O" and column.hasnans for column in target_columns
     ):
         # The words for missing values may be classes.
         return read_rows(path, replace(roles, target=resolved.target), parse_files)
-    left_out = dict.fromkeys(find_columns([*present], roles.drop, "drop"), "listed in drop")
+    left_out = dict.fromkeys(
+        resolve_column_selectors([*present], roles.drop, "drop"), "listed in drop"
+    )
     role_reasons = {
         resolved.group: "is the group column",
         resolved.split_by: "is the split_by column",
     }
-    kept = {*find_columns([*present], roles.keep, "keep")}
+    kept = {*resolve_column_selectors([*present], roles.keep, "keep")}
     left_out |= {str(name): why for name, why in role_reasons.items() if name not in {None, *kept}}
     available = [name for name in present if name not in left_out]
     inputs = [name for name in available if name not in (resolved.target, resolved.client)]
@@ -191,7 +195,7 @@ def read_rows(
     return rows
 
 
-def _resolve_roles(
+def _resolve_column_roles(
     path: Path, sheets: Sequence[Sheet], columns: list[str], roles: ColumnRoles
 ) -> ColumnRoles:
     """Resolve the user's target, client, group and date settings to exact column names.
@@ -209,7 +213,9 @@ def _resolve_roles(
     """
     requested = {key: getattr(roles, key) for key in ("target", "client", "group", "split_by")}
     resolved: dict[str, Any] = {
-        key: find_column(columns, name, key) for key, name in requested.items() if name is not None
+        key: resolve_column_name(columns, name, key)
+        for key, name in requested.items()
+        if name is not None
     }
     if conflicts := [
         key for key in ("group", "split_by") if resolved.get(key, 0) == resolved.get("target")
@@ -217,8 +223,8 @@ def _resolve_roles(
         raise ValueError(
             f"{conflicts[0]}={requested[conflicts[0]]} is the target; give another column"
         )
-    dropped = {*find_columns(columns, roles.drop, "drop")} - {*resolved.values()}
-    check_columns(sheets, [name for name in columns if name not in dropped])
+    dropped = {*resolve_column_selectors(columns, roles.drop, "drop")} - {*resolved.values()}
+    check_required_columns(sheets, [name for name in columns if name not in dropped])
     taken = dropped | {name for key, name in resolved.items() if key != "target"}
     available = dict.fromkeys(name for name in columns if name not in taken)
     if len(available) < 2 - bool(roles.keep):
@@ -228,7 +234,8 @@ def _resolve_roles(
         )
     if roles.target is None:
         targets = {
-            find_target([name for name in each.frame if name in available]) for each in sheets
+            guess_target_column([name for name in each.frame if name in available])
+            for each in sheets
         }
         if len(targets) > 1:
             raise ValueError(
@@ -254,7 +261,7 @@ def _assign_clients(
     import pandas as pd
 
     if client_column is None:
-        file_clients, clients = list_file_clients(sheets)
+        file_clients, clients = map_files_to_clients(sheets)
         ids = np.repeat(file_clients, [len(sheet.frame) for sheet in sheets])
         return (ids, clients) if path.is_dir() else (None, ("",))
     ids, values = pd.factorize(frame[client_column], sort=True)
@@ -265,7 +272,7 @@ def _assign_clients(
     return ids.astype(np.int64), tuple(names)
 
 
-def _describe_client_and_split_columns(rows: TableRows, input_columns: Sequence[str]) -> list[str]:
+def _list_client_split_column_warnings(rows: TableRows, input_columns: Sequence[str]) -> list[str]:
     """Return warnings about columns that look like client ids or train/test markers.
 
     A client column is reported if the rows have no clients, and a train/test column if it is among
@@ -277,7 +284,7 @@ def _describe_client_and_split_columns(rows: TableRows, input_columns: Sequence[
         for name in (rows.frame if rows.client_ids is None else ())
         if _CLIENT_COLUMN_NAME.fullmatch(name) and name not in (rows.target, rows.roles.group)
     ]
-    for name in filter_by_dtype(rows.frame, input_columns, "O"):
+    for name in filter_column_names_by_dtype(rows.frame, input_columns, "O"):
         cells = rows.frame[name]
         if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in _SPLIT_NAMES:
             values = {str(value).lower() for value in cells.dropna().unique()}
@@ -302,15 +309,17 @@ def check_units_and_values(path: Path, rows: TableRows, input_columns: Sequence[
     roles = rows.roles
     units = resolve_column_units(rows.sheets, used)
     for sheet in rows.sheets:
-        warn_of_non_numeric(
+        warn_of_almost_numeric_columns(
             sheet.path, {name: cells for name, cells in sheet.non_numeric.items() if name in used}
         )
         texts = [
-            name for name in filter_by_dtype(sheet.frame, used, "O") if name not in roles.texts
+            name
+            for name in filter_column_names_by_dtype(sheet.frame, used, "O")
+            if name not in roles.texts
         ]
         for line in describe_mixed_units(sheet, texts):
             log.warning("%s: %s", sheet.path, line)
-    lines = suggest_missing_codes(rows.frame, used)
+    lines = describe_possible_missing_codes(rows.frame, used)
     if rows.client_ids is not None:
         name_counts = Counter(name.casefold() for name in rows.client_names)
         if similar_names := [
@@ -320,10 +329,10 @@ def check_units_and_values(path: Path, rows: TableRows, input_columns: Sequence[
                 "different clients, whose names seem to be the same:"
                 f" {format_name_list(similar_names)}"
             )
-        lines += describe_client_differences(
+        lines += list_client_column_warnings(
             rows.frame, [rows.target, *input_columns], rows.client_ids, rows.client_names
         )
-    lines += _describe_client_and_split_columns(rows, input_columns)
+    lines += _list_client_split_column_warnings(rows, input_columns)
     if roles.group is None:
         others = [name for name in rows.frame if name not in (rows.target, roles.client)]
         lines += suggest_group_column(rows.frame, others, rows.client_ids)

@@ -5,15 +5,15 @@ import numpy as np
 from fedlocal.data.tables.columns import Frame, column_to_floats, format_name_list
 from fedlocal.data.tables.differences import (
     MAX_COMPARED_COLUMNS,
-    compute_typical_range,
-    describe_mismatches,
     describe_range_gap,
+    estimate_p10_p90,
+    format_column_mismatch_warnings,
 )
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Number, Range
-from fedlocal.data.tables.missing import COMMON_CODES, suggest_missing_codes
+from fedlocal.data.tables.missing import COMMON_CODES, describe_possible_missing_codes
 from fedlocal.data.tables.preparation import TRAINING_DATA_NAME, Preparation
-from fedlocal.data.tables.sheets import locate_cell_errors
+from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.run_warnings import get_logger
 
@@ -53,7 +53,7 @@ def find_schema_warnings(sheet: Sheet, preprocessing: Preparation) -> list[str]:
                 )
             train_unit = preprocessing.notation.units.get(name, "")
             ranges[name] = _describe_disjoint_ranges(sheet, column, train_unit)
-    return [*lines, *describe_mismatches(ranges, {})]
+    return [*lines, *format_column_mismatch_warnings(ranges, {})]
 
 
 def _describe_disjoint_ranges(sheet: Sheet, column: Number, train_unit: str) -> str:
@@ -69,7 +69,7 @@ def _describe_disjoint_ranges(sheet: Sheet, column: Number, train_unit: str) -> 
     """
     values = column_to_floats(sheet.frame[column.name])
     file = str(sheet.path)
-    spans = {TRAINING_DATA_NAME: column.usual, file: compute_typical_range(values)}
+    spans = {TRAINING_DATA_NAME: column.usual, file: estimate_p10_p90(values)}
     if spans[file] is not None:
         resolve_unit(
             column.name,
@@ -98,8 +98,8 @@ def _describe_suspected_missing_codes(
     )
     if (
         not is_code.any()
-        or compute_typical_range(values) is None
-        or suggest_missing_codes(frame, [column.name])
+        or estimate_p10_p90(values) is None
+        or describe_possible_missing_codes(frame, [column.name])
     ):
         return []
     ordinary = values[~is_code]
@@ -127,12 +127,14 @@ def log_schema_warnings(
         preprocessing: The fitted preprocessing.
         train_frame: The training rows, if they are available.
     """
-    with locate_cell_errors([sheet]):
+    with add_location_to_cell_errors([sheet]):
         lines = find_schema_warnings(sheet, preprocessing)
     for column in preprocessing.columns[:MAX_COMPARED_COLUMNS]:
         if isinstance(column, Number) and column.usual:
             lines += _describe_suspected_missing_codes(sheet.frame, column, train_frame)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]
-    lines += suggest_missing_codes(sheet.frame, [column.name for column in preprocessing.columns])
+    lines += describe_possible_missing_codes(
+        sheet.frame, [column.name for column in preprocessing.columns]
+    )
     for line in lines:
         log.warning("%s: %s", sheet.path, line)

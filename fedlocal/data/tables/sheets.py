@@ -14,8 +14,12 @@ from fedlocal.data.tables.columns import (
     format_name_list,
     with_columns,
 )
-from fedlocal.data.tables.differences import compute_typical_range
-from fedlocal.data.tables.files.cells import clean_text, merge_width_variants, parse_text_column
+from fedlocal.data.tables.differences import estimate_p10_p90
+from fedlocal.data.tables.files.cells import (
+    clean_text,
+    merge_fullwidth_spellings,
+    parse_text_column,
+)
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.checks import did_you_mean
@@ -57,14 +61,16 @@ def strip_table_suffixes(file: Path) -> str:
     return name
 
 
-def group_files_by_client(sheets: Sequence[Sheet]) -> list[Sheet]:
+def tag_same_name_files_as_one_client(sheets: Sequence[Sheet]) -> list[Sheet]:
     """Mark files with the same base name, such as bern.csv and bern.xlsx, as one client's data.
 
     Returns:
         The parsed files in their original order. Those that share a name have it in
         `layout["owner"]`.
     """
-    names = merge_width_variants([clean_text(strip_table_suffixes(sheet.path)) for sheet in sheets])
+    names = merge_fullwidth_spellings(
+        [clean_text(strip_table_suffixes(sheet.path)) for sheet in sheets]
+    )
     counts = Counter(names)
     if shared := [name for name, count in counts.items() if count > 1]:
         folder = sheets[0].path.parent
@@ -72,12 +78,12 @@ def group_files_by_client(sheets: Sequence[Sheet]) -> list[Sheet]:
             "%s: files with the same name are one client: %s", folder, format_name_list(shared)
         )
     return [
-        assign_client(sheet, name if counts[name] > 1 else None)
+        tag_sheet_with_client(sheet, name if counts[name] > 1 else None)
         for sheet, name in zip(sheets, names, strict=True)
     ]
 
 
-def assign_client(sheet: Sheet, client_name: str | None) -> Sheet:
+def tag_sheet_with_client(sheet: Sheet, client_name: str | None) -> Sheet:
     """Return a parsed file marked as belonging to the client `client_name`.
 
     With None the sheet is returned unchanged; an unmarked file is a client of its own.
@@ -89,7 +95,7 @@ def assign_client(sheet: Sheet, client_name: str | None) -> Sheet:
     )
 
 
-def list_file_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ...]]:
+def map_files_to_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ...]]:
     """Return the client index of each parsed file of a folder, and the names of the clients."""
     keys = [sheet.layout.get("owner", sheet.path) for sheet in sheets]
     index = {key: place for place, key in enumerate(dict.fromkeys(keys))}
@@ -97,7 +103,9 @@ def list_file_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ..
     return [index[key] for key in keys], tuple(names)
 
 
-def check_columns(sheets: Sequence[Sheet], needed: Collection[str], needed_by: str = "") -> None:
+def check_required_columns(
+    sheets: Sequence[Sheet], needed: Collection[str], needed_by: str = ""
+) -> None:
     """Raise ValueError if a file lacks one of the `needed` columns.
 
     `needed_by` completes the message "there is no column X, which ...".
@@ -134,7 +142,7 @@ def resolve_column_units(sheets: Sequence[Sheet], columns: Collection[str]) -> d
         units[name] = resolve_unit(
             name,
             unit_by_file,
-            lambda k, of=cells: compute_typical_range(column_to_floats(of[k][1])),
+            lambda k, of=cells: estimate_p10_p90(column_to_floats(of[k][1])),
         )
         if units[name] and (unitless := [file for file, unit in unit_by_file.items() if not unit]):
             log.warning(
@@ -179,7 +187,7 @@ def concatenate_sheets(sheets: Sequence[Sheet]) -> Frame:
 
 
 @contextmanager
-def locate_cell_errors(sheets: Sequence[Sheet]) -> Iterator[None]:
+def add_location_to_cell_errors(sheets: Sequence[Sheet]) -> Iterator[None]:
     """Re-raise a `BadCell` error from the block as a ValueError that names the file and line.
 
     The error's row number must refer to the concatenated rows of all `sheets`.

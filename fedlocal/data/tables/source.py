@@ -7,23 +7,23 @@ from typing import Any
 
 from fedlocal.data.loaders.class_lists import warn_of_parquet_class_conflicts
 from fedlocal.data.tables.columns import Column
-from fedlocal.data.tables.files.frames import Sheet, read_sheet
+from fedlocal.data.tables.files.frames import Sheet, read_table_file
 from fedlocal.data.tables.notation import match_column_case
-from fedlocal.data.tables.preparation import Preparation, describe_left_out
+from fedlocal.data.tables.preparation import Preparation, describe_excluded_columns_and_rows
 from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.rows import ColumnRoles, TableRows, check_units_and_values, read_rows
 from fedlocal.data.tables.sheets import (
-    assign_client,
-    check_columns,
+    add_location_to_cell_errors,
+    check_required_columns,
     concatenate_sheets,
     describe_duplicate_files,
-    group_files_by_client,
     list_table_files,
-    locate_cell_errors,
     resolve_column_units,
+    tag_same_name_files_as_one_client,
+    tag_sheet_with_client,
 )
 from fedlocal.data.tables.splits import check_groups_disjoint, find_test_client_ids
-from fedlocal.data.tables.target import Target, fit_target
+from fedlocal.data.tables.target import Target, infer_target_encoding
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.data.tables.unprepared import PreparationDraft
 from fedlocal.utils.run_layout import PREPARATION
@@ -42,7 +42,7 @@ class TableReader:
     Attributes:
         path: The training file, or a folder with one file per client.
         roles: The user's settings for the columns.
-        read_options: The arguments `header`, `encoding` and `decimal` of `read_sheet`.
+        read_options: The arguments `header`, `encoding` and `decimal` of `read_table_file`.
         task: "classes", "numbers" or "auto".
         positive: The positive class in binary classification; None for the default.
         indicators: Whether to add missing-value indicators for numeric columns.
@@ -93,9 +93,16 @@ class TableReader:
         sheets = self._read_sheets(self.path, roles)
         has_column = roles.client is not None
         if self.stored is None:
-            return group_files_by_client(sheets) if self.joins_files and not has_column else sheets
+            return (
+                tag_same_name_files_as_one_client(sheets)
+                if self.joins_files and not has_column
+                else sheets
+            )
         layouts = self.stored.layouts
-        return [assign_client(one, layouts.get(one.path.name, {}).get("owner")) for one in sheets]
+        return [
+            tag_sheet_with_client(one, layouts.get(one.path.name, {}).get("owner"))
+            for one in sheets
+        ]
 
     def _read_sheets(self, path: Path, roles: ColumnRoles, key_prefix: str = "") -> list[Sheet]:
         """Read each file at `path`; `key_prefix` prefixes the keys of their stored layouts."""
@@ -110,7 +117,7 @@ class TableReader:
             [self.path, *sorted(self.path.glob("[!.]*.parquet")), *files]
         )
         return [
-            read_sheet(
+            read_table_file(
                 file,
                 **self.read_options,
                 **role_options,
@@ -156,8 +163,8 @@ class TableReader:
     def with_target(self, draft: PreparationDraft, column: Column) -> PreparationDraft:
         """Return a draft with the classes of this target column, or marked as a regression."""
         known = draft.preparation
-        with locate_cell_errors(draft.rows.sheets):
-            target = known.target if known.columns else fit_target(column, self.task)
+        with add_location_to_cell_errors(draft.rows.sheets):
+            target = known.target if known.columns else infer_target_encoding(column, self.task)
         return replace(
             draft, preparation=replace(known, target=target.with_positive(self.positive))
         )
@@ -180,7 +187,7 @@ class TableReader:
             path, replace(roles, texts=[*roles.texts, *name_columns[:1]]), TEST_PREFIX
         )
         sheets = [match_column_case(sheet, [*needed, *name_columns]) for sheet in sheets]
-        check_columns(sheets, needed, "the training examples have")
+        check_required_columns(sheets, needed, "the training examples have")
         without_inputs = replace(preparation, columns=())
         sheets = [without_inputs.adapt_sheet(sheet, *needed) for sheet in sheets]
         resolve_column_units(sheets, needed)
@@ -219,5 +226,5 @@ class TableReader:
         """With public preprocessing, which does not record dropped rows, log their number."""
         if self.public is None:
             return
-        for line in describe_left_out(rows.dropped_rows):
+        for line in describe_excluded_columns_and_rows(rows.dropped_rows):
             log.warning("%s: %s", self.path, line)

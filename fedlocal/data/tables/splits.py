@@ -16,10 +16,10 @@ from fedlocal.data.tables.columns import (
     Frame,
     column_to_strings,
     encode_categories,
-    fold_case,
     format_name_list,
+    uppercase_text_column,
 )
-from fedlocal.data.tables.dates import parse_split_time, parse_time_column
+from fedlocal.data.tables.dates import parse_test_start_time, parse_time_column
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.rows import TableRows
 from fedlocal.data.tables.sheets import strip_table_suffixes
@@ -37,7 +37,7 @@ def encode_group_column(column: Column) -> IntArray:
     """
     import pandas as pd
 
-    groups, values = pd.factorize(fold_case(column))
+    groups, values = pd.factorize(uppercase_text_column(column))
     if num_merged := column.nunique() - len(values):
         log.warning(
             "%d values of %s differ from other values only in letter case, and are merged with"
@@ -134,7 +134,7 @@ def split_by_date(
     column = rows.frame[rows.roles.split_by]
     cutoff = constraints.cut(test_fraction)
     if test_from is not None:
-        cutoff = parse_split_time(test_from, parse_time_column(rows.sheets, column.name)[1])
+        cutoff = parse_test_start_time(test_from, parse_time_column(rows.sheets, column.name)[1])
     train = np.flatnonzero(constraints.times < cutoff)
     test = np.flatnonzero(constraints.begins()[constraints.groups] >= cutoff)
 
@@ -200,7 +200,7 @@ def find_test_client_ids(
 def check_groups_disjoint(path: Path, test_groups: Column, train_groups: Column) -> None:
     """Raise ValueError if a group has rows in a test file and among the training examples."""
     values, known = (
-        column_to_strings(fold_case(c.dropna().drop_duplicates()))
+        column_to_strings(uppercase_text_column(c.dropna().drop_duplicates()))
         for c in (test_groups, train_groups)
     )
     overlap = values[encode_categories(values, [*known.unique()]) >= 0]

@@ -14,15 +14,15 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.preparation import Preparation, read_preparation
-from fedlocal.data.tables.public_file import read_public_file
+from fedlocal.data.tables.preparation import Preparation, read_table_preprocessing
+from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.data.tables.rows import ColumnRoles, TableRows
 from fedlocal.data.tables.schema_check import log_schema_warnings
-from fedlocal.data.tables.sheets import locate_cell_errors
+from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.source import TableReader
 from fedlocal.data.tables.splits import build_split_constraints, split_at_random, split_by_date
 from fedlocal.data.tables.target import Target
-from fedlocal.data.tables.unprepared import RawTableDataset, encode_row_numbers
+from fedlocal.data.tables.unprepared import RawTableDataset, build_row_index_placeholders
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -112,7 +112,7 @@ def read_table(
         FileNotFoundError: Nothing at `path`.
         ValueError: A column is missing, the target cannot be predicted, or a file cannot be parsed.
     """
-    public = None if preparation is None else read_public_file(preparation, task)
+    public = None if preparation is None else read_public_column_metadata(preparation, task)
     roles = ColumnRoles(
         target, client, drop, keep, group, None, Notation.from_settings(missing, units)
     )
@@ -124,7 +124,7 @@ def read_table(
     source.log_dropped_rows(rows)
     fitted = draft.fit_preparation(rows.frame, scaled=False)
     ties = build_split_constraints(rows)
-    with locate_cell_errors(rows.sheets):
+    with add_location_to_cell_errors(rows.sheets):
         x = fitted.encode_rows(rows.frame)
         y = fitted.target.encode(rows.frame[rows.target])
     return Table(
@@ -208,7 +208,7 @@ def csv(
     """
     import pandas as pd
 
-    _check_split(test, split_by, test_from, preparation)
+    _check_test_split_settings(test, split_by, test_from, preparation)
     source = TableReader(
         Path(path).expanduser(),
         ColumnRoles(
@@ -218,8 +218,8 @@ def csv(
         task,
         positive,
         indicators,
-        None if preparation is None else read_public_file(preparation, task),
-        None if stored is None else read_preparation(Path(stored)),
+        None if preparation is None else read_public_column_metadata(preparation, task),
+        None if stored is None else read_table_preprocessing(Path(stored)),
         joins_files=reading > 1,
     )
     draft = source.build_draft(source.load_rows())
@@ -257,15 +257,15 @@ def csv(
                 " training"
             )
     source.log_dropped_rows(draft.rows)
-    _warn_of_untrained("classes", fitted_target.classes or (), y[train])
+    _warn_if_absent_from_training_set("classes", fitted_target.classes or (), y[train])
     test_table = tests or rows
     if rows.client_ids is not None:
-        _warn_of_untrained("clients", rows.client_names, rows.client_ids[train])
+        _warn_if_absent_from_training_set("clients", rows.client_names, rows.client_ids[train])
     data = RawTableDataset(
         "csv",
-        encode_row_numbers(train),
+        build_row_index_placeholders(train),
         torch.from_numpy(y[train]),
-        encode_row_numbers(test_indices),
+        build_row_index_placeholders(test_indices),
         torch.from_numpy(_encode_targets(fitted_target, test_table)[test_indices]),
         num_classes=None if fitted_target.classes is None else len(fitted_target.classes),
         client_ids=None if rows.client_ids is None else rows.client_ids[train],
@@ -286,7 +286,9 @@ def csv(
     return data
 
 
-def _check_split(test_path: Any, split_by: Any, test_from: Any, preprocessing_file: Any) -> None:
+def _check_test_split_settings(
+    test_path: Any, split_by: Any, test_from: Any, preprocessing_file: Any
+) -> None:
     """Raise ValueError if the settings that define the test set are incomplete or conflict.
 
     Args:
@@ -309,12 +311,12 @@ def _check_split(test_path: Any, split_by: Any, test_from: Any, preprocessing_fi
 
 def _encode_targets(target: Target, rows: TableRows) -> NDArray[Any]:
     """Return the rows' targets as class indices, [n], or as unscaled regression values, [n, 1]."""
-    with locate_cell_errors(rows.sheets):
+    with add_location_to_cell_errors(rows.sheets):
         y = Target(target.name, target.classes).encode(rows.frame[target.name])
     return y if target.classes else y[:, None]
 
 
-def _warn_of_untrained(noun: str, names: Sequence[str], train_ids: IntArray) -> None:
+def _warn_if_absent_from_training_set(noun: str, names: Sequence[str], train_ids: IntArray) -> None:
     """Warn about classes or clients that have no training example.
 
     Args:

@@ -88,12 +88,12 @@ class Target:
         return replace(self, classes=(classes[1 - index], classes[index]))
 
 
-def find_target(columns: Sequence[str]) -> str:
+def guess_target_column(columns: Sequence[str]) -> str:
     """Guess the target column: one named target, label, class or y, or else the last column.
 
     If there is a column `x`, then `y` is a coordinate and not the target.
 
-    >>> find_target(["label", "a", "b"]), find_target(["X", "Y", "area"])
+    >>> guess_target_column(["label", "a", "b"]), guess_target_column(["X", "Y", "area"])
     ('label', 'area')
     """
     lower = [name.lower() for name in columns]
@@ -103,7 +103,7 @@ def find_target(columns: Sequence[str]) -> str:
     return columns[-1]
 
 
-def fit_target(column: Column, task: str) -> Target:
+def infer_target_encoding(column: Column, task: str) -> Target:
     """Decide between classification and regression, and return the target with any classes.
 
     Args:
@@ -123,7 +123,7 @@ def fit_target(column: Column, task: str) -> Target:
             f"the target {name} has one value in all examples; target=COLUMN selects another column"
         )
     numeric = task == "auto" and column.dtype.kind in "if"
-    if task == "numbers" or (numeric and not _are_classes(distinct, len(column))):
+    if task == "numbers" or (numeric and not _looks_like_class_labels(distinct, len(column))):
         return Target(name)
     if task == "auto" and len(distinct) == len(column) > 2:
         raise ValueError(
@@ -135,7 +135,7 @@ def fit_target(column: Column, task: str) -> Target:
     return Target(name, classes)
 
 
-def _are_classes(distinct_values: Column, num_rows: int) -> bool:
+def _looks_like_class_labels(distinct_values: Column, num_rows: int) -> bool:
     """Return whether a numeric target's distinct values are few integers, and so class labels."""
     values = column_to_floats(distinct_values)
     few = len(values) <= max(2, min(MAX_INFERRED_CLASSES, num_rows // 2))

@@ -24,11 +24,11 @@ from fedlocal.utils.row_indices import Rows
 from fedlocal.utils.torch_private import (
     TO_COPY,
     TensorWithoutMemory,
-    change_layout,
     is_allocating_operation,
     is_mutating_operation,
     is_view_operation,
     run_decomposition,
+    run_inplace_view_operation,
 )
 
 aten = torch.ops.aten
@@ -61,7 +61,7 @@ class LazyWindows(TensorWithoutMemory):
 
     def __getitem__(self, index: Any) -> Tensor:
         # Before torch's dispatch, where a trace would record this tensor as a constant.
-        if _is_row_index(index) and (columns := self._find_source_columns()) is not None:
+        if _is_integer_index_tensor(index) and (columns := self._find_source_columns()) is not None:
             return self._table.gather(index, columns)
         return super().__getitem__(index)
 
@@ -74,7 +74,7 @@ class LazyWindows(TensorWithoutMemory):
         if (result := run_decomposition(func, args, kwargs)) is not NotImplemented:
             return result
         if isinstance(first, cls) and torch.Tag.inplace_view in func.tags:
-            return change_layout(func, args, kwargs)
+            return run_inplace_view_operation(func, args, kwargs)
         if isinstance(first, cls) and first._table.loaded is None:
             result = first._dispatch_lazily(func, args[1:], kwargs)
             if result is not NotImplemented:
@@ -100,7 +100,7 @@ class LazyWindows(TensorWithoutMemory):
             return [self._from_table(table, view) for view in views]
         if columns is None:
             return NotImplemented
-        if func is aten.index.Tensor and len(args[0]) == 1 and _is_row_index(args[0][0]):
+        if func is aten.index.Tensor and len(args[0]) == 1 and _is_integer_index_tensor(args[0][0]):
             return table.gather(args[0][0], columns)
         if func is aten.index_select.default and args[0] == 0 and args[1].dim() == 1:
             return table.gather(args[1], columns)
@@ -198,7 +198,7 @@ class LazyWindows(TensorWithoutMemory):
         return repr(self._values())
 
 
-def _is_row_index(index: Any) -> bool:
+def _is_integer_index_tensor(index: Any) -> bool:
     """Return whether an index is an int32 or int64 tensor, and so selects rows by number."""
     return isinstance(index, Tensor) and index.dtype in (torch.int32, torch.int64)
 
@@ -208,7 +208,7 @@ def _create_meta_tensor(table: WindowTable) -> Tensor:
     return torch.empty((len(table.source), table.width), dtype=torch.int64, device="meta")
 
 
-def create_lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
+def create_lazy_next_token_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
     """Return language-model inputs and next-token targets that are read from files on demand.
 
     Both are int64 [n, context] views of the same token windows, shifted by one token.
@@ -219,7 +219,7 @@ def create_lazy_examples(source: WindowSource) -> tuple[Tensor, Tensor]:
     return windows[:, :-1], windows[:, 1:]
 
 
-def select_subset(values: Tensor, rows: Rows) -> Tensor:
+def select_rows_keeping_lazy(values: Tensor, rows: Rows) -> Tensor:
     """Return `values[rows]`; a tensor that reads its data from files on demand stays unloaded.
 
     The row indices must not be negative.
@@ -237,7 +237,7 @@ def select_subset(values: Tensor, rows: Rows) -> Tensor:
     )
 
 
-def append_copies(values: Tensor, rows: Rows, token_map: Tensor | None = None) -> Tensor:
+def append_row_copies(values: Tensor, rows: Rows, token_map: Tensor | None = None) -> Tensor:
     """Return `values` followed by copies of some rows, optionally with their labels remapped.
 
     Data poisoning attacks use this. Token windows that are read from files on demand stay unloaded.

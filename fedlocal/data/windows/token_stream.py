@@ -171,14 +171,14 @@ def open_mapped_stream(
     stamp = Stamp.from_path(path)
     stream = _OPEN_STREAMS.get((path, stamp, max_tokens, format_name))
     if stream is None:
-        _wait_for_next_tick(stamp)
+        _wait_for_file_timestamp_tick(stamp)
         stream = _OPEN_STREAMS[path, stamp, max_tokens, format_name] = MappedStream(
             create_memmap(), max_tokens, path, stamp
         )
     return stream
 
 
-def _wait_for_next_tick(stamp: Stamp) -> None:
+def _wait_for_file_timestamp_tick(stamp: Stamp) -> None:
     """Sleep until a file's last change is older than the file system's timestamp resolution.
 
     Any later write then gets a timestamp other than that in `stamp`, and so can be detected.

@@ -4,7 +4,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.flower.refusals import Refused
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.objective.checks.batch_checks import list_running_statistics
+from fedlocal.objective.checks.batch_checks import list_running_statistic_names
 from fedlocal.rounds.simulation import Simulation
 
 
@@ -14,7 +14,7 @@ def check_server_assumptions(sim: AnySimulation, client: int) -> None:
     The server assumes which model buffers change in training, and how many steps an epoch has.
     """
     if isinstance(sim, Simulation):
-        _check_buffers(sim)
+        _check_expected_buffer_updates(sim)
         period = sim.strategy.period
         batch_size = sim.batch_size
     else:
@@ -31,14 +31,14 @@ def check_server_assumptions(sim: AnySimulation, client: int) -> None:
             )
 
 
-def _check_buffers(sim: Simulation) -> None:
+def _check_expected_buffer_updates(sim: Simulation) -> None:
     """Raise Refused if training updates other model buffers than the server assumes.
 
     With `dataset.structured=true`, the server assumes that exactly the BatchNorm running statistics
     change. Other runs are not checked.
     """
     updated_buffers = sim.objective.layout.buffers.names
-    assumed_buffers = list_running_statistics(sim.objective.model)
+    assumed_buffers = list_running_statistic_names(sim.objective.model)
     if sim.origin.is_structured and {*updated_buffers} != {*assumed_buffers}:
         raise Refused(
             "with dataset.structured=true, training must change the running statistics of all"

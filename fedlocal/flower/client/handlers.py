@@ -11,8 +11,8 @@ from torch import OutOfMemoryError
 
 from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.flower.client.masked_replies import (
-    load_run_masker,
-    rotate_key_offer,
+    load_secure_aggregation_masker,
+    rotate_one_time_key,
 )
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_build import get_or_build_node
@@ -25,8 +25,8 @@ from fedlocal.flower.event_log import (
     add_timestamp,
     append_error,
     append_event,
+    capture_warnings_in_site_log,
     list_causes,
-    record_site_warnings,
 )
 from fedlocal.flower.handshake import (
     CODE_MISMATCH_WARNING,
@@ -37,7 +37,7 @@ from fedlocal.flower.handshake import (
 )
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import LostError, Node, StaleError
-from fedlocal.flower.node_data import DATA, DataHistory, encode_expected_data
+from fedlocal.flower.node_data import DATA, DataHistory, encode_data_size_and_version
 from fedlocal.flower.node_file import DamagedState, load_records, save_records
 from fedlocal.flower.node_models import CLOSING
 from fedlocal.flower.records import (
@@ -55,21 +55,21 @@ from fedlocal.flower.refusals import (
     STALE_MODEL,
     HookFailed,
     Refused,
-    add_sender,
+    add_site_name_and_version,
     encode_refusal,
+    flag_refusal_as_transient,
+    flag_refusal_as_unreadable_data,
     log_and_redact_error,
-    mark_data_fault,
-    mark_transient,
 )
 from fedlocal.flower.run_comparison import explain_run_mismatch
 from fedlocal.flower.secure.messages import NEW_OFFER, encode_masked_reply
 from fedlocal.flower.split_status import RECORDED, add_split_status
 from fedlocal.flower.transport import Machine
-from fedlocal.flower.used_files import track_files
+from fedlocal.flower.used_files import get_or_create_file_tracker
 from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.simulation import Simulation, find_schedule_round
-from fedlocal.utils.determinism import use_cudnn_mode
+from fedlocal.rounds.simulation import Simulation, find_lr_schedule_round
+from fedlocal.utils.determinism import use_cudnn_determinism
 from fedlocal.utils.device import describe_device
 
 _TRANSIENT_ERRORS = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError
@@ -86,7 +86,7 @@ def answer(
     Returns:
         The content of the reply, and the records that the node stores until the next message.
     """
-    with record_site_warnings(site.folder, is_new_run=node_request.kind == "query"):
+    with capture_warnings_in_site_log(site.folder, is_new_run=node_request.kind == "query"):
         return _build_node_and_handle(node_request, site, limits)
 
 
@@ -108,13 +108,13 @@ def _build_node_and_handle(
         node, digest, deterministic, split = get_or_build_node(node_request, limits)
     except Refused as error:
         _log_refusal(site, node_request, str(error))
-        refusal = add_sender(encode_refusal(RUN_MISMATCH, str(error)), site.name)
+        refusal = add_site_name_and_version(encode_refusal(RUN_MISMATCH, str(error)), site.name)
         # A refusal by a rule has no cause.
         if node_request.data and error.__cause__ is not None:
             append_error(site.folder, error.__cause__)
-            _mark_read_error(refusal, error)
+            _flag_transient_or_data_fault(refusal, error)
         return refusal, node_request.kept
-    with use_cudnn_mode(deterministic):
+    with use_cudnn_determinism(deterministic):
         return handle_with_node(node, digest, node_request, site, limits, split)
 
 
@@ -165,11 +165,11 @@ def handle_with_node(
         reply = encode_refusal(error.cause, str(error))
     except Exception as error:
         append_error(site.folder, error)
-        reply = encode_refusal(REQUEST_FAILED, _explain_failure(node, error))
+        reply = encode_refusal(REQUEST_FAILED, _describe_error_for_server(node, error))
         if is_read_error(error):
-            _mark_read_error(reply, error)
+            _flag_transient_or_data_fault(reply, error)
     if node_request.kind == "query":
-        reply = add_sender(reply, site.name)
+        reply = add_site_name_and_version(reply, site.name)
     return reply, stored_records
 
 
@@ -182,7 +182,7 @@ def _log_refusal(site: OwnSite, node_request: NodeRequest, reason: str) -> None:
     _log_site_event(site, f"this site refuses the run: {reason}")
 
 
-def _mark_read_error(refusal: RecordDict, error: Exception) -> None:
+def _flag_transient_or_data_fault(refusal: RecordDict, error: Exception) -> None:
     """Flag in a refusal reply, in place, whether the site's data loading `error` is temporary.
 
     Lack of memory and storage outages are flagged as transient. Any other error is flagged as a
@@ -190,12 +190,12 @@ def _mark_read_error(refusal: RecordDict, error: Exception) -> None:
     """
     for cause in list_causes(error):
         if isinstance(cause, _TRANSIENT_ERRORS) or getattr(cause, "errno", None) == ESTALE:
-            mark_transient(refusal)
+            flag_refusal_as_transient(refusal)
             return
-    mark_data_fault(refusal)
+    flag_refusal_as_unreadable_data(refusal)
 
 
-def _explain_failure(node: Node | MethodNode, error: Exception) -> str:
+def _describe_error_for_server(node: Node | MethodNode, error: Exception) -> str:
     """Return the text that the server may see about an error in handling its request.
 
     With local data or secure aggregation, the error is logged locally and the text is redacted.
@@ -235,14 +235,14 @@ def _dispatch_request(
     """
     content = node_request.content
     stored_records = node_request.kept
-    masker = load_run_masker(node, node_request, site)
+    masker = load_secure_aggregation_masker(node, node_request, site)
     history = None
     num_rows = 0
     data_version = 0
     outline = node.outline
     report = partial(_log_site_event, site)
     if node.data_digest:
-        history = _load_data_history(node, node_request)
+        history = _load_data_version_history(node, node_request)
         num_rows = _count_client_examples(node.sim, node_request.partition)
         if split is not None and node_request.kind == "query":
             status = split.handle_handshake(
@@ -259,12 +259,12 @@ def _dispatch_request(
         device = describe_device(get_device(node.sim))
         return encode_handshake_reply(machine, device, data_version, keeps_models=bool(site.folder))
     if masker is not None and NEW_OFFER in content:
-        return encode_masked_reply([], rotate_key_offer(masker, stored_records))
+        return encode_masked_reply([], rotate_one_time_key(masker, stored_records))
     is_closing = CLOSING in content
     if (
         num_rows
         and not is_closing
-        and content.config_records[DATA] != encode_expected_data(num_rows, data_version)
+        and content.config_records[DATA] != encode_data_size_and_version(num_rows, data_version)
     ):
         return encode_refusal(DATA_CHANGED, f"its data have changed, and now have {num_rows} rows")
     if split is not None and not is_closing:
@@ -308,7 +308,7 @@ def _describe_score(request: TrainRequest, score: ClientScore) -> str:
 def _describe_round(request: TrainRequest, sim: AnySimulation, losses: Sequence[float]) -> str:
     """Format the round number and the mean local loss as a line for the site's log."""
     plan = request.delivery.plan
-    index = find_schedule_round(sim, plan) if isinstance(sim, Simulation) else plan.round_index
+    index = find_lr_schedule_round(sim, plan) if isinstance(sim, Simulation) else plan.round_index
     loss = f"  local loss {sum(losses) / len(losses):.4g}" if losses else ""
     return f"run {request.run[:8]}  round {index + 1}/{sim.rounds}{loss}"
 
@@ -319,10 +319,14 @@ def _log_site_event(site: OwnSite, text: str) -> None:
     append_event(site.folder, text)
 
 
-def _load_data_history(node: Node | MethodNode, node_request: NodeRequest) -> DataHistory:
+def _load_data_version_history(node: Node | MethodNode, node_request: NodeRequest) -> DataHistory:
     """Load the history of the versions of local data that the node has used in this run."""
     # Masked and private runs refuse all changed data.
-    file_tracker = None if node.is_masked or node.sim.account is not None else track_files(node.sim)
+    file_tracker = (
+        None
+        if node.is_masked or node.sim.account is not None
+        else get_or_create_file_tracker(node.sim)
+    )
     run = read_run_token(node_request.content)
     return DataHistory(run, node_request.state, node_request.kept, file_tracker)
 

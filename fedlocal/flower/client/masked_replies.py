@@ -8,9 +8,12 @@ from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
 from fedlocal.flower.client.method_node import MethodNode
-from fedlocal.flower.client.node_request import NodeRequest, OwnSite, read_lost_sites
-from fedlocal.flower.client.private_site import has_site_noise
-from fedlocal.flower.client.sum_history import record_masked_round, record_or_check_weights
+from fedlocal.flower.client.node_request import NodeRequest, OwnSite, read_original_and_lost_sites
+from fedlocal.flower.client.private_site import has_secret_dp_noise
+from fedlocal.flower.client.sum_history import (
+    check_and_record_masked_round,
+    enforce_fixed_aggregation_weights,
+)
 from fedlocal.flower.handshake import read_run_token
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import NO_ROUND, Node, NodeState, StaleError
@@ -18,22 +21,26 @@ from fedlocal.flower.records import TrainRequest, read_restart_seed
 from fedlocal.flower.refusals import OUT_OF_RANGE, Declined, Refused, encode_refusal
 from fedlocal.flower.secure.lost_sites import (
     FULL_BATCH_REASON,
-    explain_repeated_batches,
+    explain_unsupported_batch_order,
     has_full_batch_client,
     list_remaining_clients,
 )
 from fedlocal.flower.secure.masks import Masker
-from fedlocal.flower.secure.messages import MaskedSumTerms, encode_masked_reply, read_terms
-from fedlocal.flower.secure.sign_updates import has_sign_updates
+from fedlocal.flower.secure.messages import (
+    SecureSumKeysAndWeights,
+    encode_masked_reply,
+    read_keys_and_client_weights,
+)
+from fedlocal.flower.secure.sign_updates import has_sign_only_updates
 from fedlocal.flower.secure.site_keys import load_masker
 from fedlocal.flower.secure.summands import (
     STRATEGY_WEIGHTS_ROW,
     MaskedSumLayout,
     build_gradient_sum_layout,
     build_upload_sum_layout,
-    select_summed_tensors,
+    select_tensors_to_sum,
 )
-from fedlocal.rounds.optimizer_reset import is_optimizer_state_reset
+from fedlocal.rounds.optimizer_reset import resets_optimizer_each_round
 from fedlocal.rounds.run_state import Upload
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.vectors.trees import Tree
@@ -42,7 +49,9 @@ from fedlocal.vectors.trees import Tree
 MASK_SECRET_RECORD = "mask-secret"
 
 
-def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite) -> Masker | None:
+def load_secure_aggregation_masker(
+    node: Node | MethodNode, request: NodeRequest, site: OwnSite
+) -> Masker | None:
     """Load the site's secure aggregation keys; return None if the run does not mask updates.
 
     Raises:
@@ -56,7 +65,7 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
             )
         return None
     if node.sim.batch_order != "round":
-        raise Refused(explain_repeated_batches(node.sim.batch_order))
+        raise Refused(explain_unsupported_batch_order(node.sim.batch_order))
     requests_scores = request.content.config_records["pact"].get("scores")
     if (requests_scores or node.sim.client_test is not None) and not site.allows_scores:
         raise Refused(
@@ -64,7 +73,7 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
             " evaluate.clients=false, or set scores = true under [allow] in its node.toml"
         )
     run = read_run_token(request.content)
-    original_sites, lost = read_lost_sites(request.content)
+    original_sites, lost = read_original_and_lost_sites(request.content)
     remaining = [name for partition, name in enumerate(original_sites) if partition not in lost]
     try:
         return load_masker(site.keys, request.partition, request.num_partitions, run, remaining)
@@ -72,7 +81,7 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
         raise Refused(str(error)) from error
 
 
-def rotate_key_offer(masker: Masker, stored_records: RecordDict) -> bytes:
+def rotate_one_time_key(masker: Masker, stored_records: RecordDict) -> bytes:
     """Generate the site's one-time key pair for the next sum of secure aggregation.
 
     The private key replaces the previous one in `stored_records`.
@@ -101,7 +110,7 @@ class MaskedSumSession:
     """
 
     masker: Masker
-    terms: MaskedSumTerms
+    terms: SecureSumKeysAndWeights
     site_weights: FloatArray
     pair_keys: dict[int, bytes]
     node: Node
@@ -112,7 +121,7 @@ class MaskedSumSession:
         assert uploads is not None
         sim = self.node.sim
         return self._build_masked_reply(
-            build_upload_sum_layout(sim), select_summed_tensors(sim, uploads), uploads.targets
+            build_upload_sum_layout(sim), select_tensors_to_sum(sim, uploads), uploads.targets
         )
 
     def mask_gradients(self, gradients: Tensor) -> RecordDict:
@@ -129,11 +138,11 @@ class MaskedSumSession:
             return encode_refusal(OUT_OF_RANGE, str(error))
         self.masker.mask(parts, self.pair_keys)
         return encode_masked_reply(
-            parts, rotate_key_offer(self.masker, self.stored_records), self.terms.to_bytes()
+            parts, rotate_one_time_key(self.masker, self.stored_records), self.terms.to_bytes()
         )
 
 
-def accept_sum_request(
+def open_masked_sum_session(
     masker: Masker, node: Node, message: NodeRequest, request: TrainRequest
 ) -> MaskedSumSession:
     """Validate a secure aggregation request, and derive the site's pairwise mask keys.
@@ -149,9 +158,9 @@ def accept_sum_request(
     stored_records = message.kept
     if message.kind != "train" or not np.array_equal(plan.members, node.clients):
         raise Refused("it sends only masked sums of the updates or gradients of all its clients")
-    _, lost = read_lost_sites(message.content)
+    _, lost = read_original_and_lost_sites(message.content)
     clients = list_remaining_clients(len(node.sim.clients), message.num_partitions, lost)
-    terms = read_terms(message.content, len(masker.roster.keys), len(clients))
+    terms = read_keys_and_client_weights(message.content, len(masker.roster.keys), len(clients))
     secret_record: Any = stored_records.config_records.get(MASK_SECRET_RECORD, {})
     if secret_record.get("offer") != terms.offers[masker.partition]:
         raise StaleError("its mask key is used up, or was lost in a restart")
@@ -168,7 +177,9 @@ def accept_sum_request(
     return MaskedSumSession(masker, terms, weights, pair_keys, node, stored_records)
 
 
-def check_sum_weights(session: MaskedSumSession, request: TrainRequest, limits: Limits) -> None:
+def check_secure_aggregation_weights(
+    session: MaskedSumSession, request: TrainRequest, limits: Limits
+) -> None:
     """Raise Declined if the weights of a secure aggregation sum could expose a site's update.
 
     Unequal weights expose updates that consist only of signs, as after one Adam step. With
@@ -177,13 +188,15 @@ def check_sum_weights(session: MaskedSumSession, request: TrainRequest, limits: 
     sim = session.node.sim
     delivery = request.delivery
     weights = session.terms.weights
-    is_reset = is_optimizer_state_reset(sim.strategy) or (delivery.counted_rounds == NO_ROUND).any()
+    is_reset = (
+        resets_optimizer_each_round(sim.strategy) or (delivery.counted_rounds == NO_ROUND).any()
+    )
     is_unequal = np.ptp(weights[STRATEGY_WEIGHTS_ROW]) > 0
     if (
         is_unequal
         and is_reset
-        and not has_site_noise(session.node)
-        and has_sign_updates(sim, delivery.plan)
+        and not has_secret_dp_noise(session.node)
+        and has_sign_only_updates(sim, delivery.plan)
     ):
         raise Declined(
             "its update would consist of signs, as after one step of Adam, and a sum with unequal"
@@ -191,7 +204,7 @@ def check_sum_weights(session: MaskedSumSession, request: TrainRequest, limits: 
             " give strategy.weights=uniform or privacy=example"
         )
     if limits.fixed_weights:
-        record_or_check_weights(limits.folder, session.masker.roster, weights)
+        enforce_fixed_aggregation_weights(limits.folder, session.masker.roster, weights)
 
 
 def begin_masked_round(
@@ -218,10 +231,10 @@ def begin_masked_round(
     """
     node = session.node
     roster = session.masker.roster
-    original_sites, lost = read_lost_sites(content)
+    original_sites, lost = read_original_and_lost_sites(content)
     if lost and has_full_batch_client(node.sim, node.clients):
         raise Declined(FULL_BATCH_REASON)
-    last_round_with_others = record_masked_round(
+    last_round_with_others = check_and_record_masked_round(
         node_folder, node, request, roster, original_sites or roster.keys, int(state.rounds.max())
     )
     # Control variates that were computed with other sites do not add up to the server's.

@@ -20,12 +20,12 @@ from fedlocal.config.image_format import ImageFormat
 from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.client.responder import Responder, Response, SiteTask
-from fedlocal.flower.limits.required_settings import check_requested_values
+from fedlocal.flower.limits.required_settings import check_round_plan_allowed
 from fedlocal.flower.method_payloads import (
     EMPTY_PAYLOAD,
     decode_payload,
     encode_payload,
-    encode_set_scores,
+    encode_scores_by_eval_set,
     encode_update,
 )
 from fedlocal.flower.node import NO_ROUND, LostError
@@ -38,7 +38,7 @@ from fedlocal.methods.packing import Packed
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.rounds.metrics import LOCAL_LOSS
-from fedlocal.runs.results.method_files import list_trained_names
+from fedlocal.runs.results.method_files import list_trainable_param_names
 from fedlocal.utils.arrays import IntArray
 
 # Names of the records with the states, and with the token of their run.
@@ -75,7 +75,7 @@ class MethodNode(Responder):
     def respond(self, task: SiteTask) -> Response:
         if task.request.delivery.plan.scores:
             return self._score_clients(task.request, task.records)
-        check_requested_values(self.sim, task.request.delivery.plan, task.limits)
+        check_round_plan_allowed(self.sim, task.request.delivery.plan, task.limits)
         positions = read_batch_positions(task.message.content, self.sim.batch_order)
         return self._train_clients(task.request, task.records, positions)
 
@@ -93,7 +93,7 @@ class MethodNode(Responder):
         index = request.delivery.plan.round_index
         payloads = []
         steps = RoundSteps(index, plan.first_step, int(plan.steps.max(initial=1)))
-        states = _read_states(records, request.run)
+        states = _read_serialized_client_states(records, request.run)
         losses = []
         for row, (client, counted, message, stored) in enumerate(
             self._decode_client_inputs(request, states)
@@ -129,13 +129,13 @@ class MethodNode(Responder):
         payloads = []
         client_scores = []
         for client, _, model, stored in self._decode_client_inputs(
-            request, _read_states(records, request.run)
+            request, _read_serialized_client_states(records, request.run)
         ):
             with self._wrap_hook_errors():
                 scores = self._runner.score(
                     client, round_number, None if model == EMPTY_PAYLOAD else model, stored
                 )
-            payloads.append(encode_set_scores(scores))
+            payloads.append(encode_scores_by_eval_set(scores))
             if "client" in scores:
                 client_scores.append(scores["client"])
         return Response(encode_reply(payloads), scores=client_scores)
@@ -146,9 +146,11 @@ class MethodNode(Responder):
         content = task.message.content
         site = task.site.name
         home = Path(task.site.folder)
-        members = self._decode_client_inputs(request, _read_states(records, request.run))
+        members = self._decode_client_inputs(
+            request, _read_serialized_client_states(records, request.run)
+        )
         models = (self._load_model(client, model, stored) for client, _, model, stored in members)
-        parts = ((model, list_trained_names(model), {}) for model in models)
+        parts = ((model, list_trainable_param_names(model), {}) for model in models)
         write_models(parts, self.sim.keeps_models, self, request, content, site, home)
 
     def _load_model(self, client: int, model: Packed, stored: Packed | None) -> nn.Module:
@@ -208,7 +210,9 @@ def _split_error_location(error: Exception) -> tuple[str, str]:
     return error.__notes__[-1], str(error)
 
 
-def _read_states(records: RecordDict, run_token: str) -> dict[int, dict[int, Array]]:
+def _read_serialized_client_states(
+    records: RecordDict, run_token: str
+) -> dict[int, dict[int, Array]]:
     """Return the serialized client states in a node's records, as {client: {round: state}}.
 
     The result is empty if the records belong to a run other than the one with the token

@@ -19,45 +19,49 @@ from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.data.loaders.nodes.setup_checks import LOADING_ERROR_NOTE, OwnTableError, SetupError
 from fedlocal.data.loaders.nodes.site_function import TABLE_REQUIRED_MESSAGE, parse_function_path
 from fedlocal.data.pixels import IMAGENET
-from fedlocal.data.tables.machines.agreement import build_data_outline
-from fedlocal.data.tables.machines.schema import add_schema
+from fedlocal.data.tables.machines.agreement import build_data_format_json
+from fedlocal.data.tables.machines.schema import add_schema_to_summary
 from fedlocal.data.tables.preparation import COLUMNS_FILE
 from fedlocal.flower.client.data_needs import check_server_assumptions
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.client.private_site import (
-    check_budget_batch_order,
-    check_budget_run,
+    check_batch_order_for_dp_budget,
+    check_run_supports_dp_accounting,
     enable_site_dp_sgd,
     get_site_dp_mechanism,
     read_private_table,
 )
-from fedlocal.flower.client.site_split import SiteSplit, build_with_split, locate_split_file
+from fedlocal.flower.client.site_split import (
+    SiteSplit,
+    build_job_with_stored_split,
+    locate_split_file,
+)
 from fedlocal.flower.event_log import list_causes
 from fedlocal.flower.handshake import is_new_site
 from fedlocal.flower.limits.least_rows import (
-    check_ignored_targets,
-    check_loss_weights,
-    check_scored_rows,
+    check_class_weight_imbalance,
+    check_min_rows_per_metric,
+    check_no_targets_ignored,
 )
 from fedlocal.flower.limits.required_settings import (
     NOISE_SETTING,
     check_batch_sizes,
+    check_config_meets_site_rules,
     check_pinned_preprocessing,
-    check_required_settings,
-    check_required_value,
+    check_setting_value_allowed,
 )
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import Node, list_partition_clients
 from fedlocal.flower.records import decode_run_spec
 from fedlocal.flower.refusals import CANNOT_BUILD, CANNOT_READ, Refused, log_and_redact_error
-from fedlocal.flower.run_comparison import digest_shared_run
+from fedlocal.flower.run_comparison import digest_run_setup
 from fedlocal.flower.runtime import has_secure_aggregation
 from fedlocal.flower.site_scoring import encode_inferred_scoring
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.runs.checkpoints.fingerprint import digest_examples
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
+from fedlocal.utils.escaping import escape_control_characters
 
 
 class BuiltNode(NamedTuple):
@@ -126,13 +130,13 @@ def get_or_build_node(request: NodeRequest, limits: Limits = NO_LIMITS) -> Built
         )
         if overview := job.overview:
             for line in overview.format_table():
-                print(escape_controls(line), flush=True)
+                print(escape_control_characters(line), flush=True)
     return built
 
 
 def clear_node_caches() -> None:
     """Clear the caches, so that the next message rebuilds its node."""
-    for cached in (_build_cached_job, _build_cached_node, reseed_node):
+    for cached in (_build_cached_job, _build_cached_node, get_reseeded_node):
         cached.cache_clear()
 
 
@@ -170,21 +174,21 @@ def _build_cached_job(
         )
     if is_function := bool(parse_function_path(data)[1]):
         _check_no_table_preprocessing(cfg, limits)
-    check_required_settings(composed, limits)
+    check_config_meets_site_rules(composed, limits)
     if limits.preparation:
         check_pinned_preprocessing(cfg.dataset, limits)
     if limits.least_rows and cfg.get("loss") and not limits.epsilon:
-        check_loss_weights(cfg.loss, limits.least_rows)
+        check_class_weight_imbalance(cfg.loss, limits.least_rows)
     if limits.epsilon:
-        check_budget_batch_order(cfg.batch_order)
+        check_batch_order_for_dp_budget(cfg.batch_order)
         table = read_private_table(data, limits)
-        return _build_on_placeholders(cfg, partition, table, limits), table, None
+        return _build_job_on_dummy_rows(cfg, partition, table, limits), table, None
     if split_file is None:
         return build(cfg), None, None
     files = {"own": data, "own_classes": classes or None, "columns": columns or None}
     options = {"own_options": build_dataset_conversion_flags(cfg)} if is_function else {}
     build_job = partial(_build_site_job, cfg, own_client=partition, **files, **options)
-    job, split = build_with_split(build_job, partition, split_file, limits.least_rows)
+    job, split = build_job_with_stored_split(build_job, partition, split_file, limits.least_rows)
     return job, None, split
 
 
@@ -203,7 +207,9 @@ def _check_no_table_preprocessing(cfg: DictConfig, limits: Limits) -> None:
         )
 
 
-def _build_on_placeholders(cfg: DictConfig, partition: int, table: Dataset, limits: Limits) -> Job:
+def _build_job_on_dummy_rows(
+    cfg: DictConfig, partition: int, table: Dataset, limits: Limits
+) -> Job:
     """Build the job of a site with a privacy budget on dummy rows instead of its real `table`.
 
     The dummy rows of the site's client, `partition`, copy only the table's shape and number of
@@ -217,7 +223,7 @@ def _build_on_placeholders(cfg: DictConfig, partition: int, table: Dataset, limi
     job = _build_site_job(
         cfg, own=None, sizes=sizes, input_shape=shape, num_classes=table.num_classes
     )
-    check_budget_run(job.simulation, table, limits)
+    check_run_supports_dp_accounting(job.simulation, table, limits)
     return replace(job, preparation=table.preparation, overview=table.overview)
 
 
@@ -287,24 +293,28 @@ def _build_cached_node(
     if data:
         tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
         rows = (sim.clients.x, sim.clients.y) if table is None else (table.x_train, table.y_train)
-        digest = digest_examples(*rows, *tests)
-        node = replace(node, outline=_build_data_outline(job, partition, data), data_digest=digest)
+        digest = digest_array_contents(*rows, *tests)
+        node = replace(
+            node, outline=_build_data_summary_json(job, partition, data), data_digest=digest
+        )
     if isinstance(node, Node) and isinstance(sim.account, SiteAccount):
         node = enable_site_dp_sgd(node, partition, table, limits)
     dp_gradients = get_site_dp_mechanism(node)
-    check_required_value(NOISE_SETTING, 0 if dp_gradients is None else dp_gradients.noise, limits)
+    check_setting_value_allowed(
+        NOISE_SETTING, 0 if dp_gradients is None else dp_gradients.noise, limits
+    )
     # A node that cannot keep its split sends no score, and its handshake stops the run.
     if limits.least_rows and not (split and split.has_failed):
-        check_scored_rows(sim, clients, limits.least_rows)
+        check_min_rows_per_metric(sim, clients, limits.least_rows)
     if limits.least_rows and not limits.epsilon:
-        check_ignored_targets(sim, build_scoring(compose(overrides).cfg), limits.least_rows)
+        check_no_targets_ignored(sim, build_scoring(compose(overrides).cfg), limits.least_rows)
     if isinstance(node, Node):
         # Deriving the message formats needs memory for several models; a handshake holds none.
         _ = node.sim.messages
-    return BuiltNode(node, digest_shared_run(sim), job.deterministic, split)
+    return BuiltNode(node, digest_run_setup(sim), job.deterministic, split)
 
 
-def _build_data_outline(job: Job, client: int, data_path: str) -> str:
+def _build_data_summary_json(job: Job, client: int, data_path: str) -> str:
     """Build the JSON summary of a site's data that the server receives in the handshake.
 
     It holds what the run's settings do not determine, such as columns, classes, scaling and the
@@ -319,14 +329,14 @@ def _build_data_outline(job: Job, client: int, data_path: str) -> str:
         reading and reading.scaling == IMAGENET
     )
     scoring = encode_inferred_scoring(job.simulation)
-    facts = build_data_outline(
+    facts = build_data_format_json(
         job.preparation, num_test_rows, has_images=has_images, scoring=scoring
     )
-    return add_schema(facts, job.schema)
+    return add_schema_to_summary(facts, job.schema)
 
 
 @lru_cache(maxsize=64)
-def reseed_node(node: Node, seed: int) -> Node:
+def get_reseeded_node(node: Node, seed: int) -> Node:
     """Return a cached copy of the node that draws its batches and DP noise from a new seed.
 
     The server sends such a seed when a differentially private run restarts.
@@ -357,7 +367,7 @@ def _redact_build_error(error: Exception, request: NodeRequest, preprocessing_pa
     try:
         cfg = compose(decode_run_spec(request.content).overrides).cfg
         if cause is not None and not cfg.runtime.get("secure_aggregation"):
-            print(escape_controls(str(cause)), flush=True)
+            print(escape_control_characters(str(cause)), flush=True)
             location = f"{data}{cause.location}"
             return (
                 f"{CANNOT_READ}{location} cannot be used; this machine's own log gives the reason"

@@ -62,7 +62,9 @@ def read_site_settings(context: Context) -> OwnSite:
     node_config = context.node_config
     name = str(node_config.get("site-name", ""))
     folder = str(node_config.get("site-folder", ""))
-    if not (folder or "data" in node_config) and (keys := _find_simulated_folder(context, "keys")):
+    if not (folder or "data" in node_config) and (
+        keys := _get_simulated_node_folder(context, "keys")
+    ):
         return OwnSite(name, keys=keys, allows_scores=True)
     return OwnSite(
         name,
@@ -86,11 +88,11 @@ def build_node_request(kind: str, message: Message, context: Context) -> NodeReq
         data=str(node_config.get("data", "")),
         classes=str(node_config.get("classes", "")),
         columns=str(node_config.get("columns", "")),
-        state=str(node_config.get("state", "")) or _find_simulated_folder(context, "nodes"),
+        state=str(node_config.get("state", "")) or _get_simulated_node_folder(context, "nodes"),
     )
 
 
-def read_lost_sites(content: RecordDict) -> tuple[list[str], list[int]]:
+def read_original_and_lost_sites(content: RecordDict) -> tuple[list[str], list[int]]:
     """Read from a server message which sites have dropped out of a secure aggregation run.
 
     Returns:
@@ -112,7 +114,7 @@ def _resolve_partition(message: Message, context: Context) -> tuple[int, int]:
     """
     node_config = context.node_config
     sites = str(context.run_config.get("sites", "")).split()
-    original_sites, lost = read_lost_sites(message.content)
+    original_sites, lost = read_original_and_lost_sites(message.content)
     sites = [
         "" if partition in lost else name for partition, name in enumerate(original_sites)
     ] or sites
@@ -123,7 +125,7 @@ def _resolve_partition(message: Message, context: Context) -> tuple[int, int]:
     return sites.index(name), len(sites)
 
 
-def _find_simulated_folder(context: Context, key: str) -> str:
+def _get_simulated_node_folder(context: Context, key: str) -> str:
     """Return a simulated node's subfolder of the folder `run_config[key]`; "" if that is unset."""
     parent = str(context.run_config.get(key, ""))
     return str(Path(parent) / str(context.node_config["partition-id"])) if parent else ""
@@ -132,7 +134,7 @@ def _find_simulated_folder(context: Context, key: str) -> str:
 def find_warnings_folder(context: Context) -> Path | None:
     """Return the folder for a simulated node's warnings; None at a deployed site."""
     is_site = "site-folder" in context.node_config or "data" in context.node_config
-    folder = "" if is_site else _find_simulated_folder(context, "fedlocal-warnings")
+    folder = "" if is_site else _get_simulated_node_folder(context, "fedlocal-warnings")
     return Path(folder) if folder else None
 
 

@@ -13,19 +13,22 @@ import numpy as np
 import torch
 from flwr.app import RecordDict
 
-from fedlocal.data.arrays import place_like
+from fedlocal.data.arrays import match_device_and_float_dtype
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.local_tables import read_and_preprocess_table
 from fedlocal.flower.client.method_node import MethodNode
-from fedlocal.flower.limits.budget import charge_budget, read_remaining_budget
-from fedlocal.flower.limits.required_settings import check_required_value, read_pinned_preprocessing
+from fedlocal.flower.limits.budget import charge_privacy_budget, read_remaining_budget
+from fedlocal.flower.limits.required_settings import (
+    check_setting_value_allowed,
+    read_pinned_preprocessing,
+)
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.noise_reports import (
     MAX_NOISE_FACTOR,
     NOISE,
-    add_noise_report,
-    read_expected_noise,
+    add_dp_settings_to_summary,
+    read_expected_dp_settings,
 )
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
@@ -63,7 +66,7 @@ def read_private_table(data_path: str, limits: Limits) -> Dataset:
         ) from error
 
 
-def check_budget_batch_order(order: str) -> None:
+def check_batch_order_for_dp_budget(order: str) -> None:
     """Raise Declined unless the `batch_order` setting is "round", as a privacy budget requires.
 
     With any other order the server would choose the batches, which the site must sample itself.
@@ -74,7 +77,7 @@ def check_budget_batch_order(order: str) -> None:
         )
 
 
-def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None:
+def check_run_supports_dp_accounting(sim: AnySimulation, table: Dataset, limits: Limits) -> None:
     """Raise Declined unless the site's privacy budget can account for everything the run sends.
 
     `sim` is built on placeholder rows, and may use the real `table` only in DP-SGD steps.
@@ -130,8 +133,8 @@ def enable_site_dp_sgd(node: Node, client: int, table: Dataset | None, limits: L
     rows = sim.clients.examples(client)
     remaining_budget = None if table is None else read_remaining_budget(limits)
     if table is not None:
-        x = place_like(table.x_train, sim.start, "x")
-        y = place_like(table.y_train, sim.start, "y")
+        x = match_device_and_float_dtype(table.x_train, sim.start, "x")
+        y = match_device_and_float_dtype(table.y_train, sim.start, "y")
         reader = replace(reader, x=x, y=y)
         rows = np.arange(len(y))
     private = SiteGradients(
@@ -145,11 +148,13 @@ def enable_site_dp_sgd(node: Node, client: int, table: Dataset | None, limits: L
     )
     sim = replace(sim, objective=replace(objective, private=private), runtime=Loop())
     return replace(
-        node, sim=sim, outline=add_noise_report(node.outline, site_noise, remaining_budget)
+        node,
+        sim=sim,
+        outline=add_dp_settings_to_summary(node.outline, site_noise, remaining_budget),
     )
 
 
-def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node:
+def apply_requested_noise_increase(node: Node, content: RecordDict, limits: Limits) -> Node:
     """Return the node with the higher DP-SGD noise multiplier that the server's message requests.
 
     More noise lets a run fit the site's privacy budget. The node is returned unchanged unless its
@@ -158,12 +163,12 @@ def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node
     private = get_site_dp_mechanism(node)
     if private is None or NOISE not in content:
         return node
-    noise = read_expected_noise(content).noise
+    noise = read_expected_dp_settings(content).noise
     sim = node.sim
     is_calibrated = isinstance(sim.account, SiteAccount) and sim.account.calibration is not None
     if not (is_calibrated and private.noise < noise <= MAX_NOISE_FACTOR * private.noise):
         return node
-    check_required_value("privacy.noise", noise, limits)
+    check_setting_value_allowed("privacy.noise", noise, limits)
     objective = replace(sim.objective, private=replace(private, noise=noise))
     return replace(node, sim=replace(sim, objective=objective))
 
@@ -177,13 +182,13 @@ def get_site_dp_mechanism(node: Node | MethodNode) -> SiteGradients | None:
     return private if isinstance(private, SiteGradients) else None
 
 
-def has_site_noise(node: Node) -> bool:
+def has_secret_dp_noise(node: Node) -> bool:
     """Return whether the node adds non-negligible DP-SGD noise that the server cannot know."""
     private = get_site_dp_mechanism(node)
     return private is not None and private.noise >= MIN_NOISE
 
 
-def check_private_request(node: Node, request: TrainRequest, content: RecordDict) -> None:
+def check_dp_sgd_request(node: Node, request: TrainRequest, content: RecordDict) -> None:
     """Raise Declined if a request to a DP-SGD node conflicts with the privacy accounting.
 
     The request must be for the site's own client, and not for raw gradients. The site's noise and
@@ -193,7 +198,7 @@ def check_private_request(node: Node, request: TrainRequest, content: RecordDict
     if (private := get_site_dp_mechanism(node)) is None:
         return
     plan = request.delivery.plan
-    expected = read_expected_noise(content)
+    expected = read_expected_dp_settings(content)
     if plan.gradients_only or (plan.scores and node.sim.client_test is None):
         raise Declined("it sends only the results of DP-SGD steps in this run")
     if plan.members.tolist() not in ([], [*node.clients]) or plan.steps.shape != plan.members.shape:
@@ -205,7 +210,7 @@ def check_private_request(node: Node, request: TrainRequest, content: RecordDict
         )
 
 
-def charge_steps(
+def charge_steps_to_privacy_budget(
     node: Node, state: NodeState, request: TrainRequest, limits: Limits
 ) -> AbstractContextManager[None]:
     """Deduct the cost of a request's DP-SGD steps from the site's privacy budget, if it has one.
@@ -225,5 +230,5 @@ def charge_steps(
         raise Declined("the request has no steps")
     # A damaged or stale request fails here, at no cost.
     _ = node.receive_broadcast(state, request.delivery).states
-    charge_budget(limits, request.run, private.noise, private.rate, int(steps[0]))
+    charge_privacy_budget(limits, request.run, private.noise, private.rate, int(steps[0]))
     return private.allowance.grant(int(steps[0]))

@@ -15,16 +15,16 @@ from numpy.typing import NDArray
 
 from fedlocal.config.job import Job
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
-from fedlocal.data.loaders.nodes.on_nodes import cache_local_examples
+from fedlocal.data.loaders.nodes.on_nodes import local_dataset_cache_scope
 from fedlocal.data.loaders.nodes.resplit import apply_split_assignment
-from fedlocal.data.loaders.nodes.row_keys import compute_row_keys
+from fedlocal.data.loaders.nodes.row_keys import compute_row_fingerprints
 from fedlocal.data.loaders.nodes.row_sides import (
     IMMOVABLE,
     RECORD_DTYPE,
     TEST,
     TRAIN,
     UnknownSides,
-    assign_row_splits,
+    carry_over_train_test_split,
     create_split_record,
 )
 from fedlocal.flower.client.node_request import NodeRequest
@@ -32,8 +32,8 @@ from fedlocal.flower.handshake import is_new_site, read_run_token
 from fedlocal.flower.split_status import RECORDED, SPLIT, TOO_FEW, UNPROVEN, UNRECORDED
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.cache_folder import find_cache_folder
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, explain_parse_errors
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import FileRefused, wrap_parse_errors
 
 
 @dataclass(eq=False)
@@ -125,7 +125,7 @@ def locate_split_file(request: NodeRequest) -> Path:
     return folder / "held-out" / f"{read_run_token(request.content)}-{request.partition}.npz"
 
 
-def build_with_split(
+def build_job_with_stored_split(
     build: Callable[[], Job], client: int, split_file: Path, min_held_out_rows: int
 ) -> tuple[Job, SiteSplit | None]:
     """Build a site's job so that its rows keep the train/test split stored for the run.
@@ -139,7 +139,7 @@ def build_with_split(
     Returns:
         The job, and its split (None if no rows are scored).
     """
-    with cache_local_examples() as examples:
+    with local_dataset_cache_scope() as examples:
         job = build()
         clients = job.simulation.clients
         tests = job.simulation.client_test
@@ -148,18 +148,18 @@ def build_with_split(
         data = examples[0]
         train_rows = clients.examples(client)
         test_rows = tests.rows[client]
-        if _has_test_set(job):
+        if _has_separate_test_set(job):
             drawn_sides = np.repeat([TRAIN, TEST], [len(train_rows), len(test_rows)])
         else:
             data = replace(data, x_test=None, y_test=None, test_client_ids=None)
             drawn_sides = np.where(
                 np.isin(np.union1d(train_rows, test_rows), test_rows), TEST, TRAIN
             )
-        keys = compute_row_keys(data)
+        keys = compute_row_fingerprints(data)
         if (stored := _load_split_record(split_file)) is None:
             return job, SiteSplit(split_file, create_split_record(keys, drawn_sides), UNRECORDED)
         try:
-            sides, record = assign_row_splits(
+            sides, record = carry_over_train_test_split(
                 stored, keys, data.ties, isinstance(data, FunctionDataset)
             )
             if np.array_equal(sides, drawn_sides):
@@ -173,11 +173,11 @@ def build_with_split(
         del job, clients, tests, data
         job = build()
     notice = "the run keeps its split: {} rows train, {} are held out, and {} are not used"
-    status = RECORDED if _has_test_set(job) else IMMOVABLE
+    status = RECORDED if _has_separate_test_set(job) else IMMOVABLE
     return job, SiteSplit(split_file, record, status, notice.format(*counts))
 
 
-def _has_test_set(job: Job) -> bool:
+def _has_separate_test_set(job: Job) -> bool:
     """Return whether the job has a separate test set, and so holds out no training examples."""
     clients = job.simulation.clients
     return clients.sizes.sum() == len(clients.x)
@@ -187,7 +187,7 @@ def _load_split_record(file: Path) -> NDArray[Any] | None:
     """Load the rows' train/test assignments; return None if the file is missing or damaged."""
     try:
         with (
-            explain_parse_errors(file, "a record of rows"),
+            wrap_parse_errors(file, "a record of rows"),
             file.open("rb") as raw,
             np.load(raw) as archive,
         ):
@@ -195,5 +195,5 @@ def _load_split_record(file: Path) -> NDArray[Any] | None:
             record = archive["rows"]
     except (FileRefused, OSError):
         return None
-    check_format(file, format_version)
+    check_format_version(file, format_version)
     return record if record.dtype == RECORD_DTYPE and record.size else None

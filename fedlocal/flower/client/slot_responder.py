@@ -7,21 +7,21 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from fedlocal.flower.client.masked_replies import (
-    accept_sum_request,
     begin_masked_round,
-    check_sum_weights,
+    check_secure_aggregation_weights,
+    open_masked_sum_session,
 )
-from fedlocal.flower.client.node_build import reseed_node
+from fedlocal.flower.client.node_build import get_reseeded_node
 from fedlocal.flower.client.private_site import (
-    charge_steps,
-    check_private_request,
+    apply_requested_noise_increase,
+    charge_steps_to_privacy_budget,
+    check_dp_sgd_request,
     get_site_dp_mechanism,
-    increase_site_noise,
 )
 from fedlocal.flower.client.responder import Responder, Response, SiteTask
-from fedlocal.flower.eager_steps import adopt_server_trace_status, report_trace_status
-from fedlocal.flower.limits.least_rows import check_trained_rows
-from fedlocal.flower.limits.required_settings import check_requested_values
+from fedlocal.flower.eager_steps import adopt_server_trace_status, flag_eager_fallback_in_reply
+from fedlocal.flower.limits.least_rows import check_min_rows_per_train_loss
+from fedlocal.flower.limits.required_settings import check_round_plan_allowed
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.node_models import save_final_models
 from fedlocal.flower.records import (
@@ -37,11 +37,11 @@ from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
 from fedlocal.rounds.optimizer_reset import (
     drop_optimizer_state,
-    fill_optimizer_states,
-    is_optimizer_state_reset,
+    resets_optimizer_each_round,
+    zero_fill_optimizer_states,
 )
 from fedlocal.rounds.run_state import Upload
-from fedlocal.rounds.simulation import find_schedule_round
+from fedlocal.rounds.simulation import find_lr_schedule_round
 from fedlocal.vectors.trees import leaves, take
 
 
@@ -56,12 +56,14 @@ class StrategyResponder(Responder):
         plan = task.request.delivery.plan
         node = self._apply_restart(content)
         if is_training := not (plan.scores or task.message.kind == "evaluate"):
-            check_requested_values(node.sim, plan, task.limits)
+            check_round_plan_allowed(node.sim, plan, task.limits)
         # An evaluation has the index of the next round.
-        round_number = find_schedule_round(node.sim, plan) + 1 if is_training else plan.round_index
+        round_number = (
+            find_lr_schedule_round(node.sim, plan) + 1 if is_training else plan.round_index
+        )
         adopt_server_trace_status(node, content, round_number)
         response = _compute_response(node, task)
-        report_trace_status(node, content, response.reply)
+        flag_eager_fallback_in_reply(node, content, response.reply)
         return response
 
     def save_models(self, task: SiteTask) -> None:
@@ -74,7 +76,7 @@ class StrategyResponder(Responder):
     def _apply_restart(self, content: RecordDict) -> Node:
         """Return the node, reseeded if the request belongs to a restarted private run."""
         seed = read_restart_seed(content)
-        return self.node if seed is None else reseed_node(self.node, seed)
+        return self.node if seed is None else get_reseeded_node(self.node, seed)
 
 
 def _compute_response(node: Node, task: SiteTask) -> Response:
@@ -82,21 +84,21 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     node_request, request, records, masker, site, limits = task
     state = _read_stored_state(node, records, request.run)
     delivery = request.delivery
-    node = increase_site_noise(node, node_request.content, limits)
-    check_private_request(node, request, node_request.content)
+    node = apply_requested_noise_increase(node, node_request.content, limits)
+    check_dp_sgd_request(node, request, node_request.content)
     if delivery.plan.scores:
         scores = [*node.score_clients(state, delivery)]
         return Response(encode_reply([*map(encode_score, scores)]), scores=scores)
-    masked_sum = masker and accept_sum_request(masker, node, node_request, request)
+    masked_sum = masker and open_masked_sum_session(masker, node, node_request, request)
     if node_request.kind == "evaluate":
         return Response(
             _encode_vector_reply(node, request, node.compute_start_models(state, delivery))
         )
     positions = read_batch_positions(node_request.content, node.sim.batch_order)
     if limits.least_rows and get_site_dp_mechanism(node) is None:
-        check_trained_rows(node.sim, delivery.plan, positions, limits.least_rows)
+        check_min_rows_per_train_loss(node.sim, delivery.plan, positions, limits.least_rows)
     if masked_sum:
-        check_sum_weights(masked_sum, request, limits)
+        check_secure_aggregation_weights(masked_sum, request, limits)
     if masked_sum and site.folder:
         state = begin_masked_round(masked_sum, state, request, node_request.content, site.folder)
     if delivery.plan.gradients_only:
@@ -104,7 +106,7 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
         if masked_sum:
             return Response(masked_sum.mask_gradients(gradients))
         return Response(_encode_vector_reply(node, request, gradients))
-    with charge_steps(node, state, request, limits):
+    with charge_steps_to_privacy_budget(node, state, request, limits):
         new_state, uploads = node.train(state, delivery, positions)
     reply = (
         masked_sum.mask_uploads(uploads)
@@ -125,9 +127,9 @@ def _read_stored_state(node: Node, records: RecordDict, run_token: str) -> NodeS
     sim = node.sim
     stored_count = len(records.array_records.get("kept", ()))
     expected_count = len([*leaves((initial.states, initial.anchor))])
-    if stored_count <= expected_count or not is_optimizer_state_reset(sim.strategy):
+    if stored_count <= expected_count or not resets_optimizer_each_round(sim.strategy):
         return decode_node_state(records, run_token, initial)
-    states = fill_optimizer_states(
+    states = zero_fill_optimizer_states(
         initial.states, sim.strategy, sim.start.cpu(), initial.rounds.size
     )
     state = decode_node_state(records, run_token, initial._replace(states=states))

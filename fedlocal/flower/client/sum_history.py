@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.flower.client.private_site import has_site_noise
+from fedlocal.flower.client.private_site import has_secret_dp_noise
 from fedlocal.flower.node import NO_ROUND, Node
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
@@ -17,15 +17,15 @@ from fedlocal.flower.secure.lost_sites import has_full_batch_client
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 # Folder in the node's folder, with a file for each run and for each roster's weights.
 MASKED_SUMS = "masked-sums"
 
 
-def record_masked_round(
+def check_and_record_masked_round(
     node_folder: str,
     node: Node,
     request: TrainRequest,
@@ -57,25 +57,27 @@ def record_masked_round(
     path = Path(node_folder, MASKED_SUMS, f"run-{request.run}.json")
     index = request.delivery.plan.round_index
     if path.exists():
-        record = _load_sum_record(path)
+        record = _load_aggregation_history(path)
     else:
         record = {
-            "start": _digest_run_start(node),
+            "start": _digest_seed_or_initial_weights(node),
             "first": [*original_sites],
             "sites": [*original_sites],
         }
         record |= {"last": last_round, "last_with_others": NO_ROUND}
-        if index == 0 and not has_site_noise(node):
-            _check_first_round(path.parent, record["start"], roster)
+        if index == 0 and not has_secret_dp_noise(node):
+            _check_first_round_not_replayed(path.parent, record["start"], roster)
     if record["sites"] != [*roster.keys]:
         record |= {"sites": [*roster.keys], "last_with_others": record["last"]}
     if index <= record["last_with_others"]:
         raise Declined(f"it has already answered round {index + 1} in a sum over other sites")
-    _save_sum_record(path, record | {"last": max(index, record["last"])})
+    _save_aggregation_history(path, record | {"last": max(index, record["last"])})
     return record["last_with_others"]
 
 
-def record_or_check_weights(node_folder: str, roster: Roster, weights: FloatArray) -> None:
+def enforce_fixed_aggregation_weights(
+    node_folder: str, roster: Roster, weights: FloatArray
+) -> None:
     """Raise Declined if a secure sum's aggregation weights differ from those used before.
 
     The first `weights` seen for a set of sites (`roster`) are saved in `node_folder`, and later
@@ -83,8 +85,8 @@ def record_or_check_weights(node_folder: str, roster: Roster, weights: FloatArra
     """
     path = Path(node_folder, MASKED_SUMS, f"weights-{roster.fingerprint}.json")
     if not path.exists():
-        _save_sum_record(path, {"weights": weights.tolist()})
-    first_weights = np.array(_load_sum_record(path)["weights"])
+        _save_aggregation_history(path, {"weights": weights.tolist()})
+    first_weights = np.array(_load_aggregation_history(path)["weights"])
     # The tolerance is for weights in float32.
     if first_weights.shape != weights.shape or not np.allclose(
         first_weights, weights, rtol=1e-6, atol=0
@@ -96,7 +98,7 @@ def record_or_check_weights(node_folder: str, roster: Roster, weights: FloatArra
         )
 
 
-def _check_first_round(folder: Path, start_digest: str, roster: Roster) -> None:
+def _check_first_round_not_replayed(folder: Path, start_digest: str, roster: Roster) -> None:
     """Raise Declined if a run would repeat an earlier run's first round without one of its sites.
 
     The difference between the two secure sums would reveal the absent site's update.
@@ -106,7 +108,7 @@ def _check_first_round(folder: Path, start_digest: str, roster: Roster) -> None:
         start_digest: Hash of the new run's seed, or with full batches of its initial weights.
         roster: The sites of the new run.
     """
-    for earlier in map(_load_sum_record, folder.glob("run-*.json")):
+    for earlier in map(_load_aggregation_history, folder.glob("run-*.json")):
         if earlier["start"] == start_digest and (lost := {*earlier["first"]} - {*roster.keys}):
             raise Declined(
                 f"it has answered the same first round together with site {min(lost)}, whose"
@@ -115,7 +117,7 @@ def _check_first_round(folder: Path, start_digest: str, roster: Roster) -> None:
             )
 
 
-def _digest_run_start(node: Node) -> str:
+def _digest_seed_or_initial_weights(node: Node) -> str:
     """Return a hash by which a site recognizes runs that would repeat the same first round.
 
     It hashes the run's seed, which determines the mini-batches. If a client trains on full batches,
@@ -126,15 +128,15 @@ def _digest_run_start(node: Node) -> str:
     return sha256(str(node.sim.seed).encode()).hexdigest()
 
 
-def _load_sum_record(path: Path) -> dict[str, Any]:
+def _load_aggregation_history(path: Path) -> dict[str, Any]:
     """Read a JSON file of the site's secure aggregation history, and check its format version."""
-    with explain_parse_errors(path, "a record of masked sums"):
+    with wrap_parse_errors(path, "a record of masked sums"):
         content = read_json(path)
-        check_format(path, content["format"])
+        check_format_version(path, content["format"])
         return content
 
 
-def _save_sum_record(path: Path, content: dict[str, Any]) -> None:
+def _save_aggregation_history(path: Path, content: dict[str, Any]) -> None:
     """Atomically write a JSON file of the site's secure aggregation history, for its owner only."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     write_atomically(path, json.dumps(content | {"format": FORMAT}) + "\n", OWNER_ONLY_MODE)

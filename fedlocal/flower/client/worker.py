@@ -39,25 +39,25 @@ NODE_PROGRAMS = ("flower-supernode", "flower-superexec")
 _PROTOCOL_VERSION = 2
 
 
-class Process(NamedTuple):
+class ProcessIdentity(NamedTuple):
     """A process, identified by its id and its start time in clock ticks, since ids are reused."""
 
     pid: int
     start_ticks: int
 
 
-def find_process(pid: int) -> Process | None:
+def find_process(pid: int) -> ProcessIdentity | None:
     """Return the process with this id; None if it does not exist or is a zombie."""
     fields = _read_proc_stat(pid)
-    return Process(pid, int(fields[19])) if fields and fields[0] not in "ZX" else None
+    return ProcessIdentity(pid, int(fields[19])) if fields and fields[0] not in "ZX" else None
 
 
-def is_process_alive(target: Process) -> bool:
+def is_process_alive(target: ProcessIdentity) -> bool:
     """Return whether the process with this id and start time is still running."""
     return find_process(target.pid) == target
 
 
-def find_node_process() -> Process:
+def find_node_process() -> ProcessIdentity:
     """Return the Flower process whose exit should end the node's background worker.
 
     This is the `flower-supernode` among this process's ancestors. Under `--isolation process` there
@@ -73,7 +73,7 @@ def find_node_process() -> Process:
     return ancestors[min(1, len(ancestors) - 1)][0]
 
 
-def _walk_ancestors() -> Iterator[Process]:
+def _walk_ancestors() -> Iterator[ProcessIdentity]:
     """Yield this process, its parent, and so on."""
     pid = os.getpid()
     while (ancestor := find_process(pid)) is not None:
@@ -116,7 +116,7 @@ class WorkerSpec:
         idle_seconds: Seconds without a call after which the worker ends.
     """
 
-    node: Process
+    node: ProcessIdentity
     path: tuple[str, ...]
     idle_seconds: float
 
@@ -131,7 +131,7 @@ def call_in_worker(
     entry: str,
     *args: Any,
     idle_seconds: float = 1800.0,
-    node: Process | None = None,
+    node: ProcessIdentity | None = None,
 ) -> Any:
     """Call `module:function` in the node's long-lived worker process, and return its result.
 
@@ -160,7 +160,7 @@ def call_in_worker(
     request = pickle_in_parts((entry, args))
     with _lock_worker(_create_private_folder(folder)):
         with _connect_to_worker(folder, worker) or _start_worker(folder, worker) as connection:
-            has_succeeded, value = _send_request(connection, request, folder)
+            has_succeeded, value = _send_call_and_await_result(connection, request, folder)
     if not has_succeeded:
         raise value
     return value
@@ -296,7 +296,9 @@ def _spawn_worker_process(folder: Path, spec: WorkerSpec) -> None:
         ready_pipe.read(1)
 
 
-def _send_request(connection: Connection, request: list[bytes], folder: Path) -> tuple[bool, Any]:
+def _send_call_and_await_result(
+    connection: Connection, request: list[bytes], folder: Path
+) -> tuple[bool, Any]:
     """Send a pickled function call to the worker; return (True, result) or (False, exception).
 
     Raises:

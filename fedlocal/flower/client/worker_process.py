@@ -20,7 +20,7 @@ from fedlocal.flower.client.worker import (
     DISCONNECT_ERRORS,
     KEY_FILE,
     SOCKET_FILE,
-    Process,
+    ProcessIdentity,
     is_process_alive,
     pickle_in_parts,
     receive_pickle,
@@ -71,13 +71,13 @@ def _serve_next_caller(listener: Listener, folder: Path, spec_json: bytes) -> bo
             (folder / KEY_FILE).unlink(missing_ok=True)
             return False
         connection.send_bytes(b"yes")
-        with _collect_cycles():
+        with _collect_garbage_on_exit():
             send_pickle(connection, _run_request(connection))
     return True
 
 
 @contextmanager
-def _collect_cycles() -> Iterator[None]:
+def _collect_garbage_on_exit() -> Iterator[None]:
     """Collect garbage after the block, since reference cycles in Flower's records hold models."""
     before = gc.get_stats()[1:]
     try:
@@ -95,10 +95,10 @@ def _run_request(connection: Connection) -> list[bytes]:
         return pickle_in_parts((True, resolve_name(entry)(*args)))
     except Exception as error:
         note = f"in the worker:\n{format_exc()}"
-        return pickle_in_parts((False, _make_picklable(error, note)))
+        return pickle_in_parts((False, _to_picklable_error_with_note(error, note)))
 
 
-def _make_picklable(error: Exception, note: str) -> Exception:
+def _to_picklable_error_with_note(error: Exception, note: str) -> Exception:
     """Add a note to an exception; return it, or a RuntimeError if it cannot be pickled."""
     error.add_note(note)
     try:
@@ -123,7 +123,7 @@ def _exit_when_orphaned_or_idle(
     """
     node, _, idle_seconds, *_ = json.loads(spec_json)
     idle_since = monotonic()
-    while is_process_alive(Process(*node)):
+    while is_process_alive(ProcessIdentity(*node)):
         if call_served.wait(WATCH_SECONDS):
             call_served.clear()
             idle_since = monotonic()

@@ -31,13 +31,13 @@ class Credentials(NamedTuple):
     key: ec.EllipticCurvePrivateKey
 
 
-def create_authority() -> Credentials:
+def create_certificate_authority() -> Credentials:
     """Create a certificate authority that can sign certificates, but no intermediate CAs."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _build_x509_name("fedlocal deployment")
     usage = _build_key_usage(key_cert_sign=True, crl_sign=True)
     unsigned = (
-        _prepare_certificate(name, name, key, AUTHORITY_DAYS)
+        _build_unsigned_certificate(name, name, key, AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
     )
@@ -64,7 +64,7 @@ def issue_server_certificate(
     key = ec.generate_private_key(ec.SECP256R1())
     issuer = authority.certificate.subject
     unsigned = (
-        _prepare_certificate(_build_x509_name("SuperLink"), issuer, key, days)
+        _build_unsigned_certificate(_build_x509_name("SuperLink"), issuer, key, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_build_key_usage(digital_signature=True), critical=True)
         .add_extension(
@@ -174,7 +174,7 @@ def _build_x509_name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, common_name)])
 
 
-def _prepare_certificate(
+def _build_unsigned_certificate(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: int
 ) -> x509.CertificateBuilder:
     """Return an unsigned certificate for the public half of `key`, valid for `days` days."""

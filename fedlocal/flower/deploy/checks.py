@@ -29,7 +29,9 @@ def check_key_permissions(path: Path) -> str:
 
 def check_ca_certificate(path: Path) -> str:
     """Check that the CA certificate is currently valid; return a line with its expiry date."""
-    expiry = _check_validity(folders.load_certificate(path), path, "create a new deployment")
+    expiry = _check_certificate_dates(
+        folders.load_certificate(path), path, "create a new deployment"
+    )
     return f"valid until {expiry}"
 
 
@@ -41,7 +43,9 @@ def check_server_certificate(folder: Path) -> str:
     """
     file = folder / folders.SERVER_CERT
     certificate = folders.load_certificate(file)
-    until = _check_validity(certificate, file, "`fedlocal-deploy renew DIR` makes a new one")
+    until = _check_certificate_dates(
+        certificate, file, "`fedlocal-deploy renew DIR` makes a new one"
+    )
     if not certificates.is_signed_by(
         certificate, folders.load_certificate(folder / folders.CA_CERT)
     ):
@@ -92,7 +96,7 @@ def check_node_key(folder: Path) -> str:
     return "on a NIST curve"
 
 
-def check_partition(config: Mapping[str, ConfigValue]) -> str:
+def check_partition_id(config: Mapping[str, ConfigValue]) -> str:
     """Check that 0 <= `partition-id` < `num-partitions`; return a status line such as "0 of 3"."""
     index = config.get("partition-id")
     count = config.get("num-partitions")
@@ -103,7 +107,7 @@ def check_partition(config: Mapping[str, ConfigValue]) -> str:
     return f"{index} of {count}"
 
 
-def check_config_keys(config: Mapping[str, ConfigValue]) -> str:
+def check_config_key_spelling(config: Mapping[str, ConfigValue]) -> str:
     """Raise ValueError if a key of the node config looks like a misspelling of a known key.
 
     Returns:
@@ -176,7 +180,9 @@ def check_state_folder(config: Mapping[str, ConfigValue]) -> str:
     return f"{path} can be written"
 
 
-def _check_validity(certificate: certificates.x509.Certificate, path: Path, remedy: str) -> str:
+def _check_certificate_dates(
+    certificate: certificates.x509.Certificate, path: Path, remedy: str
+) -> str:
     """Return a certificate's expiry date; raise ValueError unless it is currently valid.
 
     The error message names the certificate's file, `path`, and suggests `remedy`.

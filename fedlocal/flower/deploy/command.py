@@ -11,15 +11,15 @@ from time import monotonic
 
 from fedlocal.flower.deploy import checks, folders, membership_commands
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.allow.rules import NO_RULES, load_rules
+from fedlocal.flower.deploy.allow.rules import NO_RULES, load_site_allowlist
 from fedlocal.flower.deploy.arguments import parse_arguments
-from fedlocal.flower.deploy.constraints import format_constraints
+from fedlocal.flower.deploy.constraints import format_pip_constraints
 from fedlocal.flower.deploy.demo import run_demo
 from fedlocal.flower.deploy.describe import run_describe
 from fedlocal.flower.deploy.doctor import diagnose_folder
 from fedlocal.flower.deploy.machine_settings import (
     ConfigValue,
-    choose_node_folders,
+    get_default_node_folders,
     load_node_settings,
     load_port,
     make_paths_absolute,
@@ -27,7 +27,7 @@ from fedlocal.flower.deploy.machine_settings import (
 from fedlocal.flower.deploy.processes import Program, supervise
 from fedlocal.flower.deploy.submissions import load_submissions
 from fedlocal.flower.isolation import find_free_port
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.systems import is_windows
 
@@ -47,12 +47,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     commands = {
         "demo": run_demo,
         "init": _init_deployment,
-        "freeze": _print_constraints,
+        "freeze": _print_pip_constraints,
         "renew": _renew_certificate,
-        "request": membership_commands.run_request,
-        "admit": membership_commands.run_admit,
-        "revoke": membership_commands.run_revoke,
-        "pin": membership_commands.run_pin,
+        "request": membership_commands.run_join_request_command,
+        "admit": membership_commands.run_admit_command,
+        "revoke": membership_commands.run_revoke_command,
+        "pin": membership_commands.run_pin_roster_command,
         "hash": _print_app_hash,
         "superlink": _run_superlink,
         "supernode": _run_supernode,
@@ -62,9 +62,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         if is_windows() and options.command in _LINUX_COMMANDS:
             raise ValueError(f"{options.command} needs Linux; on Windows run it in WSL 2")
-        sys.exit(commands.get(options.command, _run_operator_command)(options))
+        sys.exit(commands.get(options.command, _dispatch_status_stop_or_run)(options))
     except (ValueError, OSError) as error:
-        print(f"fedlocal-deploy: {escape_controls(str(error))}", file=sys.stderr)
+        print(f"fedlocal-deploy: {escape_control_characters(str(error))}", file=sys.stderr)
         sys.exit(1 if isinstance(error, ChildProcessError) else 2)
 
 
@@ -74,7 +74,7 @@ def _init_deployment(options: argparse.Namespace) -> int:
     names = options.names or []
     count = len(names) or options.nodes
     folders.create_deployment(folder, options.host, count, options.port, options.days, names)
-    shown = escape_controls(str(folder))
+    shown = escape_control_characters(str(folder))
     first = names[0] if names else "0"
     if count is None:
         print(
@@ -94,9 +94,9 @@ def _init_deployment(options: argparse.Namespace) -> int:
     return 0
 
 
-def _print_constraints(_options: argparse.Namespace) -> int:
+def _print_pip_constraints(_options: argparse.Namespace) -> int:
     """Run `fedlocal-deploy freeze`: print the installed versions as a pip constraints file."""
-    print(format_constraints(), end="")
+    print(format_pip_constraints(), end="")
     return 0
 
 
@@ -104,7 +104,7 @@ def _renew_certificate(options: argparse.Namespace) -> int:
     """Run `fedlocal-deploy renew`: replace the SuperLink's certificate and key."""
     superlink = folders.renew_certificate(options.folder, options.host, options.days)
     print(
-        f"{escape_controls(str(superlink))}/server.crt and server.key are new; copy both to the"
+        f"{escape_control_characters(str(superlink))}/server.crt and server.key are new; copy both to the"
         " SuperLink's machine and start the SuperLink again. The nodes need no change."
     )
     return 0
@@ -128,7 +128,9 @@ def _run_superlink(options: argparse.Namespace) -> int:
     """Run the SuperLink and its run manager; restart both after a crash during an active run."""
     folder: Path = options.folder
     port = options.port or load_port(folder)
-    listen = options.listen or ("127.0.0.1" if folders.is_loopback_only(folder) else "0.0.0.0")
+    listen = options.listen or (
+        "127.0.0.1" if folders.has_loopback_only_certificate(folder) else "0.0.0.0"
+    )
     if not folders.list_public_key_files(folder) and not options.insecure:
         raise ValueError(
             f"no public keys {folder}/nodes/*.pub; the SuperLink would reject every SuperNode."
@@ -148,15 +150,15 @@ def _run_superlink(options: argparse.Namespace) -> int:
         )
 
     command = shlex.join(["fedlocal-deploy", "run", str(folder), "--folder", "DIR", "SETTINGS"])
-    print(escape_controls(f"start runs here with: {command}"))
+    print(escape_control_characters(f"start runs here with: {command}"))
     if options.dry_run:
         return start()
-    from fedlocal.flower.deploy.manager import manage_runs
+    from fedlocal.flower.deploy.manager import manage_runs_in_background
 
-    programs.write_connection(folder, port, listen, insecure=options.insecure)
+    programs.write_flower_connection_config(folder, port, listen, insecure=options.insecure)
     while True:
         began = monotonic()
-        with manage_runs(folder):
+        with manage_runs_in_background(folder):
             code = start()
         has_active_run = any(submission.is_active for submission in load_submissions(folder))
         if not code or not has_active_run or monotonic() - began < _STARTING_SECONDS:
@@ -171,12 +173,15 @@ def _run_supernode(options: argparse.Namespace) -> int:
         print("--stock has no effect: every SuperNode is Flower's own", file=sys.stderr)
     settings = load_node_settings(folder)
     config = {**settings.node_config, **_read_node_flags(options)}
-    config = {**config, **{k: v for k, v in choose_node_folders(folder).items() if k not in config}}
-    checks.check_partition(config)
+    config = {
+        **config,
+        **{k: v for k, v in get_default_node_folders(folder).items() if k not in config},
+    }
+    checks.check_partition_id(config)
     settings = replace(
         settings, superlink=options.superlink or settings.superlink, node_config=config
     )
-    print(f"rules of this site: {load_rules(folder) or NO_RULES}")
+    print(f"rules of this site: {load_site_allowlist(folder) or NO_RULES}")
     port = options.port or find_free_port()
     program = programs.build_supernode_program(folder, settings, port, insecure=options.insecure)
     with ExitStack() as stack:
@@ -186,7 +191,7 @@ def _run_supernode(options: argparse.Namespace) -> int:
         return _run_program(folder, program, None, options.dry_run)
 
 
-def _run_operator_command(options: argparse.Namespace) -> int:
+def _dispatch_status_stop_or_run(options: argparse.Namespace) -> int:
     """Run `fedlocal-deploy status`, `stop` or `run`, and return the exit code."""
     # Flower's client takes a second to import, which the other commands need not wait for.
     from fedlocal.flower.deploy import run_commands
@@ -204,7 +209,7 @@ def _run_doctor(options: argparse.Namespace) -> int:
     """Run `fedlocal-deploy doctor`: check a deployment folder; return 1 on any failure, else 0."""
     results = diagnose_folder(options.folder, insecure=options.insecure)
     for check in results:
-        print(escape_controls(str(check)))
+        print(escape_control_characters(str(check)))
     num_failed = sum(not check.ok for check in results)
     print(f"{len(results)} checks, {num_failed or 'none'} failed")
     return 1 if num_failed else 0
@@ -226,7 +231,10 @@ def _run_program(folder: Path, program: Program, helper: Program | None, dry_run
         return 0
     code = supervise(program, helper)
     if code:
-        print(escape_controls(_UNEXPECTED_EXIT_MESSAGE.format(folder=folder)), file=sys.stderr)
+        print(
+            escape_control_characters(_UNEXPECTED_EXIT_MESSAGE.format(folder=folder)),
+            file=sys.stderr,
+        )
     return code
 
 

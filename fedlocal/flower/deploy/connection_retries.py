@@ -11,7 +11,7 @@ import httpx
 from flwr.supercore.retry import RetryInvoker, make_simple_http_retry_invoker
 from flwr.supernode import fleet_http_connection
 
-from fedlocal.flower.deploy.network_checks import CLOSED_CONNECTION, find_os_error
+from fedlocal.flower.deploy.network_checks import CLOSED_CONNECTION, unwrap_os_error
 
 
 def patch_connection_retries() -> None:
@@ -42,7 +42,7 @@ def _create_retry_invoker() -> RetryInvoker:
 
 def _is_outage(error: Exception) -> bool:
     """Return whether an error is a network failure worth retrying, rather than a TLS rejection."""
-    cause = find_os_error(error)
+    cause = unwrap_os_error(error)
     if isinstance(error, httpx.ConnectError) and isinstance(cause, ssl.SSLError):
         return isinstance(cause, CLOSED_CONNECTION)
     return isinstance(error, httpx.TransportError)

@@ -17,7 +17,7 @@ CONSTRAINTS = "constraints.txt"
 _PIN = re.compile(r"([\w.-]+)==([\w.!]+)")
 
 
-def format_constraints() -> str:
+def format_pip_constraints() -> str:
     """Return the text of a pip constraints file that pins the versions on this machine.
 
     It covers fedlocal and its installed direct dependencies, including optional ones.
@@ -46,11 +46,13 @@ def check_versions(file: Path, is_coordinator: bool) -> str:
         if (installed := _find_version(name)) != pinned and (installed or name in required)
     ]
     if differences:
-        raise ValueError("; ".join([*differences, _describe_remedy(file, is_coordinator)]))
+        raise ValueError(
+            "; ".join([*differences, _advise_on_version_mismatch(file, is_coordinator)])
+        )
     return f"as in {file.name}"
 
 
-def _describe_remedy(file: Path, is_coordinator: bool) -> str:
+def _advise_on_version_mismatch(file: Path, is_coordinator: bool) -> str:
     """Return advice for a machine whose versions differ from the constraints file."""
     path = shlex.quote(str(file.absolute()))
     install = f"`uv pip install -c {path} .`"

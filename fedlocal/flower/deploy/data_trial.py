@@ -5,10 +5,10 @@ from traceback import print_exception
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.loaders.nodes.input_summary import summarize_inputs
+from fedlocal.data.loaders.nodes.input_summary import format_input_statistics
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.loaders.nodes.local_schema import list_stored_columns
-from fedlocal.data.loaders.nodes.node_dataset import has_plain_examples
+from fedlocal.data.loaders.nodes.local_schema import list_input_column_names
+from fedlocal.data.loaders.nodes.node_dataset import has_float_x_and_scalar_y
 from fedlocal.data.loaders.nodes.site_function import (
     TABLE_REQUIRED_MESSAGE,
     load_from_function,
@@ -41,7 +41,7 @@ def summarize_site_data(
     if parse_function_path(data_source)[1]:
         if has_pinned_preprocessing:
             raise ValueError(f"{data_source}: {TABLE_REQUIRED_MESSAGE}")
-        return _summarize_function_data(data_source)
+        return _summarize_custom_loader_data(data_source)
     read = partial(
         read_local_dataset, data_source, classes_path, columns=preprocessing_path, may_split=True
     )
@@ -54,7 +54,7 @@ def summarize_site_data(
         return _describe_data(resized, "of different sizes (a run needs dataset.size)")
 
 
-def _summarize_function_data(loader_reference: str) -> str:
+def _summarize_custom_loader_data(loader_reference: str) -> str:
     """Call a site's data loading function, given as FILE.py:NAME, and summarize its dataset."""
     try:
         dataset = load_from_function(loader_reference, stream=True, has_loss=True)
@@ -63,7 +63,7 @@ def _summarize_function_data(loader_reference: str) -> str:
         raise ValueError(f"{loader_reference} fails with {describe_error(error)}") from error
     summary = (
         _describe_data(dataset)
-        if has_plain_examples(dataset)
+        if has_float_x_and_scalar_y(dataset)
         else _describe_structured_data(dataset)
     )
     for kind, names in zip(("inputs", "targets"), dataset.columns, strict=True):
@@ -83,7 +83,7 @@ def _describe_structured_data(dataset: Dataset) -> str:
     num_train = len(x)
     num_test = 0 if dataset.y_test is None else len(dataset.y_test)
     sizes = f"{num_train} examples{shape}, {num_test} test examples"
-    return f"{sizes}; a run needs dataset.structured=true; {summarize_inputs(x)}"
+    return f"{sizes}; a run needs dataset.structured=true; {format_input_statistics(x)}"
 
 
 def _describe_data(dataset: Dataset, shape_text: str = "") -> str:
@@ -96,8 +96,8 @@ def _describe_data(dataset: Dataset, shape_text: str = "") -> str:
     summary = f"{len(y)} examples {shape_text or list(dataset.input_shape)}, {kind}"
     if dataset.y_test is not None:
         summary += f"; {len(dataset.y_test)} test examples"
-    summary += f"; {summarize_inputs(dataset.x_train)}"
+    summary += f"; {format_input_statistics(dataset.x_train)}"
     if preparation is None or not preparation.columns:
         return summary
-    names = format_name_list(list_stored_columns(dataset), _MAX_LISTED_COLUMNS)
+    names = format_name_list(list_input_column_names(dataset), _MAX_LISTED_COLUMNS)
     return f"{summary}; the target is {preparation.target.name}, the inputs are {names}"

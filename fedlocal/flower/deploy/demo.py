@@ -19,8 +19,8 @@ from fedlocal.flower.deploy import folders, processes
 from fedlocal.flower.deploy.constraints import CONSTRAINTS
 from fedlocal.flower.deploy.submissions import SUBMITTED
 from fedlocal.flower.isolation import find_free_port
-from fedlocal.utils.escaping import escape_controls
-from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.folder_lock import is_folder_locked
 
 SITES = ("north", "south", "west")
 _SUPERLINK = f"deployment/{folders.SUPERLINK}"
@@ -59,13 +59,15 @@ def run_demo(options: Namespace) -> int:
     ]
     tables: dict[str, str] = dict(zip(SITES, map(quote, paths), strict=True))
     for site, table in zip(SITES, user_tables, strict=False):
-        print(escape_controls(f"site {site} holds {table}"))
+        print(escape_control_characters(f"site {site} holds {table}"))
     _print_command(f"cd {quote(str(folder))}")
     with open_shell(folder) as shell:
-        _describe_tables(shell, tables, options.target if user_tables else "outcome")
-        _create_sites(shell)
+        _write_shared_preprocessing(shell, tables, options.target if user_tables else "outcome")
+        _create_demo_deployment(shell)
         _train_and_predict(shell, tables)
-    print(escape_controls(f"the demo has finished; its results are in {folder / 'runs/1'}"))
+    print(
+        escape_control_characters(f"the demo has finished; its results are in {folder / 'runs/1'}")
+    )
     print("clients.csv there has the scores of each site")
     return 0
 
@@ -129,7 +131,7 @@ class Shell:
     def _start_process(self, command: str) -> processes.RunningProgram:
         path = os.pathsep.join([sysconfig.get_path("scripts"), *os.get_exec_path()])
         program = processes.Program(["/bin/sh", "-c", command], {"PATH": path})
-        return processes.start_program(program, processes.create_marker(), cwd=self.folder)
+        return processes.start_program(program, processes.create_process_env_tag(), cwd=self.folder)
 
 
 @contextmanager
@@ -150,7 +152,9 @@ def open_shell(folder: Path) -> Iterator[Shell]:
             print("\nstopping the demo's processes", flush=True)
 
 
-def _describe_tables(shell: Shell, table_paths: Mapping[str, str], target: str | None) -> None:
+def _write_shared_preprocessing(
+    shell: Shell, table_paths: Mapping[str, str], target: str | None
+) -> None:
     """Compute each demo site's table statistics, and merge them into a shared preprocessing file.
 
     The file is columns.json. `table_paths` maps site names to shell-quoted paths, and `target` is
@@ -163,7 +167,7 @@ def _describe_tables(shell: Shell, table_paths: Mapping[str, str], target: str |
     shell.run_command(f"fedlocal-deploy describe {descriptions} > columns.json")
 
 
-def _create_sites(shell: Shell) -> None:
+def _create_demo_deployment(shell: Shell) -> None:
     """Create the demo deployment, and each site's folder with its key, site list and allowlist."""
     shell.run_command(f"fedlocal-deploy init deployment --host 127.0.0.1 --port {find_free_port()}")
     for site in SITES:
@@ -182,7 +186,7 @@ def _train_and_predict(shell: Shell, table_paths: Mapping[str, str]) -> None:
     `table_paths` maps each site's name to the shell-quoted path of its data.
     """
     shell.start_service(f"fedlocal-deploy superlink {_SUPERLINK}", "superlink.log")
-    shell.wait_until(lambda: is_in_use(shell.folder / _SUPERLINK / SUBMITTED))
+    shell.wait_until(lambda: is_folder_locked(shell.folder / _SUPERLINK / SUBMITTED))
     for site, table in table_paths.items():
         shell.start_service(f"fedlocal-deploy supernode {site} --data {table}", f"{site}.log")
     shell.run_command(f"fedlocal-deploy run {_SUPERLINK} --folder runs/1 {_SETTINGS}")
@@ -208,4 +212,4 @@ def _stop_service(running: processes.RunningProgram) -> None:
 
 
 def _print_command(command: str) -> None:
-    print("\n$", "\n".join(map(escape_controls, command.split("\n"))), flush=True)
+    print("\n$", "\n".join(map(escape_control_characters, command.split("\n"))), flush=True)

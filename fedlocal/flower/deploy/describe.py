@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, require_file
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
@@ -95,21 +95,21 @@ def run_describe(options: argparse.Namespace) -> int:
     merges them into one preprocessing. The JSON result goes to stdout, and a summary to stderr.
     """
     logger = logging.getLogger("fedlocal")
-    handler = _NoteHandler()
+    handler = _SettingsAsFlagsLogHandler()
     logger.addHandler(handler)
     try:
-        text, notes = _build_description(options)
+        text, notes = _compute_or_merge_table_stats(options)
     except ValueError as error:
         raise ValueError(rewrite_as_flags(str(error))) from error
     finally:
         logger.removeHandler(handler)
     print(text, end="")
     for note in notes:
-        _print_note(note)
+        _print_with_settings_as_flags(note)
     return 0
 
 
-def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
+def _compute_or_merge_table_stats(options: argparse.Namespace) -> tuple[str, list[str]]:
     """Compute one table's summary statistics, or merge JSON statistics into a preprocessing.
 
     Merging happens if all of `options.files` are .json files.
@@ -125,22 +125,27 @@ def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
     flags: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
     if all(file.suffix == ".json" for file in files):
         for name in [name for name in SINGLE_TABLE_OPTIONS if flags.pop(name, None) is not None]:
-            _print_note(f"--{name} has no effect here; pass it when you describe each table")
-        descriptions = {str(file): description.read_description(file) for file in files}
-        merged = joining.join_descriptions(descriptions, **flags)
+            _print_with_settings_as_flags(
+                f"--{name} has no effect here; pass it when you describe each table"
+            )
+        descriptions = {str(file): description.read_table_statistics(file) for file in files}
+        merged = joining.build_shared_preprocessing(descriptions, **flags)
         return merged.to_json(), [
             *merged.lines(),
             *comparison.build_joint_overview(descriptions, merged).format_table(),
         ]
     if len(files) > 1:
         raise ValueError("give one table to describe, or several .json descriptions to merge")
-    _check_no_budget(files[0], options.node)
+    _check_table_has_no_privacy_budget(files[0], options.node)
     table_description, overview = description.describe_table_with_overview(files[0], **flags)
     text = json.dumps(table_description, indent=1, ensure_ascii=False) + "\n"
-    return text, [*description.summarize_description(table_description), *overview.format_table()]
+    return text, [
+        *description.describe_disclosed_statistics(table_description),
+        *overview.format_table(),
+    ]
 
 
-def _check_no_budget(table: Path, node_folder: Path | None) -> None:
+def _check_table_has_no_privacy_budget(table: Path, node_folder: Path | None) -> None:
     """Raise ValueError if the table may belong to a node with a privacy budget.
 
     Exact statistics of the table would bypass that budget. This looks at the node.toml in the
@@ -156,14 +161,14 @@ def _check_no_budget(table: Path, node_folder: Path | None) -> None:
         "" if node_folder or enclosing else ", or give --node if the table belongs to another node"
     )
     for folder in candidates:
-        if _has_budget(folder / NODE_SETTINGS):
+        if _has_privacy_budget(folder / NODE_SETTINGS):
             raise ValueError(
                 f"{folder / NODE_SETTINGS} has a privacy budget, which the exact statistics of a"
                 f" description would bypass; use its file of public knowledge{hint}"
             )
 
 
-def _has_budget(file: Path) -> bool:
+def _has_privacy_budget(file: Path) -> bool:
     """Return whether a node.toml sets a privacy budget, even if other rules are invalid."""
     return access(file, R_OK) and "allow.epsilon" in flatten(read_toml(file))
 
@@ -178,13 +183,13 @@ def rewrite_as_flags(line: str) -> str:
     return re.sub(r"dataset\.(group|positive)=", r"--\1 ", line)
 
 
-def _print_note(line: str) -> None:
+def _print_with_settings_as_flags(line: str) -> None:
     """Print a line to stderr, with `dataset.*` settings rewritten as command-line flags."""
-    print(escape_controls(rewrite_as_flags(line)), file=sys.stderr)
+    print(escape_control_characters(rewrite_as_flags(line)), file=sys.stderr)
 
 
-class _NoteHandler(logging.Handler):
+class _SettingsAsFlagsLogHandler(logging.Handler):
     """Logging handler that prints to stderr, with `dataset.*` settings rewritten as CLI flags."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        _print_note(record.getMessage())
+        _print_with_settings_as_flags(record.getMessage())

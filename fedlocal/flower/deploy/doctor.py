@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fedlocal.flower.deploy import checks, folders, network_checks
 from fedlocal.flower.deploy import superlink_and_supernode as programs
-from fedlocal.flower.deploy.allow.rules import NO_RULES, Rules, load_rules
+from fedlocal.flower.deploy.allow.rules import NO_RULES, SiteAllowlist, load_site_allowlist
 from fedlocal.flower.deploy.constraints import CONSTRAINTS, check_versions
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
@@ -17,10 +17,10 @@ from fedlocal.flower.deploy.machine_settings import (
 )
 from fedlocal.flower.deploy.proxy import get_software_versions
 from fedlocal.flower.deploy.running_service import (
-    Service,
-    advise_restart,
+    RunningServiceInfo,
     find_superlink,
     find_supernode,
+    format_restart_advice,
 )
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.roster import ROSTER, load_roster
@@ -84,11 +84,16 @@ def _check_superlink(folder: Path, insecure: bool) -> list[CheckResult]:
     With `insecure`, the certificates and keys are not checked.
     """
     ca = None if insecure else folder / folders.CA_CERT
-    results = [_run_check("programs", _check_installation), *_check_constraints(folder)]
-    results += _check_service(find_superlink(folder))
+    results = [_run_check("programs", _check_installation), *_check_pinned_package_versions(folder)]
+    results += _check_service_code_is_current(find_superlink(folder))
     if not insecure:
         results += _check_superlink_files(folder)
-    return [*results, _run_check("port", lambda: network_checks.check_port(load_port(folder), ca))]
+    return [
+        *results,
+        _run_check(
+            "port", lambda: network_checks.check_port_usable_by_superlink(load_port(folder), ca)
+        ),
+    ]
 
 
 def _check_superlink_files(folder: Path) -> list[CheckResult]:
@@ -110,23 +115,23 @@ def _check_node(folder: Path, insecure: bool) -> list[CheckResult]:
     """
     try:
         settings = load_node_settings(folder)
-        rules = load_rules(folder)
+        rules = load_site_allowlist(folder)
     except ValueError as error:
         return [CheckResult("settings", False, str(error))]
     ca = None if insecure else folder / folders.CA_CERT
     return [
         _run_check("programs", _check_installation),
-        *_check_constraints(folder),
-        *_check_service(find_supernode(folder)),
+        *_check_pinned_package_versions(folder),
+        *_check_service_code_is_current(find_supernode(folder)),
         *([] if insecure else _check_node_files(folder)),
         *_check_node_settings(settings, bool(rules and rules.limits.preparation)),
         CheckResult("rules", True, str(rules or NO_RULES)),
-        *([] if rules is None else _check_limits(rules, settings)),
+        *([] if rules is None else _check_privacy_limits(rules, settings)),
         *_check_connection(settings.superlink, ca),
     ]
 
 
-def _check_constraints(folder: Path) -> list[CheckResult]:
+def _check_pinned_package_versions(folder: Path) -> list[CheckResult]:
     """Compare the installed package versions with the pins in the folder's constraints.txt.
 
     A mismatch is only a warning. The list is empty if the folder has no such file.
@@ -138,7 +143,7 @@ def _check_constraints(folder: Path) -> list[CheckResult]:
     return [result if result.ok else CheckWarning(result.name, True, result.text)]
 
 
-def _check_service(service: Service | None) -> list[CheckResult]:
+def _check_service_code_is_current(service: RunningServiceInfo | None) -> list[CheckResult]:
     """Check that a running SuperLink or SuperNode uses the currently installed fedlocal code.
 
     The list is empty if `service` is None, which means that nothing is running.
@@ -146,10 +151,12 @@ def _check_service(service: Service | None) -> list[CheckResult]:
     if service is None:
         return []
     running = f"the {service.name} runs fedlocal {service.version or 'of an unknown version'}"
-    return [CheckResult("service", not service.is_outdated, advise_restart(service) or running)]
+    return [
+        CheckResult("service", not service.is_outdated, format_restart_advice(service) or running)
+    ]
 
 
-def _check_limits(rules: Rules, settings: NodeSettings) -> list[CheckResult]:
+def _check_privacy_limits(rules: SiteAllowlist, settings: NodeSettings) -> list[CheckResult]:
     """Check the privacy limits that a site sets in the [allow] section of its node.toml.
 
     The site's mandatory preprocessing file and its privacy budget must be usable, if they are set.
@@ -167,7 +174,7 @@ def _check_limits(rules: Rules, settings: NodeSettings) -> list[CheckResult]:
         "require": "the coordinator chooses the batch size and the steps",
         "preparation": "two runs with different preprocessing can reveal a row",
     }
-    if (data := settings.node_config.get("data")) and not _is_table(str(data)):
+    if (data := settings.node_config.get("data")) and not _has_table_suffix(str(data)):
         # Both rules need a table, but the risk remains.
         del risks["preparation"]
         risk = risks.pop("epsilon")
@@ -180,7 +187,7 @@ def _check_limits(rules: Rules, settings: NodeSettings) -> list[CheckResult]:
     ]
 
 
-def _is_table(path: str) -> bool:
+def _has_table_suffix(path: str) -> bool:
     """Return whether a path has the suffix of a tabular file format."""
     # This imports torch.
     from fedlocal.data.tables.sheets import SUFFIXES
@@ -209,13 +216,13 @@ def _describe_spent_budget(limits: Limits) -> str:
     This raises an error on Windows, if the accounting library is missing, or if the budget file is
     unusable.
     """
-    from fedlocal.flower.limits.budget import describe_budget
+    from fedlocal.flower.limits.budget import describe_spent_privacy_budget
     from fedlocal.rounds.privacy.accounting import check_accountant_installed
 
     if is_windows():
         raise ValueError("a node needs Linux; on Windows run it in WSL 2")
     check_accountant_installed()
-    return describe_budget(limits)
+    return describe_spent_privacy_budget(limits)
 
 
 def _check_node_files(folder: Path) -> list[CheckResult]:
@@ -238,8 +245,8 @@ def _check_node_settings(
     """
     config = settings.node_config
     results = [
-        _run_check("partition", lambda: checks.check_partition(config)),
-        _run_check("keys", lambda: checks.check_config_keys(config)),
+        _run_check("partition", lambda: checks.check_partition_id(config)),
+        _run_check("keys", lambda: checks.check_config_key_spelling(config)),
         _run_check("data", lambda: checks.check_local_data(config, has_pinned_preprocessing)),
     ]
     if "state" in config:
@@ -270,7 +277,7 @@ def _check_connection(superlink_address: str, ca: Path | None) -> list[CheckResu
         reached,
         CheckResult("SuperLink", True, encrypted),
         _run_check("software", lambda: network_checks.check_same_software(info)),
-        _run_check("clock", lambda: network_checks.check_clock(info)),
+        _run_check("clock", lambda: network_checks.check_clock_skew(info)),
     ]
 
 
@@ -283,8 +290,8 @@ def _check_deployment(folder: Path) -> list[CheckResult]:
             "authority's key", lambda: checks.check_key_permissions(folder / folders.CA_KEY)
         ),
         *_check_superlink_files(superlink),
-        *_check_constraints(superlink),
-        *_check_service(find_superlink(superlink)),
+        *_check_pinned_package_versions(superlink),
+        *_check_service_code_is_current(find_superlink(superlink)),
     ]
     # With a roster, the server assigns the partitions.
     if nodes and not (superlink / ROSTER).exists():
@@ -295,13 +302,18 @@ def _check_deployment(folder: Path) -> list[CheckResult]:
             )
         )
     for node in nodes:
-        results.append(_run_check(f"node {node.name} name", _build_host_check(superlink, node)))
-        node_results = [*_check_node_files(node), *_check_service(find_supernode(node))]
+        results.append(
+            _run_check(f"node {node.name} name", _build_certificate_host_check(superlink, node))
+        )
+        node_results = [
+            *_check_node_files(node),
+            *_check_service_code_is_current(find_supernode(node)),
+        ]
         results += [CheckResult(f"node {node.name} {c.name}", c.ok, c.text) for c in node_results]
     return results
 
 
-def _build_host_check(superlink_folder: Path, node_folder: Path) -> Callable[[], str]:
+def _build_certificate_host_check(superlink_folder: Path, node_folder: Path) -> Callable[[], str]:
     """Return a check that the SuperLink's certificate covers the host name that a node uses."""
     return lambda: checks.check_certificate_host(superlink_folder, load_node_settings(node_folder))
 

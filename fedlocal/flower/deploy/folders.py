@@ -17,7 +17,7 @@ from pathlib import Path
 import tomli_w
 
 from fedlocal.flower.deploy import certificates
-from fedlocal.flower.deploy.constraints import CONSTRAINTS, format_constraints
+from fedlocal.flower.deploy.constraints import CONSTRAINTS, format_pip_constraints
 from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     SUPERLINK_SETTINGS,
@@ -74,7 +74,7 @@ def create_deployment(
         raise ValueError(f"there are {len(names)} names for {num_nodes} nodes")
     check_site_names(names)
     check_empty(folder)
-    authority = certificates.create_authority()
+    authority = certificates.create_certificate_authority()
     server = certificates.issue_server_certificate(authority, hosts, days)
     for private in (folder, folder / SUPERLINK):
         create_private_folder(private)
@@ -93,10 +93,10 @@ def create_deployment(
         config = {"partition-id": index, "num-partitions": num_nodes}
         name = names[index] if names else str(index)
         name_entry = {"site-name": name} if names else {}
-        _create_node(
+        _create_node_folder(
             folder, name, ca, NodeSettings(format_address(hosts[0], port), config | name_entry)
         )
-    pins = format_constraints()
+    pins = format_pip_constraints()
     for machine in (folder / SUPERLINK, *list_node_folders(folder)):
         _write_file(machine / CONSTRAINTS, pins)
 
@@ -114,7 +114,7 @@ def create_private_folder(folder: Path) -> None:
     _write_file(folder / GITIGNORE, "*\n")
 
 
-def _create_node(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> None:
+def _create_node_folder(folder: Path, name: str, ca: bytes, settings: NodeSettings) -> None:
     """Create a node's folder with a new key, and store the public key in the SuperLink's folder.
 
     Args:
@@ -174,7 +174,7 @@ def load_certificate(path: Path) -> certificates.x509.Certificate:
         raise ValueError(f"{path}: not a certificate in PEM format ({error})") from error
 
 
-def is_loopback_only(superlink_folder: Path) -> bool:
+def has_loopback_only_certificate(superlink_folder: Path) -> bool:
     """Return whether a SuperLink's certificate names only loopback hosts."""
     server = superlink_folder / SERVER_CERT
     return server.exists() and set(certificates.list_hosts(load_certificate(server))) <= LOOPBACK

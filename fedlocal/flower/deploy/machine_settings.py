@@ -64,7 +64,7 @@ def load_node_settings(node: Path) -> NodeSettings:
     if (node / ROSTER).exists() and isinstance(config, dict):
         roster = load_roster(node / ROSTER)
         superlink = superlink or roster.superlink
-        config = config | _derive_roster_config(roster, node)
+        config = config | _derive_site_name_and_partition(roster, node)
     elif superlink is None and (node / REQUEST).exists():
         raise ValueError(
             f"{node} has pinned no roster; send {node / REQUEST} to the coordinator, and give the"
@@ -81,7 +81,7 @@ def load_node_settings(node: Path) -> NodeSettings:
     return NodeSettings(superlink, make_paths_absolute(config, node))
 
 
-def _derive_roster_config(roster: Roster, node_folder: Path) -> dict[str, ConfigValue]:
+def _derive_site_name_and_partition(roster: Roster, node_folder: Path) -> dict[str, ConfigValue]:
     """Derive a node's site name and default partition id from the deployment's list of sites.
 
     The site is found in the roster by the private key in the folder `node_folder`. Its position
@@ -94,7 +94,7 @@ def _derive_roster_config(roster: Roster, node_folder: Path) -> dict[str, Config
     return {"site-name": name, "server-assigns": True, **partition}
 
 
-def choose_node_folders(node: Path) -> dict[str, ConfigValue]:
+def get_default_node_folders(node: Path) -> dict[str, ConfigValue]:
     """Return the default paths for the node config keys "state", "worker" and "site-folder".
 
     "site-folder" is the folder `node` itself, which receives the trained models. Its subfolder

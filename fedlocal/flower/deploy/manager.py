@@ -30,8 +30,8 @@ from fedlocal.flower.deploy.submissions import (
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.escaping import escape_controls
-from fedlocal.utils.folder_lock import is_in_use, lock_folder
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.folder_lock import is_folder_locked, lock_folder
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import STOP, SUMMARY
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
@@ -48,7 +48,7 @@ EXCEPTION_PREFIX = "ServerApp failed with exception: "
 
 
 @contextmanager
-def manage_runs(superlink_folder: Path) -> Iterator[None]:
+def manage_runs_in_background(superlink_folder: Path) -> Iterator[None]:
     """Start and resume submitted runs in a background thread while the `with` block lasts.
 
     `superlink_folder` is the SuperLink's folder, in which `fedlocal-deploy run` stores the runs.
@@ -109,7 +109,7 @@ class RunManager:
         folder = Path(submission.folder)
         run_id = submission.run_id
         # A run that holds its folder is alive, and each request to Flower leaks some memory.
-        is_alive = is_in_use(folder)
+        is_alive = is_folder_locked(folder)
         if not is_alive and (run := self._fetch_flower_run(submission)).end:
             return self._record_outcome(submission, run)
         if run_id not in self._deadlines:
@@ -162,7 +162,7 @@ class RunManager:
         for run in self._api.list_runs():
             if run.folder == submission.folder and not run.end:
                 self._api.stop(run.run_id)
-        if is_in_use(Path(submission.folder)):
+        if is_folder_locked(Path(submission.folder)):
             return
         rounds = int(read_latest_metrics(Path(submission.folder)).get("round", 0))
         starts = 0 if rounds > submission.rounds else submission.starts
@@ -236,4 +236,6 @@ class RunManager:
         reason = f": {message}" if message and state != "running" else ""
         verb = "is" if submission.is_active else "has"
         append_event(submission.folder, f"the run {verb} {state}{reason}")
-        print(escape_controls(f"run {submission.folder} {verb} {state}{reason}"), flush=True)
+        print(
+            escape_control_characters(f"run {submission.folder} {verb} {state}{reason}"), flush=True
+        )

@@ -34,14 +34,14 @@ from fedlocal.flower.roster import (
     save_roster,
 )
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
 
 REVOKED = "revoked"
 ROSTERS = "rosters"
 
 
-def create_site(folder: Path, name: str) -> str:
+def create_site_with_join_request(folder: Path, name: str) -> str:
     """Create a site's folder with a new private key and a request to join a deployment.
 
     Returns:
@@ -85,7 +85,7 @@ def admit_sites(superlink_folder: Path, request_files: Sequence[Path]) -> Roster
     keys = _read_site_keys(superlink_folder)
     revoked = read_revoked_keys(superlink_folder)
     for path in request_files:
-        name, key = _read_request(path)
+        name, key = _read_join_request(path)
         if certificates.ssh_to_pem(key.encode()) in revoked:
             raise ValueError(f"{path}: this key was revoked; the site must make a new request")
         if keys.setdefault(name, key) != key:
@@ -120,7 +120,7 @@ def read_revoked_keys(superlink_folder: Path) -> list[bytes]:
     ]
 
 
-def pin_roster(site_folder: Path, roster_file: Path) -> Roster:
+def install_trusted_roster(site_folder: Path, roster_file: Path) -> Roster:
     """Validate a roster file, and store it in a site's folder as the roster that the site trusts.
 
     The roster lists the names and public keys of a deployment's sites. Its CA certificate is
@@ -136,12 +136,12 @@ def pin_roster(site_folder: Path, roster_file: Path) -> Roster:
     roster = load_roster(roster_file)
     name = roster.find_site_name(load_private_key(site_folder))
     if (site_folder / REQUEST).exists() and name != (
-        requested := _read_request(site_folder / REQUEST)[0]
+        requested := _read_join_request(site_folder / REQUEST)[0]
     ):
         raise ValueError(
             f"{roster_file} has this site's key under the name {name}, and not {requested}"
         )
-    with explain_parse_errors(roster_file, "a roster"):
+    with wrap_parse_errors(roster_file, "a roster"):
         split_address(roster.superlink)
         certificates.x509.load_pem_x509_certificate(roster.authority.encode())
     write_atomically(site_folder / folders.CA_CERT, roster.authority, 0o644)
@@ -149,15 +149,15 @@ def pin_roster(site_folder: Path, roster_file: Path) -> Roster:
     return roster
 
 
-def _read_request(path: Path) -> tuple[str, str]:
+def _read_join_request(path: Path) -> tuple[str, str]:
     """Return (site name, public key) from a site's request to join the deployment."""
-    with explain_parse_errors(
+    with wrap_parse_errors(
         path, "a site's request", "`fedlocal-deploy request` writes such a file"
     ):
         request = read_json(path)
         if not {"name", "key"} <= {*request}:
             raise ValueError("it lacks a name or a key")
-        check_format(path, request["format"])
+        check_format_version(path, request["format"])
         check_site_names([request["name"]])
         return request["name"], format_public_key(parse_public_key(request["key"]))
 

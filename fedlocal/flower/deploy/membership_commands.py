@@ -16,50 +16,52 @@ from fedlocal.flower.roster import (
     compute_fingerprint,
     load_roster,
 )
-from fedlocal.utils.escaping import escape_controls
-from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.folder_lock import is_folder_locked
 
 
-def run_request(options: Namespace) -> int:
+def run_join_request_command(options: Namespace) -> int:
     """Run `fedlocal-deploy request`: create a site's folder, key and request to join."""
     folder: Path = options.folder
     name = options.name or folder.resolve().name
-    key = membership.create_site(folder, name)
+    key = membership.create_site_with_join_request(folder, name)
     print(f"site {name} has the key {compute_fingerprint(key)}")
     print(
-        escape_controls(f"send {folder / REQUEST} to the coordinator; the private key stays here")
+        escape_control_characters(
+            f"send {folder / REQUEST} to the coordinator; the private key stays here"
+        )
     )
     return 0
 
 
-def run_admit(options: Namespace) -> int:
+def run_admit_command(options: Namespace) -> int:
     """Run `fedlocal-deploy admit`: add sites to the deployment, and print the new list of sites."""
     roster = membership.admit_sites(options.superlink, options.requests)
     return _print_and_apply_roster(options.superlink, roster)
 
 
-def run_revoke(options: Namespace) -> int:
+def run_revoke_command(options: Namespace) -> int:
     """Run `fedlocal-deploy revoke`: remove sites from the deployment, and list the others."""
     roster = membership.revoke_sites(options.superlink, options.names)
     print(f"revoked: {', '.join(options.names)}")
     return _print_and_apply_roster(options.superlink, roster)
 
 
-def run_pin(options: Namespace) -> int:
+def run_pin_roster_command(options: Namespace) -> int:
     """Run `fedlocal-deploy pin`: store a roster file in a site's folder as its trusted roster.
 
     The roster lists the names and public keys of a deployment's sites. Without a file argument, the
     command prints the roster that the site has stored. The result is the exit code, 0.
     """
     if options.roster is None:
-        _print_roster(load_roster(options.folder / ROSTER))
+        _print_roster_fingerprints(load_roster(options.folder / ROSTER))
         return 0
     previous = None
     # Pinning also replaces a damaged roster.
     with suppress(OSError, ValueError):
         previous = load_roster(options.folder / ROSTER)
-    roster = membership.pin_roster(options.folder, options.roster)
-    _print_roster(roster)
+    roster = membership.install_trusted_roster(options.folder, options.roster)
+    _print_roster_fingerprints(roster)
     if previous is not None:
         for change, one, other in (("added", roster, previous), ("removed", previous, roster)):
             if names := [name for name, key in one.keys.items() if other.keys.get(name) != key]:
@@ -74,19 +76,19 @@ def _print_and_apply_roster(superlink_folder: Path, roster: Roster) -> int:
     The output also tells the operator which files to send to the sites, and how unfinished runs are
     affected. The result is the command's exit code, 0.
     """
-    _print_roster(roster)
+    _print_roster_fingerprints(roster)
     print(
-        escape_controls(
+        escape_control_characters(
             f"send {superlink_folder / ROSTER} to every site, for `fedlocal-deploy pin`"
         )
     )
     if (superlink_folder / CONSTRAINTS).exists():
         print(
-            escape_controls(
+            escape_control_characters(
                 f"each site also copies {superlink_folder / CONSTRAINTS} into its folder"
             )
         )
-    if is_in_use(superlink_folder / SUBMITTED):
+    if is_folder_locked(superlink_folder / SUBMITTED):
         from fedlocal.flower.deploy.control_api import ControlApi
 
         admitted = [ssh_to_pem(key.encode()) for key in roster.keys.values()]
@@ -98,30 +100,30 @@ def _print_and_apply_roster(superlink_folder: Path, roster: Roster) -> int:
             raise ConnectionError(f"{error}; restart it, so that it applies the roster") from error
     else:
         print(
-            escape_controls(
+            escape_control_characters(
                 f"no SuperLink is running with {superlink_folder}; it applies the roster at its start"
             )
         )
-    _show_unfinished_runs(superlink_folder)
+    _print_roster_advice_for_runs(superlink_folder)
     return 0
 
 
-def _show_unfinished_runs(superlink_folder: Path) -> None:
+def _print_roster_advice_for_runs(superlink_folder: Path) -> None:
     """Print how a change of the sites affects each unfinished run with secure aggregation."""
     # This imports Flower, which the commands of a site need not wait for.
-    from fedlocal.flower.deploy.run_sites import SiteRevoked, advise_on_roster
+    from fedlocal.flower.deploy.run_sites import SiteRevoked, describe_roster_needed_to_resume
 
     for submission in load_submissions(superlink_folder):
         if submission.state == "finished":
             continue
         try:
-            if advice := advise_on_roster(superlink_folder, submission):
-                print(escape_controls(advice))
+            if advice := describe_roster_needed_to_resume(superlink_folder, submission):
+                print(escape_control_characters(advice))
         except SiteRevoked as error:
-            print(escape_controls(str(error)))
+            print(escape_control_characters(str(error)))
 
 
-def _print_roster(roster: Roster) -> None:
+def _print_roster_fingerprints(roster: Roster) -> None:
     """Print the fingerprints of each site's key and of the whole list, for sites to compare."""
     for name, key in roster.keys.items():
         print(f"site {name} has the key {compute_fingerprint(key)}")

@@ -77,21 +77,21 @@ def query_superlink(host: str, port: int, ca: Path | None, timeout: float = 5.0)
             f" SuperLink runs and that the proxy allows its port, {_PROXY_ADVICE}"
         ) from error
     except (httpx.TimeoutException, httpx.NetworkError) as error:
-        raise find_os_error(error) from None
+        raise unwrap_os_error(error) from None
     except (httpx.HTTPError, httpx.InvalidURL, ValueError, KeyError, TypeError) as error:
         raise ValueError(
             f"the program at port {port} of {host} is not a SuperLink that fedlocal-deploy started"
         ) from error
 
 
-def find_os_error(error: BaseException) -> OSError:
+def unwrap_os_error(error: BaseException) -> OSError:
     """Return the socket or TLS error that httpx has wrapped."""
     if isinstance(error, OSError):
         return error
-    return find_os_error(error.__context__) if error.__context__ else OSError(str(error))
+    return unwrap_os_error(error.__context__) if error.__context__ else OSError(str(error))
 
 
-def check_port(listen_port: int, ca: Path | None) -> str:
+def check_port_usable_by_superlink(listen_port: int, ca: Path | None) -> str:
     """Check that a local port is either free or used by this deployment's SuperLink.
 
     `ca` is the CA certificate with which to verify the SuperLink; None for no TLS.
@@ -216,7 +216,7 @@ def check_same_software(info: SuperLinkInfo) -> str:
     return ", ".join(f"{name} {version}" for name, version in local.items())
 
 
-def check_clock(info: SuperLinkInfo) -> str:
+def check_clock_skew(info: SuperLinkInfo) -> str:
     """Check that this machine's clock is close to the SuperLink's; return the offset as text.
 
     Raises:

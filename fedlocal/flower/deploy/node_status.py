@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import load_node_settings
-from fedlocal.flower.deploy.running_service import advise_restart, find_supernode
+from fedlocal.flower.deploy.running_service import find_supernode, format_restart_advice
 from fedlocal.utils.run_layout import EVENTS, SITE_MODEL
 
 # Lines of the log that are shown.
@@ -34,7 +34,7 @@ def read_node_status(node_folder: Path) -> dict[str, Any]:
         "site": str(config.get("site-name", config.get("partition-id", ""))),
         "superlink": settings.superlink,
         "supernode_is_running": service is not None,
-        "restart_advice": advise_restart(service) or None,
+        "restart_advice": format_restart_advice(service) or None,
         "models": sorted(str(file.parent) for file in home.glob(f"models/**/{SITE_MODEL}")),
         "events": events,
     }

@@ -49,7 +49,7 @@ class RunningProgram:
     mark: str
 
 
-def create_marker(parent_tag: str = "") -> str:
+def create_process_env_tag(parent_tag: str = "") -> str:
     """Return a unique string with which to tag a process and its descendants for later cleanup.
 
     The processes inherit the tag in an environment variable. The new tag has the prefix
@@ -90,22 +90,22 @@ def kill_program(running: RunningProgram) -> None:
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(running.process.pid, signal.SIGKILL)
     running.process.wait()
-    kill_marked_processes(running.mark)
+    kill_processes_by_env_tag(running.mark)
 
 
-def kill_marked_processes(tag_prefix: str) -> None:
+def kill_processes_by_env_tag(tag_prefix: str) -> None:
     """Kill every process whose environment variable FEDLOCAL_DEPLOYMENT starts with `tag_prefix`.
 
     The search repeats until none is left, since the processes may start children meanwhile.
     """
-    while processes := find_marked_processes(tag_prefix):
+    while processes := find_processes_by_env_tag(tag_prefix):
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         time.sleep(0.02)
 
 
-def find_marked_processes(tag_prefix: str) -> list[psutil.Process]:
+def find_processes_by_env_tag(tag_prefix: str) -> list[psutil.Process]:
     """Return the processes whose environment variable FEDLOCAL_DEPLOYMENT starts with `tag_prefix`.
 
     A started program passes this variable to all its descendants. This works on Linux only.
@@ -132,7 +132,7 @@ def supervise(program: Program, helper: Program | None = None) -> int:
     running: list[RunningProgram] = []
     with _forward_signals(running) as received:
         try:
-            running.append(start_program(program, create_marker()))
+            running.append(start_program(program, create_process_env_tag()))
             if received:
                 running[0].process.send_signal(received[-1])
             helper_ok = helper is None or _run_helper(running[0], helper)
@@ -174,7 +174,7 @@ def _run_helper(running: RunningProgram, helper_program: Program) -> bool:
     Returns:
         False if the helper failed, in which case the main program is terminated; otherwise True.
     """
-    helper = start_program(helper_program, create_marker(running.mark))
+    helper = start_program(helper_program, create_process_env_tag(running.mark))
     try:
         while helper.process.poll() is None and running.process.poll() is None:
             time.sleep(0.05)

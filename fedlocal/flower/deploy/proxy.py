@@ -43,7 +43,7 @@ def get_software_versions() -> dict[str, str]:
     }
 
 
-def proxy(app: App, allow_remote_control: bool) -> App:
+def restrict_remote_api_access(app: App, allow_remote_control: bool) -> App:
     """Wrap an ASGI app so that other machines can call only the API that SuperNodes need.
 
     Loopback connections may call everything, and so may all machines if `allow_remote_control` is

@@ -173,7 +173,7 @@ def create_forwarding_app(
         try:
             send_upstream = (
                 activate
-                if _is_small_activation_request(scope)
+                if _is_small_node_login_request(scope)
                 else partial(upstream_client.send, stream=True)
             )
             response = await send_upstream(request)
@@ -203,7 +203,7 @@ def create_forwarding_app(
     return app
 
 
-def _is_small_activation_request(scope: Scope) -> bool:
+def _is_small_node_login_request(scope: Scope) -> bool:
     """Return whether a request is the "activate-node" call with which a SuperNode logs in.
 
     A call whose body is chunked, or too large to read into memory, does not count.

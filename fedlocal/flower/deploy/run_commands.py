@@ -13,7 +13,7 @@ from time import monotonic, sleep, strftime
 from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, load_port
 from fedlocal.flower.deploy.node_status import format_node_status, read_node_status
-from fedlocal.flower.deploy.run_sites import advise_on_roster
+from fedlocal.flower.deploy.run_sites import describe_roster_needed_to_resume
 from fedlocal.flower.deploy.status import (
     format_superlink_status,
     read_latest_metrics,
@@ -28,8 +28,8 @@ from fedlocal.flower.deploy.submissions import (
     save_submission,
 )
 from fedlocal.flower.deploy.submitted_app import store_app
-from fedlocal.utils.escaping import escape_controls
-from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.run_layout import STOP
 
 # Polling interval for a submission, and time limit for a starting SuperLink, in seconds.
@@ -84,7 +84,9 @@ def submit_run(
         is_done = (
             earlier and earlier.state == "finished" and earlier.overrides == submission.overrides
         )
-        if not is_done and (advice := advise_on_roster(superlink_folder, submission)):
+        if not is_done and (
+            advice := describe_roster_needed_to_resume(superlink_folder, submission)
+        ):
             _print_escaped(advice)
         _store_submission(superlink_folder, submission, app_folder)
     elif earlier.overrides != submission.overrides:
@@ -152,7 +154,7 @@ def stop_runs(superlink_folder: Path, run_folder: Path | None = None) -> int:
         _print_escaped(
             f"run {run_folder} is not active" if run_folder else "no submitted run is active"
         )
-    if active and not is_in_use(superlink_folder / SUBMITTED):
+    if active and not is_folder_locked(superlink_folder / SUBMITTED):
         _print_escaped(
             "the SuperLink is not running; when it starts, it only writes the models of its runs"
         )
@@ -167,7 +169,7 @@ def _check_superlink_running(superlink_folder: Path) -> None:
     """Wait briefly for the SuperLink to start; raise ValueError if it is not running."""
     load_port(superlink_folder)
     deadline = monotonic() + STARTING_SECONDS
-    while not is_in_use(superlink_folder / SUBMITTED):
+    while not is_folder_locked(superlink_folder / SUBMITTED):
         if monotonic() > deadline:
             command = _format_command("superlink", superlink_folder)
             raise ValueError(f"the SuperLink is not running; start it with `{command}`")
@@ -185,7 +187,7 @@ def _store_submission(
         ValueError: Another run is using the output folder, or the app is invalid.
     """
     folder = Path(submission.folder)
-    if is_in_use(folder):
+    if is_folder_locked(folder):
         raise ValueError(f"{folder} is in use by another run; wait for it, or give another folder")
     store_app(app_folder, locate_submission(superlink_folder, submission.folder) / "app")
     folder.mkdir(parents=True, exist_ok=True)
@@ -208,7 +210,7 @@ def _follow_run(superlink_folder: Path, run_folder: str, with_log: bool) -> Subm
                     f"the submission of {run_folder} has been removed from {superlink_folder}"
                 )
             notice = submission.message and f"{submission.message}; the run starts again"
-            if not is_in_use(superlink_folder / SUBMITTED):
+            if not is_folder_locked(superlink_folder / SUBMITTED):
                 notice = "the SuperLink is not running; the run resumes when it starts"
             # Before the log, which blocks until the attempt ends.
             if submission.is_active and notice and last_notice != notice:
@@ -272,4 +274,4 @@ def _format_command(subcommand: str, superlink_folder: Path) -> str:
 
 def _print_escaped(text: str) -> None:
     """Print text with its control characters escaped, except for line breaks."""
-    print("\n".join(map(escape_controls, text.split("\n"))), flush=True)
+    print("\n".join(map(escape_control_characters, text.split("\n"))), flush=True)

@@ -40,10 +40,10 @@ def list_run_sites(superlink_folder: Path, submission: Submission) -> list[str]:
     names = list_original_sites(superlink_folder, Path(submission.folder))
     if not _has_secure_aggregation(submission) or not (superlink_folder / ROSTER).exists():
         return names
-    return _list_remaining_sites(superlink_folder, names)
+    return _list_sites_with_current_keys(superlink_folder, names)
 
 
-def advise_on_roster(superlink_folder: Path, submission: Submission) -> str:
+def describe_roster_needed_to_resume(superlink_folder: Path, submission: Submission) -> str:
     """Return a message that says which roster file the sites need to resume a submitted run.
 
     The roster lists the names and public keys of a deployment's sites. A run with secure
@@ -84,7 +84,7 @@ def _has_secure_aggregation(submission: Submission) -> bool:
     return settings.get("runtime.secure_aggregation", "").lower() == "true"
 
 
-def _list_remaining_sites(superlink_folder: Path, names: list[str]) -> list[str]:
+def _list_sites_with_current_keys(superlink_folder: Path, names: list[str]) -> list[str]:
     """Return those of a run's sites whose keys have been neither revoked nor replaced."""
     current = load_roster(superlink_folder / ROSTER).keys
     rosters = [keys for _, keys in _read_rosters(superlink_folder) if [*keys] == names]

@@ -10,16 +10,16 @@ from fedlocal._compat.package_shadowing import INSTALL_ROOT
 from fedlocal.flower.code_digest import list_source_files
 from fedlocal.flower.deploy.submissions import SUBMITTED
 from fedlocal.flower.deploy.superlink_and_supernode import get_flower_home
-from fedlocal.utils.folder_lock import is_in_use, read_lock_version
-from fedlocal.utils.source_code import identify_code
+from fedlocal.utils.folder_lock import is_folder_locked, read_lock_version
+from fedlocal.utils.source_code import get_version_with_source_hash
 
 
-class Service(NamedTuple):
+class RunningServiceInfo(NamedTuple):
     """The kind and code version of a running SuperLink or SuperNode.
 
     Attributes:
         name: "SuperLink" or "SuperNode".
-        version: The fedlocal version that it runs, from `identify_code`; "" if unknown.
+        version: The fedlocal version that it runs, from `get_version_with_source_hash`; "" if unknown.
         is_outdated: True if other code has been installed since it started.
     """
 
@@ -28,28 +28,28 @@ class Service(NamedTuple):
     is_outdated: bool
 
 
-def find_superlink(folder: Path) -> Service | None:
+def find_superlink(folder: Path) -> RunningServiceInfo | None:
     """Describe the running SuperLink that was started for this folder; None if there is none."""
     return _find_service("SuperLink", folder, folder / SUBMITTED)
 
 
-def find_supernode(folder: Path) -> Service | None:
+def find_supernode(folder: Path) -> RunningServiceInfo | None:
     """Describe the running SuperNode that was started for this folder; None if there is none."""
     return _find_service("SuperNode", folder, folder)
 
 
-def advise_restart(service: Service | None) -> str:
+def format_restart_advice(service: RunningServiceInfo | None) -> str:
     """Return advice to restart a SuperLink or SuperNode that runs outdated code; otherwise ""."""
     if service is None or not service.is_outdated:
         return ""
     running = f"fedlocal {service.version}" if service.version else "an earlier installation"
     return (
-        f"the {service.name} still runs {running}, and fedlocal {identify_code()} is installed;"
+        f"the {service.name} still runs {running}, and fedlocal {get_version_with_source_hash()} is installed;"
         f" restart the {service.name} (docs/upgrading.md)"
     )
 
 
-def _find_service(name: str, folder: Path, lock_dir: Path) -> Service | None:
+def _find_service(name: str, folder: Path, lock_dir: Path) -> RunningServiceInfo | None:
     """Describe the running SuperLink or SuperNode of a folder; return None if there is none.
 
     Args:
@@ -58,15 +58,17 @@ def _find_service(name: str, folder: Path, lock_dir: Path) -> Service | None:
         lock_dir: The folder that the service locks while it runs. If it is not locked, the system's
             processes are searched instead.
     """
-    if is_in_use(lock_dir):
+    if is_folder_locked(lock_dir):
         version = read_lock_version(lock_dir)
-        return Service(name, version, version not in ("", identify_code()))
+        return RunningServiceInfo(
+            name, version, version not in ("", get_version_with_source_hash())
+        )
     # A node holds no lock before version 0.7, or if its folder is read-only.
     started = _find_start_time(f"flower-{name.lower()}", folder)
     if started is None:
         return None
     installed = max((INSTALL_ROOT / file).stat().st_mtime for file in list_source_files())
-    return Service(name, "", started < installed)
+    return RunningServiceInfo(name, "", started < installed)
 
 
 def _find_start_time(program: str, folder: Path) -> float | None:

@@ -10,7 +10,7 @@ from typing import Any
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.control_api import ControlApi
-from fedlocal.flower.deploy.running_service import advise_restart, find_superlink
+from fedlocal.flower.deploy.running_service import find_superlink, format_restart_advice
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
 from fedlocal.flower.sites import load_sites
 from fedlocal.utils.reading import read_json
@@ -51,7 +51,7 @@ def read_superlink_status(superlink_folder: Path, api: ControlApi) -> dict[str, 
     is_known = online is not None and {*online} <= {*keys.values()}
     return {
         "superlink_is_running": online is not None,
-        "restart_advice": advise_restart(find_superlink(superlink_folder)) or None,
+        "restart_advice": format_restart_advice(find_superlink(superlink_folder)) or None,
         "runs": [*map(_read_run_status, shown)],
         "sites": [
             {

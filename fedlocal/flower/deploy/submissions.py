@@ -16,9 +16,9 @@ from time import time
 from typing import Literal
 
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.escaping import escape_controls
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 SUBMITTED = "submitted"
@@ -110,9 +110,9 @@ def _read_submission(path: Path) -> Submission | None:
     if not path.exists():
         return None
     try:
-        with explain_parse_errors(path, "a submitted run", "submit the run again"):
+        with wrap_parse_errors(path, "a submitted run", "submit the run again"):
             content = read_json(path)
-            check_format(path, content.pop("format"))
+            check_format_version(path, content.pop("format"))
             return Submission(**content)
     except FileRefused as error:
         warn_once(str(error))
@@ -125,4 +125,4 @@ def warn_once(text: str) -> None:
 
     The loop that polls the submitted runs would otherwise repeat it every time.
     """
-    print(f"fedlocal-deploy: {escape_controls(text)}", file=sys.stderr, flush=True)
+    print(f"fedlocal-deploy: {escape_control_characters(text)}", file=sys.stderr, flush=True)

@@ -35,7 +35,7 @@ def store_app(source: Path | None, destination: Path) -> None:
     """
     files = [] if source is None else _collect_app_files(source)
     user_file = None if source is None else source / PYPROJECT
-    project = _complete_pyproject(
+    project = _fill_pyproject_defaults(
         read_toml(user_file) if user_file is not None and user_file.exists() else {}
     )
     shutil.rmtree(destination, ignore_errors=True)
@@ -47,7 +47,7 @@ def store_app(source: Path | None, destination: Path) -> None:
     (destination / PYPROJECT).write_text(tomli_w.dumps(project), encoding="utf-8")
 
 
-def _complete_pyproject(pyproject: dict[str, Any]) -> dict[str, Any]:
+def _fill_pyproject_defaults(pyproject: dict[str, Any]) -> dict[str, Any]:
     """Return a parsed pyproject.toml with defaults for the entries that a Flower app needs.
 
     These are the project metadata, fedlocal's ServerApp and ClientApp, and the run config keys that

@@ -11,7 +11,7 @@ from pathlib import Path
 import tomli_w
 
 from fedlocal.flower.deploy import folders
-from fedlocal.flower.deploy.allow.rules import load_rules
+from fedlocal.flower.deploy.allow.rules import load_site_allowlist
 from fedlocal.flower.deploy.machine_settings import ConfigValue, NodeSettings, format_address
 from fedlocal.flower.deploy.processes import Program
 from fedlocal.flower.isolation import NO_TELEMETRY_ENV, build_no_proxy_env, find_free_port
@@ -120,12 +120,12 @@ def build_supernode_program(
     command += ["--superlink", settings.superlink, "--host", "127.0.0.1", "--port", str(port)]
     command += ["--node-config", format_flower_config(settings.node_config)]
     command += ["--isolation", "process", "--launcher"]
-    if load_rules(folder) is not None:
+    if load_site_allowlist(folder) is not None:
         command += [str(folder)]
     return Program(command, build_flower_env(get_flower_home(folder)))
 
 
-def write_connection(
+def write_flower_connection_config(
     folder: Path, port: int, listen_address: str, *, insecure: bool = False
 ) -> None:
     """Add the SuperLink to Flower's config.toml, for `flwr run`; keep other connections.

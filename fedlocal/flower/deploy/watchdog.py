@@ -59,11 +59,11 @@ def main() -> None:
         patch_connection_retries()
     if "--launcher" in sys.argv:
         flag_index = sys.argv.index("--launcher")
-        launcher = _start_launcher(sys.argv[:flag_index], *sys.argv[flag_index + 1 :])
+        launcher = _start_client_app_launcher(sys.argv[:flag_index], *sys.argv[flag_index + 1 :])
         del sys.argv[flag_index:]
-        threading.Thread(target=_exit_with_launcher, args=(launcher,), daemon=True).start()
+        threading.Thread(target=_exit_when_launcher_exits, args=(launcher,), daemon=True).start()
     else:
-        threading.Thread(target=_exit_with_helpers, args=(proxy,), daemon=True).start()
+        threading.Thread(target=_exit_when_any_helper_exits, args=(proxy,), daemon=True).start()
     if _PARENT_PID_VARIABLE in os.environ:
         threading.Thread(target=_exit_with_parent, daemon=True).start()
     if "--database" in sys.argv:
@@ -108,7 +108,7 @@ def _start_proxy(
     )
 
 
-def _start_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
+def _start_client_app_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
     """Start the launcher, the process that starts a ClientApp for each message to a SuperNode.
 
     Args:
@@ -122,7 +122,7 @@ def _start_launcher(flags: list[str], *folder: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen([*command, address, str(os.getpid()), *folder])
 
 
-def _exit_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
+def _exit_when_launcher_exits(launcher: subprocess.Popen[bytes]) -> None:
     """Block until the process that launches the node's ClientApps exits, then exit with code 1."""
     launcher.wait()
     time.sleep(_GRACE_SECONDS)
@@ -130,7 +130,7 @@ def _exit_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
     _exit(1)
 
 
-def _exit_with_helpers(proxy: subprocess.Popen[bytes] | None) -> None:
+def _exit_when_any_helper_exits(proxy: subprocess.Popen[bytes] | None) -> None:
     """Block until the proxy or Flower's SuperExec has exited, then exit with code 1."""
     alive_by_pid = _poll_superexecs()
     # An ended SuperExec is a zombie until it is waited for, and then absent.

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.refusals import BudgetSpent, Declined
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
 BUDGET_FILE = "budget.json"
@@ -48,7 +48,7 @@ class RemainingBudget(NamedTuple):
 
     def count_steps(self, noise: float, rate: float) -> int:
         """Return how many more DP-SGD steps fit, at this noise multiplier and sampling rate."""
-        cost = _compute_step_divergence(self.order, noise, rate)
+        cost = _compute_step_rdp_cost(self.order, noise, rate)
         return int(min(max(self.divergence, 0) / cost, _MAX_STEPS))
 
     def find_min_noise(self, sampling_rate: float, steps: int) -> float:
@@ -59,7 +59,7 @@ class RemainingBudget(NamedTuple):
         return _NOISE_HUNDREDTHS[index] / 100 if index < len(_NOISE_HUNDREDTHS) else inf
 
 
-def charge_budget(
+def charge_privacy_budget(
     limits: Limits, run_token: str, noise_multiplier: float, sampling_rate: float, steps: int
 ) -> None:
     """Deduct the privacy cost of DP-SGD steps from a site's budget, and save its budget file.
@@ -78,7 +78,7 @@ def charge_budget(
     folder = Path(limits.folder)
     with _decline_on_file_error(), _lock_folder(folder) as descriptor:
         record = _load_budget_record(limits)
-        cost = steps * _compute_step_divergence(record["order"], noise_multiplier, sampling_rate)
+        cost = steps * _compute_step_rdp_cost(record["order"], noise_multiplier, sampling_rate)
         epsilon_before = _compute_epsilon(record, limits, 0)
         epsilon_after = _compute_epsilon(record, limits, cost)
         if not (cost > 0 and epsilon_after <= limits.epsilon):
@@ -86,7 +86,7 @@ def charge_budget(
                 f"its budget allow.epsilon={limits.epsilon:g} does not cover {steps} more steps,"
                 f" which would raise its epsilon from {epsilon_before:.3g} to {epsilon_after:.3g}"
             )
-        _add_charge(
+        _record_privacy_cost(
             record,
             {"run": run_token, "noise": noise_multiplier, "sampling_rate": sampling_rate},
             steps,
@@ -107,16 +107,16 @@ def read_remaining_budget(limits: Limits) -> RemainingBudget:
     """
     with _decline_on_file_error(), _lock_folder(Path(limits.folder)):
         record = _load_budget_record(limits)
-    return RemainingBudget(record["order"], _compute_remaining_divergence(record, limits))
+    return RemainingBudget(record["order"], _compute_remaining_rdp_budget(record, limits))
 
 
-def describe_budget(limits: Limits) -> str:
+def describe_spent_privacy_budget(limits: Limits) -> str:
     """Summarize the spent privacy budget in one line; raise FileRefused if its file is unusable."""
     with _lock_folder(Path(limits.folder)):
         record = _load_budget_record(limits)
     charges = record["charges"]
     used = fsum(charge["divergence"] for charge in charges)
-    remaining = _compute_remaining_divergence(record, limits)
+    remaining = _compute_remaining_rdp_budget(record, limits)
     return (
         f"{100 * used / (used + remaining) if remaining > 0 else 100:.1f} % used;"
         f" epsilon {_compute_epsilon(record, limits):.4g} of {limits.epsilon:g} is spent at delta"
@@ -140,7 +140,7 @@ def choose_renyi_order(epsilon: float, delta: float) -> int:
     return int(accountant.get_epsilon_and_optimal_order(delta)[1])
 
 
-def _compute_step_divergence(order: int, noise_multiplier: float, sampling_rate: float) -> float:
+def _compute_step_rdp_cost(order: int, noise_multiplier: float, sampling_rate: float) -> float:
     """Return the Rényi DP cost of one DP-SGD step with Poisson sampling, at this Rényi order.
 
     If rounding errors give a cost that is not positive, the result is infinity, so that no step is
@@ -164,13 +164,13 @@ def _compute_epsilon(record: BudgetRecord, limits: Limits, extra_divergence: flo
     return float(rdp.compute_epsilon([record["order"]], [total], limits.delta)[0])
 
 
-def _compute_remaining_divergence(record: BudgetRecord, limits: Limits) -> float:
+def _compute_remaining_rdp_budget(record: BudgetRecord, limits: Limits) -> float:
     """Return the Rényi DP cost that a site can still spend before it reaches `limits.epsilon`."""
     # Except near zero, epsilon is the divergence plus a constant of the order.
     return limits.epsilon - (_compute_epsilon(record, limits, 1.0) - 1.0)
 
 
-def _add_charge(
+def _record_privacy_cost(
     record: BudgetRecord, entry_key: BudgetRecord, steps: int, divergence: float
 ) -> None:
     """Add the privacy cost of one training request to a site's budget record, in place.
@@ -203,9 +203,9 @@ def _load_budget_record(limits: Limits) -> BudgetRecord:
             raise FileRefused(f"the budget record {path} is missing; {_RESTORE_ADVICE}")
         order = choose_renyi_order(limits.epsilon, limits.delta)
         return {"format": FORMAT, "order": order, "requests": 0, "charges": []}
-    with explain_parse_errors(path, "a budget record", _RESTORE_ADVICE):
+    with wrap_parse_errors(path, "a budget record", _RESTORE_ADVICE):
         record = read_json(path)
-        check_format(path, record["format"])
+        check_format_version(path, record["format"])
         if record.pop("checksum") != _compute_checksum(record):
             raise ValueError("its checksum is wrong")
         if counter.exists() and record["requests"] < int(counter.read_bytes()):

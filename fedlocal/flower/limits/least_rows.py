@@ -5,9 +5,9 @@ from typing import NoReturn
 from omegaconf import DictConfig, ListConfig
 
 from fedlocal.flower.refusals import Declined
-from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_scoring_decision
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_scoring_settings
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.rounds.cohort import count_loss_examples
+from fedlocal.rounds.cohort import count_distinct_loss_examples
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
@@ -16,7 +16,7 @@ from fedlocal.utils.arrays import IntArray
 _MAX_CLASS_WEIGHT_RATIO = 100
 
 
-def check_loss_weights(loss: DictConfig, min_rows: int) -> None:
+def check_class_weight_imbalance(loss: DictConfig, min_rows: int) -> None:
     """Raise Declined if the loss ignores a class, or its class weights differ over 100-fold.
 
     The site releases only losses over at least `min_rows` examples, and such a loss may in effect
@@ -37,7 +37,7 @@ def check_loss_weights(loss: DictConfig, min_rows: int) -> None:
         _raise_too_few_rows(min_rows, "a loss with these weights may in effect have", advice)
 
 
-def check_ignored_targets(sim: AnySimulation, scoring: Scoring, min_rows: int) -> None:
+def check_no_targets_ignored(sim: AnySimulation, scoring: Scoring, min_rows: int) -> None:
     """Raise Declined if `scoring.ignore_index` could exclude real targets from the evaluation.
 
     The site releases only metrics over at least `min_rows` examples, which such a setting could
@@ -45,13 +45,13 @@ def check_ignored_targets(sim: AnySimulation, scoring: Scoring, min_rows: int) -
     """
     if scoring.ignore_index is None:
         return
-    if scoring.ignore_index >= 0 or not get_scoring_decision(sim).has_classes:
+    if scoring.ignore_index >= 0 or not get_scoring_settings(sim).has_classes:
         _raise_too_few_rows(
             min_rows, "a score that ignores a target may have", "omit scoring.ignore_index"
         )
 
 
-def check_scored_rows(sim: AnySimulation, clients: IntArray, min_rows: int) -> None:
+def check_min_rows_per_metric(sim: AnySimulation, clients: IntArray, min_rows: int) -> None:
     """Raise Declined if a metric of one of these clients could cover under `min_rows` examples.
 
     A site sets this minimum to protect individual examples. It applies to each non-empty held-out
@@ -75,7 +75,7 @@ def check_scored_rows(sim: AnySimulation, clients: IntArray, min_rows: int) -> N
             )
 
 
-def check_trained_rows(
+def check_min_rows_per_train_loss(
     sim: Simulation, plan: RoundPlan, batch_positions: IntArray | None, min_rows: int
 ) -> None:
     """Raise Declined if a client's training loss in a round would cover too few examples.
@@ -87,7 +87,10 @@ def check_trained_rows(
             `batch_order=round`.
         min_rows: The fewest examples over which the site is willing to release a loss.
     """
-    if len(plan.members) and min(count_loss_examples(sim, plan, batch_positions)) < min_rows:
+    if (
+        len(plan.members)
+        and min(count_distinct_loss_examples(sim, plan, batch_positions)) < min_rows
+    ):
         advice = "raise H or batch_size, or give privacy=example, which sends no loss"
         _raise_too_few_rows(min_rows, "the loss of this round has", advice)
 

@@ -9,9 +9,9 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.compose import ComposedConfig
-from fedlocal.data.clients.batch_sizes import get_client_batch_size, is_per_client
+from fedlocal.data.clients.batch_sizes import get_client_batch_size, is_per_client_batch_size
 from fedlocal.data.tables.public import PublicKnowledge
-from fedlocal.data.tables.public_file import read_public_file
+from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.flower.limits.settings import REQUIREMENT, Limits
 from fedlocal.flower.refusals import Declined, log_and_redact_error
 from fedlocal.methods.simulation import AnySimulation
@@ -26,7 +26,7 @@ _PREPROCESSING_KEYS = ("group", "missing", "units", "positive", "indicators")
 _COMPARISONS = {">=": operator.ge, "<=": operator.le}
 
 
-def check_required_settings(composed: ComposedConfig, limits: Limits) -> None:
+def check_config_meets_site_rules(composed: ComposedConfig, limits: Limits) -> None:
     """Raise Declined if the run's configuration, including defaults, violates `allow.require`.
 
     `allow.require` is the site's list of conditions on settings, such as "batch_size>=32". The DP
@@ -37,10 +37,10 @@ def check_required_settings(composed: ComposedConfig, limits: Limits) -> None:
     ):
         value = composed.choices.get(key, OmegaConf.select(composed.cfg, key))
         # `check_batch_sizes` judges a list, once the site's clients are known.
-        if not (key == "batch_size" and is_per_client(value)):
-            check_required_value(key, value, limits)
+        if not (key == "batch_size" and is_per_client_batch_size(value)):
+            check_setting_value_allowed(key, value, limits)
         if key == "rounds" and composed.cfg.runtime.get("arrivals") == "real":
-            _check_update_count(composed.cfg.rounds * (composed.cfg.K or 1), limits)
+            _check_updates_against_round_limit(composed.cfg.rounds * (composed.cfg.K or 1), limits)
 
 
 def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> None:
@@ -50,10 +50,10 @@ def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> 
     """
     batch_size = sim.batch_size if isinstance(sim, Simulation) else sim.data.batch_size
     for size in {get_client_batch_size(batch_size, client) for client in clients}:
-        check_required_value("batch_size", size or 0, limits)
+        check_setting_value_allowed("batch_size", size or 0, limits)
 
 
-def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:
+def check_round_plan_allowed(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:
     """Raise Declined if a request's round, local steps or learning rates break `allow.require`.
 
     `allow.require` is the site's list of conditions on settings, such as "rounds<=100". Each
@@ -63,7 +63,7 @@ def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) 
     if not limits.require or len(plan.members) == 0:
         return
     if plan.round_index >= sim.rounds:
-        check_required_value("rounds", plan.round_index + 1, limits)
+        check_setting_value_allowed("rounds", plan.round_index + 1, limits)
     if isinstance(sim, Simulation):
         requested = {"H": plan.steps, "lr": sim.compute_learning_rates(plan)}
     elif (lr_schedule := sim.protocol.rate) is not None:
@@ -73,24 +73,24 @@ def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) 
         return
     for key, values in requested.items():
         for value in (values.min(), values.max()):
-            check_required_value(key, value.item(), limits)
+            check_setting_value_allowed(key, value.item(), limits)
 
 
-def _check_update_count(count: int, limits: Limits) -> None:
+def _check_updates_against_round_limit(count: int, limits: Limits) -> None:
     """Raise Declined if `count` updates violate the site's condition on the number of rounds.
 
     In an asynchronous run, one fast site may send all updates of every round. So the run's total
     number of updates is checked as if it were the setting `rounds`.
     """
     try:
-        check_required_value("rounds", count, limits)
+        check_setting_value_allowed("rounds", count, limits)
     except Declined as error:
         raise Declined(
             f"{error}: with runtime.arrivals=real, one site may send all K updates of each round"
         ) from error
 
 
-def check_required_value(key: str, value: Any, limits: Limits) -> None:
+def check_setting_value_allowed(key: str, value: Any, limits: Limits) -> None:
     """Raise Declined if a setting's value violates the site's rule `allow.require`.
 
     `allow.require` is the site's list of conditions on settings, such as "batch_size>=32". Only the
@@ -121,7 +121,9 @@ def check_pinned_preprocessing(dataset: DictConfig, limits: Limits) -> None:
         raise Declined(f"{rule} needs dataset=on_nodes")
     for key in _PREPROCESSING_KEYS:
         if not (
-            dataset[key] is None or dataset[key] == [] or _is_indicators_disabled(key, dataset[key])
+            dataset[key] is None
+            or dataset[key] == []
+            or _disables_missing_indicators(key, dataset[key])
         ):
             raise Declined(f"{rule} takes the preprocessing from its own file; omit dataset.{key}")
     try:
@@ -136,7 +138,7 @@ def check_pinned_preprocessing(dataset: DictConfig, limits: Limits) -> None:
             raise Declined(f"{rule} needs a copy of the site's pinned file as dataset.columns")
         return
     requested = dataset.preparation and replace(
-        read_public_file(dataset.preparation), name=pinned.name
+        read_public_column_metadata(dataset.preparation), name=pinned.name
     )
     if requested != pinned:
         raise Declined(f"{rule} needs a copy of the site's pinned file as dataset.preparation")
@@ -149,7 +151,7 @@ def read_pinned_preprocessing(limits: Limits) -> PublicKnowledge:
         OSError, ValueError: The file is unreadable or names no target column, or it holds
             statistics of the data although the site has a privacy budget.
     """
-    pinned = read_public_file(limits.preparation)
+    pinned = read_public_column_metadata(limits.preparation)
     pinned.require_target()
     if limits.epsilon and pinned.learnt:
         raise ValueError(
@@ -159,7 +161,7 @@ def read_pinned_preprocessing(limits: Limits) -> PublicKnowledge:
     return pinned
 
 
-def _is_indicators_disabled(key: str, value: object) -> bool:
+def _disables_missing_indicators(key: str, value: object) -> bool:
     """Return whether a dataset setting is `indicators=false` (no missing-value indicators)."""
     # For the other keys, false could name a class or a column.
     return key == "indicators" and value is False

@@ -43,14 +43,14 @@ class Limits:
         return [key for key in KEYS if getattr(self, key)]
 
     def to_json(self) -> str:
-        """Serialize the limits for the node's configuration; `read_limits` parses the result."""
+        """Serialize the limits for the node's configuration; `read_privacy_limits` parses the result."""
         return json.dumps(asdict(self))
 
 
 NO_LIMITS = Limits()
 
 
-def read_limits(node_config: Mapping[str, Any]) -> Limits:
+def read_privacy_limits(node_config: Mapping[str, Any]) -> Limits:
     """Parse the site's privacy limits from their JSON entry in Flower's node config.
 
     The process that starts the ClientApp adds this entry. Without it, no limit is set.
@@ -59,7 +59,7 @@ def read_limits(node_config: Mapping[str, Any]) -> Limits:
     return Limits(**values | {"require": tuple(values.get("require", ()))})
 
 
-def parse_limits(section: Mapping[str, Any], folder: Path) -> Limits:
+def parse_privacy_limits(section: Mapping[str, Any], folder: Path) -> Limits:
     """Validate and return the privacy limits in the [allow] `section` of a site's node.toml.
 
     `folder` is the node's folder, against which a relative path is resolved.

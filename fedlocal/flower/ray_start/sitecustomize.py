@@ -22,7 +22,7 @@ def _set_home_with_ray_config(home: str) -> None:
     os.environ["HOME"] = os.environ["USERPROFILE"] = home
 
 
-def _run_shadowed_module() -> None:
+def _run_shadowed_sitecustomize() -> None:
     """Run the next `sitecustomize` module on `sys.path`, if any, which this file shadows."""
     here = os.path.dirname(__file__)
     spec = PathFinder.find_spec(__name__, [entry for entry in sys.path if entry != here])
@@ -34,4 +34,4 @@ def _run_shadowed_module() -> None:
 if __name__ == "sitecustomize":
     if any(word.endswith(DASHBOARD) for word in sys.orig_argv):
         _set_home_with_ray_config(os.environ["RAY_TMPDIR"])
-    _run_shadowed_module()
+    _run_shadowed_sitecustomize()

@@ -42,7 +42,7 @@ def has_full_batch_client(sim: Simulation, clients: IntArray) -> bool:
     return is_full or correction.reads_all_data or correction.needs_gradient_exchange
 
 
-def explain_repeated_batches(order: str) -> str:
+def explain_unsupported_batch_order(order: str) -> str:
     """Return why secure aggregation refuses a `batch_order` other than "round"."""
     return (
         f"with batch_order={order}, two masked sums could repeat the same batches, and so reveal a"

@@ -7,12 +7,12 @@ import numpy as np
 import torch
 
 from fedlocal.flower.roster import MIN_MASKED_SITES
-from fedlocal.flower.secure.lost_sites import explain_repeated_batches
+from fedlocal.flower.secure.lost_sites import explain_unsupported_batch_order
 from fedlocal.flower.secure.only_sums import (
     OnlySum,
-    build_summed_answers,
-    build_unmaskable_error,
-    compute_round_weights,
+    build_answers_from_means,
+    build_secure_aggregation_error,
+    compute_secure_sum_weights,
 )
 from fedlocal.flower.secure.summands import ROUND_WEIGHTS_ROW, build_upload_sum_layout
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
@@ -21,8 +21,8 @@ from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.faults import Failures
 from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.extensions.quorum import QuorumCutoff
-from fedlocal.rounds.memory_needs import list_single_update_readers
-from fedlocal.rounds.messages.formats import draw_link_noise
+from fedlocal.rounds.memory_needs import list_individual_update_readers
+from fedlocal.rounds.messages.formats import draw_compression_randomness
 from fedlocal.rounds.server import build_received_updates, run_server_round
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.synchronous import plan_round
@@ -35,13 +35,13 @@ from fedlocal.vectors.rng import Purpose
 _PARTIAL_SUM_REASON = "two sums over different sites can reveal a site's update"
 
 
-def check_maskable(sim: Simulation) -> None:
+def check_supports_secure_aggregation(sim: Simulation) -> None:
     """Raise ConfigError, with the reason, if the run cannot use secure aggregation."""
-    for reason in _list_obstacles(sim):
-        raise build_unmaskable_error(
+    for reason in _find_secure_aggregation_conflicts(sim):
+        raise build_secure_aggregation_error(
             f"{reason}. docs/secure-aggregation.md lists the supported methods"
         )
-    _dry_run_server_step(sim)
+    _check_server_needs_only_sum(sim)
 
 
 def check_site_count(sim: Simulation, num_sites: int, min_nodes: int | None) -> None:
@@ -51,21 +51,21 @@ def check_site_count(sim: Simulation, num_sites: int, min_nodes: int | None) -> 
     a round needs, must be None or cover all sites.
     """
     if num_sites < MIN_MASKED_SITES:
-        raise build_unmaskable_error(
+        raise build_secure_aggregation_error(
             f"it needs at least {MIN_MASKED_SITES} sites, got {num_sites}; on Flower's engine, give"
             f" runtime.supernodes={MIN_MASKED_SITES}"
         )
     if len(sim.clients) < num_sites:
-        raise build_unmaskable_error(
+        raise build_secure_aggregation_error(
             f"each of the {num_sites} sites needs a client, got K={len(sim.clients)}"
         )
     if min_nodes is not None and min_nodes < num_sites:
-        raise build_unmaskable_error(
+        raise build_secure_aggregation_error(
             f"runtime.min_nodes={min_nodes} can leave sites out, and {_PARTIAL_SUM_REASON}"
         )
 
 
-def _list_obstacles(sim: Simulation) -> Iterator[str]:
+def _find_secure_aggregation_conflicts(sim: Simulation) -> Iterator[str]:
     """Yield each reason why the run's settings rule out secure aggregation."""
     strategy = sim.strategy
     mixing = f"mixing={type(sim.strategy.mixing).__name__}"
@@ -74,12 +74,12 @@ def _list_obstacles(sim: Simulation) -> Iterator[str]:
     if isinstance(sim.batch_size, tuple):
         yield "a site with a small batch_size can stand out in a sum; give one batch_size for all"
     if sim.batch_order != "round":
-        yield explain_repeated_batches(sim.batch_order)
+        yield explain_unsupported_batch_order(sim.batch_order)
     if sim.messages.num_shared_models != 1:
         yield f"{mixing} keeps a model for each client, cluster or region, and not one for all"
     if isinstance(strategy.mixing, ReadsClippedSum):
         yield "the server clips each client's update; for differential privacy use privacy=example"
-    if readers := list_single_update_readers(sim):
+    if readers := list_individual_update_readers(sim):
         yield f"{readers[0]} reads each client's update"
     if type(strategy.uplink) is not Identity:
         yield f"uplink={type(strategy.uplink).__name__} compresses updates, but masks are dense"
@@ -101,7 +101,7 @@ def _list_obstacles(sim: Simulation) -> Iterator[str]:
         yield f"{setting} can leave clients out, and {_PARTIAL_SUM_REASON}"
 
 
-def _dry_run_server_step(sim: Simulation) -> None:
+def _check_server_needs_only_sum(sim: Simulation) -> None:
     """Test on dummy data that the server's aggregation works with only the sum of the updates.
 
     Raises:
@@ -112,7 +112,7 @@ def _dry_run_server_step(sim: Simulation) -> None:
     strategy = sim.strategy
     start = sim.start
     plan = plan_round(sim, state)
-    weights = compute_round_weights(sim, state, plan)
+    weights = compute_secure_sum_weights(sim, state, plan)
     server = state.server
     if strategy.correction.needs_gradient_exchange:
         gradients: Any = OnlySum(torch.zeros_like(start), weights[ROUND_WEIGHTS_ROW])
@@ -120,7 +120,7 @@ def _dry_run_server_step(sim: Simulation) -> None:
             server.correction, gradients, weights[ROUND_WEIGHTS_ROW]
         )
     no_failures = np.zeros(len(sim.clients), np.bool_)
-    answers = build_summed_answers(
+    answers = build_answers_from_means(
         sim,
         plan.members,
         build_upload_sum_layout(sim).build_constant_tree(0.0, start),
@@ -130,5 +130,7 @@ def _dry_run_server_step(sim: Simulation) -> None:
     received = build_received_updates(sim, state, plan, answers)
     assert received is not None
     ids = torch.as_tensor(plan.members, device=start.device)
-    noise = draw_link_noise(strategy.downlink, Purpose.DOWNLINK, np.arange(1), 0, sim.seed, start)
+    noise = draw_compression_randomness(
+        strategy.downlink, Purpose.DOWNLINK, np.arange(1), 0, sim.seed, start
+    )
     run_server_round(strategy, server, received.uploads, ids, received.noise, noise, received.info)

@@ -23,7 +23,7 @@ _WEIGHT_DTYPE = np.dtype("<f8")
 Shapes = Sequence[tuple[int, int]]
 
 
-class MaskedSumTerms(NamedTuple):
+class SecureSumKeysAndWeights(NamedTuple):
     """The public keys and client weights that the server sends to all sites for one secure sum.
 
     Attributes:
@@ -40,12 +40,14 @@ class MaskedSumTerms(NamedTuple):
         return b"".join([*self.offers, self.weights.astype(_WEIGHT_DTYPE).tobytes()])
 
 
-def count_terms_bytes(num_sites: int, num_clients: int) -> int:
+def count_keys_and_weights_bytes(num_sites: int, num_clients: int) -> int:
     """Return the bytes that the sites' keys and clients' weights add to a secure sum's request."""
     return num_sites * OFFER_BYTES + 2 * num_clients * _WEIGHT_DTYPE.itemsize
 
 
-def add_terms(content: RecordDict, keys_and_weights: MaskedSumTerms) -> RecordDict:
+def add_keys_and_client_weights(
+    content: RecordDict, keys_and_weights: SecureSumKeysAndWeights
+) -> RecordDict:
     """Add the sites' one-time public keys and the clients' weights to a request for a secure sum.
 
     The request is changed in place and returned.
@@ -54,7 +56,9 @@ def add_terms(content: RecordDict, keys_and_weights: MaskedSumTerms) -> RecordDi
     return content
 
 
-def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> MaskedSumTerms:
+def read_keys_and_client_weights(
+    content: RecordDict, num_sites: int, num_clients: int
+) -> SecureSumKeysAndWeights:
     """Read the sites' one-time public keys and the clients' weights from a secure sum's request.
 
     Raises:
@@ -63,17 +67,19 @@ def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> MaskedS
     """
     data = content.config_records.get(TERMS, {}).get(TERMS)
     end = num_sites * OFFER_BYTES
-    if not isinstance(data, bytes) or len(data) != count_terms_bytes(num_sites, num_clients):
+    if not isinstance(data, bytes) or len(data) != count_keys_and_weights_bytes(
+        num_sites, num_clients
+    ):
         raise Refused(f"it takes part only in masked sums over all {num_sites} sites")
     weights = np.frombuffer(data[end:], _WEIGHT_DTYPE).reshape(2, num_clients)
     if not ((weights > 0).all() and np.allclose(weights.sum(1), 1)):
         raise Refused("the weights of a masked sum must be positive and add up to 1")
-    return MaskedSumTerms(
+    return SecureSumKeysAndWeights(
         [data[offset : offset + OFFER_BYTES] for offset in range(0, end, OFFER_BYTES)], weights
     )
 
 
-def encode_offer_request(run_spec: RunSpec, run_token: str) -> RecordDict:
+def encode_one_time_key_request(run_spec: RunSpec, run_token: str) -> RecordDict:
     """Encode a request that asks a site only for a new signed one-time public key.
 
     The masks of secure aggregation are derived from these keys. `run_token` is the run's unique id.
@@ -81,7 +87,7 @@ def encode_offer_request(run_spec: RunSpec, run_token: str) -> RecordDict:
     return RecordDict({**encode_handshake(run_spec, run_token), NEW_OFFER: ConfigRecord()})
 
 
-def count_reply_bytes(shapes: Shapes) -> int:
+def count_masked_reply_bytes(shapes: Shapes) -> int:
     """Return the size in bytes of a site's reply in secure aggregation.
 
     The reply has masked uint64 arrays of these shapes, a signed public key and a checksum.
@@ -125,8 +131,8 @@ def decode_masked_reply(
         ValueError: The reply has the wrong length, is damaged, or answers a different request.
     """
     (data,) = decode_reply(content, 1)
-    if len(data) != count_reply_bytes(shapes):
-        raise ValueError(f"{count_reply_bytes(shapes)} bytes were expected, got {len(data)}")
+    if len(data) != count_masked_reply_bytes(shapes):
+        raise ValueError(f"{count_masked_reply_bytes(shapes)} bytes were expected, got {len(data)}")
     if data[-CHECKSUM_BYTES:] != _compute_checksum(
         keys_and_weights, memoryview(data)[:-CHECKSUM_BYTES]
     ):

@@ -22,7 +22,7 @@ TWO_WEIGHTINGS_REASON = (
 )
 
 
-def build_unmaskable_error(reason: str) -> ConfigError:
+def build_secure_aggregation_error(reason: str) -> ConfigError:
     """Return the ConfigError that says why a run cannot use secure aggregation."""
     return ConfigError(f"runtime.secure_aggregation=true is refused: {reason}")
 
@@ -54,19 +54,21 @@ class OnlySum(RunningSums):
     @property
     def lengths(self) -> Tensor:  # type: ignore[override]
         if is_absent(self._square):
-            raise build_unmaskable_error("the method reads the norm of each client's update")
+            raise build_secure_aggregation_error(
+                "the method reads the norm of each client's update"
+            )
         return self._square.sqrt().expand(len(self))
 
     def weighted(self, weights: Tensor) -> Tensor:
         if weights.any() and len(drop_proportional_weights([self._weights, weights])) > 1:
-            raise build_unmaskable_error(TWO_WEIGHTINGS_REASON)
+            raise build_secure_aggregation_error(TWO_WEIGHTINGS_REASON)
         return self._mean * weights.sum().to(self._mean.dtype)
 
     def mean(self, dim: int) -> Tensor:
         return self.weighted(torch.full_like(self._weights, 1 / len(self)))
 
 
-def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
+def compute_secure_sum_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     """Return the unnormalized weights of the K clients in a round's secure sums, [2, K].
 
     Row 0 weights the model updates and the strategy's other vectors. Row 1 weights the losses and
@@ -78,7 +80,7 @@ def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> 
     """
     left_out = f"round {plan.round_index + 1} leaves out a client, and every sum must cover all"
     if len(plan.members) < plan.available:
-        raise build_unmaskable_error(left_out)
+        raise build_secure_aggregation_error(left_out)
     info = build_round_info(sim, state, plan, plan.members, lazy_models=True)
     ids = torch.as_tensor(plan.members, device=sim.start.device)
     weightings = list_sum_weights(sim.strategy, state.server._replace(buffers=()), ids, info)
@@ -91,14 +93,14 @@ def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> 
     reported_tensors = [*leaves((inner, correction))]
     has_gradients = reported_tensors or sim.strategy.correction.needs_gradient_exchange
     if others or (has_gradients and np.ptp(plan.steps)):
-        raise build_unmaskable_error(TWO_WEIGHTINGS_REASON)
+        raise build_secure_aggregation_error(TWO_WEIGHTINGS_REASON)
     weights = torch.stack([strategy_weights, info.weights])
     if not (weights > 0).all():
-        raise build_unmaskable_error(left_out)
+        raise build_secure_aggregation_error(left_out)
     return weights
 
 
-def build_summed_answers(
+def build_answers_from_means(
     sim: Simulation,
     client_ids: IntArray,
     means: Tree,

@@ -12,7 +12,7 @@ _PROBED_STEPS = 2
 _TOLERANCE = 0.02
 
 
-def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
+def has_sign_only_updates(sim: Simulation, plan: RoundPlan) -> bool:
     """Return whether a client's update would depend only on the signs of its gradients.
 
     An example is one step of Adam. Secure aggregation does not hide such updates in a sum with
@@ -23,14 +23,14 @@ def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
     if sim.strategy.sends_gradients or not lrs.any():
         return False
     probed = lrs[lrs != 0][:_PROBED_STEPS].tolist()
-    cache = sim.once(_create_cache)
+    cache = sim.once(_create_sign_test_cache)
     key = len(probed)
     if key not in cache:
         ones = torch.ones_like(sim.start)
         rng = torch.Generator().manual_seed(0)
         small = (0.02 + 0.1 * torch.rand(len(ones), generator=rng)).to(ones)
         unit_update, small_update = (
-            _probe_optimizer(sim, probed, first) for first in (ones, small)
+            _compute_synthetic_update(sim, probed, first) for first in (ones, small)
         )
         is_same = torch.isclose(unit_update, small_update, rtol=_TOLERANCE, atol=0) & (
             unit_update != 0
@@ -39,8 +39,8 @@ def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
     return cache[key]
 
 
-def _create_cache(sim: Simulation) -> dict[int, bool]:
-    """Return an empty dict in which `has_sign_updates` caches its results for one run.
+def _create_sign_test_cache(sim: Simulation) -> dict[int, bool]:
+    """Return an empty dict in which `has_sign_only_updates` caches its results for one run.
 
     The keys are the numbers of optimizer steps that were tested. `sim` is unused, but
     `Simulation.once`, which keeps the dict, passes it.
@@ -48,7 +48,7 @@ def _create_cache(sim: Simulation) -> dict[int, bool]:
     return {}
 
 
-def _probe_optimizer(
+def _compute_synthetic_update(
     sim: Simulation, learning_rates: list[float], first_gradient: Tensor
 ) -> Tensor:
     """Run a new local optimizer on synthetic gradients, and return the parameter change [P].

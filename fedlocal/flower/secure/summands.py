@@ -14,18 +14,18 @@ from fedlocal.rounds.run_state import Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.reads_sums import ReadsMeanSquare
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.opt_in import find_opted_in_class
+from fedlocal.utils.opt_in import find_method_owner_with_mixin
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import Tree, is_present, leaves, tree_map, unflatten_like
 
-# Rows of `MaskedSumTerms.weights`: for the strategy's vectors, and for losses and buffers.
+# Rows of `SecureSumKeysAndWeights.weights`: for the strategy's vectors, and for losses and buffers.
 STRATEGY_WEIGHTS_ROW = 0
 ROUND_WEIGHTS_ROW = 1
 # Count of a client without any target: negligible, unless no client has a target.
 NO_TARGETS = 2.0**-40
 
 
-class TensorFormat(NamedTuple):
+class FixedPointFormat(NamedTuple):
     """The fixed-point format in which secure aggregation sums one tensor over the clients.
 
     Attributes:
@@ -54,7 +54,7 @@ class MaskedSumLayout:
     """
 
     sample: Tree
-    parts: Sequence[TensorFormat]
+    parts: Sequence[FixedPointFormat]
 
     @property
     def shapes(self) -> Shapes:
@@ -102,7 +102,7 @@ class MaskedSumLayout:
         return tree_map(lambda one: start.new_full((), value).expand(one.shape), self.sample)
 
 
-def select_summed_tensors(sim: Simulation, upload: Upload) -> Tree:
+def select_tensors_to_sum(sim: Simulation, upload: Upload) -> Tree:
     """Return the tensors of a client's upload that secure aggregation sums.
 
     Returns:
@@ -138,7 +138,7 @@ def build_gradient_sum_layout(sim: Simulation) -> MaskedSumLayout:
 
 def _needs_squared_norm(sim: Simulation) -> bool:
     """Return whether the aggregation rule needs the mean squared norm of the clients' updates."""
-    return find_opted_in_class(sim.strategy.mixing, "mix", ReadsMeanSquare) is not None
+    return find_method_owner_with_mixin(sim.strategy.mixing, "mix", ReadsMeanSquare) is not None
 
 
 def _build_sum_layout(*tensor_groups: tuple[Tree, int, int]) -> MaskedSumLayout:
@@ -148,7 +148,7 @@ def _build_sum_layout(*tensor_groups: tuple[Tree, int, int]) -> MaskedSumLayout:
     value, and the index of the set of client weights that applies to the group.
     """
     parts = [
-        TensorFormat(one.shape, words, row)
+        FixedPointFormat(one.shape, words, row)
         for tree, words, row in tensor_groups
         for one in leaves(tree)
     ]

@@ -10,7 +10,7 @@ from fedlocal.flower.node import map_clients_to_partitions
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.run_warnings import get_logger
@@ -21,7 +21,7 @@ log = get_logger(__name__)
 MAX_LISTED_RANGES = 8
 
 
-def compute_round_ranges(
+def compute_participation_ranges(
     records: Sequence[RoundRecord], num_clients: int, num_sites: int
 ) -> list[list[list[int]]]:
     """Return for each site the rounds in which it took part, as inclusive [first, last] ranges.
@@ -51,12 +51,14 @@ def summarize_sites(
             "data_changes": site.data_changes,
         }
         for site, ranges in zip(
-            sites, compute_round_ranges(records, num_clients, len(sites)), strict=True
+            sites, compute_participation_ranges(records, num_clients, len(sites)), strict=True
         )
     ]
 
 
-def format_attendance(site_summaries: Sequence[dict[str, Any]], num_rounds: int) -> Iterator[str]:
+def format_site_participation(
+    site_summaries: Sequence[dict[str, Any]], num_rounds: int
+) -> Iterator[str]:
     """Yield lines such as "site north took part in 3 of 5 rounds (1-2, 4)".
 
     If no site has missed a round, one line says so.
@@ -79,14 +81,16 @@ def format_attendance(site_summaries: Sequence[dict[str, Any]], num_rounds: int)
         yield f"site {entry['name']} took part in {entry['rounds']} of {num_rounds} rounds{which}"
 
 
-def count_updates(records: Sequence[RoundRecord], num_clients: int, num_sites: int) -> list[int]:
+def count_updates_per_site(
+    records: Sequence[RoundRecord], num_clients: int, num_sites: int
+) -> list[int]:
     """Return the number of each site's updates in an asynchronous run."""
     senders = np.concatenate([record.clients for record in records])
     site_of = map_clients_to_partitions(num_clients, num_sites)
     return np.bincount(site_of[senders], minlength=num_sites).tolist()
 
 
-def report_attendance(
+def report_site_participation(
     sim: AnySimulation, registry: SiteRegistry, records: Sequence[RoundRecord]
 ) -> None:
     """Print and log the rounds in which each site took part.
@@ -95,12 +99,12 @@ def report_attendance(
     sent none.
     """
     sites = registry.sites
-    if not isinstance(sim, Simulation) or has_cohorts(sim):
+    if not isinstance(sim, Simulation) or has_synchronous_rounds(sim):
         entries = summarize_sites(sites, records, len(sim.clients))
-        for line in format_attendance(entries, len(records)):
+        for line in format_site_participation(entries, len(records)):
             registry.report(line)
         return
-    counts = count_updates(records, len(sim.clients), len(sites))
+    counts = count_updates_per_site(records, len(sim.clients), len(sites))
     total = sum(counts)
     for site, count in zip(sites, counts, strict=True):
         registry.report(f"site {site.name} sent {count} of {total} updates ({count / total:.0%})")

@@ -33,7 +33,9 @@ def mark_lost_sites(registry: SiteRegistry, state: RunState | None) -> None:
         registry.sites[partition].keeps_models = False
 
 
-def check_continuation(sim: Simulation, registry: SiteRegistry, state: RunState) -> None:
+def check_resume_without_lost_sites(
+    sim: Simulation, registry: SiteRegistry, state: RunState
+) -> None:
     """Check that a run with secure aggregation can resume without the sites that have just left.
 
     If sites have left since the checkpoint `state` and the run can continue, log a warning.

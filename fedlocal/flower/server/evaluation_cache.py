@@ -6,7 +6,7 @@ from typing import Any
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
-from fedlocal.vectors.shared_rows import get_distinct_rows
+from fedlocal.vectors.shared_rows import unwrap_shared_rows
 from fedlocal.vectors.trees import leaves
 
 
@@ -45,7 +45,7 @@ def _build_cache_key(state: RunState, sites: Sequence[Site]) -> Hashable:
     It covers the round, each client's last accepted round, the global model and the sites' data
     versions. A state that is saved to a checkpoint and loaded again has the same key.
     """
-    broadcast = get_distinct_rows((state.server.anchor, state.server.buffers))
+    broadcast = unwrap_shared_rows((state.server.anchor, state.server.buffers))
     return (
         state.round_index,
         state.clients.counted.tobytes(),

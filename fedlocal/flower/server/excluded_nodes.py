@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from flwr.app import RecordDict
 
 from fedlocal.flower.handshake import HandshakeFailure
-from fedlocal.flower.refusals import is_transient
+from fedlocal.flower.refusals import is_transient_refusal
 from fedlocal.flower.sites import Site
 from fedlocal.utils.version import __version__
 
@@ -36,11 +36,11 @@ class ExcludedNode:
         if self.refusal is None:
             # The server objects to the greeting, for example to the partition of another site.
             return bool(self.objection.site)
-        may_pass = is_transient(self.refusal) and self.objection.version == __version__
+        may_pass = is_transient_refusal(self.refusal) and self.objection.version == __version__
         return self.objection.is_permanent and not may_pass
 
 
-def match_to_sites(
+def match_excluded_nodes_to_sites(
     nodes: Iterable[ExcludedNode],
     sites: Sequence[Site],
     missing_partition_ids: Collection[int],
@@ -78,12 +78,12 @@ def match_to_sites(
     return matched
 
 
-def describe_node(node_id: int, failure: HandshakeFailure) -> str:
+def format_node_label(node_id: int, failure: HandshakeFailure) -> str:
     """Return "site <name>" if the failed handshake names the node's site, or else "node <id>"."""
     return f"site {failure.site}" if failure.site else f"node {node_id}"
 
 
-def describe_refusals(nodes: Mapping[int, ExcludedNode]) -> str:
+def describe_handshake_refusals(nodes: Mapping[int, ExcludedNode]) -> str:
     """Format the nodes whose handshakes failed permanently, with the reasons; "" if none did.
 
     The text follows the words "refused by" in an error message.
@@ -92,7 +92,7 @@ def describe_refusals(nodes: Mapping[int, ExcludedNode]) -> str:
     for node, excluded in nodes.items():
         if excluded.objection.is_permanent:
             names.setdefault(excluded.objection.reason, []).append(
-                describe_node(node, excluded.objection)
+                format_node_label(node, excluded.objection)
             )
     return "; and by ".join(
         f"{', '.join(nodes_named)}: {reason}" for reason, nodes_named in names.items()

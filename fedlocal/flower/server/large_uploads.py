@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.flower.server.round_requests import PayloadReader
-from fedlocal.rounds.extensions.base import has_cohorts
-from fedlocal.rounds.memory_needs import list_single_update_readers
-from fedlocal.rounds.messages.formats import draw_link_noise
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
+from fedlocal.rounds.memory_needs import list_individual_update_readers
+from fedlocal.rounds.messages.formats import draw_compression_randomness
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
-from fedlocal.rounds.runtime_interface import order_longest_first
+from fedlocal.rounds.runtime_interface import argsort_by_most_steps
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.spill_files import spill_rows
+from fedlocal.rounds.spill_files import concatenate_on_disk
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.memory import LARGEST_BLOCK_BYTES, release_freed_memory
@@ -25,7 +25,7 @@ from fedlocal.vectors.running_sums import count_rows_per_block, is_too_large_to_
 from fedlocal.vectors.trees import expand, stack, take, tree_map
 
 
-def should_sum_uploads(sim: Simulation, num_uploads: int) -> bool:
+def should_sum_incrementally(sim: Simulation, num_uploads: int) -> bool:
     """Return whether to add up a round's client uploads one at a time, to save server memory.
 
     This is done if `num_uploads` model updates are too large to stack in one tensor, and the run
@@ -33,12 +33,12 @@ def should_sum_uploads(sim: Simulation, num_uploads: int) -> bool:
     """
     return (
         is_too_large_to_stack(num_uploads, len(sim.start))
-        and has_cohorts(sim)
-        and not sim.once(list_single_update_readers)
+        and has_synchronous_rounds(sim)
+        and not sim.once(list_individual_update_readers)
     )
 
 
-def create_offloading_reader(
+def create_offloading_decoder(
     sim: Simulation, decode: PayloadReader, folder: Path | None
 ) -> PayloadReader:
     """Wrap the upload decoder `decode` so that it moves each decoded upload to a temporary file.
@@ -56,7 +56,7 @@ def create_offloading_reader(
             release_freed_memory()
         upload = decode(client, data)
         try:
-            return take(spill_rows(iter([expand(upload, 1)]), 1, folder), 0)
+            return take(concatenate_on_disk(iter([expand(upload, 1)]), 1, folder), 0)
         except OSError:
             # If the disk is full, the upload stays in memory.
             return upload
@@ -64,7 +64,7 @@ def create_offloading_reader(
     return read_and_spill
 
 
-def sum_uploads(
+def sum_uploads_incrementally(
     sim: Simulation,
     state: RunState,
     plan: RoundPlan,
@@ -82,10 +82,10 @@ def sum_uploads(
     like = sim.start
     choice = tree_map(lambda t: t.to(like.device), stack([uploads[k].choice for k in members]))
     sums = UploadSums(sim, state, plan, members, choice)
-    for positions in order_longest_first(plan.steps_of(members))[:, None]:
+    for positions in argsort_by_most_steps(plan.steps_of(members))[:, None]:
         ids = members[positions]
         upload = tree_map(lambda t: t.to(like.device)[None], uploads.pop(ids[0]))
-        noise = draw_link_noise(
+        noise = draw_compression_randomness(
             sim.strategy.uplink, Purpose.UPLINK, ids, plan.round_index, sim.seed, like
         )
         sums.put(positions, (upload, noise))

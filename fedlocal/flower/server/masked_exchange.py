@@ -10,18 +10,18 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.refusals import LOST_STATE, OUT_OF_RANGE, decode_refusal, read_refusal_cause
 from fedlocal.flower.secure.fixed_point import Words, add
 from fedlocal.flower.secure.messages import (
-    MaskedSumTerms,
+    SecureSumKeysAndWeights,
     Shapes,
-    add_terms,
+    add_keys_and_client_weights,
     decode_masked_reply,
-    encode_offer_request,
+    encode_one_time_key_request,
 )
 from fedlocal.flower.server.quorum import (
     FAST_ATTEMPTS,
     MAX_RETRY_SECONDS,
     QuorumBackoff,
     RequestWriter,
-    ask_sites,
+    send_requests_once,
 )
 from fedlocal.flower.server.round_requests import Request
 from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
@@ -62,12 +62,12 @@ class MaskedExchange:
         Args:
             requests: The request to every site, by partition.
             write: Writes their messages.
-            weights: The clients' aggregation weights, [2, K]; see `MaskedSumTerms`.
+            weights: The clients' aggregation weights, [2, K]; see `SecureSumKeysAndWeights`.
             shapes: Shapes of the numbers; the last array of every site is zero.
 
         Raises:
             OutOfRange: A site cannot mask its numbers.
-            NodesMissing, Stopped: See `fedlocal.flower.server.quorum.gather_replies`.
+            NodesMissing, Stopped: See `fedlocal.flower.server.quorum.request_until_quorum`.
             ConfigError: A site has lost the state of its clients.
         """
         registry = self.registry
@@ -92,8 +92,8 @@ class MaskedExchange:
     def _collect_offers(self, requests: dict[int, Request]) -> set[int]:
         """Request missing key offers; return the partition ids of the sites that still lack one."""
         asked = {p: request for p, request in requests.items() if p not in self._offers}
-        content = encode_offer_request(self.registry.run_spec, self.registry.token)
-        replies = ask_sites(self.registry, "train", asked, dict.fromkeys(asked, content))
+        content = encode_one_time_key_request(self.registry.run_spec, self.registry.token)
+        replies = send_requests_once(self.registry, "train", asked, dict.fromkeys(asked, content))
         for partition, reply in replies.items():
             self._read_masked_reply(partition, reply)
         return requests.keys() - self._offers.keys()
@@ -109,9 +109,11 @@ class MaskedExchange:
 
         The result is valid only if every site has a new offer afterward.
         """
-        terms = MaskedSumTerms([self._offers.pop(p) for p in sorted(requests)], weights)
-        contents = {p: add_terms(content, terms) for p, content in write(requests).items()}
-        replies = ask_sites(self.registry, "train", requests, contents)
+        terms = SecureSumKeysAndWeights([self._offers.pop(p) for p in sorted(requests)], weights)
+        contents = {
+            p: add_keys_and_client_weights(content, terms) for p, content in write(requests).items()
+        }
+        replies = send_requests_once(self.registry, "train", requests, contents)
         self.registry.check_data_faults(requests, replies)
         sums = [np.zeros(shape, np.uint64) for shape in shapes]
         for partition, reply in replies.items():
@@ -133,7 +135,7 @@ class MaskedExchange:
     ) -> list[Words] | None:
         """Return a reply's masked arrays, and store its next key offer; None if it is unusable.
 
-        `terms` is the serialized `MaskedSumTerms` of the attempt that the reply must belong to.
+        `terms` is the serialized `SecureSumKeysAndWeights` of the attempt that the reply must belong to.
         """
         site = self.registry.sites[partition]
         if (refused := decode_refusal(reply)) is not None:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.flower.node import map_clients_to_partitions
-from fedlocal.flower.secure.only_sums import build_summed_answers, compute_round_weights
+from fedlocal.flower.secure.only_sums import build_answers_from_means, compute_secure_sum_weights
 from fedlocal.flower.secure.summands import (
     MaskedSumLayout,
     build_gradient_sum_layout,
@@ -19,7 +19,7 @@ from fedlocal.flower.secure.summands import (
 )
 from fedlocal.flower.server.masked_exchange import MaskedExchange, OutOfRange
 from fedlocal.flower.server.masked_rounds import MaskedRounds
-from fedlocal.flower.server.remote_population import FlowerNodes, commit_uploads
+from fedlocal.flower.server.remote_population import FlowerNodes, accept_and_stack_uploads
 from fedlocal.flower.server.round_requests import RemoteClients, build_round_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.methods.simulation import AnySimulation
@@ -34,7 +34,7 @@ from fedlocal.vectors.trees import Tree
 def add_secure_aggregation(sim: Simulation, registry: SiteRegistry) -> Simulation:
     """Return a copy of the simulation that trains on the registry's sites with secure aggregation.
 
-    The caller must have verified with `check_maskable` that the run supports it.
+    The caller must have verified with `check_supports_secure_aggregation` that the run supports it.
     """
     others = [each for each in sim.extensions if not isinstance(each, GuardExtension)]
     extensions = MaskedRounds(get_guard(sim), registry.sites, registry.lost), *others
@@ -50,20 +50,20 @@ class MaskedNodes(FlowerNodes):
     ) -> tuple[RemoteClients, Answers]:
         if len(plan.members) == 0:
             # The round that is skipped after the loss of a site.
-            return commit_uploads(sim, state.clients, plan, {}, plan.members)
-        weights = compute_round_weights(sim, state, plan)
+            return accept_and_stack_uploads(sim, state.clients, plan, {}, plan.members)
+        weights = compute_secure_sum_weights(sim, state, plan)
         means, failed = self._compute_secure_means(
             sim, state, plan, build_upload_sum_layout(sim), weights
         )
         counted = np.full(len(sim.clients), plan.round_index)
         remote = state.clients._replace(machines=self.registry.list_machines(), counted=counted)
-        return remote, build_summed_answers(sim, plan.members, means, weights, failed)
+        return remote, build_answers_from_means(sim, plan.members, means, weights, failed)
 
     def compute_gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[IntArray, Tensor]:
         """Return (member ids [S], their weighted mean gradient repeated for each member [S, P])."""
-        weights = compute_round_weights(sim, state, plan)
+        weights = compute_secure_sum_weights(sim, state, plan)
         plan = plan._replace(gradients_only=True)
         (mean,), failed = self._compute_secure_means(
             sim, state, plan, build_gradient_sum_layout(sim), weights

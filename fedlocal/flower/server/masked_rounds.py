@@ -8,12 +8,12 @@ import numpy as np
 from fedlocal.flower.node import map_clients_to_partitions
 from fedlocal.flower.secure.fixed_point import compute_magnitude_bound
 from fedlocal.flower.secure.lost_sites import list_remaining_clients
-from fedlocal.flower.secure.messages import count_reply_bytes, count_terms_bytes
+from fedlocal.flower.secure.messages import count_keys_and_weights_bytes, count_masked_reply_bytes
 from fedlocal.flower.secure.summands import build_gradient_sum_layout, build_upload_sum_layout
 from fedlocal.flower.sites import Site, format_site_names
 from fedlocal.rounds.extensions.base import Outcome
-from fedlocal.rounds.extensions.guard import GuardExtension, describe_bad_updates, is_finite
-from fedlocal.rounds.messages.summed import has_finite_reports
+from fedlocal.rounds.extensions.guard import GuardExtension, describe_bad_updates, has_finite_norms
+from fedlocal.rounds.messages.summed import has_finite_auxiliary_values
 from fedlocal.rounds.region_rows import init_compact_server
 from fedlocal.rounds.run_state import NO_CLIENTS, RunState
 from fedlocal.rounds.simulation import Simulation
@@ -62,12 +62,12 @@ class MaskedRounds(GuardExtension):
         sums = [build_upload_sum_layout(sim)]
         if sim.strategy.correction.needs_gradient_exchange:
             sums.append(build_gradient_sum_layout(sim))
-        up = self._split_site_bytes(sim, sum(count_reply_bytes(one.shapes) for one in sums))[
+        up = self._split_site_bytes(sim, sum(count_masked_reply_bytes(one.shapes) for one in sums))[
             members
         ]
-        terms = self._split_site_bytes(sim, len(sums) * count_terms_bytes(num_sites, len(members)))[
-            members
-        ]
+        terms = self._split_site_bytes(
+            sim, len(sums) * count_keys_and_weights_bytes(num_sites, len(members))
+        )[members]
         down = now.record.downlink_bytes + terms
         return now._replace(record=now.record._replace(uplink_bytes=up, downlink_bytes=down))
 
@@ -92,7 +92,7 @@ class MaskedRounds(GuardExtension):
         """Return the reason why the round has diverged; "" if it has not."""
         if outcome.answers.uploads is None:
             return ""
-        failed = ~has_finite_reports(outcome.answers.uploads).numpy()
+        failed = ~has_finite_auxiliary_values(outcome.answers.uploads).numpy()
         # Without a sum the run cannot continue, even if the guard is off.
         if failed.any():
             owners = map_clients_to_partitions(len(sim.clients), len(self.sites))
@@ -103,7 +103,7 @@ class MaskedRounds(GuardExtension):
                 f" in float32 updates, otherwise {compute_magnitude_bound(2):.0e}); check lr and"
                 " the scale of the data"
             )
-        is_good = self.options.mode == "off" or is_finite(outcome.after.server)
+        is_good = self.options.mode == "off" or has_finite_norms(outcome.after.server)
         return "" if is_good else describe_bad_updates(sim, outcome.answers.members, failed)
 
     def _split_site_bytes(self, sim: Simulation, nbytes: int) -> IntArray:

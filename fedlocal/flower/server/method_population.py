@@ -10,16 +10,16 @@ from flwr.app import RecordDict
 
 from fedlocal.flower.method_payloads import (
     EMPTY_PAYLOAD,
-    decode_set_scores,
+    decode_scores_by_eval_set,
     decode_update,
     encode_payload,
 )
 from fedlocal.flower.node import NO_ROUND, Delivery, map_clients_to_partitions
 from fedlocal.flower.records import TrainRequest, encode_train_request
-from fedlocal.flower.server.quorum import gather_replies
+from fedlocal.flower.server.quorum import request_until_quorum
 from fedlocal.flower.server.remote_population import RemoteSites
-from fedlocal.flower.server.round_requests import RemoteClients, Request, add_expected_data
-from fedlocal.flower.server.site_data import DataChanged, list_changed_sites
+from fedlocal.flower.server.round_requests import RemoteClients, Request, add_expected_data_version
+from fedlocal.flower.server.site_data import DataChanged, list_sites_with_changed_data
 from fedlocal.methods.batch_positions import read_batch_positions
 from fedlocal.methods.packing import Packed, unpack_view
 from fedlocal.methods.simulation import (
@@ -65,7 +65,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
         positions = read_batch_positions(sim, state)
         write = partial(self._write_checked_requests, state, messages, positions=positions)
         with self.count_training_bytes(sim.evaluate.every):
-            updates, _ = gather_replies(
+            updates, _ = request_until_quorum(
                 sim, self.registry, "train", requests, write, read, self.min_nodes
             )
         ids = sorted(updates)
@@ -80,14 +80,14 @@ class MethodNodes(RemoteSites, MethodPopulation):
         self, sim: MethodSimulation, state: MethodState, ids: Sequence[int], model: Packed | None
     ) -> dict[int, SetScores]:
         def read(client: int, data: bytes) -> SetScores:
-            return decode_set_scores(data)
+            return decode_scores_by_eval_set(data)
 
         requests = self.create_requests(sim, state, ids)
         write = partial(
             self._write_checked_requests, state, dict.fromkeys(ids, model or EMPTY_PAYLOAD)
         )
         with self.count_evaluation_bytes(state.round_index, sim.evaluate.every):
-            scores, _ = gather_replies(
+            scores, _ = request_until_quorum(
                 sim, self.registry, "evaluate", requests, write, read, self.min_nodes
             )
         return dict(sorted(scores.items()))
@@ -152,7 +152,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
                 TrainRequest(remote.run, self.registry.run_spec, delivery),
                 batch_positions=None if positions is None else positions[members],
             )
-            contents[partition] = add_expected_data(content, self.registry.sites[partition])
+            contents[partition] = add_expected_data_version(content, self.registry.sites[partition])
         return contents
 
     def _write_checked_requests(
@@ -163,6 +163,6 @@ class MethodNodes(RemoteSites, MethodPopulation):
         positions: IntArray | None = None,
     ) -> dict[int, RecordDict]:
         """Call `write_requests`, but raise DataChanged if a site's data have changed."""
-        if list_changed_sites(self.registry):
+        if list_sites_with_changed_data(self.registry):
             raise DataChanged
         return self.write_requests(state, messages, requests, positions)

@@ -10,10 +10,10 @@ from torch import Tensor
 
 from fedlocal.flower.method_payloads import EMPTY_PAYLOAD
 from fedlocal.flower.node import NO_ROUND, Delivery, list_partition_clients
-from fedlocal.flower.node_models import encode_closing_records, encode_global_model
+from fedlocal.flower.node_models import encode_global_model, encode_run_end_notice
 from fedlocal.flower.records import RunSpec, TrainRequest, encode_train_request
 from fedlocal.flower.server.method_population import MethodNodes
-from fedlocal.flower.server.quorum import RequestWriter, gather_replies
+from fedlocal.flower.server.quorum import RequestWriter, request_until_quorum
 from fedlocal.flower.server.round_requests import Request, build_round_requests, serialize_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import format_site_names
@@ -27,7 +27,7 @@ from fedlocal.rounds.evaluations.evaluated_model import (
 )
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.model_privacy import get_guarantee
+from fedlocal.runs.results.model_privacy import get_dp_guarantee
 from fedlocal.runs.trainer import State
 from fedlocal.utils.run_layout import MODEL
 from fedlocal.utils.run_warnings import get_logger
@@ -66,26 +66,26 @@ def deliver_models(
     clients = {partition: ids for partition, ids in clients.items() if len(ids)}
     if not clients:
         return True
-    guarantee = None if sim.account is None else get_guarantee(sim.account.report(rounds_done))
+    guarantee = None if sim.account is None else get_dp_guarantee(sim.account.report(rounds_done))
     ids = np.concatenate([*clients.values()])
-    closing = encode_closing_records(model_folder_name, is_finished, guarantee)
+    closing = encode_run_end_notice(model_folder_name, is_finished, guarantee)
     if isinstance(sim, MethodSimulation):
         is_personal = sim.keeps_models
-        requests, write_requests = _prepare_method_requests(sim, state, ids.tolist())
+        requests, write_requests = _build_method_delivery_requests(sim, state, ids.tolist())
     else:
         is_personal = is_personalized(sim, state)
         requests = build_round_requests(sim, state.clients, plan_evaluation(state, ids))
         if is_personal:
             write_requests = partial(serialize_requests, sim, state, registry.run_spec, sites=sites)
         else:
-            params = _load_global_model(sim, state, folder)
+            params = _load_final_global_parameters(sim, state, folder)
             closing.update(encode_global_model(sim, params, state.server.buffers, rounds_done))
             write_requests = partial(_serialize_without_model, state, registry.run_spec)
 
     def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
         return {p: RecordDict({**one, **closing}) for p, one in write_requests(requests).items()}
 
-    written, _ = gather_replies(
+    written, _ = request_until_quorum(
         sim,
         registry,
         "evaluate",
@@ -132,7 +132,7 @@ def _serialize_without_model(
     return contents
 
 
-def _prepare_method_requests(
+def _build_method_delivery_requests(
     sim: MethodSimulation, state: MethodState, client_ids: list[int]
 ) -> tuple[dict[int, Request], RequestWriter]:
     """Build the requests that make the clients `client_ids` of a `fedlocal.Method` save their model.
@@ -159,7 +159,7 @@ def is_personalized(sim: Simulation, state: RunState) -> bool:
     return sim.has_personal or sim.strategy.companion is not None or is_separate
 
 
-def _load_global_model(sim: Simulation, state: RunState, folder: Path) -> Tensor:
+def _load_final_global_parameters(sim: Simulation, state: RunState, folder: Path) -> Tensor:
     """Return the final global model as a flat parameter vector, [P].
 
     If it is the mean of models that the clients keep, it is read from the model file in the run's

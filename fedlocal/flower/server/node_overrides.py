@@ -4,7 +4,7 @@ import json
 import shlex
 from pathlib import Path
 
-from fedlocal.config.aliases import Aliases
+from fedlocal.config.aliases import SpellingTranslator
 from fedlocal.config.compose import compose
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.spelling import ALIAS_PATTERN
@@ -12,7 +12,7 @@ from fedlocal.utils.spelling import ALIAS_PATTERN
 PREPROCESSING_PREFIX = "dataset.preparation="
 
 
-def resolve_aliases(overrides: str) -> str:
+def resolve_override_aliases(overrides: str) -> str:
     """Replace key aliases in a string of Hydra overrides by the canonical config keys.
 
     Sites check the settings that they allow by their canonical keys.
@@ -20,11 +20,11 @@ def resolve_aliases(overrides: str) -> str:
     if not ALIAS_PATTERN.search(overrides):
         return overrides
     original = shlex.split(overrides)
-    resolved = Aliases.from_config(compose(overrides).cfg).resolve_overrides(original)
+    resolved = SpellingTranslator.from_config(compose(overrides).cfg).resolve_overrides(original)
     return overrides if resolved == original else shlex.join(resolved)
 
 
-def inline_preprocessing(overrides: str) -> str:
+def inline_preprocessing_file(overrides: str) -> str:
     """Append a Hydra override that holds the content of the `dataset.preparation` file.
 
     That JSON file describes a table's preprocessing, and nodes with local data do not have it. The

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from fedlocal.data.tables.machines.agreement import check_machines_agree
+from fedlocal.data.tables.machines.agreement import check_data_formats_match
 from fedlocal.flower.handshake import HandshakeFailure, HandshakeReply
 from fedlocal.flower.site_scoring import decode_inferred_scoring
 from fedlocal.flower.sites import Site
@@ -62,7 +62,7 @@ def find_rejection_reason(
     outlines = {name: text for name, text in outlines.items() if text}
     try:
         decode_inferred_scoring(machine.outline)
-        check_machines_agree(
+        check_data_formats_match(
             {"the server": server_schema_json} | outlines | {label: machine.outline}
         )
     except ValueError as error:
@@ -70,7 +70,7 @@ def find_rejection_reason(
     return None
 
 
-def sort_by_agreement(handshakes: Sequence[HandshakeReply]) -> list[HandshakeReply]:
+def sort_by_schema_agreement(handshakes: Sequence[HandshakeReply]) -> list[HandshakeReply]:
     """Sort handshakes so that sites with the most widely shared data schema come first.
 
     Sites are admitted in this order, so an outlier is the one that is excluded.
@@ -78,17 +78,17 @@ def sort_by_agreement(handshakes: Sequence[HandshakeReply]) -> list[HandshakeRep
     counts = Counter(one.machine.outline for one in handshakes)
     votes = {
         outline: sum(
-            count for other, count in counts.items() if _are_outlines_compatible(outline, other)
+            count for other, count in counts.items() if _are_schemas_compatible(outline, other)
         )
         for outline in counts
     }
     return sorted(handshakes, key=lambda one: -votes[one.machine.outline])
 
 
-def _are_outlines_compatible(schema_json: str, other_schema_json: str) -> bool:
+def _are_schemas_compatible(schema_json: str, other_schema_json: str) -> bool:
     """Return whether two data schemas (JSON of columns, classes and scaling) are compatible."""
     try:
-        check_machines_agree({"one": schema_json, "other": other_schema_json})
+        check_data_formats_match({"one": schema_json, "other": other_schema_json})
     except ValueError:
         return False
     return True

@@ -10,8 +10,8 @@ from flwr.app import RecordDict
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARKER_VARIABLE
-from fedlocal.flower.eager_steps import adopt_node_trace_status
-from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
+from fedlocal.flower.eager_steps import adopt_node_eager_fallback
+from fedlocal.flower.inline_payloads import inline_payloads, restore_inlined_payloads
 from fedlocal.flower.refusals import (
     BUDGET_SPENT,
     CAUSES_BEFORE_COMPUTING,
@@ -25,17 +25,17 @@ from fedlocal.flower.secure.messages import NEW_OFFER
 from fedlocal.flower.server.round_requests import (
     PayloadReader,
     Request,
+    decode_replies_and_plan_retries,
     decode_reply_values,
-    process_replies,
 )
 from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
 from fedlocal.flower.sites import format_site_names
-from fedlocal.flower.transport import stream_replies
+from fedlocal.flower.transport import send_and_stream_replies
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
@@ -51,7 +51,7 @@ MAX_RETRY_SECONDS = 30.0
 RequestWriter = Callable[[dict[int, Request]], dict[int, RecordDict]]
 
 
-class _ReplyReader(NamedTuple):
+class _ReplyDecodingState(NamedTuple):
     """The decoder and the results for replies that are decoded on arrival, to free their bytes.
 
     Attributes:
@@ -65,7 +65,7 @@ class _ReplyReader(NamedTuple):
     values: dict[int, dict[int, Any]]
 
 
-def gather_replies(
+def request_until_quorum(
     sim: AnySimulation,
     registry: SiteRegistry,
     message_type: str,
@@ -114,9 +114,11 @@ def gather_replies(
         present = registry.poll_connected()
         registry.check_data_faults(watched, {}, len(quorum_sites) - needed)
         asked = {p: request for p, request in pending.items() if p in present}
-        reader = _ReplyReader(decode, _count_parallel_downloads(sim), {})
-        replies = ask_sites(registry, message_type, asked, serialize(asked), reader, tracing)
-        processed = process_replies(
+        reader = _ReplyDecodingState(decode, _compute_max_parallel_downloads(sim), {})
+        replies = send_requests_once(
+            registry, message_type, asked, serialize(asked), reader, tracing
+        )
+        processed = decode_replies_and_plan_retries(
             sim, asked, replies, decode, registry.sites, may_reset_states, reader.values
         )
         registry.check_data_faults(watched, replies, len(quorum_sites) - needed)
@@ -150,7 +152,7 @@ def gather_replies(
     return values, reached
 
 
-def _count_parallel_downloads(sim: AnySimulation) -> int | None:
+def _compute_max_parallel_downloads(sim: AnySimulation) -> int | None:
     """Return how many replies may be downloaded together at this model size; None for all."""
     return max(1, MAX_STACK_ELEMENTS // len(sim.start)) if isinstance(sim, Simulation) else None
 
@@ -186,12 +188,12 @@ class QuorumBackoff:
         self._seconds = min(2 * self._seconds, max_seconds)
 
 
-def ask_sites(
+def send_requests_once(
     registry: SiteRegistry,
     message_type: str,
     requests: dict[int, Request],
     serialized_requests: dict[int, RecordDict],
-    reader: _ReplyReader | None = None,
+    reader: _ReplyDecodingState | None = None,
     tracing: TraceStatus | None = None,
 ) -> dict[int, RecordDict]:
     """Send each site its request once, without retries; return the replies by partition id.
@@ -222,7 +224,7 @@ def ask_sites(
     ):
         # If this site refuses, the others do not pay for a round that cannot count.
         others = {p: one for p, one in requests.items() if p != exhausted}
-        replies = ask_sites(
+        replies = send_requests_once(
             registry,
             message_type,
             {exhausted: requests[exhausted]},
@@ -232,7 +234,7 @@ def ask_sites(
         )
         # Its budget has been raised, or its reply is lost.
         del record.steps_left[exhausted]
-        return replies | ask_sites(
+        return replies | send_requests_once(
             registry, message_type, others, serialized_requests, reader, tracing
         )
     if record is not None:
@@ -246,7 +248,7 @@ def ask_sites(
     group = str(next(iter(requests.values())).plan.round_index)
     replies = dict[int, RecordDict]()
     at_once = None if reader is None else reader.max_downloads
-    for node, content in stream_replies(
+    for node, content in send_and_stream_replies(
         registry.grid,
         message_type,
         by_node,
@@ -257,9 +259,9 @@ def ask_sites(
         registry.exchanged,
     ):
         partition = partitions[node]
-        restore_payloads(content)
+        restore_inlined_payloads(content)
         if tracing is not None:
-            adopt_node_trace_status(tracing, content, registry.sites[partition].name)
+            adopt_node_eager_fallback(tracing, content, registry.sites[partition].name)
         if reader is None or decode_refusal(content):
             replies[partition] = content
         else:
@@ -282,7 +284,7 @@ def ask_sites(
         )
     # The bytes of this exchange count even if its round is never completed.
     registry.save()
-    check_declined(registry, replies)
+    raise_if_request_declined(registry, replies)
     return replies
 
 
@@ -298,13 +300,13 @@ def finalize_request(registry: SiteRegistry, partition_id: int, content: RecordD
     return registry.add_lost_sites(content)
 
 
-def check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> None:
+def raise_if_request_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> None:
     """Raise BudgetSpent or ConfigError if a site declines its request."""
     for partition, content in sorted(replies.items()):
         cause, text = decode_refusal(content) or ("", "")
         if cause in (DECLINED, BUDGET_SPENT):
             has_budget = cause == BUDGET_SPENT and registry.step_record is not None
-            reason = escape_controls(
+            reason = escape_control_characters(
                 f"site {registry.sites[partition].name} refuses the round: {text}"
             )
             raise BudgetSpent(reason) if has_budget else ConfigError(reason)

@@ -17,21 +17,21 @@ from fedlocal.flower.records import decode_score
 from fedlocal.flower.server.attendance import summarize_sites
 from fedlocal.flower.server.evaluation_cache import EvaluationCache
 from fedlocal.flower.server.large_uploads import (
-    create_offloading_reader,
-    should_sum_uploads,
-    sum_uploads,
+    create_offloading_decoder,
+    should_sum_incrementally,
+    sum_uploads_incrementally,
 )
-from fedlocal.flower.server.quorum import gather_replies
+from fedlocal.flower.server.quorum import request_until_quorum
 from fedlocal.flower.server.round_requests import (
     PayloadReader,
     RemoteClients,
     Request,
     build_round_requests,
-    create_model_reader,
-    create_upload_reader,
+    create_flat_vector_decoder,
+    create_upload_decoder,
     serialize_requests,
 )
-from fedlocal.flower.server.site_data import DataChanged, list_changed_sites
+from fedlocal.flower.server.site_data import DataChanged, list_sites_with_changed_data
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import has_default_names
 from fedlocal.methods.simulation import AnySimulation
@@ -44,9 +44,9 @@ from fedlocal.rounds.client_columns import (
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.exchanged_bytes import EvaluationByteCounter, summarize_byte_count
+from fedlocal.rounds.exchanged_bytes import EvaluationByteCounter, build_exchanged_bytes_summary
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.messages.formats import draw_link_noise
+from fedlocal.rounds.messages.formats import draw_compression_randomness
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.sites import SitePopulation
@@ -142,7 +142,7 @@ class RemoteSites(SitePopulation, EvaluationByteCounter):
             entries["clock_decided"] = "the data of a site changed during the run"
         if self.registry.folder is not None:
             count = self.registry.exchanged
-            entries |= summarize_byte_count(count.total, count.first_round)
+            entries |= build_exchanged_bytes_summary(count.total, count.first_round)
         return entries
 
     def _get_site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
@@ -169,15 +169,15 @@ class FlowerNodes(RemoteSites):
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[RemoteClients, Answers]:
         """Train the plan's members; return (new server-side client state, their answers)."""
-        read = create_upload_reader(sim, plan)
-        if should_sum_uploads(sim, len(plan.members)):
-            read = create_offloading_reader(sim, read, self.registry.folder)
+        read = create_upload_decoder(sim, plan)
+        if should_sum_incrementally(sim, len(plan.members)):
+            read = create_offloading_decoder(sim, read, self.registry.folder)
         uploads, reached = self.request_training(sim, state, plan, read)
         remote = state.clients._replace(machines=self.registry.list_machines())
-        if not should_sum_uploads(sim, len(uploads)):
-            return commit_uploads(sim, remote, plan, uploads, reached)
-        answers = sum_uploads(sim, state, plan, uploads, reached)
-        return _commit_round(remote, plan, answers.members), answers
+        if not should_sum_incrementally(sim, len(uploads)):
+            return accept_and_stack_uploads(sim, remote, plan, uploads, reached)
+        answers = sum_uploads_incrementally(sim, state, plan, uploads, reached)
+        return _mark_round_accepted(remote, plan, answers.members), answers
 
     def revert(self, clients: RemoteClients, before: RemoteClients, ids: IntArray) -> RemoteClients:
         """Roll the clients `ids` back to their state in `before`.
@@ -196,13 +196,15 @@ class FlowerNodes(RemoteSites):
         A client that does not answer is not asked to train either.
         """
         plan = plan._replace(gradients_only=True)
-        gradients, _ = self.request_training(sim, state, plan, create_model_reader(sim, plan))
+        gradients, _ = self.request_training(
+            sim, state, plan, create_flat_vector_decoder(sim, plan)
+        )
         members = plan.members[np.isin(plan.members, list(gradients))]
         empty = sim.start.new_zeros(0, len(sim.start))
         return members, torch.stack([gradients[int(c)] for c in members]) if gradients else empty
 
     def compute_losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
-        """Raise NotImplementedError; `check_flower_messages` refuses loss-based sampling."""
+        """Raise NotImplementedError; `check_flower_supports_strategy` refuses loss-based sampling."""
         raise NotImplementedError
 
     def collect_models(self, sim: Simulation, state: RunState) -> Tensor:
@@ -213,7 +215,7 @@ class FlowerNodes(RemoteSites):
             ids = torch.from_numpy(everyone).to(sim.start.device)
             return select_global_models(state.server.anchor, ids)
         plan = plan_evaluation(state, everyone)
-        read = create_model_reader(sim, plan)
+        read = create_flat_vector_decoder(sim, plan)
         models = self._evaluate(sim, state, plan, read, least=None)
         return torch.stack([models[int(c)] for c in everyone])
 
@@ -281,14 +283,14 @@ class FlowerNodes(RemoteSites):
         requests = build_round_requests(sim, state.clients, plan)
         write = partial(self.write_requests, sim, state)
         requests = {p: one for p, one in requests.items() if p not in self.registry.lost}
-        return gather_replies(sim, self.registry, kind, requests, write, read, min_sites)
+        return request_until_quorum(sim, self.registry, kind, requests, write, read, min_sites)
 
     def write_requests(
         self, sim: Simulation, state: RunState, requests: dict[int, Request]
     ) -> dict[int, RecordDict]:
         """Serialize the requests; raise DataChanged if a site has joined or its data changed."""
         registry = self.registry
-        if list_changed_sites(registry):
+        if list_sites_with_changed_data(registry):
             raise DataChanged
         return serialize_requests(sim, state, registry.run_spec, requests, registry.sites)
 
@@ -300,7 +302,7 @@ def needs_all_sites(sim: AnySimulation) -> bool:
     return sim.strategy.needs_everyone or has_per_client_models(sim)
 
 
-def commit_uploads(
+def accept_and_stack_uploads(
     sim: Simulation,
     remote: RemoteClients,
     plan: RoundPlan,
@@ -323,13 +325,17 @@ def commit_uploads(
     rows = [tree_map(lambda t: t.to(sim.start.device), uploads[int(c)]) for c in members]
     stacked = stack(rows) if rows else None
     # The nodes drew the same noise from the seed.
-    noise = draw_link_noise(
+    noise = draw_compression_randomness(
         sim.strategy.uplink, Purpose.UPLINK, members, plan.round_index, sim.seed, sim.start
     )
-    return _commit_round(remote, plan, members), Answers(members, reached_clients, stacked, noise)
+    return _mark_round_accepted(remote, plan, members), Answers(
+        members, reached_clients, stacked, noise
+    )
 
 
-def _commit_round(remote: RemoteClients, plan: RoundPlan, client_ids: IntArray) -> RemoteClients:
+def _mark_round_accepted(
+    remote: RemoteClients, plan: RoundPlan, client_ids: IntArray
+) -> RemoteClients:
     """Return a copy of `remote` that records this round as accepted for the clients `client_ids`."""
     counted = remote.counted.copy()
     counted[client_ids] = plan.round_index

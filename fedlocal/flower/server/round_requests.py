@@ -8,10 +8,10 @@ import numpy as np
 from flwr.app import RecordDict
 from torch import Tensor
 
-from fedlocal.flower.eager_steps import mark_eager
+from fedlocal.flower.eager_steps import add_eager_fallback_flag
 from fedlocal.flower.node import NO_ROUND, Delivery, list_partition_clients
-from fedlocal.flower.node_data import DATA, encode_expected_data
-from fedlocal.flower.noise_reports import add_expected_noise
+from fedlocal.flower.node_data import DATA, encode_data_size_and_version
+from fedlocal.flower.noise_reports import add_expected_dp_settings
 from fedlocal.flower.records import (
     BROADCAST,
     RunSpec,
@@ -30,7 +30,7 @@ from fedlocal.flower.sites import Site
 from fedlocal.flower.transport import Machine
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.batch_positions import read_positions
+from fedlocal.rounds.batch_positions import get_consumed_batch_counts
 from fedlocal.rounds.messages.payload import pack_broadcast, pack_model, unpack_model, unpack_upload
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
@@ -137,25 +137,25 @@ def serialize_requests(
             payloads=tuple(pack(int(row), request.whole, plan.gradients_only) for row in rows),
         )
         train_request = TrainRequest(remote.run, run_spec, delivery)
-        positions = read_positions(sim, state, plan.members)
+        positions = get_consumed_batch_counts(sim, state, plan.members)
         content = encode_train_request(train_request, sim.restart_seed, positions)
         # Flower hashes each array, unless it is the same object.
         content[BROADCAST] = arrays.setdefault((*map(id, delivery.payloads),), content[BROADCAST])
         if isinstance(sim.account, SiteAccount):
-            add_expected_noise(content, sim.account.sites[partition][1])
-        mark_eager(content, sim.tracing)
-        contents[partition] = add_expected_data(content, sites[partition])
+            add_expected_dp_settings(content, sim.account.sites[partition][1])
+        add_eager_fallback_flag(content, sim.tracing)
+        contents[partition] = add_expected_data_version(content, sites[partition])
     return contents
 
 
-def add_expected_data(request_record: RecordDict, site: Site) -> RecordDict:
+def add_expected_data_version(request_record: RecordDict, site: Site) -> RecordDict:
     """Add the expected row count and version of a site's local data to `request_record`; return it."""
     if site.examples:
-        request_record[DATA] = encode_expected_data(site.examples, site.data_version)
+        request_record[DATA] = encode_data_size_and_version(site.examples, site.data_version)
     return request_record
 
 
-def create_upload_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
+def create_upload_decoder(sim: Simulation, plan: RoundPlan) -> PayloadReader:
     """Return a function that decodes (client, payload bytes) into the client's upload."""
 
     def read(client: int, data: bytes) -> Upload:
@@ -174,7 +174,7 @@ def create_upload_validator(sim: Simulation, plan: RoundPlan) -> PayloadReader:
     return read
 
 
-def create_model_reader(sim: Simulation, plan: RoundPlan) -> PayloadReader:
+def create_flat_vector_decoder(sim: Simulation, plan: RoundPlan) -> PayloadReader:
     """Return a function that decodes (client id, payload bytes) into a model or gradient, [P]."""
 
     def read(client: int, data: bytes) -> Tensor:
@@ -197,7 +197,7 @@ class ProcessedReplies(NamedTuple):
     retries: dict[int, Request]
 
 
-def process_replies(
+def decode_replies_and_plan_retries(
     sim: AnySimulation,
     sent_requests: dict[int, Request],
     replies: dict[int, RecordDict],
@@ -227,10 +227,10 @@ def process_replies(
     retries = {}
     for partition, request in sent_requests.items():
         if decoded_replies and partition in decoded_replies:
-            outcome = _build_outcome(request, decoded_replies[partition])
+            outcome = _build_reply_outcome(request, decoded_replies[partition])
         else:
             name = sites[partition].name
-            outcome = _process_reply(
+            outcome = _decode_reply_and_plan_retry(
                 sim, request, replies.get(partition), decode, name, may_reset_states
             )
         values |= outcome.values
@@ -255,7 +255,7 @@ class ReplyOutcome(NamedTuple):
     retry: Request | None
 
 
-def _process_reply(
+def _decode_reply_and_plan_retry(
     sim: AnySimulation,
     request: Request,
     reply: RecordDict | None,
@@ -291,12 +291,14 @@ def _process_reply(
         if cause == STALE_MODEL and not request.whole:
             retry = request._replace(whole=True)
         elif cause == LOST_STATE and may_reset_states and not request.resets_state:
-            retry = _build_reset_request(sim, request, text, site_name)
+            retry = _build_state_reset_request(sim, request, text, site_name)
         return ReplyOutcome({}, False, retry)
-    return _build_outcome(request, decode_reply_values(request.plan, reply, decode, site_name))
+    return _build_reply_outcome(
+        request, decode_reply_values(request.plan, reply, decode, site_name)
+    )
 
 
-def _build_outcome(request: Request, decoded_payloads: dict[int, Any]) -> ReplyOutcome:
+def _build_reply_outcome(request: Request, decoded_payloads: dict[int, Any]) -> ReplyOutcome:
     """Wrap a site's decoded payloads, by client id, in a `ReplyOutcome`.
 
     The outcome asks for a retry if the payload of any requested client is missing.
@@ -345,7 +347,7 @@ def _format_round(plan: RoundPlan) -> str:
     return f"round {plan.round_index + (not is_evaluation)}"
 
 
-def _build_reset_request(
+def _build_state_reset_request(
     sim: AnySimulation, request: Request, reason: str, site_name: str
 ) -> Request:
     """Return a retry request that makes a site restart its clients from their initial states.

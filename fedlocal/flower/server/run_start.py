@@ -7,29 +7,29 @@ from flwr.serverapp import Grid
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
-from fedlocal.data.tables.machines.agreement import build_data_outline
-from fedlocal.data.tables.machines.schema import add_schema
+from fedlocal.data.tables.machines.agreement import build_data_format_json
+from fedlocal.data.tables.machines.schema import add_schema_to_summary
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.run_comparison import digest_shared_run, fingerprint_run_parts
-from fedlocal.flower.runtime import check_clients_per_node, has_secure_aggregation
-from fedlocal.flower.secure.maskable import check_maskable, check_site_count
-from fedlocal.flower.server.node_overrides import inline_preprocessing
+from fedlocal.flower.run_comparison import digest_run_setup, fingerprint_settings_and_tensors
+from fedlocal.flower.runtime import check_nodes_for_real_arrivals, has_secure_aggregation
+from fedlocal.flower.secure.maskable import check_site_count, check_supports_secure_aggregation
+from fedlocal.flower.server.node_overrides import inline_preprocessing_file
 from fedlocal.flower.server.remote_population import needs_all_sites
 from fedlocal.flower.server.round_requests import RemoteClients
 from fedlocal.flower.server.site_data import (
-    adopt_site_data,
-    explain_need_for_counts,
+    explain_need_for_row_counts,
+    update_site_data_metadata,
     update_site_schemas,
 )
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import Site, format_site_names, load_payload_count, load_sites
+from fedlocal.flower.sites import Site, format_site_names, load_payload_byte_counts, load_sites
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
-from fedlocal.rounds.empty_columns import check_columns_measured, list_empty_columns
+from fedlocal.rounds.empty_columns import check_needed_metrics_measurable, list_unmeasurable_columns
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
-from fedlocal.rounds.extensions.base import has_cohorts
-from fedlocal.rounds.messages.payload import check_flower_messages
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
+from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
@@ -39,7 +39,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def create_registry(
+def create_site_registry(
     job: Job, overrides: str, grid: Grid, patience_seconds: float, timeout_seconds: float = 600.0
 ) -> SiteRegistry:
     """Check that a job can run on Flower, and return its site registry, still without sites.
@@ -58,36 +58,36 @@ def create_registry(
     """
     sim = job.simulation
     if isinstance(sim, Simulation):
-        _check_strategy_run(sim, has_secure_aggregation(job))
-    run_spec = RunSpec(inline_preprocessing(overrides), digest_shared_run(sim))
-    data_outline = add_schema(build_data_outline(job.preparation), job.schema)
+        _check_strategy_runs_on_flower(sim, has_secure_aggregation(job))
+    run_spec = RunSpec(inline_preprocessing_file(overrides), digest_run_setup(sim))
+    data_outline = add_schema_to_summary(build_data_format_json(job.preparation), job.schema)
     return SiteRegistry(
         grid,
         run_spec,
         timeout_seconds,
         patience_seconds,
         outline=data_outline,
-        parts=fingerprint_run_parts(sim),
+        parts=fingerprint_settings_and_tensors(sim),
     )
 
 
-def _check_strategy_run(sim: Simulation, uses_secure_aggregation: bool) -> None:
+def _check_strategy_runs_on_flower(sim: Simulation, uses_secure_aggregation: bool) -> None:
     """Raise if a strategy cannot run on Flower, and warn of metrics that will stay empty.
 
     With `uses_secure_aggregation`, the strategy must also support secure aggregation.
     """
     if uses_secure_aggregation:
-        check_maskable(sim)
-    check_flower_messages(sim)
-    check_columns_measured(sim, has_remote_clients=True)
+        check_supports_secure_aggregation(sim)
+    check_flower_supports_strategy(sim)
+    check_needed_metrics_measurable(sim, has_remote_clients=True)
     if sim.has_personal:
         log.warning(
             "the columns %s stay empty: personalized parts of the model never leave their machines",
-            ", ".join(list_empty_columns(sim, has_remote_clients=True)),
+            ", ".join(list_unmeasurable_columns(sim, has_remote_clients=True)),
         )
 
 
-def check_same_arrivals(job: Job, folder: Path) -> None:
+def check_arrival_mode_on_resume(job: Job, folder: Path) -> None:
     """Raise ConfigError if `runtime.arrivals=real` would resume a run that began without it.
 
     That setting applies asynchronous updates in their real order of arrival instead of a simulated
@@ -100,7 +100,7 @@ def check_same_arrivals(job: Job, folder: Path) -> None:
             )
 
 
-def restore_sites(registry: SiteRegistry, folder: Path) -> int:
+def restore_site_registry(registry: SiteRegistry, folder: Path) -> int:
     """Restore a resumed run's id, sites and traffic counts from its folder into `registry`.
 
     Returns:
@@ -123,7 +123,7 @@ def restore_sites(registry: SiteRegistry, folder: Path) -> int:
         site.is_awaited = False
         registry.node_names[machine.node] = site.name
     rounds_done = len(saved.progress.history)
-    registry.exchanged = load_payload_count(folder, rounds_done)
+    registry.exchanged = load_payload_byte_counts(folder, rounds_done)
     return rounds_done
 
 
@@ -147,7 +147,7 @@ def wait_for_sites(
     is_new = not registry.sites
     needs_all = needs_all_sites(sim) or has_secure_aggregation(job)
     min_nodes = None if registry.lost else min_nodes
-    reason = explain_need_for_counts(sim) if is_new else ""
+    reason = explain_need_for_row_counts(sim) if is_new else ""
     if reason and min_nodes is not None:
         log.warning("the run starts only with all sites, because %s", reason)
 
@@ -155,7 +155,7 @@ def wait_for_sites(
         """Validate the run for this number of sites, and return how many must connect."""
         if has_secure_aggregation(job):
             check_site_count(job.strategy_simulation, count, min_nodes)
-        check_clients_per_node(sim, count)
+        check_nodes_for_real_arrivals(sim, count)
         _check_min_nodes(sim, min_nodes, count)
         if is_new:
             return count if reason or min_nodes is None else min_nodes
@@ -170,7 +170,7 @@ def wait_for_sites(
     registry.wait_for_quorum(needed, None if sim.clients.here is None else len(sim.clients))
     registry.faults.needs_all_sites = needs_all or len(registry.sites) == 1
     if is_new:
-        adopt_site_data(registry, 0)
+        update_site_data_metadata(registry, 0)
     else:
         update_site_schemas(registry)
     late = [site for site in registry.sites if not site.examples]
@@ -190,7 +190,7 @@ def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, num_sites: int) 
     if min_nodes > num_sites:
         raise ConfigError(f"runtime.min_nodes={min_nodes} is more than the run's {num_sites} sites")
     if needs_all_sites(sim):
-        is_asynchronous = isinstance(sim, Simulation) and not has_cohorts(sim)
+        is_asynchronous = isinstance(sim, Simulation) and not has_synchronous_rounds(sim)
         alternative = (
             "runtime.arrivals=real" if is_asynchronous else "a method such as fedavg or scaffold"
         )

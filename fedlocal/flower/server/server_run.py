@@ -12,7 +12,7 @@ from flwr.serverapp import Grid
 from omegaconf import DictConfig
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import ComposedConfig, compose, describe_run
+from fedlocal.config.compose import ComposedConfig, build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.scoring import build_scoring
@@ -25,48 +25,48 @@ from fedlocal.flower.runtime import FlowerEngine, has_secure_aggregation
 from fedlocal.flower.server.asynchrony.dispatcher import Dispatcher
 from fedlocal.flower.server.asynchrony.population import AsynchronousNodes, RealOrderNodes
 from fedlocal.flower.server.asynchrony.update_store import UpdateStore
-from fedlocal.flower.server.attendance import report_attendance
-from fedlocal.flower.server.continuation import check_continuation, mark_lost_sites
+from fedlocal.flower.server.attendance import report_site_participation
+from fedlocal.flower.server.continuation import check_resume_without_lost_sites, mark_lost_sites
 from fedlocal.flower.server.evaluation_cache import EvaluationCache
 from fedlocal.flower.server.masked_population import add_secure_aggregation
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
-from fedlocal.flower.server.node_overrides import resolve_aliases
+from fedlocal.flower.server.node_overrides import resolve_override_aliases
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import (
-    check_same_arrivals,
-    create_registry,
+    check_arrival_mode_on_resume,
+    create_site_registry,
     has_models_on_nodes,
-    restore_sites,
+    restore_site_registry,
     wait_for_sites,
     warn_of_deployment_limits,
 )
-from fedlocal.flower.server.simulated_savings import describe_simulated_savings
+from fedlocal.flower.server.simulated_savings import describe_simulation_only_savings
 from fedlocal.flower.server.site_data import (
     DataChanged,
-    adopt_site_data,
     check_data_changes,
     rebuild_with_row_counts,
+    update_site_data_metadata,
 )
-from fedlocal.flower.server.site_images import reconcile_image_scaling
-from fedlocal.flower.server.site_noise import check_site_budgets, print_epsilons
+from fedlocal.flower.server.site_images import fix_legacy_site_image_scaling
+from fedlocal.flower.server.site_noise import check_site_privacy_budgets, print_epsilons
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.server.step_record import open_step_record
-from fedlocal.flower.site_scoring import adopt_site_scoring, check_site_scoring
+from fedlocal.flower.server.step_record import open_dp_step_record
+from fedlocal.flower.site_scoring import adopt_site_scoring_settings, check_scoring_settings_agree
 from fedlocal.flower.sites import Stopped
 from fedlocal.flower.transport import NodesMissing
-from fedlocal.jobs.kept_settings import restore_settings
+from fedlocal.jobs.kept_settings import restore_original_defaults
 from fedlocal.jobs.provenance import Origin, create_origin, list_setting_changes, load_origin
-from fedlocal.jobs.run import remove_checkpoint, run_job
-from fedlocal.jobs.stored_run import check_command, create_job_record
+from fedlocal.jobs.run import remove_checkpoint_unless_kept, run_job
+from fedlocal.jobs.stored_run import check_command_matches_stored_run, create_job_record
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
-from fedlocal.report.show import show_exchanged_bytes
+from fedlocal.report.show import show_measured_network_traffic
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.exchanged_bytes import EXCHANGED_BYTES
-from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.rounds.progress import Progress, expand_shared_rows
+from fedlocal.rounds.progress import Progress, expand_deduplicated_tensors
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import (
     Checkpoint,
@@ -77,10 +77,10 @@ from fedlocal.runs.checkpoints.checkpoint import (
 from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import read_divergence, replace_summary
+from fedlocal.runs.results.result_files import read_divergence_reason, replace_summary
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.tracking.stdout import StdoutTracker
-from fedlocal.utils.checksums import renew_checksums
+from fedlocal.utils.checksums import update_checksums
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import CHECKPOINT, LEDGER, ORIGIN, SITES, STOP, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
@@ -107,7 +107,7 @@ class RunLocation:
     is_simulated: bool
 
 
-def serve_run(grid: Grid, overrides: str, location: RunLocation) -> bool:
+def run_job_on_flower(grid: Grid, overrides: str, location: RunLocation) -> bool:
     """Run one job on Flower: wait for the sites, train, and deliver the model to them.
 
     Args:
@@ -126,17 +126,19 @@ def serve_run(grid: Grid, overrides: str, location: RunLocation) -> bool:
     composed = compose(overrides)
     folder = location.folder
     # Nodes lack the run's folder, so the overrides must include the settings stored there.
-    stored = restore_settings(composed.cfg, composed.overrides, folder)
+    stored = restore_original_defaults(composed.cfg, composed.overrides, folder)
     stored += restore_data_split(composed.cfg, folder)
-    overrides = " ".join([resolve_aliases(overrides), *(shlex.quote(f"++{one}") for one in stored)])
+    overrides = " ".join(
+        [resolve_override_aliases(overrides), *(shlex.quote(f"++{one}") for one in stored)]
+    )
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     warn_of_deployment_limits(job)
-    registry = create_registry(
+    registry = create_site_registry(
         job, overrides, grid, engine.patience_seconds, engine.timeout_seconds
     )
     if isinstance(job.simulation, Simulation) and not location.is_simulated:
-        if notice := describe_simulated_savings(job.simulation):
+        if notice := describe_simulation_only_savings(job.simulation):
             log.warning("%s", notice)
     registry.names = location.site_names
     registry.folder = None if location.is_simulated else folder
@@ -188,7 +190,7 @@ class _ServerRun:
         folder = self.place.folder
         registry = self.registry
         self._check_folder()
-        done = restore_sites(registry, folder)
+        done = restore_site_registry(registry, folder)
         is_finished = (folder / SUMMARY).exists()
         if done or not is_finished:
             start = f"resumes after round {done}" if done else "starts"
@@ -200,10 +202,10 @@ class _ServerRun:
             # Before a private run is charged for a restart.
             check_data_changes(self.job, registry, done)
             self._check_site_scoring()
-        reconcile_image_scaling(self.job, self.composed.cfg, registry, done)
+        fix_legacy_site_image_scaling(self.job, self.composed.cfg, registry, done)
         job, cfg = self._rebuild_job()
         if registry.step_record is not None and (done or not is_finished):
-            registry.step_record.steps_left = check_site_budgets(
+            registry.step_record.steps_left = check_site_privacy_budgets(
                 job.strategy_simulation, registry.greetings, done
             )
         while True:
@@ -225,7 +227,7 @@ class _ServerRun:
         UpdateStore(folder / CHECKPOINT).clear()
         if (folder / LEDGER).exists():
             records = load_ledger(folder / LEDGER).records
-            report_attendance(self.job.simulation, self.registry, records)
+            report_site_participation(self.job.simulation, self.registry, records)
         if self.registry.step_record is not None:
             print_epsilons(summary["privacy"])
         count = self.registry.exchanged
@@ -237,7 +239,7 @@ class _ServerRun:
             if summary[EXCHANGED_BYTES] != count.total:
                 summary[EXCHANGED_BYTES] = count.total
                 replace_summary(folder, summary)
-            show_exchanged_bytes(summary)
+            show_measured_network_traffic(summary)
 
     def _deliver_final_model(self) -> None:
         if has_live_arrivals(self.job.simulation.clock):
@@ -248,11 +250,11 @@ class _ServerRun:
         saved = self._load_checkpoint()
         if (
             saved is None
-            or read_divergence(folder)
+            or read_divergence_reason(folder)
             or self._deliver_model(job, saved, is_finished=True)
         ):
-            remove_checkpoint(job, folder)
-        renew_checksums(folder, [SITES])
+            remove_checkpoint_unless_kept(job, folder)
+        update_checksums(folder, [SITES])
 
     def stop(self) -> None:
         """Write the model of the last completed round, and give it to the sites."""
@@ -265,16 +267,18 @@ class _ServerRun:
         self.registry.report(
             f"stopped after round {len(progress.history)}; repeat the command to resume"
         )
-        report_attendance(job.simulation, self.registry, progress.records)
+        report_site_participation(job.simulation, self.registry, progress.records)
         # An operator who stops the run does not want to wait for absent sites.
         self.registry.patience_seconds = 0
         try:
-            _build_result(job.simulation, progress).save_files(self.place.folder)
+            _build_stopped_run_result(job.simulation, progress).save_files(self.place.folder)
         except (TimeoutError, DataChanged):
             log.warning(
                 "no global model is written: it is a mean over all sites, and one is absent"
             )
-            if not is_personalized(job.strategy_simulation, expand_shared_rows(progress).state):
+            if not is_personalized(
+                job.strategy_simulation, expand_deduplicated_tensors(progress).state
+            ):
                 return
         self._deliver_model(job, saved, is_finished=False)
 
@@ -283,7 +287,7 @@ class _ServerRun:
         if (saved := self._load_checkpoint()) is None or not saved.progress.history:
             return False
         sim = self._rebuild_job()[0].simulation
-        _build_result(sim, saved.progress).save_files(self.place.folder)
+        _build_stopped_run_result(sim, saved.progress).save_files(self.place.folder)
         return True
 
     def _leave_out_lost_sites(self, is_finished: bool) -> None:
@@ -291,7 +295,7 @@ class _ServerRun:
         mark_lost_sites(self.registry, None if saved is None else saved.progress.state)
         if self.registry.lost and saved is not None and not is_finished:
             self.write_model()
-            check_continuation(
+            check_resume_without_lost_sites(
                 self._rebuild_job()[0].strategy_simulation, self.registry, saved.progress.state
             )
 
@@ -307,7 +311,7 @@ class _ServerRun:
 
     def _check_site_scoring(self) -> None:
         stated = build_scoring(self.composed.cfg)
-        check_site_scoring(self.job.simulation, stated, self._list_outlines())
+        check_scoring_settings_agree(self.job.simulation, stated, self._list_outlines())
 
     def _list_outlines(self) -> dict[str, str]:
         """Return each site's latest data outline (columns, classes, scaling), by site name."""
@@ -319,12 +323,12 @@ class _ServerRun:
         folder = self.place.folder
         has_begun = (folder / SUMMARY).exists() or has_checkpoint(folder / CHECKPOINT)
         if has_begun:
-            check_same_arrivals(self.job, folder)
+            check_arrival_mode_on_resume(self.job, folder)
         # Otherwise the warning about changed code would come twice.
         if has_begun and self.job.checkpoint.strict:
             origin, unread = self._create_origin(self.composed.cfg)
             record = create_job_record(self.job, origin, scans_weights_and_data=False)
-            check_command(folder, origin, record, True, unread)
+            check_command_matches_stored_run(folder, origin, record, True, unread)
 
     def _create_origin(self, cfg: DictConfig) -> tuple[Origin, Collection[str]]:
         """Return (the run's provenance record, the keys of the settings that it does not read)."""
@@ -340,14 +344,14 @@ class _ServerRun:
             load_origin(folder), *self._create_origin(cfg)
         )
         progress = None if saved is None else saved.progress
-        self.registry.step_record, sim = open_step_record(
+        self.registry.step_record, sim = open_dp_step_record(
             sim, self.registry.sites, folder, progress, was_attempted
         )
         return sim
 
     def _describe_run(self, cfg: DictConfig) -> dict[str, Any]:
         """Return the run's overrides and config, keeping a stored runtime that Flower now wraps."""
-        described = describe_run(self.composed._replace(cfg=cfg))
+        described = build_run_metadata(self.composed._replace(cfg=cfg))
         folder = self.place.folder
         inner = described["config"]["runtime"].get("inner")
         is_plain = inner is not None and not has_secure_aggregation(self.job)
@@ -360,7 +364,7 @@ class _ServerRun:
     def _rebuild_job(self) -> tuple[Job, DictConfig]:
         """Return the job and its configuration, rebuilt for the sites' current state."""
         job, cfg = rebuild_with_row_counts(self.job, self.composed.cfg, self.registry.sites)
-        sim = adopt_site_scoring(job.simulation, build_scoring(cfg), self._list_outlines())
+        sim = adopt_site_scoring_settings(job.simulation, build_scoring(cfg), self._list_outlines())
         min_nodes = self.min_nodes or 1
         if isinstance(sim, MethodSimulation):
             sim = replace(sim, population=MethodNodes(self.registry, min_nodes))
@@ -384,7 +388,7 @@ class _ServerRun:
         return job, cfg
 
     def _create_population(self, sim: Simulation, quorum: int) -> FlowerNodes:
-        if has_cohorts(sim):
+        if has_synchronous_rounds(sim):
             return FlowerNodes(self.registry, quorum, cache=self.cache)
         store = UpdateStore(self.place.folder / CHECKPOINT)
         if has_live_arrivals(sim.clock):
@@ -401,7 +405,7 @@ class _ServerRun:
         rounds_done = 0 if saved is None else len(saved.progress.history)
         check_data_changes(self.job, self.registry, rounds_done)
         self._check_site_scoring()
-        adopt_site_data(self.registry, rounds_done)
+        update_site_data_metadata(self.registry, rounds_done)
         self.registry.save()
         job, cfg = self._rebuild_job()
         if saved is not None:
@@ -426,9 +430,9 @@ class _ServerRun:
         return deliver_models(sim, self.registry, state, place.folder, place.name, is_finished)
 
 
-def _build_result(sim: AnySimulation, progress: Progress) -> Result:
+def _build_stopped_run_result(sim: AnySimulation, progress: Progress) -> Result:
     """Return the result of a stopped run, without asking the sites for scores."""
-    progress = expand_shared_rows(progress._replace(best=None))
+    progress = expand_deduplicated_tensors(progress._replace(best=None))
     if isinstance(sim, Simulation):
         return build_run_result(build_resumed_simulation(sim, progress), progress, evaluate=False)
     return create_trainer(sim).build_result(progress)

@@ -12,14 +12,17 @@ from fedlocal.config.build import build
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.data.clients import Clients
-from fedlocal.data.tables.machines.agreement import read_outline, warn_of_differences
-from fedlocal.data.tables.machines.schema import add_schema, read_schema
+from fedlocal.data.tables.machines.agreement import (
+    parse_data_format_json,
+    warn_of_data_format_differences,
+)
+from fedlocal.data.tables.machines.schema import add_schema_to_summary, read_schema
 from fedlocal.flower.handshake import HandshakeReply
 from fedlocal.flower.node_data import describe_data_change
 from fedlocal.flower.runtime import has_secure_aggregation
-from fedlocal.flower.server.site_noise import adopt_site_noise
+from fedlocal.flower.server.site_noise import account_for_site_dp_noise
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.server.split_checks import explain_unknown_split, has_data_changed
+from fedlocal.flower.server.split_checks import explain_possible_split_change, has_data_changed
 from fedlocal.flower.sites import Site, has_default_names
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.client_table import ClientTable
@@ -35,13 +38,13 @@ class DataChanged(Exception):
     """Signals that a site has joined or its data have changed, so the server rebuilds the job."""
 
 
-def list_changed_sites(registry: SiteRegistry) -> list[tuple[Site, HandshakeReply]]:
+def list_sites_with_changed_data(registry: SiteRegistry) -> list[tuple[Site, HandshakeReply]]:
     """Return (site, latest handshake) for connected sites whose data or split may have changed."""
     pairs = ((registry.sites[p], greeting) for p, greeting in sorted(registry.greetings.items()))
     return [
         (site, greeting)
         for site, greeting in pairs
-        if has_data_changed(site, greeting) or explain_unknown_split(site, greeting)
+        if has_data_changed(site, greeting) or explain_possible_split_change(site, greeting)
     ]
 
 
@@ -50,11 +53,15 @@ def check_data_changes(job: Job, registry: SiteRegistry, rounds_done: int) -> No
 
     `rounds_done` is the number of completed rounds.
     """
-    changed = [(site, greeting) for site, greeting in list_changed_sites(registry) if site.examples]
+    changed = [
+        (site, greeting)
+        for site, greeting in list_sites_with_changed_data(registry)
+        if site.examples
+    ]
     if not changed:
         return
     for site, greeting in changed:
-        if reason := explain_unknown_split(site, greeting):
+        if reason := explain_possible_split_change(site, greeting):
             raise ConfigError(
                 f"the run stops, because site {site.name} cannot keep its split: {reason}. Then"
                 " repeat the command to resume, or start a new run in another folder with another"
@@ -68,31 +75,32 @@ def check_data_changes(job: Job, registry: SiteRegistry, rounds_done: int) -> No
         reason = (
             "The method keeps a state for each client, which was computed from the earlier data"
         )
-        if all(read_outline(site.outline).get("tested") for site, _ in changed):
+        if all(parse_data_format_json(site.outline).get("tested") for site, _ in changed):
             reason = (
                 "The change may be in the test set or in the training set. The server cannot tell"
                 " which, and this method cannot continue with another training set"
             )
     else:
         return
-    changes = "; ".join(_describe_site_change(site, greeting) for site, greeting in changed)
+    changes = "; ".join(_describe_site_data_change(site, greeting) for site, greeting in changed)
     raise ConfigError(
         f"{changes}. {reason}, so the run stops. Restore the data and repeat the command to"
         " resume, or start a new run in another folder with another seed"
     )
 
 
-def adopt_site_data(registry: SiteRegistry, rounds_done: int) -> None:
+def update_site_data_metadata(registry: SiteRegistry, rounds_done: int) -> None:
     """Update the registry's sites to the row counts, data versions and schemas they last reported.
 
     Changed data and late joins are logged as happening after round `rounds_done`.
     """
-    for site, greeting in list_changed_sites(registry):
+    for site, greeting in list_sites_with_changed_data(registry):
         rows = greeting.machine.examples
         change = {"after_round": rounds_done, "rows_before": site.examples, "rows_after": rows}
         if site.examples:
             log.warning(
-                "%s; the run continues with the new data", _describe_site_change(site, greeting)
+                "%s; the run continues with the new data",
+                _describe_site_data_change(site, greeting),
             )
             # A server that was killed before its next checkpoint sees the change again.
             if change not in site.data_changes:
@@ -112,12 +120,12 @@ def update_site_schemas(registry: SiteRegistry) -> None:
     """
     for partition, greeting in registry.greetings.items():
         site = registry.sites[partition]
-        site.outline = add_schema(site.outline, read_schema(greeting.machine.outline))
+        site.outline = add_schema_to_summary(site.outline, read_schema(greeting.machine.outline))
     outlines = {f"site {site.name}": site.outline for site in registry.sites}
-    warn_of_differences({"the server": registry.outline} | outlines)
+    warn_of_data_format_differences({"the server": registry.outline} | outlines)
 
 
-def explain_need_for_counts(sim: AnySimulation) -> str:
+def explain_need_for_row_counts(sim: AnySimulation) -> str:
     """Return why a run cannot start before it knows every site's row count; "" if it can."""
     if sim.clients.here is None:
         return ""
@@ -148,10 +156,12 @@ def rebuild_with_row_counts(
         ConfigError: There are more or fewer sites with data than clients.
     """
     if any(site.examples for site in sites):
-        cfg = _add_site_reports(cfg, sites)
-        job = _name_image_classes(build(cfg), sites)
+        cfg = _add_site_metadata_to_config(cfg, sites)
+        job = _add_image_class_names(build(cfg), sites)
         if isinstance(job.simulation.account, SiteAccount):
-            job = replace(job, simulation=adopt_site_noise(job.strategy_simulation, cfg, sites))
+            job = replace(
+                job, simulation=account_for_site_dp_noise(job.strategy_simulation, cfg, sites)
+            )
     clients = job.simulation.clients
     names = tuple(site.name for site in sites)
     if len(clients) == len(sites) and clients.names is None and not has_default_names(sites):
@@ -161,14 +171,14 @@ def rebuild_with_row_counts(
     return job, cfg
 
 
-def _name_image_classes(job: Job, sites: Sequence[Site]) -> Job:
+def _add_image_class_names(job: Job, sites: Sequence[Site]) -> Job:
     """Return the job with the image class names that the sites report, to label predictions.
 
     The first site with the expected number of classes is used. A job without images is unchanged.
     """
     if job.images is None or (reading := job.images.reading) is None:
         return job
-    lists = (tuple(read_outline(site.outline).get("classes", ())) for site in sites)
+    lists = (tuple(parse_data_format_json(site.outline).get("classes", ())) for site in sites)
     names = next((one for one in lists if len(one) == len(reading.classes)), reading.classes)
     return replace(job, images=replace(job.images, reading=replace(reading, classes=names)))
 
@@ -180,7 +190,7 @@ def _replace_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:
     return replace(sim, clients=clients)
 
 
-def _add_site_reports(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
+def _add_site_metadata_to_config(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
     """Return a copy of the config whose `dataset` group has what the sites report on their data.
 
     These are each site's numbers of rows and of test rows, whether any site has images, and which
@@ -196,7 +206,7 @@ def _add_site_reports(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
         )
     cfg = deepcopy(cfg)
     examples = [site.examples or 1 for site in sites]
-    outlines = [read_outline(site.outline if site.examples else "") for site in sites]
+    outlines = [parse_data_format_json(site.outline if site.examples else "") for site in sites]
     with open_dict(cfg.dataset):
         cfg.dataset.sizes = examples
         if any(outline.get("has_images") for outline in outlines):
@@ -230,7 +240,7 @@ def _has_per_client_state(sim: AnySimulation) -> bool:
     )
 
 
-def _describe_site_change(site: Site, handshake: HandshakeReply) -> str:
+def _describe_site_data_change(site: Site, handshake: HandshakeReply) -> str:
     """Return a message that a site's data have changed, given its latest handshake reply."""
     change = describe_data_change(site.examples, handshake.machine.examples)
     return f"the data of site {site.name} have changed: {change}"

@@ -14,7 +14,7 @@ from fedlocal.flower.refusals import (
 )
 from fedlocal.flower.server.excluded_nodes import ExcludedNode
 from fedlocal.flower.transport import NodesMissing
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 
 # An error other than a data fault counts as lasting after this many consecutive rounds.
 MAX_FAILED_ROUNDS = 3
@@ -50,7 +50,7 @@ class SiteFaultPolicy:
             spare: Number of sites that the run can do without, if it tolerates faults.
         """
         if len(refusals) > (spare if self.are_tolerated else 0):
-            raise self._build_error(_read_reasons(refusals), "cannot read its data")
+            raise self._build_error(_read_refusal_reasons(refusals), "cannot read its data")
 
     def check_objections(self, left_out: Mapping[str, ExcludedNode]) -> None:
         """Raise NodesMissing if an excluded site needs repair and faults are not tolerated.
@@ -86,19 +86,19 @@ class SiteFaultPolicy:
                 self._failed_rounds[name, gradients_only] += 1
                 if self._failed_rounds[name, gradients_only] >= MAX_FAILED_ROUNDS:
                     problem = f"has failed in {MAX_FAILED_ROUNDS} consecutive rounds"
-                    raise self._build_error(_read_reasons({name: refusal}), problem)
+                    raise self._build_error(_read_refusal_reasons({name: refusal}), problem)
 
     def _build_error(self, reasons: Mapping[str, str], problem: str) -> NodesMissing:
         """Return the error that stops the run, with the common problem and each site's reason."""
         listed = ". ".join(f"site {name} {problem}: {reasons[name]}" for name in sorted(reasons))
         return NodesMissing(
-            f"{escape_controls(listed)}. The run stops; repair the site and repeat the"
+            f"{escape_control_characters(listed)}. The run stops; repair the site and repeat the"
             " command to resume"
             + ("" if self.needs_all_sites else ", or see runtime.min_nodes in docs/deployment.md")
         )
 
 
-def _read_reasons(refusals: Mapping[str, RecordDict]) -> dict[str, str]:
+def _read_refusal_reasons(refusals: Mapping[str, RecordDict]) -> dict[str, str]:
     """Return the reason from each error reply with which a site refused a request, by site name."""
     return {
         name: refused[1].removeprefix(CANNOT_READ)

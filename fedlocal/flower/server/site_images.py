@@ -6,7 +6,7 @@ from omegaconf import DictConfig
 
 from fedlocal.config.job import Job
 from fedlocal.data.pixels import IMAGENET
-from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.data.tables.machines.agreement import parse_data_format_json
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, format_site_names
 from fedlocal.methods.simulation import MethodSimulation
@@ -15,7 +15,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def reconcile_image_scaling(
+def fix_legacy_site_image_scaling(
     job: Job, cfg: DictConfig, registry: SiteRegistry, rounds_done: int
 ) -> None:
     """Record which sites have images, and warn if their scaling may not suit a pretrained model.
@@ -29,9 +29,9 @@ def reconcile_image_scaling(
     without_images = list[Site]()
     for partition, greeting in sorted(registry.greetings.items()):
         site = registry.sites[partition]
-        if not read_outline(greeting.machine.outline).get("has_images"):
+        if not parse_data_format_json(greeting.machine.outline).get("has_images"):
             without_images.append(site)
-        elif rounds_done and not (stored := read_outline(site.outline)).get("has_images"):
+        elif rounds_done and not (stored := parse_data_format_json(site.outline)).get("has_images"):
             if is_resumed:
                 site.outline = json.dumps(stored | {"has_images": True})
             corrected.append(site)

@@ -9,23 +9,25 @@ import numpy as np
 from omegaconf import DictConfig
 
 from fedlocal.config.errors import ConfigError, instantiate_group
-from fedlocal.data.tables.public_file import read_public_file
+from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.flower.handshake import HandshakeReply
-from fedlocal.flower.noise_reports import MAX_NOISE_FACTOR, read_noise_report
+from fedlocal.flower.noise_reports import MAX_NOISE_FACTOR, read_dp_settings_from_summary
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.accounting import PrivacyCost
-from fedlocal.rounds.privacy.budget import limit_rounds_to_budget
+from fedlocal.rounds.privacy.budget import limit_rounds_to_privacy_budget
 from fedlocal.rounds.privacy.leakage import add_privacy_costs, warn_of_privacy_costs
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 
-def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) -> Simulation:
+def account_for_site_dp_noise(
+    sim: Simulation, cfg: DictConfig, sites: Sequence[Site]
+) -> Simulation:
     """Return the simulation with each site's reported DP-SGD noise in its privacy accounting.
 
     If the run's goal is an epsilon, its rounds are limited to those that stay within it. A privacy
@@ -36,17 +38,19 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
     try:
         # The stored sites of a run that version 0.5 began have no report.
         noises = [
-            (site.name, read_noise_report(site.outline)[0] or account.calibrate(client))
+            (site.name, read_dp_settings_from_summary(site.outline)[0] or account.calibrate(client))
             for client, site in enumerate(sites)
         ]
         largest = max(one.noise for _, one in noises)
         sim = replace(sim, account=replace(account, sites=noises, noise=largest))
         if cfg.goal.metric == EPSILON:
-            sim = limit_rounds_to_budget(replace(sim, goal=instantiate_group("goal", cfg.goal)))
+            sim = limit_rounds_to_privacy_budget(
+                replace(sim, goal=instantiate_group("goal", cfg.goal))
+            )
     except ValueError as error:
         raise ConfigError(str(error)) from error
     source = cfg.dataset.get("preparation")
-    if source and not cfg.dataset.learnt and read_public_file(source).learnt:
+    if source and not cfg.dataset.learnt and read_public_column_metadata(source).learnt:
         # A site recognizes the statistics of its own table only by the file's name.
         advice = "there is no privacy cost if they come from the rows of other people"
         cost = PrivacyCost("the statistics in dataset.preparation", None, advice)
@@ -55,7 +59,7 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
     return sim
 
 
-def check_site_budgets(
+def check_site_privacy_budgets(
     sim: Simulation, handshakes: Mapping[int, HandshakeReply], rounds_done: int
 ) -> dict[int, float]:
     """Check that each site's privacy budget covers the remaining rounds, and warn if it does not.
@@ -77,14 +81,16 @@ def check_site_budgets(
     total_steps = sim.account.planned.count_after(sim.rounds)
     covered = dict[int, float]()
     for client, greeting in sorted(handshakes.items()):
-        if (budget := read_noise_report(greeting.machine.outline)[1]) is None:
+        if (budget := read_dp_settings_from_summary(greeting.machine.outline)[1]) is None:
             continue
         site = sim.account.sites[client][1]
         left = covered[client] = budget.count_steps(*site)
         if left >= (needed := total_steps[client] - past_steps[client]):
             continue
         problem = f"the budget of site {greeting.name} covers {left} of the {needed} steps ahead"
-        advice = _advise_on_noise(budget.find_min_noise(site.rate, int(total_steps[client])))
+        advice = _format_noise_multiplier_hint(
+            budget.find_min_noise(site.rate, int(total_steps[client]))
+        )
         if rounds_done == 0 and left < first_steps[client]:
             raise ConfigError(f"{problem}, which is less than a round; {advice}")
         log.warning("%s, so the run will end early; %s", problem, advice)
@@ -104,7 +110,9 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
     noises = dict[int, float]()
     assert isinstance(account, SiteAccount)
     budgets = {
-        k: left for k, one in enumerate(sites) if (left := read_noise_report(one.outline)[1])
+        k: left
+        for k, one in enumerate(sites)
+        if (left := read_dp_settings_from_summary(one.outline)[1])
     }
     if account.calibration is None or not budgets:
         return noises
@@ -122,12 +130,12 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
                 f"the budget of site {name} does not cover this run, even at {MAX_NOISE_FACTOR}"
                 f" times the noise {planned.noise:.3g} of"
                 f" privacy.epsilon={account.calibration[0]:g}, and"
-                f" nothing was charged; {_advise_on_noise(max(noises.values()))}"
+                f" nothing was charged; {_format_noise_multiplier_hint(max(noises.values()))}"
             )
     return noises
 
 
-def apply_noise_multipliers(
+def replace_noise_multipliers(
     account: SiteAccount, noise_multipliers: Mapping[int, float]
 ) -> SiteAccount:
     """Return the privacy account with these noise multipliers, which are given by partition id."""
@@ -138,7 +146,7 @@ def apply_noise_multipliers(
     return replace(account, sites=sites, noise=max(one.noise for _, one in sites))
 
 
-def _advise_on_noise(min_noise_multiplier: float) -> str:
+def _format_noise_multiplier_hint(min_noise_multiplier: float) -> str:
     """Return a hint for a message on which `privacy.noise` would fit a site's privacy budget.
 
     `min_noise_multiplier` is the smallest DP noise multiplier that fits, or infinity if none does.
@@ -153,6 +161,8 @@ def print_epsilons(report: Mapping[str, Any]) -> None:
     sites = [site for site in report.get("sites", ()) if site["epsilon"] is not None]
     if epsilons := ", ".join(f"{site['name']} {float(site['epsilon']):.3g}" for site in sites):
         print(
-            escape_controls(f"epsilon of this run at delta {report['delta']:g}: {epsilons}"),
+            escape_control_characters(
+                f"epsilon of this run at delta {report['delta']:g}: {epsilons}"
+            ),
             flush=True,
         )

@@ -16,24 +16,24 @@ from fedlocal.flower.handshake import (
     CODE_MISMATCH_WARNING,
     HandshakeFailure,
     HandshakeReply,
-    add_known_sites,
+    add_joined_site_ids,
     decode_handshake_reply,
     encode_handshake,
     read_code_digest,
 )
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.refusals import is_data_fault
+from fedlocal.flower.refusals import is_unreadable_data_refusal
 from fedlocal.flower.run_comparison import PARTS
 from fedlocal.flower.server.excluded_nodes import (
     ExcludedNode,
-    describe_node,
-    describe_refusals,
-    match_to_sites,
+    describe_handshake_refusals,
+    format_node_label,
+    match_excluded_nodes_to_sites,
 )
-from fedlocal.flower.server.objections import find_rejection_reason, sort_by_agreement
+from fedlocal.flower.server.objections import find_rejection_reason, sort_by_schema_agreement
 from fedlocal.flower.server.open_handshakes import PendingHandshakes
 from fedlocal.flower.server.site_faults import SiteFaultPolicy
-from fedlocal.flower.server.split_checks import warn_of_legacy_split
+from fedlocal.flower.server.split_checks import warn_of_legacy_test_leakage
 from fedlocal.flower.server.step_record import StepRecord
 from fedlocal.flower.sites import (
     LOST_SITES_RECORD,
@@ -45,8 +45,8 @@ from fedlocal.flower.sites import (
     save_sites,
 )
 from fedlocal.flower.transport import Machine, NodesMissing, exchange_messages
-from fedlocal.utils.escaping import escape_controls
-from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import STOP, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
@@ -171,7 +171,9 @@ class SiteRegistry:
             if self._is_folder_free():
                 self.save()
             if is_complete:
-                raise NodesMissing(f"the run is refused by {describe_refusals(self._excluded)}")
+                raise NodesMissing(
+                    f"the run is refused by {describe_handshake_refusals(self._excluded)}"
+                )
             if waited > self.patience_seconds:
                 raise self.build_timeout_error(missing, min_sites)
             is_known = present or expected or self.names or not is_new
@@ -247,7 +249,7 @@ class SiteRegistry:
 
     def report(self, text: str) -> None:
         """Print a line, and add it to the run's log."""
-        print(escape_controls(text), flush=True)
+        print(escape_control_characters(text), flush=True)
         append_event(self.folder, text)
 
     def save(self) -> None:
@@ -257,7 +259,7 @@ class SiteRegistry:
 
     def build_timeout_error(self, missing: Sequence[Site], needed: int) -> NodesMissing:
         """Return the error for a run that timed out while waiting for these sites."""
-        reasons = describe_refusals(self._excluded)
+        reasons = describe_handshake_refusals(self._excluded)
         refusals = f"; it is refused by {reasons}" if reasons else ""
         return NodesMissing(
             f"the run needs {format_count(needed, 'site')}, and has had no usable answer from"
@@ -274,7 +276,9 @@ class SiteRegistry:
         # With another version, the run itself may be what a node cannot build.
         latest |= {p: x.refusal for p, x in left_out.items() if x.objection.version == __version__}
         faults = {
-            self.sites[p].name: one for p, one in latest.items() if one and is_data_fault(one)
+            self.sites[p].name: one
+            for p, one in latest.items()
+            if one and is_unreadable_data_refusal(one)
         }
         self.faults.check_data(faults, spare)
         self.faults.check_objections({self.sites[p].name: one for p, one in left_out.items()})
@@ -282,12 +286,16 @@ class SiteRegistry:
     def _match_excluded(self) -> dict[int, ExcludedNode]:
         """Return the excluded node that belongs to each missing site, if any, by partition id."""
         missing = {*range(len(self.sites))} - self.greetings.keys() - self.lost
-        return match_to_sites(self._excluded.values(), self.sites, missing, self.names)
+        return match_excluded_nodes_to_sites(
+            self._excluded.values(), self.sites, missing, self.names
+        )
 
     def _is_folder_free(self) -> bool:
         """Return whether the folder holds neither a finished nor an active run."""
         folder = self.folder
-        return folder is not None and not (folder / SUMMARY).exists() and not is_in_use(folder)
+        return (
+            folder is not None and not (folder / SUMMARY).exists() and not is_folder_locked(folder)
+        )
 
     def _refresh_nodes(self) -> set[int]:
         """Greet unknown nodes if a site lacks one; return the partitions with a connected node.
@@ -312,7 +320,7 @@ class SiteRegistry:
     def _send_handshakes(self, nodes: list[int]) -> None:
         """Send the handshake to these nodes, and admit or exclude each one by its reply."""
         handshake = self.add_lost_sites(encode_handshake(self.run_spec, self.token))
-        add_known_sites(handshake, [p for p, site in enumerate(self.sites) if site.examples])
+        add_joined_site_ids(handshake, [p for p, site in enumerate(self.sites) if site.examples])
         if self.parts:
             handshake[PARTS] = ConfigRecord({PARTS: self.parts})
         contents = dict.fromkeys(nodes, handshake)
@@ -342,7 +350,7 @@ class SiteRegistry:
             if not isinstance(answer := answers.get(node), HandshakeReply):
                 objection = answer or HandshakeFailure("it has not answered the handshake")
                 self._exclude_node(node, objection, replies.get(node))
-        for greeting in sort_by_agreement(greetings):
+        for greeting in sort_by_schema_agreement(greetings):
             has_begun = self._claims is None
             objection = find_rejection_reason(
                 greeting, self.sites, self.greetings, self.outline, has_begun
@@ -377,7 +385,7 @@ class SiteRegistry:
         site.outline = site.outline or machine.outline
         self.node_names[machine.node] = greeting.name
         site.keeps_models = greeting.keeps_models
-        warn_of_legacy_split(site, greeting)
+        warn_of_legacy_test_leakage(site, greeting)
         site.record_reply_time()
 
     def _warn_if_code_differs(self, name: str, reply: RecordDict) -> None:
@@ -397,7 +405,7 @@ class SiteRegistry:
             objection = with_name
         previous = self._excluded.get(node)
         if previous is None or previous.objection != objection:
-            log.warning("%s is left out: %s", describe_node(node, with_name), objection.reason)
+            log.warning("%s is left out: %s", format_node_label(node, with_name), objection.reason)
         pause = 1.0 if previous is None else min(2 * previous.pause, MAX_RETRY_SECONDS)
         self._excluded[node] = ExcludedNode(objection, pause, monotonic() + pause, refusal)
         for partition, site in enumerate(self.sites):

@@ -37,7 +37,7 @@ def has_data_changed(site: Site, handshake: HandshakeReply) -> bool:
     )
 
 
-def explain_unknown_split(site: Site, handshake: HandshakeReply) -> str:
+def explain_possible_split_change(site: Site, handshake: HandshakeReply) -> str:
     """Return why a site's train/test split may have changed, with the remedy; "" if it is valid."""
     status = read_split_status(handshake.machine.outline)
     if not site.examples or status in ("", RECORDED):
@@ -62,11 +62,11 @@ def explain_unknown_split(site: Site, handshake: HandshakeReply) -> str:
     return ""
 
 
-def warn_of_legacy_split(site: Site, handshake: HandshakeReply) -> None:
+def warn_of_legacy_test_leakage(site: Site, handshake: HandshakeReply) -> None:
     """Warn if a run of version 0.7 or earlier may have trained on a site's held-out rows."""
     status = read_split_status(handshake.machine.outline)
     is_legacy = site.examples and status and read_split_status(site.outline) != RECORDED
-    if not is_legacy or explain_unknown_split(site, handshake):
+    if not is_legacy or explain_possible_split_change(site, handshake):
         return
     if rounds := [one["after_round"] for one in site.data_changes if one["after_round"]]:
         log.warning(

@@ -14,22 +14,27 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.noise_reports import read_noise_report
+from fedlocal.flower.noise_reports import read_dp_settings_from_summary
 from fedlocal.flower.refusals import BudgetSpent
-from fedlocal.flower.server.site_noise import apply_noise_multipliers, fit_noise_to_budgets
+from fedlocal.flower.server.site_noise import fit_noise_to_budgets, replace_noise_multipliers
 from fedlocal.flower.sites import Site
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.accounting import Account
-from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, RestartedAccount, apply_restarts
+from fedlocal.rounds.privacy.restarts import (
+    RESTARTS,
+    Restart,
+    RestartedAccount,
+    apply_privacy_restarts,
+)
 from fedlocal.rounds.privacy.sites import RequestedSteps, SiteAccount
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.private_resume import list_restarts
+from fedlocal.runs.checkpoints.private_resume import list_dp_noise_restarts
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import REQUESTED_STEPS, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 
@@ -72,9 +77,9 @@ class StepRecord:
 
     def load(self) -> None:
         """Load the step counts and noise multipliers; raise FileRefused for a damaged file."""
-        with explain_parse_errors(self.path, "the requested steps of a private run"):
+        with wrap_parse_errors(self.path, "the requested steps of a private run"):
             content = read_json(self.path)
-            check_format(self.path, content["format"])
+            check_format_version(self.path, content["format"])
             steps = np.array(content["steps"], np.int64).reshape(len(self._account.sites))
             self._requested = RequestedSteps(steps, int(content["last_round"]))
             self.facts = dict(content["facts"])
@@ -95,12 +100,12 @@ class StepRecord:
                     noise,
                     calibrated.noise,
                 )
-        self._account = apply_noise_multipliers(self._account, self.noises)
+        self._account = replace_noise_multipliers(self._account, self.noises)
 
     def infer_legacy_steps(self, restarts: Sequence[Restart], last_round: int) -> None:
         """Infer the step counts of a run begun by fedlocal 0.5, which did not record them."""
         plain = Account(**{one.name: getattr(self._account, one.name) for one in fields(Account)})
-        account = apply_restarts(replace(self.sim, account=plain), restarts).account
+        account = apply_privacy_restarts(replace(self.sim, account=plain), restarts).account
         is_restarted = isinstance(account, RestartedAccount)
         count = account.releases if is_restarted else self._account.planned.count_after
         self._requested = RequestedSteps(count(last_round), last_round)
@@ -182,7 +187,7 @@ class StepRecord:
         write_atomically(self.path, json.dumps(content | {"noises": self.noises}) + "\n")
 
 
-def open_step_record(
+def open_dp_step_record(
     sim: Simulation,
     sites: Sequence[Site],
     folder: Path,
@@ -205,7 +210,7 @@ def open_step_record(
     record = StepRecord(sim, folder / REQUESTED_STEPS)
     is_finished = (folder / SUMMARY).exists()
     rounds_done = 0 if progress is None else len(progress.history)
-    restarts = [] if progress is None else list_restarts(progress)
+    restarts = [] if progress is None else list_dp_noise_restarts(progress)
     if is_finished:
         report = read_json(folder / SUMMARY).get("privacy") or {}
         rounds_done = len(read_rows(folder))
@@ -214,7 +219,7 @@ def open_step_record(
         record.save()
     elif record.path.exists():
         record.load()
-    elif rounds_done and any(read_noise_report(site.outline)[0] for site in sites):
+    elif rounds_done and any(read_dp_settings_from_summary(site.outline)[0] for site in sites):
         raise ConfigError(
             f"{record.path} is missing, and epsilon is unknown without it; restore it"
         )

@@ -9,7 +9,7 @@ from keyword import iskeyword
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
@@ -27,7 +27,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     try:
         options.run(options)
     except (ValueError, OSError, ImportError) as error:
-        print(f"fedlocal-app: {escape_controls(str(error))}", file=sys.stderr)
+        print(f"fedlocal-app: {escape_control_characters(str(error))}", file=sys.stderr)
         sys.exit(2)
 
 
@@ -48,7 +48,7 @@ def _create_app(options: argparse.Namespace) -> None:
         text = (TEMPLATE / f"{file}.txt").read_text(encoding="utf-8").replace("NAME", name)
         text = text.replace("DASHED", name.replace("_", "-"))
         (destination / file).write_text(text, encoding="utf-8")
-    shown = escape_controls(str(folder))
+    shown = escape_control_characters(str(folder))
     print(
         f"{shown}: task.py has the method, the model and the training loop. Run it with\n"
         f"    fedlocal-app run {shown}      in this process\n"

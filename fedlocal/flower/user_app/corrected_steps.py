@@ -13,7 +13,7 @@ from torch.optim.optimizer import (
 from torch.utils.hooks import RemovableHandle
 
 from fedlocal.flower.user_app.strategy_checks import (
-    check_optimizer,
+    check_optimizer_suits_strategy,
     needs_guarantee,
     reject_extra_gradient,
 )
@@ -26,7 +26,7 @@ from fedlocal.utils.torch_private import has_step_post_hooks
 from fedlocal.vectors.trees import ParamSpec, Tree, tree_map
 
 
-class StepLog:
+class StepSizeLog:
     """The learning rates and effective step sizes of a user's optimizer steps in one round.
 
     Attributes:
@@ -105,7 +105,7 @@ class GradientCorrectionHooks:
             control: The server's broadcast for the correction.
         """
         correction = strategy.correction
-        self.step_log = StepLog(correction.mu if isinstance(correction, Proximal) else 0.0)
+        self.step_log = StepSizeLog(correction.mu if isinstance(correction, Proximal) else 0.0)
         self._strategy = strategy
         self._model = model
         self._spec = spec
@@ -212,7 +212,9 @@ class GradientCorrectionHooks:
         infinite = getattr(optimizer, "found_inf", None)
         if infinite is not None and float(infinite):
             return
-        check_optimizer(self._strategy, optimizer, not self.step_log.has_stepped(optimizer))
+        check_optimizer_suits_strategy(
+            self._strategy, optimizer, not self.step_log.has_stepped(optimizer)
+        )
         self._counting_param_name = self._counting_param_name or min(optimized_names)
         if self._counting_param_name in optimized_names:
             self.step_log.record_step(optimizer)

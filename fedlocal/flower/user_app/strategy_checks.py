@@ -17,8 +17,8 @@ from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
-from fedlocal.slots.mixing.batch_weights import is_batch_weighted
-from fedlocal.slots.mixing.per_client_controls import has_per_client_part
+from fedlocal.slots.mixing.batch_weights import is_weighted_by_batch_size
+from fedlocal.slots.mixing.per_client_controls import has_per_client_control
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import is_absent, is_present, leaves
@@ -27,7 +27,7 @@ from fedlocal.vectors.trees import is_absent, is_present, leaves
 PLACEHOLDER_OPTIMIZER = SGD(1.0, "reset")
 
 
-def check_loop_strategy(strategy: Strategy) -> None:
+def check_supports_user_loop(strategy: Strategy) -> None:
     """Raise ValueError if a strategy does not support a user's training loop."""
     if not isinstance(strategy, Strategy):
         raise ValueError(
@@ -47,7 +47,7 @@ def check_loop_strategy(strategy: Strategy) -> None:
             f"{strategy.mixing} needs the loss over all examples of a client; use fedlocal's"
             " ClientApp (fedlocal.flower.client_app)"
         )
-    if is_batch_weighted(strategy.mixing):
+    if is_weighted_by_batch_size(strategy.mixing):
         raise ValueError(
             "weights=batch_size needs the batch sizes, which your loop does not report; use"
             " weights=examples, or fedlocal's ClientApp (fedlocal.flower.client_app)"
@@ -113,7 +113,7 @@ def check_loop_strategy(strategy: Strategy) -> None:
         )
     if not find_custom_components(correction) and not find_custom_components(strategy.mixing):
         # Built-in components take a vector of any length, so they are refused before any round.
-        check_strategy_states(strategy, torch.zeros(1))
+        check_client_state_supported(strategy, torch.zeros(1))
     period = strategy.period
     fixed = isinstance(period, SwitchPeriod) and period.at == 0
     if strategy.rounds is not None or not (fixed or isinstance(period, ConstantPeriod | Epochs)):
@@ -123,7 +123,7 @@ def check_loop_strategy(strategy: Strategy) -> None:
         )
 
 
-def check_strategy_states(strategy: Strategy, flat_parameters: Tensor) -> None:
+def check_client_state_supported(strategy: Strategy, flat_parameters: Tensor) -> None:
     """Raise ValueError if a strategy needs per-client state that a user's Flower app lacks.
 
     Such an app cannot send each client a different control variate, or average models that only the
@@ -131,7 +131,7 @@ def check_strategy_states(strategy: Strategy, flat_parameters: Tensor) -> None:
     the check.
     """
     correction = strategy.correction
-    if has_per_client_part(correction.control(flat_parameters)):
+    if has_per_client_control(correction.control(flat_parameters)):
         raise ValueError(
             f"{correction} sends each client its own control variate, and your app sends the same"
             " one to all clients; use fedlocal's ServerApp and ClientApp"
@@ -173,7 +173,9 @@ def needs_guarantee(strategy: Strategy, guarantee: Guarantee) -> bool:
     return any(guarantee in part.requires for _, part in strategy.components())
 
 
-def check_optimizer(strategy: Strategy, optimizer: Optimizer, is_first_step: bool) -> None:
+def check_optimizer_suits_strategy(
+    strategy: Strategy, optimizer: Optimizer, is_first_step: bool
+) -> None:
     """Raise ValueError if the user's optimizer breaks an assumption of the strategy.
 
     For example, a drift correction may need plain SGD with one learning rate, and no momentum left

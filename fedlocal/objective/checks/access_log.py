@@ -10,8 +10,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective.checks.tolerances import list_tensors
-from fedlocal.objective.network.attributes import is_library_module
-from fedlocal.utils.torch_private import OperationMode, is_mutating_operation
+from fedlocal.objective.network.attributes import is_known_library_code
+from fedlocal.utils.torch_private import LightweightDispatchMode, is_mutating_operation
 
 # Functions that pass the values of a tensor to Python.
 _CONVERSIONS = {
@@ -29,7 +29,7 @@ def find_storage(tensor: Tensor) -> Any:
     return tensor.untyped_storage() if tensor.layout == torch.strided else Tensor
 
 
-class AccessLog(OperationMode):
+class StorageAccessLog(LightweightDispatchMode):
     """Dispatch mode that records the tensor storages that torch operations read and write.
 
     Attributes:
@@ -63,7 +63,7 @@ class AccessLog(OperationMode):
         return result
 
 
-class ConversionLog(TorchFunctionMode):
+class TensorValueReadDetector(TorchFunctionMode):
     """Detects whether user code reads tensor values in Python, and so may branch on them.
 
     Attributes:
@@ -80,7 +80,7 @@ class ConversionLog(TorchFunctionMode):
             dispatchers = ("__torch_function__", "handle_torch_function", func.__name__)
             while frame.f_code.co_name in dispatchers:
                 frame = frame.f_back
-            self.has_read_values |= not is_library_module(frame.f_globals.get("__name__", ""))
+            self.has_read_values |= not is_known_library_code(frame.f_globals.get("__name__", ""))
         return func(*args, **(kwargs or {}))
 
 

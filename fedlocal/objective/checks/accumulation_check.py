@@ -12,14 +12,14 @@ from fedlocal.data.target_check import iterate_target_blocks
 from fedlocal.objective.checks.micro_batch_check import (
     NOT_A_MEAN_REASON,
     PERTURBATION,
-    check_micro_batches,
+    check_micro_batch_gradients,
     make_accumulation_error,
     warn_of_micro_batch_randomness,
 )
 from fedlocal.objective.checks.rowwise_check import ROWWISE_SEED
 from fedlocal.objective.checks.tolerances import are_close, are_within_rounding
 from fedlocal.objective.gradients import Batch, LocalParts
-from fedlocal.objective.network.evaluation_state import copy_modules
+from fedlocal.objective.network.evaluation_state import copy_model_sharing_parameters
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.steps.accumulation import split_evenly
@@ -28,7 +28,7 @@ from fedlocal.objective.steps.target_weights import compute_target_weights
 from fedlocal.vectors.trees import is_present, leaves
 
 
-def check_accumulation(
+def check_gradient_accumulation(
     objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
 ) -> None:
     """Raise ValueError if gradient accumulation does not reproduce the whole batch's gradient.
@@ -43,17 +43,17 @@ def check_accumulation(
         example_indices: Indices of the examples on which the gradients are compared, [B].
     """
     parts = objective.accumulate
-    if reason := find_accumulation_obstacle(objective, x, local_parts, example_indices):
+    if reason := explain_inexact_accumulation(objective, x, local_parts, example_indices):
         raise make_accumulation_error(parts, reason)
     if objective.task is not None:
         source = Source(objective.x, objective.y, objective.scale)
         read = partial(source.read, example_indices.numpy(force=True))
-        check_micro_batches(objective.model, objective.task, objective.loss, read, parts)
+        check_micro_batch_gradients(objective.model, objective.task, objective.loss, read, parts)
     elif objective.random.in_train:
         warn_of_micro_batch_randomness(parts, is_mean_verified=not objective.random.in_eval)
 
 
-def find_accumulation_obstacle(
+def explain_inexact_accumulation(
     objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
 ) -> str:
     """Return why gradient accumulation would differ from the whole batch's gradient, or "".
@@ -115,7 +115,11 @@ def _is_accumulation_exact(
         local_parts: The initial personal (never exchanged) parameters and the buffers.
         rows: Indices of the batch's examples, [B].
     """
-    model = copy_modules(objective.evaluated) if objective.random.in_train else objective.model
+    model = (
+        copy_model_sharing_parameters(objective.evaluated)
+        if objective.random.in_train
+        else objective.model
+    )
     exact = replace(objective, model=model, precision="full", l2=0.0)
     generator = torch.Generator().manual_seed(ROWWISE_SEED)
     perturbed = x + PERTURBATION * torch.randn(x.shape, generator=generator).to(x)
@@ -137,10 +141,10 @@ def _is_accumulation_exact(
         accumulated, whole, lambda: recording.gradient(perturbed, local_parts, batch)
     )
     # The tolerance of a low-precision model may hide a loss term that is not a mean.
-    return is_near and all(_is_weighted_mean(objective.loss, *call) for call in calls)
+    return is_near and all(_is_loss_weighted_mean(objective.loss, *call) for call in calls)
 
 
-def _is_weighted_mean(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> bool:
+def _is_loss_weighted_mean(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> bool:
     """Return whether a batch's loss equals the weighted mean of the losses of its two halves.
 
     Each half is weighted by its number of non-ignored targets, or by the sum of their class

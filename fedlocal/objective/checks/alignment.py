@@ -13,15 +13,15 @@ from weakref import WeakSet
 from torch import Tensor, nn
 
 from fedlocal.objective.checks.access_log import find_storage, list_storages
-from fedlocal.objective.checks.dry_run import DryRun, deep_copy
-from fedlocal.objective.checks.trial_memory import suppress_failure
-from fedlocal.utils.torch_private import OperationMode
+from fedlocal.objective.checks.dry_run import DryRun, copy_model_sharing_frozen
+from fedlocal.objective.checks.trial_memory import suppress_errors_except_oom
+from fedlocal.utils.torch_private import LightweightDispatchMode
 
 _ALIGNED_KERNELS = re.compile("(flash|efficient|cudnn)_attention|grouped_mm|view_as_complex")
 _ALIGNED_ATTRIBUTE = "_fedlocal_aligned"
 
 
-class _KernelLog(OperationMode):
+class _AlignedKernelInputLog(LightweightDispatchMode):
     """Dispatch mode that records the storages passed to kernels that need aligned memory."""
 
     def __init__(self) -> None:
@@ -44,9 +44,9 @@ def find_parameters_to_align(dry_run: DryRun) -> set[str]:
     attention do not accept. A copy of the model runs on the batch in `dry_run` to see which
     parameters are passed directly to such kernels.
     """
-    model = deep_copy(dry_run.model)
-    kernels = _KernelLog()
-    with suppress_failure(), kernels:
+    model = copy_model_sharing_frozen(dry_run.model)
+    kernels = _AlignedKernelInputLog()
+    with suppress_errors_except_oom(), kernels:
         replace(dry_run, model=model).run_model_and_loss()
         replace(dry_run, model=model.eval()).run_model_and_loss(needs_gradients=False)
     named = model.named_parameters()
@@ -58,7 +58,9 @@ def set_parameters_to_align(model: nn.Module, names: Collection[str]) -> None:
     vars(model)[_ALIGNED_ATTRIBUTE] = tuple(sorted(names))
 
 
-def align_tensors(model: nn.Module, named_tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+def clone_for_memory_alignment(
+    model: nn.Module, named_tensors: dict[str, Tensor]
+) -> dict[str, Tensor]:
     """Return `named_tensors`, with clones of the parameters that are recorded as needing aligned memory.
 
     `named_tensors` holds a model's tensors by name. They are views at arbitrary offsets of a flat

@@ -12,19 +12,23 @@ from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
-from fedlocal.objective.checks.dry_run import DryRun, deep_copy
+from fedlocal.objective.checks.dry_run import DryRun, copy_model_sharing_frozen
 from fedlocal.objective.checks.model_traits import DetachedLoss, ModelTraits, inspect_model
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     NUM_TRIAL_EXAMPLES,
-    TrialSizes,
-    choose_num_trial_examples,
+    DryRunBatchSizes,
+    choose_num_dry_run_examples,
     draw_placeholder_examples,
     select_first_examples,
-    trim_examples,
+    trim_trailing_padding,
 )
-from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory, run_check
-from fedlocal.objective.checks.write_trial import assume_writes, find_writes, merge_writes
+from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory, run_check_or_skip_on_oom
+from fedlocal.objective.checks.write_trial import (
+    assume_worst_case_state_writes,
+    find_model_state_writes,
+    merge_model_state_writes,
+)
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import BATCH_NORMS
@@ -43,7 +47,7 @@ _UNKNOWN_TRAITS = ModelTraits(
 )
 
 
-def inspect_training(
+def detect_training_side_effects(
     model: nn.Module,
     loss: Loss,
     clients: Clients,
@@ -51,7 +55,7 @@ def inspect_training(
     read_examples: Callable[[IntArray], tuple[Tensor, Tensor]],
     buffer_mode: Buffers,
     task: Task | None,
-    trial_sizes: TrialSizes,
+    trial_sizes: DryRunBatchSizes,
 ) -> tuple[ModelTraits, Writes, tuple[str, ...]]:
     """Run the model on training batches to detect its randomness and the state that it changes.
 
@@ -82,13 +86,16 @@ def inspect_training(
     eval_modules = ()
 
     def try_model() -> tuple[ModelTraits, Writes]:
-        statistics = list_running_statistics(set_train_mode(model, eval_modules))
-        return run_check(
+        statistics = list_running_statistic_names(set_train_mode(model, eval_modules))
+        return run_check_or_skip_on_oom(
             "of the model's state and random numbers; clients train eagerly, one at a time",
-            partial(_find_traits_and_writes, dry_run),
+            partial(_detect_side_effects, dry_run),
             trial_sizes.gradient,
             trial_sizes.least,
-            fallback=(_UNKNOWN_TRAITS._replace(changed=statistics), assume_writes(statistics)),
+            fallback=(
+                _UNKNOWN_TRAITS._replace(changed=statistics),
+                assume_worst_case_state_writes(statistics),
+            ),
         )
 
     traits, writes = try_model()
@@ -109,7 +116,7 @@ def inspect_training(
             *read_examples(rows[: trial_sizes.gradient]),
             task,
         )
-        run_check(
+        run_check_or_skip_on_oom(
             "of the smallest batch",
             lambda size: _check_smallest_batch(small.select(slice(size)), smallest),
             len(small.inputs),
@@ -118,7 +125,7 @@ def inspect_training(
     return traits, writes, eval_modules
 
 
-def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
+def list_running_statistic_names(model: nn.Module) -> tuple[str, ...]:
     """Return the names of the buffers that the BatchNorm layers in train mode update."""
     owners = {
         name: model.get_submodule(name.rpartition(".")[0]) for name, _ in model.named_buffers()
@@ -126,20 +133,20 @@ def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
     return tuple(n for n, one in owners.items() if isinstance(one, BATCH_NORMS) and one.training)
 
 
-def _find_traits_and_writes(dry_run: DryRun, batch_size: int) -> tuple[ModelTraits, Writes]:
+def _detect_side_effects(dry_run: DryRun, batch_size: int) -> tuple[ModelTraits, Writes]:
     """Run a model on the examples of `dry_run`, in batches, to detect its side effects.
 
     Returns:
         The model's use of random numbers and its changing buffers, and a detailed record of the
         buffers, parameters and attributes that it modifies.
     """
-    traits = _find_traits(dry_run, batch_size)
-    found = [find_writes(one, traits.changed) for one in dry_run.split(batch_size)]
-    writes = merge_writes(found, dry_run.model)
+    traits = _detect_traits_over_batches(dry_run, batch_size)
+    found = [find_model_state_writes(one, traits.changed) for one in dry_run.split(batch_size)]
+    writes = merge_model_state_writes(found, dry_run.model)
     return traits._replace(changed=writes.buffers), writes
 
 
-def _find_traits(dry_run: DryRun, batch_size: int) -> ModelTraits:
+def _detect_traits_over_batches(dry_run: DryRun, batch_size: int) -> ModelTraits:
     """Detect which buffers a model changes, and whether it or its loss draws random numbers.
 
     The examples of `dry_run` are run in batches, and behavior that occurs in any batch counts.
@@ -151,10 +158,10 @@ def _find_traits(dry_run: DryRun, batch_size: int) -> ModelTraits:
     for one in dry_run.split(batch_size):
         # A loss of pairs may be constant on a small batch, so only all examples can refuse it.
         with suppress(DetachedLoss):
-            batch_traits.append(_inspect_batch(one))
+            batch_traits.append(_detect_traits_on_one_batch(one))
     if not batch_traits:
         try:
-            return _inspect_batch(dry_run)
+            return _detect_traits_on_one_batch(dry_run)
         except DetachedLoss as error:
             raise ValueError(str(error)) from None
     return ModelTraits(
@@ -167,7 +174,7 @@ def _find_traits(dry_run: DryRun, batch_size: int) -> ModelTraits:
     )
 
 
-def _inspect_batch(dry_run: DryRun) -> ModelTraits:
+def _detect_traits_on_one_batch(dry_run: DryRun) -> ModelTraits:
     """Run all examples of `dry_run` as one batch, to detect changing buffers and randomness."""
     return inspect_model(dry_run.model, dry_run.loss, dry_run.inputs, dry_run.targets, dry_run.task)
 
@@ -178,7 +185,7 @@ def _check_smallest_batch(dry_run: DryRun, client_id: int) -> None:
     `dry_run` holds that batch, and `client_id` is the id of its client, for the error message.
     """
     try:
-        replace(dry_run, model=deep_copy(dry_run.model)).run_model_and_loss()
+        replace(dry_run, model=copy_model_sharing_frozen(dry_run.model)).run_model_and_loss()
     except ValueError as error:
         advice = (
             "; give every client more examples, or use a model and a loss that accept such small"
@@ -202,7 +209,11 @@ def check_buffers_not_complex(changed_buffers: tuple[str, ...], model: nn.Module
 
 
 def inspect_context_loss(
-    objective: Objective, x: Tensor, local_parts: LocalParts, dry_run: DryRun, sizes: TrialSizes
+    objective: Objective,
+    x: Tensor,
+    local_parts: LocalParts,
+    dry_run: DryRun,
+    sizes: DryRunBatchSizes,
 ) -> Objective:
     """Test a loss that takes a `LossContext`, and detect whether it draws random numbers.
 
@@ -226,9 +237,9 @@ def inspect_context_loss(
     with record_layers(objective.model) as layers:
         parameters = objective.layout.trained(x, local_parts.personal)
         loss = bind_trial_context(objective.in_context, client_context, layers, parameters)
-        traits = run_check(
+        traits = run_check_or_skip_on_oom(
             "of the loss with its context; clients train eagerly, one at a time",
-            partial(_find_traits, replace(dry_run, loss=loss)),
+            partial(_detect_traits_over_batches, replace(dry_run, loss=loss)),
             sizes.gradient,
             sizes.least,
             fallback=_UNKNOWN_TRAITS,
@@ -241,22 +252,24 @@ def inspect_context_loss(
     return replace(objective, random=random, unkeyed=unkeyed)
 
 
-def check_test_examples(objective: Objective, x: Tensor, y: Tensor, set_name: str) -> None:
+def check_evaluation_examples(objective: Objective, x: Tensor, y: Tensor, set_name: str) -> None:
     """Raise ValueError if the model or the loss does not accept an evaluation dataset.
 
     All targets `y` are validated, and the loss is computed on the first few inputs of `x`.
     `set_name`, such as "test", identifies the dataset in messages.
     """
-    count = choose_num_trial_examples(objective.accumulate, objective.evaluated)
-    run_check(
+    count = choose_num_dry_run_examples(objective.accumulate, objective.evaluated)
+    run_check_or_skip_on_oom(
         f"of the set {set_name}",
-        partial(_try_test_examples, objective, x, y, set_name),
+        partial(_try_loss_on_evaluation_set, objective, x, y, set_name),
         count,
         least=2,
     )
 
 
-def _try_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str, count: int) -> None:
+def _try_loss_on_evaluation_set(
+    objective: Objective, x: Tensor, y: Tensor, name: str, count: int
+) -> None:
     """Validate an evaluation set's targets `y`, and try the loss on its first `count` examples.
 
     Raises:
@@ -264,8 +277,8 @@ def _try_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str, co
             `name`.
     """
     loss = objective.loss
-    model = deep_copy(objective.evaluated)
-    first = trim_examples(objective.trimming, objective.normalise(x[:count]), y[:count])
+    model = copy_model_sharing_frozen(objective.evaluated)
+    first = trim_trailing_padding(objective.trimming, objective.normalise(x[:count]), y[:count])
     dry_run = DryRun(model, loss, *first)
     try:
         with torch.no_grad():

@@ -16,7 +16,10 @@ def choose_default_loss(output: Tensor | None, targets: Tensor | None) -> Loss:
     """
     if targets is None or not targets.is_floating_point():
         return choose_cross_entropy(output, targets)
-    fits = output is None or _to_columns(targets).shape[1:] == _to_columns(output).shape[1:]
+    fits = (
+        output is None
+        or _to_column_vector(targets).shape[1:] == _to_column_vector(output).shape[1:]
+    )
     if not fits or bool(((targets == 0) | (targets == 1)).all()):
         return cross_entropy
     return squared_error if output is not None and output.dim() > 1 else compute_squared_error
@@ -44,9 +47,9 @@ def choose_cross_entropy(output: Tensor | None, targets: Tensor | None) -> Loss:
 
 def compute_squared_error(output: Tensor, target: Tensor) -> Tensor:
     """Compute the batch mean of half the squared error, treating [B] and [B, 1] as one shape."""
-    return squared_error(_to_columns(output), _to_columns(target))
+    return squared_error(_to_column_vector(output), _to_column_vector(target))
 
 
-def _to_columns(values: Tensor) -> Tensor:
+def _to_column_vector(values: Tensor) -> Tensor:
     """Reshape a scalar or a vector to [n, 1]; return other tensors unchanged."""
     return values.reshape(-1, 1) if values.dim() < 2 else values

@@ -16,15 +16,26 @@ from torch import Tensor, nn
 
 from fedlocal.data.arrays import format_dtype
 from fedlocal.data.lazy.collated import LAST_READ_EXAMPLE, CollatedInputs
-from fedlocal.objective.checks.trial_memory import cover_with_batches
+from fedlocal.objective.checks.trial_memory import make_equal_size_batch_slices
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
-from fedlocal.objective.network.attributes import read_attributes
-from fedlocal.objective.network.forward import FORWARD_ADVICE, Task, call_model, read_batch
-from fedlocal.objective.network.frozen import find_frozen, make_sharing_memo
-from fedlocal.objective.randomness.seeded_random import RandomFunctionLog, seed_generators
-from fedlocal.objective.widening import call_widened
+from fedlocal.objective.network.attributes import snapshot_python_attributes
+from fedlocal.objective.network.forward import (
+    FORWARD_ADVICE,
+    Task,
+    assemble_model_batch,
+    call_model,
+)
+from fedlocal.objective.network.frozen import (
+    find_shareable_frozen_parameters,
+    make_weight_sharing_memo,
+)
+from fedlocal.objective.randomness.seeded_random import (
+    RandomFunctionLog,
+    use_seeded_global_generators,
+)
+from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.utils.hook_error import HookError
 
 # torch's error message for an image whose number of channels does not match the layer.
@@ -87,12 +98,12 @@ class DryRun:
 
     def split(self, size: int) -> list["DryRun"]:
         """Split into dry runs of at most `size` examples that together cover all examples."""
-        return [*map(self.select, cover_with_batches(len(self.inputs), size))]
+        return [*map(self.select, make_equal_size_batch_slices(len(self.inputs), size))]
 
     def compute_gradients(self, loss: Tensor) -> dict[str, Tensor | None]:
         """Compute the gradient of each trained parameter, None where the loss has none."""
         trained = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
-        with explain_failure("the gradient of the loss fails"):
+        with translate_user_errors("the gradient of the loss fails"):
             found = torch.autograd.grad(loss, [*trained.values()], allow_unused=True)
         return dict(zip(trained, found, strict=True))
 
@@ -102,7 +113,7 @@ class DryRun:
         batch = self.read_batch()
         with (
             torch.set_grad_enabled(needs_gradients),
-            seed_generators(key),
+            use_seeded_global_generators(key),
             RandomFunctionLog(key.device) as drawing,
         ):
             output, targets = self.call_model(batch)
@@ -110,19 +121,19 @@ class DryRun:
 
     def read_batch(self, rows: slice = slice(None)) -> Any:
         """Return a copy of these examples as a batch, which the model may modify."""
-        return read_batch(self.inputs[rows].clone(), self.targets[rows].clone())
+        return assemble_model_batch(self.inputs[rows].clone(), self.targets[rows].clone())
 
     def compute_output(self) -> Tensor:
         """Compute the model's output on the batch, [B, ...]."""
         return self.call_model(self.read_batch())[0]
 
     def call_model(self, batch: Any) -> tuple[Tensor, Tensor]:
-        """Call the model on a batch from `read_batch`; return the output and the targets."""
+        """Call the model on a batch from `assemble_model_batch`; return the output and the targets."""
         about = f"a batch of shape {list(self.inputs.shape)} ({self.inputs.dtype})"
         if isinstance(self.inputs, CollatedInputs):
             about = f"the batch that begins with {LAST_READ_EXAMPLE.get()}"
         forward = self.task and self.task.forward
-        with explain_failure(f"the model fails on {about}", self._suggest_model_fix, forward):
+        with translate_user_errors(f"the model fails on {about}", self._suggest_model_fix, forward):
             output, targets = call_model(self.task, self.model, batch)
         if not self.task:
             output = self._check_output(output)
@@ -180,12 +191,14 @@ class DryRun:
         """Compute the loss; raise a one-line ValueError if it fails or is not a real scalar."""
         shapes = f"output {list(output.shape)} and targets {list(targets.shape)}"
         about = f"the loss fails on {shapes} ({targets.dtype})"
-        failing = explain_failure(about, partial(_suggest_loss_fix, self.loss, output, targets))
+        failing = translate_user_errors(
+            about, partial(_suggest_loss_fix, self.loss, output, targets)
+        )
         try:
             with failing, warnings.catch_warnings():
                 # For shapes [n, 1] and [n], torch only warns, and computes n x n differences.
                 warnings.filterwarnings("error", message=BROADCAST_WARNING)
-                value = call_widened(self.loss, output, targets.clone())
+                value = call_in_at_least_float32(self.loss, output, targets.clone())
         except ValueError as error:
             cause = error.__cause__
             if isinstance(cause, UserWarning) and str(cause).startswith(BROADCAST_WARNING):
@@ -220,7 +233,7 @@ def check_loss_broadcasting(loss: Callable[..., Tensor], output: Tensor, targets
     outputs = (0.1 * count).reshape(output.shape)
     values = count.square().reshape(targets.shape)
     variants = values, values.flip(0), torch.zeros_like(values)
-    ordered, shuffled, zeroed = (call_widened(loss, outputs, one) for one in variants)
+    ordered, shuffled, zeroed = (call_in_at_least_float32(loss, outputs, one) for one in variants)
     reads_targets = not torch.equal(ordered, zeroed)
     if len(output) > 1 and reads_targets and torch.allclose(ordered, shuffled, rtol=1e-5, atol=0):
         raise ValueError(_describe_shape_mismatch(output, targets))
@@ -256,7 +269,7 @@ def _describe_shape_mismatch(output: Tensor, targets: Tensor) -> str:
     return f"the loss compares numbers element-wise, and {shapes} differ in shape; {advice}"
 
 
-def deep_copy(
+def copy_model_sharing_frozen(
     model: nn.Module,
     uncopied_tensors: Sequence[Tensor] = (),
     shared: Iterable[nn.Parameter] | None = None,
@@ -271,7 +284,9 @@ def deep_copy(
     Raises:
         ValueError: The model cannot be copied.
     """
-    memo = make_sharing_memo(find_frozen(model).values() if shared is None else shared)
+    memo = make_weight_sharing_memo(
+        find_shareable_frozen_parameters(model).values() if shared is None else shared
+    )
     try:
         return deepcopy(model, memo | {id(tensor): tensor for tensor in uncopied_tensors})
     except (RuntimeError, TypeError) as error:
@@ -287,12 +302,12 @@ def deep_copy(
 
 def _find_non_leaf_attribute(model: nn.Module) -> str | None:
     """Return the name of a model attribute that is a non-leaf tensor and so breaks `deepcopy`."""
-    found = read_attributes(model).items()
+    found = snapshot_python_attributes(model).items()
     return next((path for path, one in found if isinstance(one, Tensor) and not one.is_leaf), None)
 
 
 @contextmanager
-def explain_failure(
+def translate_user_errors(
     message_prefix: str, get_advice: Callable[[str], str] = lambda _: "", function: Any = None
 ) -> Iterator[None]:
     """Convert an exception of the user's code to a one-line ValueError.

@@ -13,25 +13,25 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.access_log import AccessLog, find_storage
-from fedlocal.objective.checks.dry_run import IN_PLACE_ADVICE, TRIAL_SEED, deep_copy
-from fedlocal.objective.checks.tolerances import observe_precision
-from fedlocal.objective.checks.trial_memory import suppress_failure
+from fedlocal.objective.checks.access_log import StorageAccessLog, find_storage
+from fedlocal.objective.checks.dry_run import IN_PLACE_ADVICE, TRIAL_SEED, copy_model_sharing_frozen
+from fedlocal.objective.checks.tolerances import record_numeric_precision
+from fedlocal.objective.checks.trial_memory import suppress_errors_except_oom
 from fedlocal.objective.gradients import Batch, LocalParts
-from fedlocal.objective.network.forward import call_model, read_batch
+from fedlocal.objective.network.forward import assemble_model_batch, call_model
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.objective.widening import call_widened
+from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.vectors.trees import Tree, is_present, load_flat_vector, tree_map
-from fedlocal.vectors.trial_noise import draw_noise
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
 PERTURBATIONS = (0.1, 0.01, 0.001)
 
 
 @use_full_precision()
-def check_gradient(
+def check_gradient_matches_backward(
     objective: Objective, x: Tensor, local_parts: LocalParts, example_indices: Tensor
 ) -> None:
     """Raise ValueError if fedlocal's gradient differs from a plain `backward()` on a model copy.
@@ -50,12 +50,12 @@ def check_gradient(
     key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_train else ()
     for noise_std in PERTURBATIONS:
         generator = torch.Generator().manual_seed(TRIAL_SEED)
-        perturbed = draw_noise(x, generator).mul_(noise_std).add_(x)
+        perturbed = draw_probe_noise(x, generator).mul_(noise_std).add_(x)
         personal = local_parts.personal
         if is_present(personal):
-            personal = personal + noise_std * draw_noise(personal, generator)
+            personal = personal + noise_std * draw_probe_noise(personal, generator)
         parts = LocalParts(personal, local_parts.buffers)
-        with _explain_in_place_error():
+        with _translate_in_place_error():
             gradient = objective.gradient(perturbed, parts, Batch(example_indices, key=key))
         if is_present(parts.buffers) and gradient.buffers.shape != parts.buffers.shape:
             raise ValueError(
@@ -85,7 +85,9 @@ def check_gradient(
         del gradient, expected, actual, grads
         epsilon = max(
             epsilon,
-            _find_gradient_epsilon(objective, x, local_parts, Batch(example_indices, key=key)),
+            _find_gradient_machine_epsilon(
+                objective, x, local_parts, Batch(example_indices, key=key)
+            ),
         )
     for name, error in errors.items():
         if error > epsilon**0.5 * scale:
@@ -96,7 +98,7 @@ def check_gradient(
             )
 
 
-def _find_gradient_epsilon(
+def _find_gradient_machine_epsilon(
     objective: Objective, x: Tensor, parts: LocalParts, batch: Batch
 ) -> float:
     """Return the machine epsilon that sets the tolerance for comparing gradients on `batch`.
@@ -116,14 +118,14 @@ def _find_gradient_epsilon(
     # The model's own parameters may be views of x.
     x, parts = tree_map(torch.clone, (x, parts))
     compute = partial(objective.gradient, x, parts, batch)
-    accesses = AccessLog(())
-    with suppress_failure(), accesses:
+    accesses = StorageAccessLog(())
+    with suppress_errors_except_oom(), accesses:
         compute()
-    return observe_precision(compute).epsilon if replaced.isdisjoint(accesses.read) else 0.0
+    return record_numeric_precision(compute).epsilon if replaced.isdisjoint(accesses.read) else 0.0
 
 
 @contextmanager
-def _explain_in_place_error() -> Iterator[None]:
+def _translate_in_place_error() -> Iterator[None]:
     """Turn torch's error about an in-place write to a parameter into a clear ValueError."""
     try:
         yield
@@ -138,7 +140,7 @@ def _copy_model_with_values(objective: Objective, x: Tensor, parts: LocalParts) 
 
     `x` holds the shared parameters, [P], and `parts` the personal parameters and the buffers.
     """
-    model = deep_copy(objective.model)
+    model = copy_model_sharing_frozen(objective.model)
     layout = objective.layout
     load_flat_vector(model, x, layout.shared)
     for spec, part in ((layout.personal, parts.personal), (layout.buffers, parts.buffers)):
@@ -161,8 +163,9 @@ def _compute_reference_gradients(
     layout = objective.layout
     inputs, targets = objective.examples(Batch(example_indices))
     with torch.enable_grad(), objective.drawn_from(rng_key, inputs):
-        loss = call_widened(
-            objective.loss, *call_model(objective.task, model, read_batch(inputs, targets))
+        loss = call_in_at_least_float32(
+            objective.loss,
+            *call_model(objective.task, model, assemble_model_batch(inputs, targets)),
         )
         if loss.requires_grad:
             loss.backward()

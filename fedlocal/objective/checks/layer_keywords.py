@@ -13,10 +13,10 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 
-from fedlocal.objective.checks.dry_run import DryRun, deep_copy
+from fedlocal.objective.checks.dry_run import DryRun, copy_model_sharing_frozen
 from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory
 from fedlocal.objective.layout import LAYER_KEYWORDS, match_pattern
-from fedlocal.objective.network.model import map_canonical_names, select_parameters
+from fedlocal.objective.network.model import map_canonical_names, select_parameter_names
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.run_warnings import get_logger
 
@@ -28,7 +28,7 @@ _NORM_CLASS = re.compile(r"Norm(Act)?(\dd)?$")
 _MAX_SHOWN_NAMES = 4
 
 
-def check_layer_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> None:
+def warn_of_misleading_layer_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> None:
     """Warn if a keyword such as `last_layer` in `frozen` or `personal` selects wrong layers.
 
     The keywords select by the order and the classes of the modules. So `last_layer`, for example,
@@ -44,10 +44,10 @@ def check_layer_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> N
     for key, patterns in (("frozen", options.frozen), ("personal", options.personal)):
         for word in filter(LAYER_KEYWORDS.__contains__, patterns):
             if not match_pattern(word, map_canonical_names(model)):
-                _check_layer_keyword(model, key, patterns, word, find_heads)
+                _warn_of_misleading_layer_keyword(model, key, patterns, word, find_heads)
 
 
-def _check_layer_keyword(
+def _warn_of_misleading_layer_keyword(
     model: nn.Module,
     setting_name: str,
     patterns: Sequence[str],
@@ -63,7 +63,7 @@ def _check_layer_keyword(
         keyword: The keyword to check, such as "last_layer".
         find_head_parameters: Returns the names of the parameters of the model's output layers.
     """
-    selected = {*select_parameters(model, setting_name, patterns)}
+    selected = {*select_parameter_names(model, setting_name, patterns)}
     # A frozen parameter is not exchanged, whether it is personal or not.
     trained = {
         n for n, p in model.named_parameters() if p.requires_grad or setting_name == "frozen"
@@ -97,7 +97,7 @@ def _find_head_parameters(dry_run: DryRun) -> list[str]:
     These parameters affect the loss without passing through another layer that has parameters. The
     result is [] if the model cannot run with the inputs of its layers detached.
     """
-    model = deep_copy(dry_run.model).eval()
+    model = copy_model_sharing_frozen(dry_run.model).eval()
     for parameter in model.parameters():
         parameter.requires_grad_(parameter.is_floating_point())
     for layer in model.modules():

@@ -7,20 +7,20 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import TRIAL_SEED, deep_copy
-from fedlocal.objective.checks.tolerances import observe_precision
-from fedlocal.objective.layout import is_resized
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, copy_model_sharing_frozen
+from fedlocal.objective.checks.tolerances import record_numeric_precision
+from fedlocal.objective.layout import is_buffer_resized
 from fedlocal.objective.network.forward import Task, call_model
 from fedlocal.objective.network.quantized import find_quantized_layers
 from fedlocal.objective.network.writes import are_identical
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.objective.randomness.seeded_random import seed_generators
-from fedlocal.objective.steps.loss_means import MeanTracker
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.objective.steps.loss_means import LossDivisorTracker
 from fedlocal.objective.steps.micro_batches import ACCUMULATE_ADVICE, backward_in_micro_batches
-from fedlocal.objective.widening import call_widened, widen_to_float32
+from fedlocal.objective.widening import call_in_at_least_float32, widen_to_float32
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.global_rng import seed_globals
-from fedlocal.vectors.trial_noise import draw_noise
+from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 log = get_logger(__name__)
 
@@ -60,7 +60,7 @@ def warn_of_micro_batch_randomness(num_micro_batches: int, is_mean_verified: boo
 
 @use_full_precision()
 @torch.enable_grad()
-def check_micro_batches(
+def check_micro_batch_gradients(
     model: nn.Module,
     task: Task,
     loss: Callable[..., Tensor],
@@ -79,10 +79,12 @@ def check_micro_batches(
         read_batch: Returns the same small batch in every call.
         num_micro_batches: The run's setting `accumulate`, for messages; the test uses two.
     """
-    trial = _AccumulationTrial(deep_copy(model), task, loss, read_batch)
+    trial = _AccumulationTrial(copy_model_sharing_frozen(model), task, loss, read_batch)
     with (
-        seed_globals(TRIAL_SEED),
-        seed_generators(torch.tensor(TRIAL_SEED, device=trial.trained_parameters[0].device)),
+        use_global_seed(TRIAL_SEED),
+        use_seeded_global_generators(
+            torch.tensor(TRIAL_SEED, device=trial.trained_parameters[0].device)
+        ),
     ):
         _run_accumulation_trial(trial, num_micro_batches)
 
@@ -108,16 +110,16 @@ class _AccumulationTrial:
         return [one for one in self.model.parameters() if one.requires_grad]
 
     def compute_loss(self, batch: Any) -> Tensor:
-        return call_widened(self.loss, *call_model(self.task, self.model, batch))
+        return call_in_at_least_float32(self.loss, *call_model(self.task, self.model, batch))
 
     def is_random(self) -> bool:
         """Return whether two calls on the same batch give different losses."""
         return not are_identical(*(self.compute_loss(self.read()).detach() for _ in range(2)))
 
     def has_detectable_mean(self) -> bool:
-        """Return whether `MeanTracker` finds a mean in the loss."""
+        """Return whether `LossDivisorTracker` finds a mean in the loss."""
         batch = self.read()
-        with MeanTracker() as tracker:
+        with LossDivisorTracker() as tracker:
             loss = self.compute_loss(batch)
         return bool(tracker.get_means(loss))
 
@@ -144,12 +146,12 @@ def _run_accumulation_trial(trial: _AccumulationTrial, num_micro_batches: int) -
     """
     generator = torch.Generator().manual_seed(TRIAL_SEED)
     for parameter in trial.trained_parameters:
-        parameter.data.add_(draw_noise(parameter.data, generator), alpha=PERTURBATION)
+        parameter.data.add_(draw_probe_noise(parameter.data, generator), alpha=PERTURBATION)
     before = {name: one.clone() for name, one in trial.model.named_buffers()}
     is_random = trial.is_random()
     for name, buffer in trial.model.named_buffers():
         old = before.get(name, buffer)
-        if not (is_resized(old, buffer) or are_identical(old, buffer)):
+        if not (is_buffer_resized(old, buffer) or are_identical(old, buffer)):
             raise make_accumulation_error(
                 num_micro_batches, f"each micro-batch would change {name}{ACCUMULATE_ADVICE}"
             )
@@ -178,5 +180,5 @@ def _is_accumulation_exact(trial: _AccumulationTrial) -> bool:
     """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
     whole = trial.compute_gradient(1)
     error = (trial.compute_gradient(2) - whole).norm()
-    epsilon = observe_precision(lambda: trial.compute_loss(trial.read())).epsilon
+    epsilon = record_numeric_precision(lambda: trial.compute_loss(trial.read())).epsilon
     return not error > max(epsilon, torch.finfo(whole.dtype).eps) ** 0.5 * whole.norm()

@@ -20,22 +20,29 @@ from fedlocal.objective.checks.dry_run import (
     DryRun,
     DryRunResult,
     check_loss_broadcasting,
-    deep_copy,
-    explain_failure,
+    copy_model_sharing_frozen,
+    translate_user_errors,
 )
-from fedlocal.objective.checks.trial_memory import suppress_failure
+from fedlocal.objective.checks.trial_memory import suppress_errors_except_oom
 from fedlocal.objective.checks.varying_sums import has_only_rounding_noise
-from fedlocal.objective.layout import is_resized
+from fedlocal.objective.layout import is_buffer_resized
 from fedlocal.objective.network.forward import Task
-from fedlocal.objective.network.frozen import compute_checksums, find_changed_parameter, find_frozen
+from fedlocal.objective.network.frozen import (
+    compute_frozen_checksums,
+    find_changed_frozen_parameter,
+    find_shareable_frozen_parameters,
+)
 from fedlocal.objective.network.upcasting import list_computing_dtypes
 from fedlocal.objective.network.writes import are_identical
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.randomness.random_ops import has_keyed_implementation
 from fedlocal.objective.randomness.random_source import Randomness
-from fedlocal.objective.randomness.seeded_random import RandomOperationLog, seed_generators
-from fedlocal.objective.widening import call_widened
-from fedlocal.utils.determinism import use_cudnn_mode
+from fedlocal.objective.randomness.seeded_random import (
+    GlobalRngUseDetector,
+    use_seeded_global_generators,
+)
+from fedlocal.objective.widening import call_in_at_least_float32
+from fedlocal.utils.determinism import use_cudnn_determinism
 
 # Number of inspections in which a global random state has to change before the model is refused.
 # Other threads, such as Flower's connections, may also draw from the global generators.
@@ -81,10 +88,10 @@ def inspect_model(
         ValueError: The model or the loss fails, or is not reproducible; the message says why.
     """
     dry_run = DryRun(model, loss, inputs, targets, task)
-    outcome, used_rng = _try_detect_traits(dry_run)
+    outcome, used_rng = _detect_traits_and_global_rng_use(dry_run)
     for _ in range(ATTEMPTS - 1):
         if used_rng:
-            outcome, used_rng = _try_detect_traits(dry_run)
+            outcome, used_rng = _detect_traits_and_global_rng_use(dry_run)
     failure = outcome if isinstance(outcome, ValueError) else None
     if used_rng:
         raise ValueError(
@@ -96,7 +103,7 @@ def inspect_model(
     return outcome
 
 
-def _try_detect_traits(dry_run: DryRun) -> tuple[ModelTraits | ValueError, str]:
+def _detect_traits_and_global_rng_use(dry_run: DryRun) -> tuple[ModelTraits | ValueError, str]:
     """Validate a model and its loss, while watching Python's and NumPy's global random generators.
 
     Returns:
@@ -123,9 +130,9 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
     model = dry_run.model
     loss = dry_run.loss
     inputs = dry_run.inputs
-    train_run = replace(dry_run, model=deep_copy(model))
-    before = _clone_tensors(train_run.model)
-    checksums = compute_checksums(train_run.model)
+    train_run = replace(dry_run, model=copy_model_sharing_frozen(model))
+    before = _clone_buffers_and_trainables(train_run.model)
+    checksums = compute_frozen_checksums(train_run.model)
     train_result = train_run.run_model_and_loss()
     check_frozen_unchanged(train_run.model, checksums)
     _check_parameters_unchanged(train_run.model, before)
@@ -136,8 +143,8 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
         )
     _check_no_unregistered_parameters(train_run, train_result.loss)
     with (
-        seed_generators(torch.tensor(TRIAL_SEED, device=inputs.device)),
-        RandomOperationLog(inputs.device) as backward_log,
+        use_seeded_global_generators(torch.tensor(TRIAL_SEED, device=inputs.device)),
+        GlobalRngUseDetector(inputs.device) as backward_log,
     ):
         _check_dense_gradients(train_run.compute_gradients(train_result.loss))
     if dry_run.task is None:
@@ -148,12 +155,14 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
     if dry_run.task is not None:
         # Other batches may take other branches, and eager steps can draw as a plain loop does.
         return ModelTraits(changed, Randomness(in_train=True, in_eval=True), unkeyed="forward")
-    eval_result = _try_evaluation(replace(dry_run, model=deep_copy(model).eval()))
+    eval_result = _run_eval_forward_pass(
+        replace(dry_run, model=copy_model_sharing_frozen(model).eval())
+    )
     with (
         torch.no_grad(),
-        explain_failure("the loss fails in evaluations, which run without gradients"),
+        translate_user_errors("the loss fails in evaluations, which run without gradients"),
     ):
-        call_widened(loss, eval_result.output.detach().clone(), dry_run.targets.clone())
+        call_in_at_least_float32(loss, eval_result.output.detach().clone(), dry_run.targets.clone())
     unkeyed = [
         each.__name__
         for each in (*train_result.drawn, *eval_result.drawn)
@@ -166,20 +175,20 @@ def _detect_traits(dry_run: DryRun) -> ModelTraits:
     return ModelTraits(changed, random, unkeyed=next(iter(unkeyed), ""))
 
 
-def _try_evaluation(dry_run: DryRun) -> DryRunResult:
+def _run_eval_forward_pass(dry_run: DryRun) -> DryRunResult:
     """Run a model that is in eval mode, and its loss, on the sample batch of `dry_run`.
 
     Autograd is off at first, to save memory: eval mode disables gradient checkpointing. If that
     call fails, it is repeated with autograd on.
     """
-    with suppress_failure():
+    with suppress_errors_except_oom():
         return dry_run.run_model_and_loss(needs_gradients=False)
     return dry_run.run_model_and_loss()
 
 
 # TF32 would turn the last bit of a varying sum into an error in the tenth bit.
 @use_full_precision()
-@use_cudnn_mode(deterministic=True)
+@use_cudnn_determinism(deterministic=True)
 def _check_repeatable(dry_run: DryRun, initial_tensors: dict[str, Tensor]) -> None:
     """Raise ValueError unless calls with the same batch and buffers give the same results.
 
@@ -235,7 +244,9 @@ def _check_no_unregistered_parameters(dry_run: DryRun, loss: Tensor) -> None:
     if not foreign_leaves:
         return
     second_leaves = _find_graph_leaves(
-        replace(dry_run, model=deep_copy(dry_run.model, foreign_leaves)).run_model_and_loss().loss
+        replace(dry_run, model=copy_model_sharing_frozen(dry_run.model, foreign_leaves))
+        .run_model_and_loss()
+        .loss
     )
     for foreign in foreign_leaves:
         if any(leaf is foreign for leaf in second_leaves):
@@ -282,7 +293,7 @@ def check_frozen_unchanged(model: nn.Module, checksums: dict[str, int]) -> None:
 
     `checksums` holds the checksums of the frozen parameters from before that call, by name.
     """
-    if name := find_changed_parameter(model, checksums):
+    if name := find_changed_frozen_parameter(model, checksums):
         raise ValueError(f"forward writes to the parameter {name}{IN_PLACE_ADVICE}")
 
 
@@ -304,14 +315,16 @@ def _list_comparable_buffers(
 ) -> list[tuple[str, Tensor]]:
     """Return the named buffers, except any created or resized since the snapshot `before`."""
     return [
-        (n, b) for n, b in model.named_buffers() if n in before and not is_resized(before[n], b)
+        (n, b)
+        for n, b in model.named_buffers()
+        if n in before and not is_buffer_resized(before[n], b)
     ]
 
 
-def _clone_tensors(model: nn.Module) -> dict[str, Tensor]:
+def _clone_buffers_and_trainables(model: nn.Module) -> dict[str, Tensor]:
     """Return copies of the buffers and of the parameters that are not frozen."""
     every = dict(model.named_parameters()) | dict(model.named_buffers())
-    frozen = find_frozen(model)
+    frozen = find_shareable_frozen_parameters(model)
     return {name: t.detach().clone() for name, t in every.items() if name not in frozen}
 
 

@@ -18,7 +18,7 @@ from torch.nn import functional as F
 from fedlocal.data.target_check import has_target_value
 from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.checks.tolerances import are_close
-from fedlocal.objective.checks.trial_memory import run_check
+from fedlocal.objective.checks.trial_memory import run_check_or_skip_on_oom
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.losses import (
     MAE,
@@ -30,7 +30,7 @@ from fedlocal.objective.losses import (
     cross_entropy,
     squared_error,
 )
-from fedlocal.objective.network.writes import get_writes
+from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.utils.arrays import IntArray
@@ -102,7 +102,7 @@ def padding_is_exact(
         is_present(own.buffers)
         or objective.in_context is not None
         or objective.task
-        or get_writes(objective.model).sequential_reason
+        or get_mutation_record(objective.model).sequential_reason
     ):
         return False
     adds_ignored = objective.dense is not None and objective.dense.ignored is not None
@@ -122,7 +122,7 @@ def padding_is_exact(
         key=torch.tensor(PADDING_SEED, device=x.device) if objective.random.in_train else (),
     )
     # A smaller batch would prove nothing about a model that reads the size of its batch.
-    return run_check(
+    return run_check_or_skip_on_oom(
         "that batches of different sizes may be padded; they are not padded",
         lambda _: _is_padded_gradient_exact(objective, x, own, batch, num_real),
         fallback=False,

@@ -12,12 +12,19 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.tolerances import are_close, are_within_rounding, observe_precision
-from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory, suppress_failure
+from fedlocal.objective.checks.tolerances import (
+    are_close,
+    are_within_rounding,
+    record_numeric_precision,
+)
+from fedlocal.objective.checks.trial_memory import (
+    raise_if_out_of_memory,
+    suppress_errors_except_oom,
+)
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.objective.randomness.seeded_random import seed_generators
-from fedlocal.vectors.global_rng import seed_globals
-from fedlocal.vectors.trial_noise import draw_noise
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Number of examples whose outputs are compared, and the batch sizes at which they are computed.
 SMALL_BATCH = 8
@@ -26,7 +33,7 @@ PROBE_BATCH_SIZES = (1, SMALL_BATCH, 128)
 MAX_BYTES = 16 << 20
 MAX_OUTPUT_BYTES = 256 << 20
 ROWWISE_SEED = 20_261_129
-# Completes the warning "skipped the check ..." of `run_check`.
+# Completes the warning "skipped the check ..." of `run_check_or_skip_on_oom`.
 ROWWISE_SUBJECT = "that an output does not depend on the rest of its batch; this is assumed"
 # Attribute of a run's training model that holds the result of `can_evaluate_in_batches`.
 _SEPARABLE_ATTRIBUTE = "_fedlocal_separable"
@@ -34,7 +41,7 @@ _SEPARABLE_ATTRIBUTE = "_fedlocal_separable"
 
 @use_full_precision()
 @torch.no_grad()
-def is_rowwise(
+def is_output_batch_independent(
     model: nn.Module, inputs: Tensor, forward_fn: Callable[[Tensor], Tensor] | None = None
 ) -> bool:
     """Return whether a model's output for an example is independent of the rest of its batch.
@@ -72,7 +79,7 @@ def is_rowwise(
     if not are_within_rounding(expected, batch_outputs, lambda: forward_fn(small_batch.clone())):
         return False
     # A coarse dtype's tolerance may hide a weak dependence, which batches of one size still show.
-    with suppress_failure():
+    with suppress_errors_except_oom():
         return not has_batch_dependence(
             model, inputs[: max(widths)], forward_fn, split_outputs.device
         )
@@ -90,13 +97,13 @@ def can_evaluate_in_batches(model: nn.Module, inputs: Tensor) -> bool:
     model = _Unsqueezed(model)
     few = inputs[:SMALL_BATCH]
     with (
-        seed_globals(ROWWISE_SEED),
-        seed_generators(torch.tensor(ROWWISE_SEED, device="cpu"), inputs.device),
+        use_global_seed(ROWWISE_SEED),
+        use_seeded_global_generators(torch.tensor(ROWWISE_SEED, device="cpu"), inputs.device),
     ):
         try:
             output = model(few.clone())
             if are_close(output, model(few.clone())):
-                return is_rowwise(model, inputs)
+                return is_output_batch_independent(model, inputs)
             accepts_one = model(few[:1].clone()).shape == output[:1].shape
             return accepts_one and not has_batch_dependence(model, few, model, inputs.device)
         except Exception as error:
@@ -126,8 +133,8 @@ def has_batch_dependence(
     def call_seeded(*halves: Tensor) -> tuple[Tensor, list[float]]:
         """Return the output, and the next number of each generator."""
         with (
-            seed_globals(ROWWISE_SEED),
-            seed_generators(torch.tensor(ROWWISE_SEED, device="cpu"), device),
+            use_global_seed(ROWWISE_SEED),
+            use_seeded_global_generators(torch.tensor(ROWWISE_SEED, device="cpu"), device),
         ):
             output = forward_fn(torch.cat(halves))
             of_torch = [float(torch.rand((), device=one)) for one in ("cpu", device)]
@@ -156,7 +163,7 @@ def _find_rounding_epsilon(*computations: Callable[[], object]) -> float:
     shapes differ, or a quantized layer may take its scales from the batch, it is the epsilon of the
     lowest precision that the first computation uses.
     """
-    first, second = map(observe_precision, computations)
+    first, second = map(record_numeric_precision, computations)
     return first.epsilon if first.is_quantized or first.shapes != second.shapes else 0.0
 
 
@@ -194,4 +201,4 @@ def _perturb_parameters(model: nn.Module) -> None:
     generator = torch.Generator().manual_seed(ROWWISE_SEED)
     for p in model.parameters():
         if p.requires_grad:
-            p += draw_noise(p, generator).mul_(0.1)
+            p += draw_probe_noise(p, generator).mul_(0.1)

@@ -11,27 +11,27 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.sources import Source, is_batched_per_dataset, split_evaluation_rows
+from fedlocal.data.lazy.sources import Source, needs_per_dataset_batches, split_into_eval_batches
 from fedlocal.objective.checks.dry_run import DryRun
 from fedlocal.objective.checks.rowwise_check import (
     ROWWISE_SUBJECT,
     SMALL_BATCH,
     has_batch_dependence,
-    is_rowwise,
+    is_output_batch_independent,
 )
 from fedlocal.objective.checks.tolerances import are_close
 from fedlocal.objective.checks.trial_memory import (
-    cover_with_batches,
+    make_equal_size_batch_slices,
     raise_if_out_of_memory,
-    run_check,
-    suppress_failure,
+    run_check_or_skip_on_oom,
+    suppress_errors_except_oom,
 )
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.network.forward import Task
 from fedlocal.utils.arrays import IntArray
 
 
-class DatasetSample(NamedTuple):
+class OutputAndTargetSample(NamedTuple):
     """A model's output on the first batch of a dataset, and the dataset's targets.
 
     Attributes:
@@ -56,7 +56,7 @@ class ModelFailure(ValueError):
 
 def sample_outputs_and_targets(
     task: Task, model: nn.Module, source: Source, batch_size: int, max_examples: int
-) -> DatasetSample:
+) -> OutputAndTargetSample:
     """Run a model on a few batches of a dataset, to learn what its outputs and targets look like.
 
     The result holds the output on the first batch, and the targets that the loss would receive.
@@ -75,9 +75,11 @@ def sample_outputs_and_targets(
     has_labels = stream is None or stream.has_labels
     batch_targets = list[Tensor]()
     first = None
-    batches = _select_batches(task, source, batch_size)
+    batches = _select_probe_batches(task, source, batch_size)
     for rows in (
-        one[part] for one in batches for part in cover_with_batches(len(one), max_examples)
+        one[part]
+        for one in batches
+        for part in make_equal_size_batch_slices(len(one), max_examples)
     ):
         dry_run = DryRun(model, cross_entropy, source.x[rows], source.y[rows], task)
         batch = source.read(rows)
@@ -89,7 +91,7 @@ def sample_outputs_and_targets(
             raise ModelFailure(
                 str((stream and stream.stacking_error) or error)
             ) from error.__cause__
-        first = first or DatasetSample(output, targets, targets, False, tokens)
+        first = first or OutputAndTargetSample(output, targets, targets, False, tokens)
         has_labels = has_labels and targets.equal(source.y[rows].to(targets))
         # The first output shows the axis that `squeeze()` drops in a later batch of one example.
         task = replace(task, output=first.output)
@@ -114,7 +116,7 @@ def count_logits_per_example(
         output: The model's output on that batch. If it is a scalar loss, the model runs again, and
             the logits that it passes to its loss function are counted.
     """
-    rows = _select_batches(task, source, batch_size)[0][:max_examples]
+    rows = _select_probe_batches(task, source, batch_size)[0][:max_examples]
     if output.dim():
         return output.numel() // len(rows)
     batch = source.read(rows)
@@ -136,14 +138,16 @@ class _LogitCounter(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def select_batch_rows(source: Source, batch_size: int, start: int = 0) -> IntArray:
+def select_batch_indices(source: Source, batch_size: int, start: int = 0) -> IntArray:
     """Return the indices of one batch of at most `batch_size` examples, beginning at `start`."""
-    return split_evaluation_rows(
+    return split_into_eval_batches(
         source.x, np.arange(start, min(len(source.x), start + batch_size)), batch_size
     )[0]
 
 
-def probe_outputs(task: Task, model: nn.Module, source: Source, start_index: int) -> Task:
+def probe_randomness_and_batch_effects(
+    task: Task, model: nn.Module, source: Source, start_index: int
+) -> Task:
     """Test whether a model's outputs are random, or depend on the other examples in their batch.
 
     Args:
@@ -153,22 +157,26 @@ def probe_outputs(task: Task, model: nn.Module, source: Source, start_index: int
         start_index: The index of the first example of the test batch.
 
     Returns:
-        `task` with the findings in `is_random` and `is_rowwise` (independent of the batch), or
+        `task` with the findings in `is_random` and `is_output_batch_independent` (independent of the batch), or
         unchanged if the test cannot be run.
     """
-    rows = select_batch_rows(source, SMALL_BATCH, start_index)
-    probe = partial(_probe_rows, task, model, source)
-    return run_check(ROWWISE_SUBJECT, lambda size: probe(rows[:size]), len(rows), 2, fallback=task)
+    rows = select_batch_indices(source, SMALL_BATCH, start_index)
+    probe = partial(_probe_outputs_on_examples, task, model, source)
+    return run_check_or_skip_on_oom(
+        ROWWISE_SUBJECT, lambda size: probe(rows[:size]), len(rows), 2, fallback=task
+    )
 
 
-def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) -> Task:
+def _probe_outputs_on_examples(
+    task: Task, model: nn.Module, source: Source, rows: IntArray
+) -> Task:
     """Test on the examples `rows` whether a model's outputs are random or depend on their batch.
 
     `task` calls the model on batches of the dataset `source`. The model's parameters may be
     perturbed in place.
 
     Returns:
-        `task` with the findings in `is_random` and `is_rowwise` (independent of the batch), or
+        `task` with the findings in `is_random` and `is_output_batch_independent` (independent of the batch), or
         unchanged if the model cannot run on both the batch and its halves.
     """
 
@@ -177,19 +185,19 @@ def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) ->
 
     ids = torch.from_numpy(rows[: len(rows) // 2 * 2])
     # A model may refuse batches of this size, or give them outputs of unequal shapes.
-    with suppress_failure():
+    with suppress_errors_except_oom():
         whole = call(ids)
         halves = torch.cat([*map(call, ids.chunk(2))])
         if halves.shape != whole.shape:
             return task
         if are_close(whole, call(ids)):
-            return replace(task, is_rowwise=is_rowwise(model, ids, call))
+            return replace(task, is_rowwise=is_output_batch_independent(model, ids, call))
         is_mixed = has_batch_dependence(model, ids, call, whole.device)
         return replace(task, is_rowwise=not is_mixed, is_random=True)
     return task
 
 
-def _select_batches(task: Task, source: Source, batch_size: int) -> list[IntArray]:
+def _select_probe_batches(task: Task, source: Source, batch_size: int) -> list[IntArray]:
     """Choose the batches of a dataset to test a model on; return each batch's example indices.
 
     Normally the first batch is enough. A user's collation or forward function may change the
@@ -200,14 +208,14 @@ def _select_batches(task: Task, source: Source, batch_size: int) -> list[IntArra
     labels = source.y
     is_collated = isinstance(source.x, CollatedInputs)
     if task.forward is None and not is_collated:
-        return [select_batch_rows(source, batch_size)]
+        return [select_batch_indices(source, batch_size)]
     rows = [0, len(x) // 2, len(x) - 1]
     rows += [int(labels.argmin()), int(labels.argmax())] if labels.dim() == 1 else []
     if isinstance(x, CollatedInputs) and x.stream.stacking_error:
         rows += x.stream.examples.starts[:-1].tolist()
-    batches = split_evaluation_rows(x, np.arange(len(x)), batch_size)
+    batches = split_into_eval_batches(x, np.arange(len(x)), batch_size)
     batch_numbers = np.searchsorted([batch[0] for batch in batches], rows, side="right") - 1
-    if batch_size > 1 and len(batches[-1]) == 1 and not is_batched_per_dataset(x):
+    if batch_size > 1 and len(batches[-1]) == 1 and not needs_per_dataset_batches(x):
         # A model that normalizes over its batch refuses one example, and never gets it in the run.
         batches[-1] = np.arange(len(x))[-2:]
     return [batches[index] for index in np.unique(batch_numbers)]

@@ -3,7 +3,7 @@
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.data.target_check import check_targets, check_torch_class_targets
+from fedlocal.data.target_check import check_class_index_targets, check_torch_class_targets
 from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
 from fedlocal.objective.checks.dry_run import DryRun
 from fedlocal.objective.criteria import Criterion
@@ -44,7 +44,7 @@ def check_targets_for_known_loss(loss: Loss, output: Tensor, targets: Tensor) ->
     if isinstance(loss, Criterion):
         loss.fit(output, targets)
     elif loss is cross_entropy:
-        check_targets(output.shape, targets)
+        check_class_index_targets(output.shape, targets)
     elif _is_torch_class_loss(loss):
         ignored = get_ignore_index(loss)
         check_torch_class_targets(output.shape, targets, -100 if ignored is None else ignored)

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedlocal.objective.checks.trial_memory import suppress_failure
+from fedlocal.objective.checks.trial_memory import suppress_errors_except_oom
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.utils.torch_private import OperationMode, is_view_operation
+from fedlocal.utils.torch_private import LightweightDispatchMode, is_view_operation
 
 # Relative spacing of activations in 8 bits. Weights in fewer bits are the same in every call.
 QUANTIZED_EPSILON = 2.0**-7
@@ -25,7 +25,7 @@ _EXACT_OPERATIONS = re.compile(r"embedding|index|index_select|gather|clone|new_\
 _CUDNN: Any = torch.backends.cudnn
 
 
-class PrecisionLog(OperationMode):
+class NumericPrecisionLog(LightweightDispatchMode):
     """Dispatch mode that records the lowest numeric precision that torch operations use.
 
     Attributes:
@@ -87,14 +87,14 @@ def list_tensors(value: Any) -> list[Tensor]:
 
 
 @use_full_precision()
-def observe_precision(call: Callable[[], object]) -> PrecisionLog:
+def record_numeric_precision(call: Callable[[], object]) -> NumericPrecisionLog:
     """Run `call`, and return a log of the lowest numeric precision that its torch operations use.
 
     Errors other than out-of-memory errors are suppressed; the log then covers the operations that
     ran before the error.
     """
-    observed = PrecisionLog()
-    with suppress_failure(), observed:
+    observed = NumericPrecisionLog()
+    with suppress_errors_except_oom(), observed:
         call()
     return observed
 
@@ -124,5 +124,5 @@ def are_within_rounding(
     relax the tolerance to the lowest precision used internally, as under autocast.
     """
     mismatches = [pair for pair in zip(actual, expected, strict=True) if not are_close(*pair)]
-    epsilon = observe_precision(recompute).epsilon if mismatches else 0.0
+    epsilon = record_numeric_precision(recompute).epsilon if mismatches else 0.0
     return all(are_close(*pair, epsilon) for pair in mismatches)

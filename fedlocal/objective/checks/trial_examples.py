@@ -8,15 +8,15 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.clients import Clients, are_all_remote
+from fedlocal.data.clients import Clients, are_all_clients_remote
 from fedlocal.objective.checks.rowwise_check import PROBE_BATCH_SIZES
 from fedlocal.objective.checks.trial_memory import (
-    compute_forward_trial_limit,
-    compute_gradient_trial_limit,
+    compute_forward_check_batch_limit,
+    compute_gradient_check_batch_limit,
 )
 from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.objective.network.memory_options import describe_memory_options
-from fedlocal.objective.network.variables import select_third_party
+from fedlocal.objective.network.variables import select_third_party_callables
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.utils.arrays import IntArray
 
@@ -30,7 +30,7 @@ _LARGE_MODEL = 1 << 22
 _COMPARED_CLIENTS = 32
 
 
-class TrialSizes(NamedTuple):
+class DryRunBatchSizes(NamedTuple):
     """Batch sizes for the trial calls that check a model before the first round.
 
     Attributes:
@@ -47,9 +47,9 @@ class TrialSizes(NamedTuple):
     least: int
 
 
-def choose_trial_sizes(
+def choose_dry_run_batch_sizes(
     model: nn.Module, loss: Any, batch_size: int, num_micro_batches: int, has_custom_forward: bool
-) -> TrialSizes:
+) -> DryRunBatchSizes:
     """Choose the batch sizes for checking a model before the first round.
 
     Args:
@@ -60,18 +60,18 @@ def choose_trial_sizes(
         has_custom_forward: Whether the model is called on structured batches or by a user's forward
             function, instead of as `model(inputs)`.
     """
-    is_known = loss is None or not select_third_party([loss])
-    count = choose_num_trial_examples(
+    is_known = loss is None or not select_third_party_callables([loss])
+    count = choose_num_dry_run_examples(
         num_micro_batches, model, batch_size if is_known else NUM_TRIAL_EXAMPLES
     )
     if has_custom_forward:
-        count = min(choose_num_trial_examples(num_micro_batches, model), batch_size)
-    size = min(count, compute_gradient_trial_limit(batch_size))
+        count = min(choose_num_dry_run_examples(num_micro_batches, model), batch_size)
+    size = min(count, compute_gradient_check_batch_limit(batch_size))
     covered = size if is_known and has_only_builtin_layers(model) else count
-    return TrialSizes(count, size, covered, 1 if batch_size <= num_micro_batches else 2)
+    return DryRunBatchSizes(count, size, covered, 1 if batch_size <= num_micro_batches else 2)
 
 
-def trim_examples(
+def trim_trailing_padding(
     trimming: Trimming | None, inputs: Tensor, targets: Tensor
 ) -> tuple[Tensor, Tensor]:
     """Cut unneeded trailing padding from a batch of token sequences; return inputs and targets.
@@ -85,7 +85,7 @@ def trim_examples(
     return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
 
 
-def choose_num_trial_examples(
+def choose_num_dry_run_examples(
     num_micro_batches: int, model: nn.Module, batch_size: int = NUM_TRIAL_EXAMPLES
 ) -> int:
     """Return how many examples, from 3 to 8, to test a model on before training starts.
@@ -104,10 +104,10 @@ def choose_num_trial_examples(
         model
     ):
         return NUM_TRIAL_EXAMPLES
-    return min(compute_gradient_trial_limit(batch_size), NUM_TRIAL_EXAMPLES)
+    return min(compute_gradient_check_batch_limit(batch_size), NUM_TRIAL_EXAMPLES)
 
 
-def select_spread_examples(clients: Clients, count: int) -> IntArray:
+def select_evenly_spaced_examples(clients: Clients, count: int) -> IntArray:
     """Return `count` example indices, evenly spaced over the data of all clients in this process.
 
     This gives a more varied test batch than the examples of a single client would.
@@ -129,7 +129,7 @@ def select_diverse_batch(clients: Clients, count: int) -> IntArray:
     """
     candidates = clients.present[:_COMPARED_CLIENTS].tolist()
     if not candidates:
-        return select_spread_examples(clients, count)
+        return select_evenly_spaced_examples(clients, count)
 
     def read_labels(client: int) -> Any:
         rows = clients.examples(client).astype(np.int64)
@@ -156,8 +156,8 @@ def iterate_probe_batches(
         batch_size: The batch size of evaluations.
     """
     count = NUM_TRIAL_EXAMPLES if describe_memory_options(model) else max(PROBE_BATCH_SIZES)
-    size = min(count, compute_forward_trial_limit(batch_size))
-    if are_all_remote(clients.here):
+    size = min(count, compute_forward_check_batch_limit(batch_size))
+    if are_all_clients_remote(clients.here):
         yield draw_placeholder_examples(*read_examples(np.zeros(size, int)))[0]
         return
     rows = np.arange(min(len(clients.x), count))

@@ -14,7 +14,7 @@ _Result = TypeVar("_Result")
 _Fallback = TypeVar("_Fallback")
 
 
-def compute_gradient_trial_limit(batch_size: int) -> int:
+def compute_gradient_check_batch_limit(batch_size: int) -> int:
     """Return the largest batch size for the model checks with gradients that precede training.
 
     It stays close to the training `batch_size`, to bound the memory that the checks need.
@@ -23,7 +23,7 @@ def compute_gradient_trial_limit(batch_size: int) -> int:
     return max(3, batch_size + 1)
 
 
-def compute_forward_trial_limit(eval_batch_size: int) -> int:
+def compute_forward_check_batch_limit(eval_batch_size: int) -> int:
     """Return the largest batch size for the forward-only model checks that precede training.
 
     It is `eval_batch_size`, the batch size of the run's evaluations, but at least 8.
@@ -31,10 +31,10 @@ def compute_forward_trial_limit(eval_batch_size: int) -> int:
     return max(8, eval_batch_size)
 
 
-def cover_with_batches(num_examples: int, batch_size: int) -> list[slice]:
+def make_equal_size_batch_slices(num_examples: int, batch_size: int) -> list[slice]:
     """Return slices of `batch_size` examples that cover `num_examples` examples; the last two may overlap.
 
-    >>> ["abcdefgh"[rows] for rows in cover_with_batches(8, 3)]
+    >>> ["abcdefgh"[rows] for rows in make_equal_size_batch_slices(8, 3)]
     ['abc', 'def', 'fgh']
     """
     last = max(0, num_examples - batch_size)
@@ -73,7 +73,7 @@ def retry_with_smaller_batches(
     raise MemoryError(shortage)
 
 
-def run_check(
+def run_check_or_skip_on_oom(
     subject: str,
     trial: Callable[[int], _Result],
     size: int = 1,
@@ -107,7 +107,7 @@ def raise_if_out_of_memory(error: Exception) -> None:
 
 
 @contextmanager
-def suppress_failure() -> Iterator[None]:
+def suppress_errors_except_oom() -> Iterator[None]:
     """Suppress all errors of a user's code except out-of-memory errors."""
     try:
         yield

@@ -12,15 +12,15 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.windows.lazy_windows import LazyWindows
-from fedlocal.objective.checks.dry_run import TRIAL_SEED, deep_copy
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, copy_model_sharing_frozen
 from fedlocal.objective.checks.trial_memory import (
     raise_if_out_of_memory,
-    run_check,
-    suppress_failure,
+    run_check_or_skip_on_oom,
+    suppress_errors_except_oom,
 )
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
-from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
 from fedlocal.objective.steps.target_weights import find_padding_target
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.utils.run_warnings import get_logger
@@ -40,7 +40,9 @@ _SUBJECT = "that padding may be trimmed; it is not trimmed"
 _NOT_TRIMMED = "padding is not trimmed: the model's outputs or gradients depend on it"
 
 
-def detect_trimming(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming | None:
+def find_safe_padding_trimming(
+    model: nn.Module, loss: Any, x: Tensor, y: Tensor
+) -> Trimming | None:
     """Test to which shorter lengths padded token sequences can be cut without changing results.
 
     Args:
@@ -60,11 +62,13 @@ def detect_trimming(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimmi
 
     def find_lengths(size: int) -> tuple[int, ...]:
         # If the model also fails on the run's own examples, the later dry runs report that.
-        with suppress_failure():
-            return _find_safe_lengths(_copy_with_noise(model), loss, _draw_tokens(model, x), size)
+        with suppress_errors_except_oom():
+            return _find_safe_trim_lengths(
+                _copy_with_noise(model), loss, _draw_random_token_sequences(model, x), size
+            )
         return ()
 
-    if (lengths := run_check(_SUBJECT, find_lengths, 2)) is None:
+    if (lengths := run_check_or_skip_on_oom(_SUBJECT, find_lengths, 2)) is None:
         return None
     if not lengths:
         log.info(_NOT_TRIMMED)
@@ -92,13 +96,15 @@ def is_sensitive_to_padding(
     padding, counts = last_tokens.unique(return_counts=True)
     length = trimming.lengths[0]
     ending = padding[counts.argsort(descending=True, stable=True)][: length // 2]
-    tokens = _draw_tokens(model, last_tokens.new_empty(2, length))
-    return run_check(
-        _SUBJECT, lambda _: _is_sensitive_to_ending(model, tokens, ending), fallback=True
+    tokens = _draw_random_token_sequences(model, last_tokens.new_empty(2, length))
+    return run_check_or_skip_on_oom(
+        _SUBJECT, lambda _: _is_sensitive_to_trailing_tokens(model, tokens, ending), fallback=True
     )
 
 
-def _is_sensitive_to_ending(model: nn.Module, tokens: Tensor, trailing_tokens: Tensor) -> bool:
+def _is_sensitive_to_trailing_tokens(
+    model: nn.Module, tokens: Tensor, trailing_tokens: Tensor
+) -> bool:
     """Return whether padding at the end of sequences changes a model's outputs for earlier tokens.
 
     `tokens` holds two test sequences, [2, length], and `trailing_tokens` the padding tokens to put
@@ -106,7 +112,7 @@ def _is_sensitive_to_ending(model: nn.Module, tokens: Tensor, trailing_tokens: T
     """
     model = _copy_with_noise(model)
     # The run reports a model that fails on its own padding.
-    with suppress_failure():
+    with suppress_errors_except_oom():
         if all(_is_causal(model.train(mode), tokens, trailing_tokens) for mode in (False, True)):
             return False
     log.info(_NOT_TRIMMED)
@@ -129,7 +135,7 @@ def _find_padding_tokens(x: Tensor, y: Tensor, ignore_index: int) -> Tensor:
 @torch.no_grad()
 def _copy_with_noise(model: nn.Module) -> nn.Module:
     """Return a copy of a model with noise on its trained parameters."""
-    model = deep_copy(model)
+    model = copy_model_sharing_frozen(model)
     generator = torch.Generator().manual_seed(TRIAL_SEED)
     for parameter in model.parameters():
         if parameter.requires_grad:
@@ -138,7 +144,7 @@ def _copy_with_noise(model: nn.Module) -> nn.Module:
     return model
 
 
-def _draw_tokens(model: nn.Module, like: Tensor) -> Tensor:
+def _draw_random_token_sequences(model: nn.Module, like: Tensor) -> Tensor:
     """Draw two random token sequences whose ids are valid for every embedding of the model.
 
     The result is [2, length], with the length, dtype and device of the sequences `like`.
@@ -163,7 +169,7 @@ def _list_embeddings(model: nn.Module) -> list[nn.Embedding]:
 
 @use_full_precision()
 @torch.no_grad()
-def _find_safe_lengths(
+def _find_safe_trim_lengths(
     model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor, batch_size: int
 ) -> tuple[int, ...]:
     """Return the candidate lengths to which sequences can be cut without changing the outputs.
@@ -202,7 +208,10 @@ def _is_gradient_sensitive_to_padding(model: nn.Module, tokens: Tensor) -> bool:
         return True
     model.zero_grad()
     # Activation checkpointing draws random numbers in the backward pass.
-    with torch.enable_grad(), seed_generators(torch.tensor(TRIAL_SEED, device=tokens.device)):
+    with (
+        torch.enable_grad(),
+        use_seeded_global_generators(torch.tensor(TRIAL_SEED, device=tokens.device)),
+    ):
         output = _compute_seeded_output(model, tokens)
         output.backward(torch.zeros_like(output))
     return any(each.grad.to_dense().any() for each in model.parameters() if each.grad is not None)
@@ -218,7 +227,7 @@ def _compute_seeded_output(
     """
     key = torch.tensor(TRIAL_SEED, device=inputs.device)
     lengths = None if untrimmed_length is None else (inputs.shape[1], untrimmed_length)
-    with seed_generators(key), KeyedRandomMode(key, lengths):
+    with use_seeded_global_generators(key), KeyedRandomMode(key, lengths):
         return model(inputs.clone())
 
 

@@ -11,7 +11,7 @@ from math import inf
 import torch
 from torch import Tensor
 
-from fedlocal.objective.checks.tolerances import observe_precision
+from fedlocal.objective.checks.tolerances import record_numeric_precision
 
 # Pairs of calls that are compared. Independent errors fall into a pattern once in 2^30 checks.
 _PAIRS = 16
@@ -46,18 +46,22 @@ def has_only_rounding_noise(
 
     first = last = call_pair()
     noise = torch.zeros(len(first[0]))
-    gaps = [_measure_distances(*first)]
+    gaps = [_compute_relative_errors(*first)]
     for _ in range(_PAIRS - 1):
         before = last
         last = call_pair()
-        for distances in map(_measure_distances, before, last):
+        for distances in map(_compute_relative_errors, before, last):
             noise = noise.maximum(distances)
-        gaps.append(_measure_distances(*last))
-    drift = _measure_distances(first[0], last[0])
+        gaps.append(_compute_relative_errors(*last))
+    drift = _compute_relative_errors(first[0], last[0])
     all_gaps = torch.stack(gaps)
-    largest = torch.stack([noise, drift, *gaps, _measure_distances(first_outcome, last[0])]).max()
+    largest = torch.stack(
+        [noise, drift, *gaps, _compute_relative_errors(first_outcome, last[0])]
+    ).max()
     tolerance = _find_tolerance([*dtypes, *(one.dtype for one in first_outcome)])
-    is_small = largest <= tolerance or largest <= observe_precision(run_same_batch).epsilon ** 0.5
+    is_small = (
+        largest <= tolerance or largest <= record_numeric_precision(run_same_batch).epsilon ** 0.5
+    )
     return bool(is_small and (drift.maximum(all_gaps.amin(0)) <= _MARGIN * noise).all())
 
 
@@ -66,15 +70,15 @@ def _find_tolerance(dtypes: Iterable[torch.dtype]) -> float:
     return max(torch.finfo(one).eps for one in dtypes if one.is_floating_point) ** 0.5
 
 
-def _measure_distances(a: _Outcome, b: _Outcome) -> Tensor:
+def _compute_relative_errors(a: _Outcome, b: _Outcome) -> Tensor:
     """Return max(abs(x - y)) / max(abs(x)) for each pair of tensors x in `a` and y in `b`.
 
     For scalar tensors the denominator is at least 1.
     """
-    return torch.tensor([*map(_measure_distance, a, b)])
+    return torch.tensor([*map(_compute_relative_error, a, b)])
 
 
-def _measure_distance(a: Tensor, b: Tensor) -> float:
+def _compute_relative_error(a: Tensor, b: Tensor) -> float:
     """Return max(abs(a - b)) relative to the largest entry of `a`; inf for unequal shapes."""
     if a.shape != b.shape:
         return inf

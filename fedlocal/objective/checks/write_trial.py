@@ -11,28 +11,32 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.lazy.structures import iterate_values
-from fedlocal.objective.checks.access_log import AccessLog, ConversionLog, find_storage
-from fedlocal.objective.checks.dry_run import TRIAL_SEED, DryRun, deep_copy
+from fedlocal.data.lazy.structures import iterate_leaf_values
+from fedlocal.objective.checks.access_log import (
+    StorageAccessLog,
+    TensorValueReadDetector,
+    find_storage,
+)
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, DryRun, copy_model_sharing_frozen
 from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory
-from fedlocal.objective.layout import is_resized
+from fedlocal.objective.layout import is_buffer_resized
 from fedlocal.objective.network.attributes import (
+    exclude_torchmetrics_paths,
     list_changed_attributes,
-    omit_metric_state,
-    read_attributes,
+    snapshot_python_attributes,
 )
 from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.objective.network.forward import call_model
 from fedlocal.objective.network.writes import Writes, are_identical, strip_subscripts
-from fedlocal.objective.randomness.seeded_random import seed_generators
-from fedlocal.objective.widening import call_widened
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.objective.widening import call_in_at_least_float32
 
 # Limits for a model that writes conditionally: extra calls, and extra calls times parameters.
 _MAX_EXTRA_CALLS = 128
 _MAX_EXTRA_WORK = 1 << 26
 
 
-def find_writes(dry_run: DryRun, changed_buffers: Collection[str]) -> Writes:
+def find_model_state_writes(dry_run: DryRun, changed_buffers: Collection[str]) -> Writes:
     """Find the buffers, parameters and attributes that a model modifies in train mode.
 
     A copy of the model runs on the batch in `dry_run`. `changed_buffers` names the buffers that are
@@ -42,14 +46,14 @@ def find_writes(dry_run: DryRun, changed_buffers: Collection[str]) -> Writes:
     if has_only_builtin_layers(dry_run.model) and len(changed_buffers) == len(names):
         return Writes(buffers=tuple(names))
     try:
-        return _observe_writes(dry_run, changed_buffers, len(names))
+        return _observe_model_state_writes(dry_run, changed_buffers, len(names))
     except (RuntimeError, ValueError) as error:
         raise_if_out_of_memory(error)
         # Some kinds of tensors have no storage to log.
-        return assume_writes(changed_buffers)
+        return assume_worst_case_state_writes(changed_buffers)
 
 
-def assume_writes(changed_buffers: Collection[str]) -> Writes:
+def assume_worst_case_state_writes(changed_buffers: Collection[str]) -> Writes:
     """Return a conservative record of the state that a model modifies, if it cannot be tested.
 
     The record lists `changed_buffers`, and flags that the model may modify other state too, so that
@@ -58,7 +62,7 @@ def assume_writes(changed_buffers: Collection[str]) -> Writes:
     return Writes(buffers=tuple(changed_buffers), is_conditional=True, exempt={*changed_buffers})
 
 
-def merge_writes(writes: Sequence[Writes], model: nn.Module) -> Writes:
+def merge_model_state_writes(writes: Sequence[Writes], model: nn.Module) -> Writes:
     """Combine per-batch records of the buffers, parameters and attributes that a model modifies.
 
     A modification in any batch counts. Buffers are listed in the model's order.
@@ -84,7 +88,9 @@ def _merge_names(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(chain.from_iterable(groups)))
 
 
-def _observe_writes(dry_run: DryRun, changed_buffers: Collection[str], num_buffers: int) -> Writes:
+def _observe_model_state_writes(
+    dry_run: DryRun, changed_buffers: Collection[str], num_buffers: int
+) -> Writes:
     """Run forward and backward passes on a copy of the model, and return the state they modify.
 
     A model that may branch on its state or on tensor values gets extra passes with other seeds.
@@ -94,10 +100,12 @@ def _observe_writes(dry_run: DryRun, changed_buffers: Collection[str], num_buffe
         changed_buffers: Names of the buffers that are known to change in the first call.
         num_buffers: The model's number of buffers; extra passes stop once all have changed.
     """
-    trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed_buffers)
-    initial = read_attributes(trial.model)
+    trial = _ModelMutationRecorder(
+        replace(dry_run, model=copy_model_sharing_frozen(dry_run.model)), changed_buffers
+    )
+    initial = snapshot_python_attributes(trial.model)
     attributes = trial.find_stateful_attributes()
-    changed_paths = list_changed_attributes(initial, read_attributes(trial.model))
+    changed_paths = list_changed_attributes(initial, snapshot_python_attributes(trial.model))
     is_conditional = bool(attributes) or trial.conversions.has_read_values
     size = sum(one.numel() for one in trial.model.parameters())
     extra_calls = min(_MAX_EXTRA_CALLS, _MAX_EXTRA_WORK // max(size, 1)) if is_conditional else 0
@@ -121,7 +129,7 @@ def _observe_writes(dry_run: DryRun, changed_buffers: Collection[str], num_buffe
     )
 
 
-class _WriteTrial:
+class _ModelMutationRecorder:
     """Runs a model, and records the tensors and attributes that it modifies.
 
     Attributes:
@@ -144,8 +152,8 @@ class _WriteTrial:
         self.in_backward = set[str]()
         trained = (one for one in self.model.parameters() if one.requires_grad)
         buffers = map(self.model.get_buffer, changed)
-        self._log = AccessLog([*trained, *buffers])
-        self.conversions = ConversionLog()
+        self._log = StorageAccessLog([*trained, *buffers])
+        self.conversions = TensorValueReadDetector()
         self.assigned = set[str]()
         self.unused = set[str]()
 
@@ -154,12 +162,15 @@ class _WriteTrial:
         run = self._dry_run
         log = self._log
         batch = self._read_batch(rows)
-        with torch.enable_grad(), seed_generators(torch.tensor(key, device=run.inputs.device)):
+        with (
+            torch.enable_grad(),
+            use_seeded_global_generators(torch.tensor(key, device=run.inputs.device)),
+        ):
             before = self._begin_pass()
             with log, self.conversions:
                 output, targets = call_model(run.task, self.model, batch)
             self._end_pass(before)
-            loss = call_widened(run.loss, output, targets)
+            loss = call_in_at_least_float32(run.loss, output, targets)
             before = self._begin_pass()
             if loss.requires_grad:
                 log.varying.add(find_storage(output))
@@ -205,7 +216,7 @@ class _WriteTrial:
             self.run_forward_backward(rows=slice(self._dry_run.smaller_batch_size))
             third = self._read_attributes()
             state += [path for path in numbers if third.get(path) is first[path]]
-        if not omit_metric_state(self.model, state):
+        if not exclude_torchmetrics_paths(self.model, state):
             state += self._find_attributes_read_in_eval(written_tensors)
         return tuple(state)
 
@@ -222,7 +233,7 @@ class _WriteTrial:
         modes = [(layer, layer.training) for layer in self.model.modules()]
         batch = self._read_batch(slice(None))
         log.read.clear()
-        with seed_generators(torch.tensor(TRIAL_SEED, device=inputs.device)), log:
+        with use_seeded_global_generators(torch.tensor(TRIAL_SEED, device=inputs.device)), log:
             call_model(self._dry_run.task, self.model.eval(), batch)
         for layer, training in modes:
             layer.training = training
@@ -231,14 +242,16 @@ class _WriteTrial:
     def _read_batch(self, rows: slice) -> Any:
         """Read a batch, and mark its tensors as data-dependent in the access log."""
         batch = self._dry_run.read_batch(rows)
-        self._log.varying.update(map(find_storage, filter(torch.is_tensor, iterate_values(batch))))
+        self._log.varying.update(
+            map(find_storage, filter(torch.is_tensor, iterate_leaf_values(batch)))
+        )
         return batch
 
     def _read_attributes(self) -> dict[str, Any]:
         """Return the attributes and the new or resized buffers, without aliases."""
         created = {n: one for n, one in self.model.named_buffers() if n not in self._initial}
         known = {*map(find_storage, chain(self.model.parameters(), self.model.buffers()))}
-        found = read_attributes(self.model).items()
+        found = snapshot_python_attributes(self.model).items()
         return created | {
             path: one
             for path, one in found
@@ -267,7 +280,7 @@ class _WriteTrial:
         self.assigned |= assigned
         for name in written & self._initial.keys() - self._changed:
             varies = after[name] in log.varying or self.conversions.has_read_values
-            if is_resized(self._initial[name], tensors[name]):
+            if is_buffer_resized(self._initial[name], tensors[name]):
                 del self._initial[name]
             elif varies or not are_identical(tensors[name], self._initial[name]):
                 self._changed.add(name)

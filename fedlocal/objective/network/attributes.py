@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedlocal.utils.torch_private import get_tensor_dicts
+from fedlocal.utils.torch_private import get_parameter_and_buffer_dicts
 
 _LIBRARIES = {"fedlocal", "peft", "timm", "torch", "torchvision", "transformers"}
 _CONTAINERS = dict | list | deque | set
@@ -21,7 +21,7 @@ _MAX_DEPTH = 6
 _BASE_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
-def is_library_module(module_name: str) -> bool:
+def is_known_library_code(module_name: str) -> bool:
     """Return whether a Python module is known library code, as opposed to a user's code.
 
     The known libraries are the standard library, fedlocal, torch, torchvision, transformers, peft
@@ -31,7 +31,7 @@ def is_library_module(module_name: str) -> bool:
     return package in _LIBRARIES or package in sys.stdlib_module_names
 
 
-def read_attributes(model: nn.Module) -> dict[str, Any]:
+def snapshot_python_attributes(model: nn.Module) -> dict[str, Any]:
     """Return a snapshot of the Python attributes of all modules of a model, keyed by path.
 
     Comparing two snapshots reveals state that `forward` keeps in attributes. Tensors and scalars
@@ -40,14 +40,17 @@ def read_attributes(model: nn.Module) -> dict[str, Any]:
 
     >>> model = nn.Sequential(nn.Identity())
     >>> model[0].seen = [7]
-    >>> read_attributes(model)
+    >>> snapshot_python_attributes(model)
     {'0.seen': 1, '0.seen[0]': 7}
     """
-    return {path: _summarize_value(value) for path, value in _walk_model(model)}
+    return {
+        path: _summarize_for_change_detection(value)
+        for path, value in _walk_model_attributes(model)
+    }
 
 
 def list_changed_attributes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
-    """Return the paths whose tensor or value differs between two `read_attributes` snapshots."""
+    """Return the paths whose tensor or value differs between two `snapshot_python_attributes` snapshots."""
     pairs = ((path, before.get(path), one) for path, one in after.items())
     return [
         path
@@ -57,7 +60,7 @@ def list_changed_attributes(before: dict[str, Any], after: dict[str, Any]) -> li
     ]
 
 
-def omit_metric_state(
+def exclude_torchmetrics_paths(
     model: nn.Module, paths: Iterable[str], keeps_aggregates: bool = False
 ) -> list[str]:
     """Return `paths` without those inside torchmetrics objects, which only serve logging.
@@ -77,25 +80,27 @@ def omit_metric_state(
 
 
 @contextmanager
-def restore_attributes(model: nn.Module) -> Iterator[None]:
+def restore_attributes_on_exit(model: nn.Module) -> Iterator[None]:
     """Undo, when the context exits, all assignments to a model's Python attributes.
 
     Lists, dicts and sets in attributes get their previous items back. Tensor values are neither
     read nor restored, so this also works during tracing.
     """
-    values = [*model.modules(), *(value for _, value in _walk_model(model))]
+    values = [*model.modules(), *(value for _, value in _walk_model_attributes(model))]
     holders: list[Any] = [vars(one) if _has_searchable_attributes(one) else one for one in values]
-    holders += [held for module in model.modules() for held in get_tensor_dicts(module)]
-    saved = [(one, _list_items(one)) for one in holders if isinstance(one, _CONTAINERS)]
+    holders += [
+        held for module in model.modules() for held in get_parameter_and_buffer_dicts(module)
+    ]
+    saved = [(one, _snapshot_container(one)) for one in holders if isinstance(one, _CONTAINERS)]
     try:
         yield
     finally:
         for holder, items in saved:
-            if [*map(id, _list_items(holder))] != [*map(id, items)]:
+            if [*map(id, _snapshot_container(holder))] != [*map(id, items)]:
                 _refill_container(holder, items)
 
 
-def _list_items(container: Any) -> list[Any]:
+def _snapshot_container(container: Any) -> list[Any]:
     """Return a flat snapshot of a container's items; for a dict, the keys and then the values."""
     return [*container, *container.values()] if isinstance(container, dict) else [*container]
 
@@ -114,11 +119,13 @@ def _refill_container(container: Any, items: list[Any]) -> None:
         container.extend(items)
 
 
-def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
+def _walk_model_attributes(model: nn.Module) -> Iterator[tuple[str, Any]]:
     """Yield (path, value) for the attributes of all modules, and the values nested in them."""
     seen = {id(module) for module in model.modules()}
     for place, module in model.named_modules():
-        classes = [kind for kind in type(module).__mro__ if not is_library_module(kind.__module__)]
+        classes = [
+            kind for kind in type(module).__mro__ if not is_known_library_code(kind.__module__)
+        ]
         for owner in (*reversed(classes), module):
             for name, value in vars(owner).items():
                 if name not in _BASE_MODULE_ATTRIBUTES and not name.startswith("__"):
@@ -164,11 +171,11 @@ def _has_searchable_attributes(value: Any) -> bool:
     """
     if isinstance(value, _CONTAINERS | Tensor | type):
         return False
-    is_custom = not is_library_module(type(value).__module__) and hasattr(value, "__dict__")
+    is_custom = not is_known_library_code(type(value).__module__) and hasattr(value, "__dict__")
     return is_custom or isinstance(value, nn.Module | SimpleNamespace)
 
 
-def _summarize_value(value: Any) -> Any:
+def _summarize_for_change_detection(value: Any) -> Any:
     """Reduce an attribute's value to a summary by which a later change can be detected.
 
     Tensors, numbers and strings are returned as they are. A NumPy array gives a hash, a container

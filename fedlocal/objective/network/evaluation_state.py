@@ -16,12 +16,16 @@ from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import TRIAL_SEED
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.network.frozen import WriteBarrier, copy_sharing_frozen, find_frozen
+from fedlocal.objective.network.frozen import (
+    FrozenParameterGuard,
+    copy_sharing_frozen,
+    find_shareable_frozen_parameters,
+)
 from fedlocal.objective.network.quantized import make_quantized_memo
 from fedlocal.objective.objective import Objective
 from fedlocal.utils.torch_private import has_forward_hook
 from fedlocal.vectors.trees import ParamSpec, Tree, leaves, tree_map
-from fedlocal.vectors.trial_noise import draw_noise
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Largest change of a parameter or buffer in the check.
 _PERTURBATION = 0.02
@@ -43,10 +47,10 @@ class CopyingObjective(Objective):
         layout: torch.memory_format = torch.preserve_format,
     ) -> Tensor:
         """Compute the output in eval mode on a new copy of the model's modules."""
-        return _evaluate_copy(self, x, own, inputs, key, layout)
+        return _run_forward_on_model_copy(self, x, own, inputs, key, layout)
 
 
-def isolate_evaluations(
+def ensure_stateless_evaluation(
     objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
 ) -> Objective:
     """Return an objective whose outputs in eval mode do not depend on earlier calls.
@@ -61,7 +65,7 @@ def isolate_evaluations(
         local_parts: The initial personal parameters and buffers.
         inputs: Some examples in the format of `objective.x`, [B, ...].
     """
-    if has_only_builtin_layers(objective.evaluated) or _is_stateless(
+    if has_only_builtin_layers(objective.evaluated) or _is_stateless_in_eval_mode(
         objective, x, local_parts, inputs
     ):
         return objective
@@ -83,7 +87,7 @@ def has_only_builtin_layers(model: nn.Module) -> bool:
     )
 
 
-def copy_modules(model: nn.Module) -> nn.Module:
+def copy_model_sharing_parameters(model: nn.Module) -> nn.Module:
     """Return a deep copy of a model that shares the parameters of the original.
 
     Buffers are copied, because `forward` may write to them. The copy is briefly switched to train
@@ -111,7 +115,7 @@ def use_train_mode(model: nn.Module) -> Iterator[None]:
         layer.training = training
 
 
-def alias_to_vector(model: nn.Module, spec: ParamSpec, flat_parameters: Tensor) -> None:
+def rebind_parameters_as_views(model: nn.Module, spec: ParamSpec, flat_parameters: Tensor) -> None:
     """Turn a model's parameters into views of the flat vector `flat_parameters`, to save memory.
 
     `flat_parameters` [P] must hold the parameters' values in the layout `spec`. Nothing changes if
@@ -132,7 +136,7 @@ def _has_custom_train_method(model: nn.Module) -> bool:
     return any(type(layer).train is not nn.Module.train for layer in model.modules())
 
 
-def _evaluate_copy(
+def _run_forward_on_model_copy(
     objective: Objective, x: Tensor, local_parts: LocalParts, *arguments: Any
 ) -> Tensor:
     """Compute the model's output in eval mode on a fresh copy of the model.
@@ -146,7 +150,7 @@ def _evaluate_copy(
         local_parts: The personal parameters and buffers.
         *arguments: The inputs, optionally followed by a random key and a memory format.
     """
-    model = copy_modules(objective.evaluated)
+    model = copy_model_sharing_parameters(objective.evaluated)
     if _has_custom_train_method(model):
         # The model has the tensors only during its call, and its `eval()` may write to them.
         x, local_parts = tree_map(torch.clone, (x, local_parts))
@@ -157,17 +161,19 @@ def _evaluate_copy(
 
 
 @torch.no_grad()
-def check_mode_switch(model: nn.Module) -> None:
+def check_eval_keeps_frozen_weights(model: nn.Module) -> None:
     """Raise ValueError if switching a model to eval mode changes a frozen parameter.
 
     This happens when a layer merges LoRA weights in `eval()`. All copies of the model share the
     frozen parameters, so the change would corrupt their results.
     """
-    if not _has_custom_train_method(model) or not (frozen := find_frozen(model)):
+    if not _has_custom_train_method(model) or not (
+        frozen := find_shareable_frozen_parameters(model)
+    ):
         return
     trial = copy_sharing_frozen(model)
-    copies = find_frozen(trial)
-    with WriteBarrier(trial) as barrier:
+    copies = find_shareable_frozen_parameters(trial)
+    with FrozenParameterGuard(trial) as barrier:
         trial.train()
         for parameter in (one for one in trial.parameters() if one.requires_grad):
             parameter += _PERTURBATION
@@ -182,7 +188,9 @@ def check_mode_switch(model: nn.Module) -> None:
 
 
 @torch.no_grad()
-def _is_stateless(objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor) -> bool:
+def _is_stateless_in_eval_mode(
+    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
+) -> bool:
     """Test whether a model's output in eval mode is unaffected by earlier calls.
 
     A copy of the model is called on `inputs`, first with the shared parameters `x` and the personal
@@ -192,16 +200,18 @@ def _is_stateless(objective: Objective, x: Tensor, local_parts: LocalParts, inpu
     """
     key = torch.tensor(TRIAL_SEED, device=x.device) if objective.random.in_eval else ()
     x, local_parts = tree_map(torch.clone, (x, local_parts))
-    used = replace(objective, evaluated=copy_modules(objective.evaluated))
+    used = replace(objective, evaluated=copy_model_sharing_parameters(objective.evaluated))
     generator = torch.Generator().manual_seed(TRIAL_SEED)
     try:
         used.output(x, local_parts, inputs, key)
         for vector in leaves((x, local_parts)):
             # `data` keeps the address and the version, by which a cache may identify a tensor.
-            noise = draw_noise(vector, generator, is_uniform=True).abs_()
+            noise = draw_probe_noise(vector, generator, is_uniform=True).abs_()
             vector.data.add_(noise, alpha=_PERTURBATION)
         again = used.output(x, local_parts, inputs, key)
-        return torch.equal(again, _evaluate_copy(objective, x, local_parts, inputs, key))
+        return torch.equal(
+            again, _run_forward_on_model_copy(objective, x, local_parts, inputs, key)
+        )
     except Exception:
         # The changed parameters may be invalid for the model.
         return False

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from fedlocal.data.lazy.collated import LAST_READ_EXAMPLE, CollatedInputs
 from fedlocal.objective.widening import MIXED_RESULTS_MESSAGE, is_precomputed_loss
 from fedlocal.utils.hook_error import HookError
-from fedlocal.vectors.global_rng import follow_torch_seed
+from fedlocal.vectors.global_rng import use_torch_seed_for_other_rngs
 
 FORWARD_ADVICE = (
     "give a function f(model, batch) that returns (output, target) or the loss, as"
@@ -68,7 +68,7 @@ class Task:
         """Call the user's `forward`, or else the model; return (output, targets) as in `run`."""
         if self.forward is None:
             return _call_with_batch_inputs(model, batch)
-        with _restore_modes(model):
+        with _preserve_train_eval_modes(model):
             result = self.forward(model, batch)
         if isinstance(result, Tensor) and result.dim() == 0 and result.is_floating_point():
             return result, result.new_empty(0)
@@ -113,7 +113,7 @@ def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:
     return output
 
 
-def read_batch(inputs: Tensor, targets: Tensor) -> Any:
+def assemble_model_batch(inputs: Tensor, targets: Tensor) -> Any:
     """Assemble the batch object on which a model is called.
 
     If `inputs` is a `CollatedInputs`, which stands for examples of any structure, these examples
@@ -130,7 +130,7 @@ def call_model(task: Task | None, model: nn.Module, batch: Any) -> tuple[Tensor,
     """
     if task is None:
         return model(batch[0]), batch[1]
-    with follow_torch_seed():
+    with use_torch_seed_for_other_rngs():
         return task.compute_tensors(model, batch)
 
 
@@ -162,7 +162,7 @@ def _call_with_batch_inputs(model: nn.Module, batch: Any) -> tuple[Any, Any]:
 
 
 @contextmanager
-def _restore_modes(model: nn.Module) -> Iterator[None]:
+def _preserve_train_eval_modes(model: nn.Module) -> Iterator[None]:
     """Restore each layer's train or eval mode when the context exits.
 
     This guards against a user's `forward` that switches modes. If the model starts in eval mode,

@@ -10,33 +10,35 @@ from torch import Tensor, nn
 from fedlocal.objective.network.quantized import is_quantized, make_quantized_memo
 from fedlocal.utils.device import get_gpu_memory_budget
 from fedlocal.utils.memory import read_available_memory
-from fedlocal.utils.torch_private import OperationMode, is_mutating_operation
+from fedlocal.utils.torch_private import LightweightDispatchMode, is_mutating_operation
 
 # Largest number of elements that a check reads at once, which bounds its temporary tensors.
 _BLOCK = 1 << 20
 _INTEGER_DTYPE_BY_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-def find_frozen(model: nn.Module) -> dict[str, nn.Parameter]:
+def find_shareable_frozen_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     """Return a model's frozen parameters (`requires_grad=False`), by name.
 
     Parameters whose memory cannot safely be shared between copies of the model, such as sparse
     ones, are left out.
     """
-    return {n: p for n, p in model.named_parameters() if not p.requires_grad and _can_share(p)}
+    return {
+        n: p for n, p in model.named_parameters() if not p.requires_grad and _can_share_memory(p)
+    }
 
 
 def count_frozen_bytes(model: nn.Module) -> int:
     """Return the size in bytes of the frozen parameters that copies of a model can share."""
-    return sum(parameter.nbytes for parameter in find_frozen(model).values())
+    return sum(parameter.nbytes for parameter in find_shareable_frozen_parameters(model).values())
 
 
-def make_sharing_memo(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
+def make_weight_sharing_memo(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
     """Return a `deepcopy` memo that maps these parameters to new ones with the same memory.
 
     Freezing, casting or moving a new parameter leaves the original as it is; writing does not.
     """
-    shared = [*filter(_can_share, parameters)]
+    shared = [*filter(_can_share_memory, parameters)]
     plain = {id(p): nn.Parameter(p.data, p.requires_grad) for p in shared if not is_quantized(p)}
     return plain | make_quantized_memo(shared)
 
@@ -47,19 +49,27 @@ def copy_sharing_frozen(model: nn.Module, unshared_names: Collection[str] = ()) 
     `unshared_names` names frozen parameters that will be modified, and are therefore copied as
     well.
     """
-    shared = (one for name, one in find_frozen(model).items() if name not in unshared_names)
-    return deepcopy(model, make_sharing_memo(shared))
+    shared = (
+        one
+        for name, one in find_shareable_frozen_parameters(model).items()
+        if name not in unshared_names
+    )
+    return deepcopy(model, make_weight_sharing_memo(shared))
 
 
-def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
+def clone_shared_frozen_parameters(model: nn.Module, original: nn.Module) -> None:
     """Clone the frozen parameters that a model shares with `original`, if memory suffices.
 
     Quantized parameters stay shared.
     """
     addresses = {
-        p.data_ptr() for p in original.parameters() if _can_share(p) and not is_quantized(p)
+        p.data_ptr() for p in original.parameters() if _can_share_memory(p) and not is_quantized(p)
     }
-    shared = [one for one in find_frozen(model).values() if one.data_ptr() in addresses]
+    shared = [
+        one
+        for one in find_shareable_frozen_parameters(model).values()
+        if one.data_ptr() in addresses
+    ]
     if has_memory_to_copy(shared):
         for parameter in shared:
             parameter.data = parameter.data.clone()
@@ -80,7 +90,7 @@ def has_memory_to_copy(parameters: Collection[Tensor]) -> bool:
     return 2 * nbytes <= available
 
 
-def _can_share(parameter: nn.Parameter) -> bool:
+def _can_share_memory(parameter: nn.Parameter) -> bool:
     """Return whether copies of a model can safely share this parameter's memory."""
     # An unknown subclass may have attributes that only its own copy keeps.
     is_subclass = nn.Parameter in type(parameter).__mro__[1:] and not is_quantized(parameter)
@@ -98,24 +108,27 @@ def split_into_blocks(tensor: Tensor) -> tuple[Tensor, ...]:
     return tensor.split(max(1, _BLOCK * len(tensor) // tensor.numel()))
 
 
-def split_sparse(tensor: Tensor) -> tuple[Tensor, Tensor]:
+def get_sparse_indices_and_values(tensor: Tensor) -> tuple[Tensor, Tensor]:
     """Return the indices and the values of a sparse tensor."""
     entries = tensor.detach().to_sparse_coo().coalesce()
     return entries.indices(), entries.values()
 
 
-def compute_checksums(model: nn.Module) -> dict[str, int]:
+def compute_frozen_checksums(model: nn.Module) -> dict[str, int]:
     """Return a checksum of each frozen parameter, by name, to detect later modifications."""
-    return {name: sum_bits(parameter.detach()) for name, parameter in find_frozen(model).items()}
+    return {
+        name: compute_tensor_checksum(parameter.detach())
+        for name, parameter in find_shareable_frozen_parameters(model).items()
+    }
 
 
-def find_changed_parameter(model: nn.Module, checksums: Mapping[str, int]) -> str | None:
+def find_changed_frozen_parameter(model: nn.Module, checksums: Mapping[str, int]) -> str | None:
     """Return the name of a frozen parameter whose checksum has changed; None if there is none."""
-    now = compute_checksums(model)
+    now = compute_frozen_checksums(model)
     return next((name for name in checksums if now.get(name) != checksums[name]), None)
 
 
-def sum_bits(tensor: Tensor) -> int:
+def compute_tensor_checksum(tensor: Tensor) -> int:
     """Return a checksum of a tensor: the sum of its elements reinterpreted as integers.
 
     Unlike a floating-point sum, the result does not depend on the number of threads.
@@ -127,7 +140,7 @@ def sum_bits(tensor: Tensor) -> int:
     return int(total)
 
 
-class WriteBarrier(OperationMode):
+class FrozenParameterGuard(LightweightDispatchMode):
     """Torch dispatch mode that protects a model's frozen parameters from in-place operations.
 
     Inside the context, such an operation is applied to a temporary copy of the parameter.
@@ -138,7 +151,10 @@ class WriteBarrier(OperationMode):
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
-        self._spans = {name: _get_address_range(one) for name, one in find_frozen(model).items()}
+        self._spans = {
+            name: _get_address_range(one)
+            for name, one in find_shareable_frozen_parameters(model).items()
+        }
         self.changed: list[str] = []
 
     def __torch_dispatch__(

@@ -7,14 +7,18 @@ from typing import Any
 import torch
 from torch import nn
 
-from fedlocal.objective.checks.dry_run import deep_copy
-from fedlocal.objective.network.frozen import find_frozen, make_sharing_memo, split_into_blocks
+from fedlocal.objective.checks.dry_run import copy_model_sharing_frozen
+from fedlocal.objective.network.frozen import (
+    find_shareable_frozen_parameters,
+    make_weight_sharing_memo,
+    split_into_blocks,
+)
 from fedlocal.objective.network.model import check_model, freeze_parameters
 from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.objective.network.recomputation import (
     RecomputingForward,
-    disable_caches,
-    enable_recomputation,
+    disable_kv_caches,
+    wrap_checkpointable_layers,
 )
 from fedlocal.objective.network.uncompiled import unwrap_compiled
 from fedlocal.objective.network.upcasting import (
@@ -56,10 +60,10 @@ def apply_memory_options(
     if storage is None and not gradient_checkpointing:
         return model
     check_model(model)
-    model = unwrap_compiled(deep_copy(model, shared=model.parameters()))
+    model = unwrap_compiled(copy_model_sharing_frozen(model, shared=model.parameters()))
     if gradient_checkpointing:
-        enable_checkpointing(model)
-        disable_caches(model)
+        enable_gradient_checkpointing(model)
+        disable_kv_caches(model)
     if storage is None:
         return model
     freeze_parameters(model, frozen)
@@ -78,9 +82,9 @@ def describe_memory_options(model: nn.Module) -> str:
     return "frozen_dtype is set to save memory" if UpcastingForward.find_all(model) else ""
 
 
-def enable_checkpointing(model: nn.Module) -> None:
+def enable_gradient_checkpointing(model: nn.Module) -> None:
     """Turn on gradient checkpointing in place, or warn that the model has no layers for it."""
-    if not enable_recomputation(model):
+    if not wrap_checkpointable_layers(model):
         log.warning(
             "gradient_checkpointing has no effect: the model has no layers of Transformers that"
             " support it; model=gpt has model.checkpointing=true, and accumulate= saves memory"
@@ -95,7 +99,9 @@ def _cast_frozen_parameters(model: nn.Module, storage_dtype: torch.dtype) -> nn.
     logged and the model itself is returned.
     """
     frozen = [
-        p for p in find_frozen(model).values() if p.is_floating_point() and not is_quantized(p)
+        p
+        for p in find_shareable_frozen_parameters(model).values()
+        if p.is_floating_point() and not is_quantized(p)
     ]
     if not frozen:
         log.warning(
@@ -103,13 +109,13 @@ def _cast_frozen_parameters(model: nn.Module, storage_dtype: torch.dtype) -> nn.
             " model.frozen (frozen= in simulate), or use LoRA adapters"
         )
         return model
-    stored = {id(one): _convert_parameter(one, storage_dtype) for one in frozen}
-    model = deepcopy(model, make_sharing_memo(model.parameters()) | stored)
+    stored = {id(one): _cast_to_storage_dtype(one, storage_dtype) for one in frozen}
+    model = deepcopy(model, make_weight_sharing_memo(model.parameters()) | stored)
     enable_upcasting(model, storage_dtype)
     return model
 
 
-def _convert_parameter(parameter: nn.Parameter, storage_dtype: torch.dtype) -> nn.Parameter:
+def _cast_to_storage_dtype(parameter: nn.Parameter, storage_dtype: torch.dtype) -> nn.Parameter:
     """Return a frozen parameter cast to the dtype `storage_dtype`.
 
     Raises:

@@ -10,19 +10,19 @@ import torch
 from torch import nn
 
 from fedlocal.data.arrays import format_dtype
-from fedlocal.objective.checks.dry_run import deep_copy
-from fedlocal.objective.layout import match_names
+from fedlocal.objective.checks.dry_run import copy_model_sharing_frozen
+from fedlocal.objective.layout import match_parameter_names
 from fedlocal.objective.network.frozen import (
     count_frozen_bytes,
-    find_frozen,
-    make_sharing_memo,
+    find_shareable_frozen_parameters,
+    make_weight_sharing_memo,
     split_into_blocks,
 )
 from fedlocal.objective.network.hub_kernels import disable_hub_kernels
 from fedlocal.objective.network.quantized import (
+    initialize_quantized_layers,
     is_quantized,
     make_quantized_memo,
-    prepare_quantized,
 )
 from fedlocal.objective.network.uncompiled import is_compiled, unwrap_compiled
 from fedlocal.objective.network.upcasting import UpcastingForward, list_upcast_parameters
@@ -60,7 +60,9 @@ def check_model(model: Any) -> None:
             fix = "build the model and load these tensors with load_state_dict()"
         raise ValueError(f"model must be a torch.nn.Module, got {shown}; {fix}")
     for name, module in model.named_modules():
-        _check_wrapper(f"the module {name} of the model" if name else "the model", module)
+        _reject_unsupported_wrapper(
+            f"the module {name} of the model" if name else "the model", module
+        )
     for name, parameter in model.named_parameters():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
             raise ValueError(
@@ -68,7 +70,7 @@ def check_model(model: Any) -> None:
                 " batch before it is given to fedlocal"
             )
         if parameter.requires_grad:
-            _check_hooks(name, parameter)
+            _reject_gradient_hooks(name, parameter)
     for name, tensor in chain(model.named_parameters(), model.named_buffers()):
         if tensor.is_meta:
             raise ValueError(
@@ -77,7 +79,7 @@ def check_model(model: Any) -> None:
             )
 
 
-def _check_wrapper(module_description: str, module: nn.Module) -> None:
+def _reject_unsupported_wrapper(module_description: str, module: nn.Module) -> None:
     """Raise ValueError if a module is wrapped in (Distributed)DataParallel or is TorchScript.
 
     Also warn if the module got a forward hook after `torch.compile`, since copies lose that hook.
@@ -101,7 +103,7 @@ def _check_wrapper(module_description: str, module: nn.Module) -> None:
         )
 
 
-def _check_hooks(name: str, parameter: nn.Parameter) -> None:
+def _reject_gradient_hooks(name: str, parameter: nn.Parameter) -> None:
     """Raise ValueError if a parameter has a gradient hook, which a copy would lose."""
     if has_gradient_hook(parameter):
         raise ValueError(
@@ -110,7 +112,7 @@ def _check_hooks(name: str, parameter: nn.Parameter) -> None:
         )
 
 
-def check_parameters(model: nn.Module) -> None:
+def check_parameter_values(model: nn.Module) -> None:
     """Raise ValueError for a NaN parameter, or a trained parameter that is complex or infinite."""
     for name, p in model.named_parameters():
         if p.requires_grad and p.is_complex():
@@ -157,7 +159,7 @@ def check_parameter_dtype(dtype: torch.dtype) -> None:
         )
 
 
-def place_model(
+def copy_model_to_device(
     model: nn.Module,
     device: torch.device,
     dtype: torch.dtype | None,
@@ -178,14 +180,17 @@ def place_model(
     """
     reused_parameters = {*reused_parameters, *filter(is_quantized, model.parameters())}
     copied = cast_model(
-        disable_hub_kernels(unwrap_compiled(deep_copy(model, shared=reused_parameters))), dtype
+        disable_hub_kernels(
+            unwrap_compiled(copy_model_sharing_frozen(model, shared=reused_parameters))
+        ),
+        dtype,
     )
     dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
     if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
         raise ValueError(
             f"the device {device} has no float64; run with dtype=float32 or device=cpu"
         )
-    return prepare_quantized(copied.to(device))
+    return initialize_quantized_layers(copied.to(device))
 
 
 def copy_with_separate_parameters(model: nn.Module) -> nn.Module:
@@ -196,10 +201,14 @@ def copy_with_separate_parameters(model: nn.Module) -> nn.Module:
     parameters.
     """
     is_large = count_frozen_bytes(model) > _MAX_COPIED_BYTES
-    shared = [one for one in find_frozen(model).values() if is_large or is_quantized(one)]
+    shared = [
+        one
+        for one in find_shareable_frozen_parameters(model).values()
+        if is_large or is_quantized(one)
+    ]
     thawed = ((one, dtype) for one, dtype in list_upcast_parameters(model) if one.requires_grad)
     widened = {id(one): nn.Parameter(one.detach().to(dtype)) for one, dtype in thawed}
-    return deepcopy(model, make_sharing_memo(shared) | widened)
+    return deepcopy(model, make_weight_sharing_memo(shared) | widened)
 
 
 def cast_model(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
@@ -230,18 +239,20 @@ def cast_model(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
 def freeze_parameters(model: nn.Module, patterns: Sequence[str]) -> None:
     """Freeze the parameters that match a pattern; a tied parameter may match by any name."""
     named = dict(model.named_parameters())
-    for name in select_parameters(model, "frozen", patterns):
+    for name in select_parameter_names(model, "frozen", patterns):
         named[name].requires_grad_(False)
 
 
-def select_parameters(model: nn.Module, setting_name: str, patterns: Sequence[str]) -> list[str]:
+def select_parameter_names(
+    model: nn.Module, setting_name: str, patterns: Sequence[str]
+) -> list[str]:
     """Return the names of the model's parameters that match any of the glob patterns.
 
     A tied parameter may match under any of its names, and is returned under its first name.
     `setting_name`, such as "frozen", is used only in error messages.
     """
     names = map_canonical_names(model)
-    return [names[name] for name in match_names(setting_name, patterns, names, model)]
+    return [names[name] for name in match_parameter_names(setting_name, patterns, names, model)]
 
 
 def map_canonical_names(model: nn.Module) -> dict[str, str]:
@@ -254,7 +265,7 @@ def map_canonical_names(model: nn.Module) -> dict[str, str]:
     return {name: first[id(parameter)] for name, parameter in every}
 
 
-def split_parameters(
+def split_shared_and_personal(
     model: nn.Module, personal_patterns: Sequence[str]
 ) -> tuple[ParamSpec, ParamSpec]:
     """Split a model's trained parameters into shared and personal ones.
@@ -273,7 +284,7 @@ def split_parameters(
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if not trained:
         raise ValueError(_describe_untrainable_model(model))
-    matched = select_parameters(model, "personal", personal_patterns)
+    matched = select_parameter_names(model, "personal", personal_patterns)
     personal_names = set(matched).intersection(trained)
     if matched and not personal_names:
         raise ValueError(

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.lazy.structures import iterate_values
+from fedlocal.data.lazy.structures import iterate_leaf_values
 from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.torch_private import build_storage_sharing_memo
 
@@ -52,7 +52,7 @@ def find_8_bit_states(model: nn.Module) -> dict[str, Any]:
 def list_quantization_tensors(parameter: Tensor) -> list[Tensor]:
     """Return a bitsandbytes parameter followed by its auxiliary tensors, such as its scales."""
     values = [one for one in vars(parameter).values() if not isinstance(one, nn.Module)]
-    return [parameter, *(one for one in iterate_values(values) if isinstance(one, Tensor))]
+    return [parameter, *(one for one in iterate_leaf_values(values) if isinstance(one, Tensor))]
 
 
 def make_quantized_memo(tensors: Iterable[Any]) -> dict[Any, Any]:
@@ -75,7 +75,7 @@ def make_quantized_memo(tensors: Iterable[Any]) -> dict[Any, Any]:
     return memo | {id(originals): originals}
 
 
-def prepare_quantized(model: nn.Module) -> nn.Module:
+def initialize_quantized_layers(model: nn.Module) -> nn.Module:
     """Initialize quantized layers in place so that calls do not modify them; return the model."""
     for layer in find_quantized_layers(model).values():
         if hasattr(layer, "init_8bit_state"):
@@ -112,7 +112,7 @@ def register_quantized_load_hook(module: nn.Module) -> None:
     """
     if not vars(module).get(_IS_GUARDED):
         vars(module)[_IS_GUARDED] = True
-        module.register_load_state_dict_pre_hook(_skip_quantized)
+        module.register_load_state_dict_pre_hook(_skip_quantized_weights_on_load)
 
 
 def get_state_without_quantized(model: nn.Module) -> dict[str, Any]:
@@ -131,7 +131,9 @@ def _list_quantized_entries(layer: nn.Module) -> Iterator[tuple[str, Tensor]]:
             yield key, tensor
 
 
-def _skip_quantized(module: nn.Module, state_dict: dict[str, Any], prefix: str, *_: Any) -> None:
+def _skip_quantized_weights_on_load(
+    module: nn.Module, state_dict: dict[str, Any], prefix: str, *_: Any
+) -> None:
     """Pre-hook of `load_state_dict` that keeps the weights of all quantized layers unchanged."""
     for name, layer in find_quantized_layers(module).items():
         _skip_layer_entries(layer, state_dict, prefix + f"{name}.".lstrip("."))
@@ -147,7 +149,7 @@ def _skip_layer_entries(layer: nn.Module, state_dict: dict[str, Any], prefix: st
         HookError: An entry differs from the layer's current value.
     """
     for key, current in _list_quantized_entries(layer):
-        if not _is_unchanged(state_dict.pop(prefix + key, current), current):
+        if not _is_equal_up_to_rounding(state_dict.pop(prefix + key, current), current):
             raise HookError(
                 f"load_state_dict got other values for {prefix}{key}, but a quantized layer cannot"
                 " change; load only the trained tensors, or build the model from that base"
@@ -155,7 +157,7 @@ def _skip_layer_entries(layer: nn.Module, state_dict: dict[str, Any], prefix: st
     state_dict[f"{prefix}weight"] = layer.weight
 
 
-def _is_unchanged(loaded: Tensor, current: Tensor) -> bool:
+def _is_equal_up_to_rounding(loaded: Tensor, current: Tensor) -> bool:
     """Return whether a tensor from a `state_dict` matches a quantized layer's current tensor.
 
     Averaging identical `state_dict`s causes rounding errors, so a relative difference of 1e-4 is

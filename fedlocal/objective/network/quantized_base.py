@@ -2,7 +2,7 @@
 
 from torch import nn
 
-from fedlocal.objective.network.frozen import sum_bits
+from fedlocal.objective.network.frozen import compute_tensor_checksum
 from fedlocal.objective.network.quantized import (
     find_8_bit_states,
     is_quantized,
@@ -51,4 +51,4 @@ class QuantizedBase:
         tensors = list_quantization_tensors(self._module.get_parameter(name))
         layer = self._module.get_submodule(name.rpartition(".")[0])
         tensors += [one.SCB for one in find_8_bit_states(layer).values() if one.SCB is not None]
-        return [sum_bits(one.detach()) for one in tensors]
+        return [compute_tensor_checksum(one.detach()) for one in tensors]

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from fedlocal.objective.network.forward_wrapper import ForwardWrapper
-from fedlocal.objective.randomness.keyed_random import prepare_replay
+from fedlocal.objective.randomness.keyed_random import capture_rng_for_recomputation
 
 
 class RecomputingForward(ForwardWrapper):
@@ -32,7 +32,7 @@ class RecomputingForward(ForwardWrapper):
         )
         if has_cache or not torch.is_grad_enabled():
             return forward(*args, **kwargs)
-        replay = prepare_replay()
+        replay = capture_rng_for_recomputation()
         calls = count()
 
         def run(*inputs: Any) -> Any:
@@ -44,7 +44,7 @@ class RecomputingForward(ForwardWrapper):
         return checkpoint(run, *args, use_reentrant=False)
 
 
-def enable_recomputation(model: nn.Module) -> bool:
+def wrap_checkpointable_layers(model: nn.Module) -> bool:
     """Turn on gradient checkpointing, in place, for all Transformers layers that support it.
 
     Returns:
@@ -57,7 +57,7 @@ def enable_recomputation(model: nn.Module) -> bool:
     return bool(layers)
 
 
-def disable_caches(model: nn.Module) -> None:
+def disable_kv_caches(model: nn.Module) -> None:
     """Keep Transformers models from creating a key-value cache, unless a call asks for one."""
     configs: list[Any] = [vars(module).get("config") for module in model.modules()]
     for config in configs:

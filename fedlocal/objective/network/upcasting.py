@@ -77,7 +77,7 @@ class UpcastingForward(ForwardWrapper):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the module's `forward` with converted parameters."""
-        with upcast_parameters(self.storage, self.dtype):
+        with upcast_parameters_on_use(self.storage, self.dtype):
             return self.__wrapped__(*args, **kwargs)
 
 
@@ -119,7 +119,9 @@ def list_computing_dtypes(model: nn.Module) -> list[torch.dtype]:
 
 
 @contextmanager
-def upcast_parameters(storage_dtype: torch.dtype, compute_dtype: torch.dtype) -> Iterator[None]:
+def upcast_parameters_on_use(
+    storage_dtype: torch.dtype, compute_dtype: torch.dtype
+) -> Iterator[None]:
     """Inside the context, cast parameters of the dtype `storage_dtype` to `compute_dtype` on each use.
 
     The stored parameters do not change, and only the current thread is affected.
@@ -160,7 +162,7 @@ class _UpcastingMode(TorchFunctionMode):
             return function(*args, **keywords)
         if getattr(function, "__self__", None) is Tensor.dtype:
             return self._dtype
-        if _is_accessor(function, keywords):
+        if _is_metadata_or_indexing_op(function, keywords):
             result = function(*args, **keywords)
             is_part = isinstance(result, Tensor) and result.dtype == self._storage
             return (
@@ -223,7 +225,7 @@ def _is_view_access(function: Any, args: Any) -> bool:
     return function is not F.embedding and not any(isinstance(one, Tensor | list) for one in index)
 
 
-def _is_accessor(function: Any, kwargs: dict[str, Any]) -> bool:
+def _is_metadata_or_indexing_op(function: Any, kwargs: dict[str, Any]) -> bool:
     """Return whether a torch function only accesses a tensor's metadata or selects elements.
 
     Examples are `size`, indexing and embedding lookups. They do not need an upcast copy of the

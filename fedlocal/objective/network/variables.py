@@ -12,7 +12,7 @@ from typing import Any
 _MAX_ITEMS = 64
 
 
-def select_third_party(callables: Iterable[Any]) -> list[Any]:
+def select_third_party_callables(callables: Iterable[Any]) -> list[Any]:
     """Return the layers and loss functions defined outside of torch, torchvision and fedlocal."""
     packages = (
         (part, str(getattr(part, "__module__", "")).partition(".")[0]) for part in callables
@@ -20,7 +20,7 @@ def select_third_party(callables: Iterable[Any]) -> list[Any]:
     return [part for part, name in packages if name not in ("torch", "torchvision", "fedlocal")]
 
 
-def read_numeric_variables(callables: Iterable[Any]) -> dict[str, float]:
+def read_global_and_closure_numbers(callables: Iterable[Any]) -> dict[str, float]:
     """Return the numeric global and closure variables that layers or losses refer to, by name.
 
     Comparing the results before and after a training step reveals hidden state, such as a global

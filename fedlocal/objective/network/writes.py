@@ -8,17 +8,17 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import IN_PLACE_ADVICE
-from fedlocal.objective.layout import ModelTensors, is_resized
+from fedlocal.objective.layout import ModelTensors, is_buffer_resized
 from fedlocal.objective.network.attributes import (
+    exclude_torchmetrics_paths,
     list_changed_attributes,
-    omit_metric_state,
-    read_attributes,
+    snapshot_python_attributes,
 )
 from fedlocal.objective.network.frozen import (
+    compute_tensor_checksum,
     count_frozen_bytes,
-    find_frozen,
-    split_sparse,
-    sum_bits,
+    find_shareable_frozen_parameters,
+    get_sparse_indices_and_values,
 )
 from fedlocal.utils.run_warnings import warn
 
@@ -73,21 +73,21 @@ class Writes:
 _NO_WRITES = Writes()
 
 
-def get_writes(model: nn.Module) -> Writes:
+def get_mutation_record(model: nn.Module) -> Writes:
     """Return the record of the buffers, parameters and attributes that a model modifies.
 
-    The record is empty if none has been attached to the model with `set_writes`.
+    The record is empty if none has been attached to the model with `attach_mutation_record`.
     """
     return vars(model).get(_WRITES_ATTRIBUTE, _NO_WRITES)
 
 
-def set_writes(model: nn.Module, writes: Writes) -> None:
+def attach_mutation_record(model: nn.Module, writes: Writes) -> None:
     """Attach to a model the record of the buffers, parameters and attributes that it modifies."""
     vars(model)[_WRITES_ATTRIBUTE] = writes
 
 
 @contextmanager
-def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
+def guard_constant_tensors(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
     """Check that code in the context leaves a model's supposedly constant tensors unchanged.
 
     A changed buffer causes one warning, unless the buffer is already known to change. `tensors`
@@ -97,21 +97,25 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
         ValueError: A frozen parameter has changed. Above 16 MiB of frozen parameters, only those
             that the model is known to write to are checked.
     """
-    writes = get_writes(model)
+    writes = get_mutation_record(model)
     is_small = count_frozen_bytes(model) <= _WATCHED_BYTES
-    frozen = find_frozen(model).items()
-    sums = {n: sum_bits(one.detach()) for n, one in frozen if is_small or n in writes.parameters}
+    frozen = find_shareable_frozen_parameters(model).items()
+    sums = {
+        n: compute_tensor_checksum(one.detach())
+        for n, one in frozen
+        if is_small or n in writes.parameters
+    }
     buffers = {
         name: one.clone() for name, one in model.named_buffers() if name not in writes.exempt
     }
     yield
     current = tensors.get_current()
     for name, checksum in sums.items():
-        if sum_bits(current[name].detach()) != checksum:
+        if compute_tensor_checksum(current[name].detach()) != checksum:
             raise ValueError(f"forward writes to the parameter {name}{IN_PLACE_ADVICE}")
     for name, before in buffers.items():
         after = current.get(name, before)
-        if not is_resized(before, after) and not are_identical(after, before):
+        if not is_buffer_resized(before, after) and not are_identical(after, before):
             writes.exempt.add(name)
             warn(
                 f"forward has changed the buffer {name}, which it did not write to in the trial"
@@ -123,24 +127,24 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
 
 
 @contextmanager
-def watch_attributes(model: nn.Module) -> Iterator[None]:
+def warn_on_attribute_changes(model: nn.Module) -> Iterator[None]:
     """Warn if code in the context unexpectedly changes a Python attribute of the model.
 
     Such state is neither kept per client nor saved. The check applies only to models that may
     branch on state or values, and that showed no such state in the test calls before training.
     """
-    writes = get_writes(model)
-    if not writes.is_conditional or omit_metric_state(model, writes.attributes):
+    writes = get_mutation_record(model)
+    if not writes.is_conditional or exclude_torchmetrics_paths(model, writes.attributes):
         yield
         return
-    before = read_attributes(model) | dict(model.named_buffers())
+    before = snapshot_python_attributes(model) | dict(model.named_buffers())
     yield
-    after = read_attributes(model)
+    after = snapshot_python_attributes(model)
     pairs = ((before.get(path), one) for path, one in (*after.items(), *model.named_buffers()))
-    if any(torch.is_tensor(a) and torch.is_tensor(b) and is_resized(a, b) for a, b in pairs):
+    if any(torch.is_tensor(a) and torch.is_tensor(b) and is_buffer_resized(a, b) for a, b in pairs):
         # A cache has grown.
         return
-    for path in omit_metric_state(model, list_changed_attributes(before, after)):
+    for path in exclude_torchmetrics_paths(model, list_changed_attributes(before, after)):
         # A recurrent layer keeps the parameters of each call in a list.
         if strip_subscripts(path) not in writes.exempt and "_flat_weight" not in path:
             writes.exempt.add(strip_subscripts(path))
@@ -180,7 +184,9 @@ def copy_reassigned_parameters(
 def are_identical(a: Tensor, b: Tensor) -> bool:
     """Return whether two tensors have the same shape and values, treating NaNs as equal."""
     if a.layout != torch.strided:
-        return all(map(are_identical, split_sparse(a), split_sparse(b)))
+        return all(
+            map(are_identical, get_sparse_indices_and_values(a), get_sparse_indices_and_values(b))
+        )
     return a.shape == b.shape and torch.allclose(
         a.detach(), b.detach().to(a.dtype), rtol=0, atol=0, equal_nan=True
     )

@@ -18,7 +18,10 @@ from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective.randomness.random_ops import COMPOSITE_FUNCTIONS, KEYED_FUNCTIONS
 from fedlocal.objective.randomness.random_stream import KeyedStream, TrimmedStream
-from fedlocal.objective.randomness.seeded_random import mark_replayed_draws, refuse_generator
+from fedlocal.objective.randomness.seeded_random import (
+    mark_draws_as_recomputed,
+    raise_explicit_generator_error,
+)
 
 
 class _ActiveModes(threading.local):
@@ -73,11 +76,11 @@ class KeyedRandomMode(TorchFunctionMode):
         if draw is None:
             return function(*args, **keywords)
         if keywords.pop("generator", None) is not None:
-            refuse_generator(function)
+            raise_explicit_generator_error(function)
         return draw(self._stream, *args, **keywords)
 
 
-def prepare_replay() -> Callable[[], AbstractContextManager[None]]:
+def capture_rng_for_recomputation() -> Callable[[], AbstractContextManager[None]]:
     """Save the current random state, so that gradient checkpointing can repeat dropout masks.
 
     Returns:
@@ -88,7 +91,7 @@ def prepare_replay() -> Callable[[], AbstractContextManager[None]]:
 
     @contextmanager
     def replay() -> Iterator[None]:
-        with mark_replayed_draws(), nullcontext() if start is None else start.fork():
+        with mark_draws_as_recomputed(), nullcontext() if start is None else start.fork():
             yield
 
     return replay

@@ -96,7 +96,7 @@ def _apply_alpha_dropout(
     return x.copy_(result) if inplace else result
 
 
-def _compute_attention(
+def _scaled_dot_product_attention(
     stream: KeyedStream,
     query: Tensor,
     key: Tensor,
@@ -190,7 +190,7 @@ def _bernoulli(stream: KeyedStream, input: Tensor, p: float | None = None) -> Te
     return (stream.uniform(tuple(input.shape), torch.float32) < probability).to(input.dtype)
 
 
-def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def _make_inplace_sampler(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Build a replacement for an in-place sampling method such as `Tensor.uniform_`.
 
     Args:
@@ -235,7 +235,7 @@ def _draw_exponential_values(draw_uniform, stream, tensor, lambd=1.0):
     return (-torch.log1p(-drawn) / lambd).clamp(min=torch.finfo(tensor.dtype).tiny)
 
 
-def _make_per_client_factory(function: Any) -> Callable[..., Tensor]:
+def _make_batched_tensor_factory(function: Any) -> Callable[..., Tensor]:
     """Wrap a function such as `torch.empty` so that each client under vmap gets its own tensor.
 
     The wrapper takes a `KeyedStream` as an extra first argument. It returns zeros that are batched
@@ -255,7 +255,7 @@ KEYED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
     F.dropout3d: _make_feature_dropout(5),
     F.alpha_dropout: _alpha_dropout,
     F.feature_alpha_dropout: _feature_alpha_dropout,
-    F.scaled_dot_product_attention: _compute_attention,
+    F.scaled_dot_product_attention: _scaled_dot_product_attention,
     torch.rand: _rand,
     torch.randn: _randn,
     torch.rand_like: _rand_like,
@@ -263,14 +263,16 @@ KEYED_FUNCTIONS: dict[Any, Callable[..., Any]] = {
     torch.randint: _randint,
     torch.bernoulli: _bernoulli,
     Tensor.bernoulli: _bernoulli,
-    Tensor.bernoulli_: _make_fill_method(lambda draw_uniform, stream, t, p=0.5: draw_uniform() < p),
-    Tensor.uniform_: _make_fill_method(_draw_uniform_values),
-    Tensor.normal_: _make_fill_method(
+    Tensor.bernoulli_: _make_inplace_sampler(
+        lambda draw_uniform, stream, t, p=0.5: draw_uniform() < p
+    ),
+    Tensor.uniform_: _make_inplace_sampler(_draw_uniform_values),
+    Tensor.normal_: _make_inplace_sampler(
         lambda _, stream, t, mean=0.0, std=1.0: stream.normal(t.shape, t.dtype) * std + mean
     ),
-    Tensor.exponential_: _make_fill_method(_draw_exponential_values),
-    torch.empty: _make_per_client_factory(torch.empty),
-    Tensor.new_empty: _make_per_client_factory(Tensor.new_empty),
+    Tensor.exponential_: _make_inplace_sampler(_draw_exponential_values),
+    torch.empty: _make_batched_tensor_factory(torch.empty),
+    Tensor.new_empty: _make_batched_tensor_factory(Tensor.new_empty),
 }
 
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
-from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.vectors.trees import Tree, is_absent
 
@@ -23,7 +23,7 @@ class Randomness(NamedTuple):
     in_eval: bool
 
 
-def select_random_source(
+def make_seeded_random_context(
     key: Tree, inputs: Tensor | None, global_rng_function: str, trimming: Trimming | None
 ) -> AbstractContextManager[object]:
     """Return a context manager in which a model's random numbers depend only on `key`.
@@ -40,5 +40,5 @@ def select_random_source(
     if is_absent(key):
         return nullcontext()
     if trimming is None or inputs is None or inputs.shape[1] not in trimming.lengths:
-        return seed_generators(key) if global_rng_function else KeyedRandomMode(key)
+        return use_seeded_global_generators(key) if global_rng_function else KeyedRandomMode(key)
     return KeyedRandomMode(key, (inputs.shape[1], trimming.context))

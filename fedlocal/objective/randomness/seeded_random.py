@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from fedlocal.utils.torch_private import OperationMode
+from fedlocal.utils.torch_private import LightweightDispatchMode
 
 # The generators are global, so only one thread at a time may seed and use them.
 _LOCK = RLock()
@@ -21,7 +21,9 @@ _IS_REPEATING = ContextVar("is_repeating", default=False)
 
 
 @contextmanager
-def seed_generators(key: Tensor, seeded_device: torch.device | None = None) -> Iterator[None]:
+def use_seeded_global_generators(
+    key: Tensor, seeded_device: torch.device | None = None
+) -> Iterator[None]:
     """Seed torch's global random generators inside the context; restore their state on exit.
 
     Args:
@@ -43,10 +45,10 @@ def seed_generators(key: Tensor, seeded_device: torch.device | None = None) -> I
 
 
 @contextmanager
-def mark_replayed_draws() -> Iterator[None]:
+def mark_draws_as_recomputed() -> Iterator[None]:
     """Mark the random numbers drawn in this context as a repetition of the forward pass.
 
-    Gradient checkpointing recomputes layers in this context, so that `RandomOperationLog` does not
+    Gradient checkpointing recomputes layers in this context, so that `GlobalRngUseDetector` does not
     report their dropout as new randomness.
     """
     token = _IS_REPEATING.set(True)
@@ -96,21 +98,21 @@ class RandomFunctionLog(TorchFunctionMode):
         """Call the function, and record it if it draws random numbers."""
         keywords = kwargs or {}
         if any(isinstance(each, torch.Generator) for each in (*args, *keywords.values())):
-            refuse_generator(function)
-        outcome, draws = _call_and_detect_draws(self._device, function, args, keywords)
+            raise_explicit_generator_error(function)
+        outcome, draws = _call_and_detect_rng_use(self._device, function, args, keywords)
         if draws:
             self.functions.append(function)
         return outcome
 
 
-class RandomOperationLog(OperationMode):
+class GlobalRngUseDetector(LightweightDispatchMode):
     """Context manager that detects whether any operation uses torch's global random generators.
 
     It checks each operation, also in the backward pass. There, activation checkpointing draws
     random numbers and then restores the generators, which would otherwise go unnoticed.
 
     Attributes:
-        has_drawn: Whether any operation has drawn random numbers, outside of `mark_replayed_draws`.
+        has_drawn: Whether any operation has drawn random numbers, outside of `mark_draws_as_recomputed`.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -122,12 +124,12 @@ class RandomOperationLog(OperationMode):
         self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         """Call the operation, and record whether it draws random numbers."""
-        outcome, draws = _call_and_detect_draws(self._device, operation, args, kwargs or {})
+        outcome, draws = _call_and_detect_rng_use(self._device, operation, args, kwargs or {})
         self.has_drawn |= draws and not _IS_REPEATING.get()
         return outcome
 
 
-def _call_and_detect_draws(
+def _call_and_detect_rng_use(
     device: torch.device, function: Any, args: Any, kwargs: dict[str, Any]
 ) -> tuple[Any, bool]:
     """Call a function; return (its result, whether it drew random numbers).
@@ -140,7 +142,7 @@ def _call_and_detect_draws(
     return outcome, not all(map(torch.equal, before, map(_get_rng_state, devices)))
 
 
-def refuse_generator(function: Any) -> None:
+def raise_explicit_generator_error(function: Any) -> None:
     """Raise the ValueError for a torch `function` that was given an explicit `torch.Generator`.
 
     A run does not control the state of such a generator, so it could not reproduce the results.

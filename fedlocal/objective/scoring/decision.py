@@ -103,7 +103,7 @@ class ScoredSet(Evaluated):
         return None if counted.all() else counted
 
 
-def build_scored_set(decision: Decision, output: Tensor, targets: Tensor) -> ScoredSet:
+def build_metric_input(decision: Decision, output: Tensor, targets: Tensor) -> ScoredSet:
     """Bundle a model's outputs and the targets into the object that metrics take.
 
     `decision` supplies the task type and the rule that converts outputs into predicted classes.

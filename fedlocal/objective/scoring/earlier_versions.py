@@ -1,11 +1,15 @@
 """Recognize the runs whose scores versions up to 0.7 computed with another meaning."""
 
 from fedlocal.objective.accuracy import get_ignore_index
-from fedlocal.objective.scoring.binary import infer_loss_input_kind, is_neutral_score
+from fedlocal.objective.scoring.binary import infer_loss_input_kind, is_decision_threshold
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.evidence import ScoringEvidence, has_integer_values
 from fedlocal.objective.scoring.multiclass import rank_class_axes
-from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise, remove_axis
+from fedlocal.objective.scoring.shapes import (
+    find_candidate_class_axes,
+    has_one_output_per_target,
+    remove_axis,
+)
 
 
 def is_scored_differently_in_0_7(decision: Decision, evidence: ScoringEvidence) -> bool:
@@ -20,15 +24,17 @@ def is_scored_differently_in_0_7(decision: Decision, evidence: ScoringEvidence) 
     ignored = decision.scoring.ignore_index
     rule = decision.rule
     if decision.scoring.task is None:
-        return is_elementwise(output, targets)
+        return has_one_output_per_target(output, targets)
     if rule is None:
         return ignored is not None or not (are_floats or evidence.targets.is_complex())
     # These versions left out negative integers, and the attribute `ignore_index` of the loss.
-    if _drop_negative(ignored) != _drop_negative(get_ignore_index(evidence.loss)):
+    if _replace_negative_with_none(ignored) != _replace_negative_with_none(
+        get_ignore_index(evidence.loss)
+    ):
         return True
     if rule.axis is not None:
         # They took logits, with integer labels that lack the usual class axis.
-        usual = rank_class_axes(evidence, find_class_axes(output, targets))[0]
+        usual = rank_class_axes(evidence, find_candidate_class_axes(output, targets))[0]
         is_usual = rule.axis == usual and remove_axis(output, usual) == targets
         return are_floats or not is_usual or rule.threshold > 0
     has_columns = len(targets) == 2 and targets[1] > 1
@@ -42,9 +48,9 @@ def is_scored_differently_in_0_7(decision: Decision, evidence: ScoringEvidence) 
     if are_floats and infer_loss_input_kind(evidence, rule.lowest) == "numbers":
         return True
     # Their threshold was the score at which both labels cost the same.
-    return not is_neutral_score(evidence.probe, rule.threshold, rule.lowest)
+    return not is_decision_threshold(evidence.probe, rule.threshold, rule.lowest)
 
 
-def _drop_negative(value: int | None) -> int | None:
+def _replace_negative_with_none(value: int | None) -> int | None:
     """Return the value, or None if it is negative."""
     return None if value is None or value < 0 else value

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import TRIAL_SEED
-from fedlocal.objective.checks.trial_memory import suppress_failure
+from fedlocal.objective.checks.trial_memory import suppress_errors_except_oom
 from fedlocal.objective.scoring.loss_probe import LossProbe
-from fedlocal.vectors.trial_noise import draw_noise
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Steps by which all trained parameters are moved. The small ones keep a deep network finite.
 _PERTURBATION_STEPS = (2.0, -2.0, 0.05, -0.05)
@@ -79,7 +79,7 @@ class ScoringEvidence:
     @cached_property
     def is_bounded(self) -> bool:
         """True if the outputs are known to stay in [0, 1]."""
-        return is_in_unit_range(self.output) and are_bounded(self._perturbed_outputs)
+        return is_in_unit_range(self.output) and are_outputs_in_unit_range(self._perturbed_outputs)
 
     def is_normalized(self, axis: int) -> bool:
         """Return whether the outputs stay probabilities or log-probabilities along an axis."""
@@ -96,7 +96,7 @@ def sums_to_one(values: Tensor, axis: int) -> bool:
     return bool(((values.sum(axis) - 1).abs() < tolerance).all())
 
 
-def are_bounded(outputs: list[Tensor]) -> bool:
+def are_outputs_in_unit_range(outputs: list[Tensor]) -> bool:
     """Return whether there is at least one output, and all outputs lie in [0, 1]."""
     return bool(outputs) and all(map(is_in_unit_range, outputs))
 
@@ -133,9 +133,9 @@ def compute_perturbed_outputs(
         generator = torch.Generator().manual_seed(TRIAL_SEED)
         for parameter in model.parameters():
             if parameter.requires_grad:
-                parameter += draw_noise(parameter, generator).sgn_().mul_(step - position)
+                parameter += draw_probe_noise(parameter, generator).sgn_().mul_(step - position)
         position = step
         # A model may refuse such parameters in any way.
-        with suppress_failure():
+        with suppress_errors_except_oom():
             outputs.append(compute_output().clone())
     return [output for output in outputs if not output.isnan().any()]

@@ -8,24 +8,27 @@ from torch import Tensor
 
 from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.scoring.binary import infer_binary_scoring, infer_loss_input_kind
-from fedlocal.objective.scoring.decision import Decision, ScoredSet, build_scored_set
+from fedlocal.objective.scoring.decision import Decision, ScoredSet, build_metric_input
 from fedlocal.objective.scoring.evidence import (
     ScoringEvidence,
     has_integer_values,
     is_in_unit_range,
 )
 from fedlocal.objective.scoring.multiclass import (
-    applies_softmax,
-    are_one_hot,
+    has_targets_summing_to_one,
     infer_class_index_scoring,
     infer_one_hot_scoring,
+    is_softmax_loss,
 )
-from fedlocal.objective.scoring.regression import decline_soft_labels, infer_regression_scoring
+from fedlocal.objective.scoring.regression import (
+    disable_scoring_for_soft_labels,
+    infer_regression_scoring,
+)
 from fedlocal.objective.scoring.settings import Scoring
-from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise
+from fedlocal.objective.scoring.shapes import find_candidate_class_axes, has_one_output_per_target
 
 
-def interpret_outputs(
+def prepare_outputs_for_metrics(
     decision: Decision, loss: Callable[..., Tensor], output: Tensor, targets: Tensor
 ) -> ScoredSet:
     """Bundle a model's outputs and the targets with their interpretation, for the metrics.
@@ -40,14 +43,14 @@ def interpret_outputs(
             output, targets, loss, compute_perturbed=list, read_targets=lambda: [targets]
         )
         decision = infer_scoring(settings, evidence)
-    return build_scored_set(decision, output, targets)
+    return build_metric_input(decision, output, targets)
 
 
 def _is_shape_compatible(decision: Decision, output: Tensor, targets: Tensor) -> bool:
     """Return whether outputs and targets have the shapes that the inferred task type requires."""
     if decision.axis is not None:
-        return decision.axis in find_class_axes(output.shape, targets.shape)
-    return decision.scoring.task is None or is_elementwise(output.shape, targets.shape)
+        return decision.axis in find_candidate_class_axes(output.shape, targets.shape)
+    return decision.scoring.task is None or has_one_output_per_target(output.shape, targets.shape)
 
 
 def infer_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
@@ -65,20 +68,20 @@ def infer_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     """
     output = evidence.output.shape
     targets = evidence.targets.shape
-    axes = find_class_axes(output, targets)
-    if is_elementwise(output, targets):
+    axes = find_candidate_class_axes(output, targets)
+    if has_one_output_per_target(output, targets):
         if settings.task != "multiclass" or axes:
             decision = _infer_elementwise_scoring(settings, evidence, axes)
-            return _add_range_conflict(decision, settings, evidence)
+            return _add_probability_range_warning(decision, settings, evidence)
     elif axes := [axis for axis in axes if _is_class_count_allowed(settings, output[axis])]:
-        return _add_range_conflict(
+        return _add_probability_range_warning(
             infer_class_index_scoring(settings, evidence, axes), settings, evidence
         )
     if settings.task == "regression" and evidence.targets.is_floating_point():
         # Outputs such as quantiles have no R².
         return Decision(Scoring(ignore_index=settings.ignore_index))
     if settings.task is None:
-        return _decline_unmatched_shapes(settings, evidence)
+        return _disable_scoring_for_shapes(settings, evidence)
     needed = "for each class" if settings.task == "multiclass" else "for each target"
     raise ValueError(
         f"scoring.task={settings.task} needs one output {needed}, but a batch has outputs"
@@ -86,7 +89,7 @@ def infer_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     )
 
 
-def _decline_unmatched_shapes(settings: Scoring, evidence: ScoringEvidence) -> Decision:
+def _disable_scoring_for_shapes(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     """Return a scoring decision that turns accuracy and R² off, because the shapes fit no task.
 
     It is used when outputs and targets are shaped neither like a classification nor like a
@@ -142,7 +145,9 @@ def _infer_elementwise_scoring(
             f"the targets range from {values[0]:g} to {values[-1]:g}, and the metrics leave out"
             " those outside [0, 1]; give labels as 0 and 1, or name one with scoring.ignore_index"
         )
-    if settings.task is None and any(are_one_hot(evidence, axis) for axis in candidate_class_axes):
+    if settings.task is None and any(
+        has_targets_summing_to_one(evidence, axis) for axis in candidate_class_axes
+    ):
         return replace(decision, conflicts=()).add_conflict(
             "the targets are one-hot, but no softmax was found in the model or the loss, and the"
             f" run is scored as {decision.scoring.task}; give scoring.task=multiclass to predict"
@@ -171,10 +176,12 @@ def _try_one_hot_scoring(
     normalized = [
         one
         for one in candidate_class_axes
-        if evidence.is_normalized(one) or applies_softmax(evidence, one)
+        if evidence.is_normalized(one) or is_softmax_loss(evidence, one)
     ]
     if settings.task == "multiclass":
-        one_hot = [axis for axis in candidate_class_axes if are_one_hot(evidence, axis)]
+        one_hot = [
+            axis for axis in candidate_class_axes if has_targets_summing_to_one(evidence, axis)
+        ]
         return infer_one_hot_scoring(
             settings, evidence, (normalized + one_hot + candidate_class_axes)[0]
         )
@@ -187,7 +194,7 @@ def _try_one_hot_scoring(
         if settings.outputs is not None:
             return decision
         # Probabilities can be compared with fractions as numbers.
-        return None if evidence.is_bounded else decline_soft_labels(settings)
+        return None if evidence.is_bounded else disable_scoring_for_soft_labels(settings)
     if all(((sample == 1).sum(decision.axis) <= 1).all() for sample in evidence.target_samples):
         return decision
     return Decision(Scoring(ignore_index=settings.ignore_index)).add_conflict(
@@ -228,7 +235,7 @@ def _find_ignored_targets(evidence: ScoringEvidence) -> list[int]:
     return [] if len(ignored) > 2 else ignored
 
 
-def _add_range_conflict(
+def _add_probability_range_warning(
     decision: Decision, settings: Scoring, evidence: ScoringEvidence
 ) -> Decision:
     """Return `decision` with a warning if outputs declared as probabilities can leave [0, 1].
@@ -238,7 +245,7 @@ def _add_range_conflict(
     """
     if settings.outputs != "probabilities" or evidence.is_bounded:
         return decision
-    has_one_output = is_elementwise(evidence.output.shape, evidence.targets.shape)
+    has_one_output = has_one_output_per_target(evidence.output.shape, evidence.targets.shape)
     if has_one_output and infer_loss_input_kind(evidence, decision.lowest) != "logits":
         return decision
     return decision.add_conflict(

@@ -12,14 +12,14 @@ from math import isclose, isfinite, nan
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import TRIAL_SEED, deep_copy
-from fedlocal.objective.checks.trial_memory import suppress_failure
-from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.checks.dry_run import TRIAL_SEED, copy_model_sharing_frozen
+from fedlocal.objective.checks.trial_memory import suppress_errors_except_oom
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
 from fedlocal.objective.scoring.shapes import remove_axis
-from fedlocal.objective.widening import call_widened
+from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.utils.run_warnings import suppress_warnings
-from fedlocal.vectors.global_rng import seed_globals
-from fedlocal.vectors.trial_noise import draw_noise
+from fedlocal.vectors.global_rng import use_global_seed
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Examples in a probe, unless the output of one has more than `_LARGE_OUTPUT_SIZE` elements.
 _EXAMPLES = 8
@@ -51,19 +51,23 @@ class LossProbe:
         output = output.to(self._output, copy=True).reshape(-1, *self.output_shape[1:])
         targets = targets.to(self._targets, copy=True).reshape(-1, *self.target_shape[1:])
         with (
-            suppress_failure(),
+            suppress_errors_except_oom(),
             suppress_warnings(),
-            seed_globals(TRIAL_SEED),
-            seed_generators(torch.tensor(TRIAL_SEED, device="cpu"), output.device),
+            use_global_seed(TRIAL_SEED),
+            use_seeded_global_generators(torch.tensor(TRIAL_SEED, device="cpu"), output.device),
         ):
-            return float(call_widened(self._copy_loss(), output.contiguous(), targets.contiguous()))
+            return float(
+                call_in_at_least_float32(
+                    self._copy_loss(), output.contiguous(), targets.contiguous()
+                )
+            )
         return nan
 
     def _copy_loss(self) -> Callable[..., Tensor]:
         """Return a copy of the loss, which may keep statistics of the batches that it gets."""
         with suppress(Exception):
             if isinstance(self._loss, nn.Module):
-                return deep_copy(self._loss)
+                return copy_model_sharing_frozen(self._loss)
             return deepcopy(self._loss)
         return self._loss
 
@@ -85,7 +89,9 @@ class LossProbe:
         generator = torch.Generator().manual_seed(TRIAL_SEED + seed)
         like = torch.empty(self.output_shape, device="cpu")
         # With few digits, sums are exact in bfloat16.
-        return draw_noise(like, generator, is_uniform=True).mul_(12).round_().add_(20).div_(64)
+        return (
+            draw_probe_noise(like, generator, is_uniform=True).mul_(12).round_().add_(20).div_(64)
+        )
 
     def draw_labels(self, classes: Tensor, axis: int) -> Tensor:
         """Return labels among these classes, in the output's shape without its class axis."""

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.objective.accuracy import select_counted_classes, select_counted_scores
+from fedlocal.objective.accuracy import select_predictions_and_labels, select_scores_and_labels
 from fedlocal.objective.metrics import (
     NO_TARGET_REASON,
     BalancedAccuracy,
@@ -43,11 +43,13 @@ class MetricCounts:
         assert rule is not None and rule.axis is not None
         self._is_defined &= part.is_defined
         classes = output.shape[rule.axis]
-        predicted, true = (t.cpu().numpy() for t in select_counted_classes(output, targets, rule))
+        predicted, true = (
+            t.cpu().numpy() for t in select_predictions_and_labels(output, targets, rule)
+        )
         groups = true, predicted, true[true == predicted]
         self._by_class = self._by_class + [np.bincount(one, minlength=classes) for one in groups]
         for k in self._in_top:
-            found = is_in_top_k(*select_counted_scores(output, targets, rule), min(k, classes))
+            found = is_in_top_k(*select_scores_and_labels(output, targets, rule), min(k, classes))
             self._in_top[k] += int(found.sum())
 
     def compute(self, metric: Any) -> float:

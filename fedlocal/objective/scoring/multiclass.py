@@ -14,7 +14,7 @@ from fedlocal.objective.scoring.evidence import ScoringEvidence, has_integer_val
 from fedlocal.objective.scoring.loss_probe import is_loss_lower
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.objective.scoring.shapes import remove_axis
-from fedlocal.objective.steps.target_weights import has_known_weights
+from fedlocal.objective.steps.target_weights import is_standard_cross_entropy
 
 # Probability of the predicted class in a probe.
 _CERTAINTY = 0.875
@@ -31,11 +31,13 @@ def infer_class_index_scoring(
     """
     candidate_class_axes = rank_class_axes(evidence, candidate_class_axes)
     declared = get_ignore_index(evidence.loss)
-    if has_known_weights(evidence.loss) or isinstance(evidence.loss, Classes):
-        return _build_decision(settings, evidence, candidate_class_axes[0], declared)
+    if is_standard_cross_entropy(evidence.loss) or isinstance(evidence.loss, Classes):
+        return _build_multiclass_scoring(settings, evidence, candidate_class_axes[0], declared)
     if not has_integer_values(evidence.values):
-        return _decline_scoring(settings, evidence)
-    costs = {axis: _probe_correct_outputs(evidence, axis) for axis in candidate_class_axes}
+        return _disable_scoring_with_warning(settings, evidence)
+    costs = {
+        axis: _compute_correct_prediction_loss(evidence, axis) for axis in candidate_class_axes
+    }
     best_axis = min(
         (axis for axis in candidate_class_axes if costs[axis] < inf),
         key=costs.__getitem__,
@@ -43,18 +45,18 @@ def infer_class_index_scoring(
     )
     is_classifier = settings.task or settings.outputs or not evidence.targets.is_floating_point()
     if best_axis is None and not is_classifier:
-        return _decline_scoring(settings, evidence)
+        return _disable_scoring_with_warning(settings, evidence)
     axis = best_axis or candidate_class_axes[0]
     ignored = _find_ignored_targets(evidence, axis)
     ignore_index = _choose_ignore_index(evidence, axis, ignored, declared)
-    decision = _build_decision(settings, evidence, axis, ignore_index)
+    decision = _build_multiclass_scoring(settings, evidence, axis, ignore_index)
     if best_axis is None and settings.task is None:
         return decision.add_conflict(
             "the largest output counts as the predicted class, but the loss does not ask for the"
             " largest output at each label, as with shifted, ordinal or renumbered labels; confirm"
             " this reading with scoring.task=multiclass, or write a metric of your own"
         )
-    return _add_ignore_index_conflict(decision, settings, evidence, ignored)
+    return _add_ignore_index_warning(decision, settings, evidence, ignored)
 
 
 def infer_one_hot_scoring(settings: Scoring, evidence: ScoringEvidence, axis: int) -> Decision:
@@ -62,7 +64,7 @@ def infer_one_hot_scoring(settings: Scoring, evidence: ScoringEvidence, axis: in
 
     Unless `settings` states it, this infers whether the outputs are logits or probabilities.
     """
-    return replace(_build_decision(settings, evidence, axis, None), is_one_hot=True)
+    return replace(_build_multiclass_scoring(settings, evidence, axis, None), is_one_hot=True)
 
 
 def rank_class_axes(evidence: ScoringEvidence, axes: list[int]) -> list[int]:
@@ -76,24 +78,26 @@ def rank_class_axes(evidence: ScoringEvidence, axes: list[int]) -> list[int]:
     return sorted(axes, reverse=is_last)
 
 
-def are_one_hot(evidence: ScoringEvidence, axis: int) -> bool:
+def has_targets_summing_to_one(evidence: ScoringEvidence, axis: int) -> bool:
     """Return whether the targets sum to 1 along an axis, as one-hot and soft labels do."""
     return all(sums_to_one(sample, axis) for sample in evidence.target_samples)
 
 
-def applies_softmax(evidence: ScoringEvidence, axis: int) -> bool:
+def is_softmax_loss(evidence: ScoringEvidence, axis: int) -> bool:
     """Return whether the loss applies a softmax to the model's outputs along `axis`.
 
     The test is that adding the same number to the scores of all classes leaves the loss unchanged.
     """
     probe = evidence.probe
     if probe.output_shape != probe.target_shape:
-        return probe.applies_softmax(probe.draw_labels(_list_classes(evidence, axis), axis), axis)
+        return probe.applies_softmax(
+            probe.draw_labels(_list_classes_in_targets(evidence, axis), axis), axis
+        )
     labels = probe.draw_labels(torch.arange(probe.output_shape[axis], device="cpu"), axis)
     return probe.applies_softmax(probe.encode_labels(labels, axis), axis)
 
 
-def _build_decision(
+def _build_multiclass_scoring(
     settings: Scoring, evidence: ScoringEvidence, axis: int, inferred_ignore_index: int | None
 ) -> Decision:
     """Build a classifier's scoring decision, inferring whether it outputs logits or probabilities.
@@ -114,7 +118,7 @@ def _build_decision(
     if settings.outputs is not None or not evidence.is_bounded:
         return Decision(scoring, axis)
     decision = Decision(replace(scoring, outputs="probabilities"), axis)
-    if not applies_softmax(evidence, axis):
+    if not is_softmax_loss(evidence, axis):
         return decision
     if not evidence.is_normalized(axis):
         # Only the loss turns these outputs into probabilities of exclusive classes.
@@ -125,7 +129,7 @@ def _build_decision(
     )
 
 
-def _decline_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
+def _disable_scoring_with_warning(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     """Return a scoring decision that turns accuracy and R² off, with a warning for the user.
 
     It is used when the model has several outputs per target, but they are not class scores.
@@ -138,7 +142,7 @@ def _decline_scoring(settings: Scoring, evidence: ScoringEvidence) -> Decision:
     )
 
 
-def _list_classes(evidence: ScoringEvidence, class_axis: int) -> Tensor:
+def _list_classes_in_targets(evidence: ScoringEvidence, class_axis: int) -> Tensor:
     """Return the distinct target values that are valid class indices; [0] if there are none.
 
     The number of classes is the size of the model's output along `class_axis`.
@@ -148,14 +152,14 @@ def _list_classes(evidence: ScoringEvidence, class_axis: int) -> Tensor:
     return classes if len(classes) else values.new_zeros(1)
 
 
-def _probe_correct_outputs(evidence: ScoringEvidence, class_axis: int) -> float:
+def _compute_correct_prediction_loss(evidence: ScoringEvidence, class_axis: int) -> float:
     """Return the loss of synthetic correct predictions, assuming that `class_axis` is the class axis.
 
     The result is inf if some wrong predictions, such as labels shifted by one, do not have a higher
     loss. The loss then does not act like a classification loss along this axis.
     """
     probe = evidence.probe
-    labels = probe.draw_labels(_list_classes(evidence, class_axis), class_axis)
+    labels = probe.draw_labels(_list_classes_in_targets(evidence, class_axis), class_axis)
     count = probe.output_shape[class_axis]
     mistakes = [(labels + 1) % count, (labels - 1) % count]
     if labels.dim() > 1:
@@ -179,7 +183,7 @@ def _find_ignored_targets(evidence: ScoringEvidence, axis: int) -> list[int]:
     the output's class axis. If all tested values seem to be ignored, the result is empty.
     """
     probe = evidence.probe
-    classes = _list_classes(evidence, axis)
+    classes = _list_classes_in_targets(evidence, axis)
     shape = remove_axis(probe.output_shape, axis)
     count = probe.output_shape[axis]
 
@@ -218,7 +222,7 @@ def _choose_ignore_index(
     return next(iter(classes + ignored_targets + values), None)
 
 
-def _add_ignore_index_conflict(
+def _add_ignore_index_warning(
     decision: Decision, settings: Scoring, evidence: ScoringEvidence, ignored_targets: list[int]
 ) -> Decision:
     """Return `decision` with a warning if the loss and the metrics may ignore different targets.

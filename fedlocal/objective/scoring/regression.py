@@ -53,7 +53,7 @@ def infer_regression_scoring(
         return is_loss_lower(probe.compute(output, targets), exact)
 
     if is_in_unit_range(distinct_targets) and is_better(targets.logit(_SMALL)):
-        return decline_soft_labels(settings)
+        return disable_scoring_for_soft_labels(settings)
     centered = targets - targets.mean()
     spread = centered.abs().mean()
     others = [targets + spread, targets - spread, centered, targets.clamp(_SMALL).log()]
@@ -66,7 +66,7 @@ def infer_regression_scoring(
     )
 
 
-def decline_soft_labels(settings: Scoring) -> Decision:
+def disable_scoring_for_soft_labels(settings: Scoring) -> Decision:
     """Return a scoring decision that turns accuracy and R² off, because the labels are soft.
 
     It is used for a classification loss with fractional targets. Its warning tells the user to set

@@ -5,12 +5,12 @@ from math import prod
 Shape = tuple[int, ...]
 
 
-def is_elementwise(output_shape: Shape, target_shape: Shape) -> bool:
+def has_one_output_per_target(output_shape: Shape, target_shape: Shape) -> bool:
     """Return whether two shapes give exactly one output value for each target value.
 
     The shapes may differ by axes of size 1, and either may be flattened to [batch, values].
 
-    >>> is_elementwise((8, 1, 4, 5), (8, 4, 5)), is_elementwise((8, 5, 4), (8, 4, 5))
+    >>> has_one_output_per_target((8, 1, 4, 5), (8, 4, 5)), has_one_output_per_target((8, 5, 4), (8, 4, 5))
     (True, False)
     """
     if output_shape[:1] != target_shape[:1] or prod(output_shape) != prod(target_shape):
@@ -20,10 +20,10 @@ def is_elementwise(output_shape: Shape, target_shape: Shape) -> bool:
     ) == _squeeze_example_shape(target_shape)
 
 
-def find_class_axes(output_shape: Shape, target_shape: Shape) -> list[int]:
+def find_candidate_class_axes(output_shape: Shape, target_shape: Shape) -> list[int]:
     """Return the axes of the output that may hold the classes, for labels or one-hot targets.
 
-    >>> find_class_axes((8, 5, 90), (8, 5)), find_class_axes((8, 3, 3), (8, 3))
+    >>> find_candidate_class_axes((8, 5, 90), (8, 5)), find_candidate_class_axes((8, 3, 3), (8, 3))
     ([2], [1, 2])
     """
     if len(output_shape) < 2 or output_shape[:1] != target_shape[:1]:

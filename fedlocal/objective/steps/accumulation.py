@@ -54,12 +54,12 @@ def count_micro_batches(
     return max(accumulation_steps, -(-batch_size // micro_batch_size))
 
 
-def has_many_tokens(sequence_count: int, sequence_length: int) -> bool:
+def exceeds_token_read_limit(sequence_count: int, sequence_length: int) -> bool:
     """Return whether a batch has several sequences and too many tokens (2^20) to read at once."""
     return sequence_count > max(1, _TOKENS_AT_ONCE // sequence_length)
 
 
-def iterate_token_blocks(
+def iterate_sequence_index_blocks(
     batch: Batch, rows: slice, sequence_length: int
 ) -> Iterator[tuple[Tensor, Tree]]:
     """Yield (example indices, padding mask) for the slice `rows` of a batch, block by block.

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.alignment import align_tensors
+from fedlocal.objective.checks.alignment import clone_for_memory_alignment
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.layout import Layout, ModelTensors
 from fedlocal.objective.loss_context import (
@@ -20,27 +20,27 @@ from fedlocal.objective.loss_context import (
     OtherModel,
     record_layers,
 )
-from fedlocal.objective.network.attributes import restore_attributes
-from fedlocal.objective.network.forward import Task, call_model, read_batch
+from fedlocal.objective.network.attributes import restore_attributes_on_exit
+from fedlocal.objective.network.forward import Task, assemble_model_batch, call_model
 from fedlocal.objective.network.writes import (
     copy_reassigned_parameters,
-    get_writes,
-    watch_attributes,
-    watch_constants,
+    get_mutation_record,
+    guard_constant_tensors,
+    warn_on_attribute_changes,
 )
 from fedlocal.objective.precision import Precision
-from fedlocal.objective.randomness.random_source import select_random_source
+from fedlocal.objective.randomness.random_source import make_seeded_random_context
 from fedlocal.objective.steps.differentiation import (
     Point,
     add_l2_gradient,
     differentiate_by_autograd,
-    differentiate_by_transform,
-    is_traced,
-    is_transformed,
+    differentiate_by_torch_func,
+    is_torch_func_wrapped,
+    is_tracing_placeholder,
 )
 from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
 from fedlocal.objective.steps.trimming import Trimming
-from fedlocal.objective.widening import call_widened
+from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.utils.torch_private import is_in_func_transform
 from fedlocal.vectors.trees import Tree, is_absent, is_present, leaves, tree_map
 
@@ -94,9 +94,9 @@ class BatchLoss:
         before = self._tensors.take_snapshot()
         # The backward pass may read the model's tensors again.
         try:
-            if is_traced(x):
+            if is_tracing_placeholder(x):
                 # A tensor that the model caches during a trace has no values.
-                with restore_attributes(self.model):
+                with restore_attributes_on_exit(self.model):
                     return self._differentiate(point, rest)
             if self.needs_write_tracking(x):
                 return self._differentiate_tracking_writes(point, rest)
@@ -110,7 +110,9 @@ class BatchLoss:
         Such a gradient stores modified parameters in the vectors that it is given.
         """
         return (
-            get_writes(self.model).needs_watch and not is_in_func_transform() and not is_traced(x)
+            get_mutation_record(self.model).needs_watch
+            and not is_in_func_transform()
+            and not is_tracing_placeholder(x)
         )
 
     def _differentiate(self, point: Point, rest: Tree) -> StepGradient:
@@ -122,12 +124,14 @@ class BatchLoss:
         """
         if self.parts > 1:
             return self._differentiate_in_micro_batches(point, *rest[1:])
-        is_wrapped = is_in_func_transform() and any(map(is_transformed, leaves((point, rest))))
-        gradient = differentiate_by_transform if is_wrapped else differentiate_by_autograd
+        is_wrapped = is_in_func_transform() and any(
+            map(is_torch_func_wrapped, leaves((point, rest)))
+        )
+        gradient = differentiate_by_torch_func if is_wrapped else differentiate_by_autograd
         if not self.seeds_generators:
             return gradient(self._compute_seeded_loss, point, rest)
         # The backward pass may draw random numbers too.
-        with select_random_source(rest[-1].key, None, self.unkeyed, self.trimming):
+        with make_seeded_random_context(rest[-1].key, None, self.unkeyed, self.trimming):
             return gradient(self._compute_seeded_loss, point, rest)
 
     @torch.enable_grad()
@@ -139,10 +143,10 @@ class BatchLoss:
 
         def compute_loss(part: Any) -> Tensor:
             result, labels = self._forward(at[0], LocalParts(at[1], ()), part, observed=False)
-            return call_widened(self.loss, result.output, labels)
+            return call_in_at_least_float32(self.loss, result.output, labels)
 
-        with select_random_source(batch.key, None, self.unkeyed, self.trimming):
-            whole = read_batch(inputs, targets)
+        with make_seeded_random_context(batch.key, None, self.unkeyed, self.trimming):
+            whole = assemble_model_batch(inputs, targets)
             loss = backward_in_micro_batches(compute_loss, whole, self.parts, leaves(at))
         shared, personal = tree_map(lambda t: torch.zeros_like(t) if t.grad is None else t.grad, at)
         grad = StepGradient(shared, personal, loss, ())
@@ -150,14 +154,17 @@ class BatchLoss:
 
     def _differentiate_tracking_writes(self, point: Point, rest: Tree) -> StepGradient:
         """Compute the gradient, and copy parameters that the model reassigns into `point`."""
-        with watch_constants(self.model, self._tensors), watch_attributes(self.model):
+        with (
+            guard_constant_tensors(self.model, self._tensors),
+            warn_on_attribute_changes(self.model),
+        ):
             grad = self._differentiate(point, rest)
         current = self._tensors.get_current()
         penalized = tree_map(torch.clone, point) if self.l2 else ()
         copy_reassigned_parameters(self.layout.trained(*point), current)
         if self.l2:
             grad = add_l2_gradient(grad, self.l2, tree_map(torch.sub, point, penalized))
-        if get_writes(self.model).backward_buffers:
+        if get_mutation_record(self.model).backward_buffers:
             return grad._replace(buffers=self.layout.buffers.flat(current, point[0]))
         return grad
 
@@ -167,7 +174,7 @@ class BatchLoss:
         """Return (loss + l2 term, (loss, new buffers)), with the batch's random numbers."""
         if is_absent(batch.key) or self.seeds_generators:
             return self._compute_penalized_loss(point, buffers, inputs, targets, batch)
-        with select_random_source(batch.key, inputs, self.unkeyed, self.trimming):
+        with make_seeded_random_context(batch.key, inputs, self.unkeyed, self.trimming):
             return self._compute_penalized_loss(point, buffers, inputs, targets, batch)
 
     def _compute_penalized_loss(
@@ -177,13 +184,15 @@ class BatchLoss:
         x, personal = point
         local_parts = LocalParts(personal, buffers)
         forward_pass, targets = self._forward(
-            x, local_parts, read_batch(inputs, targets), observed=is_present(batch.known)
+            x, local_parts, assemble_model_batch(inputs, targets), observed=is_present(batch.known)
         )
         new_buffers = (
             () if is_absent(buffers) else self.layout.buffers.flat(self._tensors.get_current(), x)
         )
         if is_absent(batch.known):
-            loss = call_widened(self._compute_masked_loss, forward_pass.output, targets, batch.mask)
+            loss = call_in_at_least_float32(
+                self._compute_masked_loss, forward_pass.output, targets, batch.mask
+            )
         else:
             loss = self._compute_context_loss(forward_pass, point, inputs, targets, batch)
         weights = leaves(point if self.penalizes_shared else (personal,))
@@ -197,7 +206,9 @@ class BatchLoss:
         is_bf16 = self.precision == "bf16"
         device = x.device.type
         autocast = nullcontext()
-        self._tensors.assign(align_tensors(self.model, self.layout.tensors_by_name(x, local_parts)))
+        self._tensors.assign(
+            clone_for_memory_alignment(self.model, self.layout.tensors_by_name(x, local_parts))
+        )
         if is_bf16 or torch.is_autocast_enabled(device):
             # Each weight is cast once per call, so autocast's cache would only take memory.
             autocast = torch.autocast(device, torch.bfloat16, enabled=is_bf16, cache_enabled=False)
@@ -217,14 +228,16 @@ class BatchLoss:
         def make_other(x: Tensor) -> OtherModel:
             def run() -> ForwardPass:
                 # The other model also runs in train mode, with the same random numbers.
-                source = select_random_source(batch.key, None, self.unkeyed, self.trimming)
+                source = make_seeded_random_context(batch.key, None, self.unkeyed, self.trimming)
                 with torch.no_grad(), self._tensors.restore_after(), source:
-                    return self._forward(x, parts, read_batch(inputs, targets), observed=True)[0]
+                    return self._forward(
+                        x, parts, assemble_model_batch(inputs, targets), observed=True
+                    )[0]
 
             return OtherModel(self.layout.trained(x, parts.personal), run)
 
         context = LossContext(result, self.layout.trained(*point), targets, client, make_other)
-        return call_widened(self.in_context, result.output, targets, context)
+        return call_in_at_least_float32(self.in_context, result.output, targets, context)
 
     def _compute_masked_loss(self, output: Tensor, targets: Tensor, mask: Tree) -> Tensor:
         """Return the mean loss of the examples in `mask` [B], or of all if the mask is ()."""

@@ -9,15 +9,15 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.inputs import StreamedInputs, load_inputs
+from fedlocal.data.lazy.inputs import StreamedInputs, materialize_if_streamed
 from fedlocal.data.pixels import Scale
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
 from fedlocal.objective.gradients import Batch
 from fedlocal.objective.steps.accumulation import (
     MicroBatchSource,
-    has_many_tokens,
-    iterate_token_blocks,
+    exceeds_token_read_limit,
+    iterate_sequence_index_blocks,
     needs_micro_batches,
 )
 from fedlocal.objective.steps.target_weights import compute_target_weights
@@ -56,7 +56,7 @@ class BatchReader:
 
     def normalize(self, inputs: Tensor) -> Tensor:
         """Convert inputs in the format of `x`, such as byte images, to model inputs."""
-        inputs = inputs if isinstance(inputs, CollatedInputs) else load_inputs(inputs)
+        inputs = inputs if isinstance(inputs, CollatedInputs) else materialize_if_streamed(inputs)
         return inputs if self.scale is None else self.scale.normalize(inputs)
 
     def read(self, batch: Batch) -> tuple[Tensor, Tensor]:
@@ -99,7 +99,7 @@ class BatchReader:
             return True
         if self.accumulate == 1 or self.trimming is not None or not isinstance(self.y, LazyWindows):
             return False
-        return has_many_tokens(len(batch.indices), self.y.shape[1])
+        return exceeds_token_read_limit(len(batch.indices), self.y.shape[1])
 
     def split_examples(self, inputs: Tensor, targets: Tensor, mask: Tree) -> MicroBatchSource:
         """Prepare examples that are already in memory for gradient accumulation."""
@@ -128,7 +128,7 @@ class BatchReader:
 
     def _count_in_blocks(self, batch: Batch, rows: slice) -> Tensor:
         """Return the total target weight of some rows of a batch, reading targets in blocks."""
-        blocks = iterate_token_blocks(batch, rows, self.y.shape[1])
+        blocks = iterate_sequence_index_blocks(batch, rows, self.y.shape[1])
         counts = (self._count_per_example(self.y[ids], mask).sum() for ids, mask in blocks)
         return reduce(torch.add, counts)
 

@@ -16,18 +16,18 @@ from fedlocal.vectors.trees import Tree, is_absent, leaves, tree_map, unflatten_
 Point = tuple[Tensor, Tree]
 
 
-def is_transformed(tensor: Tensor) -> bool:
+def is_torch_func_wrapped(tensor: Tensor) -> bool:
     """Return whether a tensor is wrapped by a torch.func transform, such as vmap."""
     return debug_unwrap(tensor, recurse=False) is not tensor
 
 
-def is_traced(tensor: Tensor) -> bool:
+def is_tracing_placeholder(tensor: Tensor) -> bool:
     """Return whether a tensor is a fake tensor without values, as used while tracing a graph."""
     inner = debug_unwrap(tensor)
     return type(inner) is not Tensor and is_fake_tensor(inner)
 
 
-def differentiate_by_transform(
+def differentiate_by_torch_func(
     loss_fn: Callable[..., Any], point: Point, loss_args: Tree
 ) -> StepGradient:
     """Compute a gradient with `torch.func`, which works inside vmap.

@@ -29,7 +29,7 @@ class MeanTerm(NamedTuple):
     divisor: float
 
 
-class MeanTracker(TorchFunctionMode):
+class LossDivisorTracker(TorchFunctionMode):
     """Torch function mode that records which means make up a loss, and what each divides by.
 
     Gradient accumulation needs these divisors, such as the number of non-padding tokens, to weight
@@ -37,7 +37,7 @@ class MeanTracker(TorchFunctionMode):
 
     >>> import torch
     >>> logits = torch.zeros(3, 2, requires_grad=True)
-    >>> with MeanTracker() as tracker:
+    >>> with LossDivisorTracker() as tracker:
     ...     loss = F.cross_entropy(logits, torch.tensor([0, -100, 1])) / 5 + logits.mean()
     >>> [mean.divisor for mean in tracker.get_means(loss)]
     [10.0, 6.0]

@@ -13,11 +13,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.structures import is_array, map_fields, map_nested_values
+from fedlocal.data.lazy.structures import is_array, map_dataclass_fields, map_nested_values
 from fedlocal.objective.steps.accumulation import split_evenly
-from fedlocal.objective.steps.loss_means import MeanTerm, MeanTracker
+from fedlocal.objective.steps.loss_means import LossDivisorTracker, MeanTerm
 from fedlocal.utils.hook_error import HookError
-from fedlocal.utils.run_warnings import get_logger, log_once
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)
 
@@ -51,8 +51,8 @@ def backward_in_micro_batches(
     loss = torch.zeros(())
     unit = total = 0.0
     for rows in split_evenly(size, min(micro_batch_count, size)):
-        part = _map_columns(lambda column, rows=rows: column[rows], batch)
-        with MeanTracker() as tracker:
+        part = _map_batch_fields(lambda column, rows=rows: column[rows], batch)
+        with LossDivisorTracker() as tracker:
             loss = compute_loss(part)
         means.append(tracker.get_means(loss))
         sums.append(tracker.get_sums(loss) if means[-1] else [])
@@ -68,8 +68,8 @@ def backward_in_micro_batches(
                 loss.backward()
         # This frees the graph of a micro-batch without targets.
         loss = loss.detach()
-    _check_divisors(means)
-    _check_sums(sums)
+    _check_proportional_divisors(means)
+    _reject_mixed_sum_and_mean_loss(sums)
     _warn_of_empty_micro_batch([part[0] for part in means if part], size)
     for tensor in trained_parameters:
         if tensor.grad is not None:
@@ -80,7 +80,7 @@ def backward_in_micro_batches(
 def _count_examples(batch: Any) -> int:
     """Return the size of a collated batch; raise HookError if its entries differ in length."""
     sizes = set[int]()
-    _map_columns(lambda column: sizes.add(len(column)), batch)
+    _map_batch_fields(lambda column: sizes.add(len(column)), batch)
     if len(sizes) != 1:
         raise HookError(
             "accumulate splits the first dimension of a batch's entries, but their lengths are"
@@ -89,7 +89,7 @@ def _count_examples(batch: Any) -> int:
     return sizes.pop()
 
 
-def _map_columns(function: Callable[[Any], Any], batch: Any) -> Any:
+def _map_batch_fields(function: Callable[[Any], Any], batch: Any) -> Any:
     """Return a nested batch with `function` applied to each entry that has one item per example.
 
     These entries are arrays, tensors, and lists of strings or numbers. Scalars are kept, and a
@@ -102,7 +102,7 @@ def _map_columns(function: Callable[[Any], Any], batch: Any) -> Any:
         if is_array(value) or _is_scalar_list(value):
             return function(value)
         if is_dataclass(type(value)):
-            return map_fields(partial(_map_columns, function), value)
+            return map_dataclass_fields(partial(_map_batch_fields, function), value)
         raise HookError(
             f"accumulate cannot split a batch with a {type(value).__name__}{ACCUMULATE_ADVICE}"
         )
@@ -116,7 +116,7 @@ def _is_scalar_list(value: Any) -> bool:
     return is_filled and all(isinstance(one, _SCALAR_TYPES) for one in value)
 
 
-def _check_divisors(means: Sequence[Sequence[MeanTerm]]) -> None:
+def _check_proportional_divisors(means: Sequence[Sequence[MeanTerm]]) -> None:
     """Raise HookError if no single weight per micro-batch suits all terms of the loss.
 
     For example, gradient accumulation would be wrong for a mean over tokens plus a mean over
@@ -133,7 +133,7 @@ def _check_divisors(means: Sequence[Sequence[MeanTerm]]) -> None:
         )
 
 
-def _check_sums(sums: Sequence[Sequence[Tensor]]) -> None:
+def _reject_mixed_sum_and_mean_loss(sums: Sequence[Sequence[Tensor]]) -> None:
     """Raise HookError if a loss mixes means with a sum over the examples of the batch.
 
     Gradient accumulation would scale that sum wrongly. `sums[i]` lists the summed terms in the loss
@@ -157,7 +157,7 @@ def _warn_of_empty_micro_batch(means: Sequence[MeanTerm], batch_size: int) -> No
     """
     has_mask = sum(mean.divisor for mean in means) != batch_size
     if has_mask and any(mean.divisor == 1 and not mean.value for mean in means):
-        log_once(
+        log_warning_once(
             log,
             "accumulate counts one target in a micro-batch whose loss is 0; if your loss divides"
             " by max(count, 1), the steps are too short, so write count.clamp(min=1)",

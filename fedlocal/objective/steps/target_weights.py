@@ -16,7 +16,7 @@ _CROSS_ENTROPY_FUNCTIONS = (cross_entropy, F.cross_entropy, F.nll_loss)
 _CROSS_ENTROPY_CLASSES = (CrossEntropy, NLL, nn.CrossEntropyLoss, nn.NLLLoss)
 
 
-def has_known_weights(loss: Any) -> bool:
+def is_standard_cross_entropy(loss: Any) -> bool:
     """Return whether a loss is a standard cross-entropy, whose weighting of targets is known."""
     if type(loss) in _CROSS_ENTROPY_CLASSES:
         return not has_forward_hook(loss)

@@ -2,7 +2,7 @@
 
 `trimming_check.py` decides whether model and loss allow it. In eager mode, the objective
 reads the length from a batch's targets. Under vmap and in traces it cannot read values, so the
-batch carries the length as the shape of `Batch.draws`; see `encode_length`.
+batch carries the length as the shape of `Batch.draws`; see `attach_trim_length`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradient
-from fedlocal.objective.steps.differentiation import is_transformed
+from fedlocal.objective.steps.differentiation import is_torch_func_wrapped
 from fedlocal.utils.torch_private import is_fake_tensor
 from fedlocal.vectors.trees import is_absent, is_present
 
@@ -70,7 +70,7 @@ class Trimming:
         """
         if is_present(batch.draws):
             least = batch.draws.shape[-1]
-        elif is_transformed(targets) or is_fake_tensor(targets):
+        elif is_torch_func_wrapped(targets) or is_fake_tensor(targets):
             return self.context
         else:
             least = self.find_length(targets)
@@ -93,7 +93,7 @@ class Trimming:
         return (*self.lengths, self.context)[bucket]
 
 
-def encode_length(batch: Batch, length: int) -> Batch:
+def attach_trim_length(batch: Batch, length: int) -> Batch:
     """Return a copy of a batch that tells the gradient function to trim sequences to `length`.
 
     Tensor values cannot be read under vmap or while tracing, so the length is passed as a shape:
@@ -127,7 +127,7 @@ class TrimmedGradient:
 
     def __call__(self, x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
         """Compute the gradient at the batch's encoded length, or else at the fixed length."""
-        sized = encode_length(batch, self.longest) if is_absent(batch.draws) else batch
+        sized = attach_trim_length(batch, self.longest) if is_absent(batch.draws) else batch
         return self.function(x, parts, sized)
 
     def find_length(self, indices: Tensor) -> int:
@@ -135,7 +135,7 @@ class TrimmedGradient:
         return self.trimming.find_length(self.targets[indices])
 
 
-def bind_fixed_length(
+def add_fixed_length_trimming(
     gradients: Gradients, trimming: Trimming | None, targets: Tensor
 ) -> Gradients:
     """Wrap gradient functions so that they trim padded sequences to a precomputed length.
@@ -154,7 +154,7 @@ def bind_fixed_length(
     return gradients._replace(step=step, plain=plain)
 
 
-def unbind_fixed_length(gradients: Gradients) -> Gradients:
+def remove_fixed_length_trimming(gradients: Gradients) -> Gradients:
     """Remove the wrappers that make gradient functions trim sequences to a fixed length.
 
     In eager mode, the unwrapped functions trim each batch as far as its own padding allows.

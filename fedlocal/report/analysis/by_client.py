@@ -17,9 +17,9 @@ from fedlocal.report.analysis.classifier import (
     SCORES,
     LabeledPredictions,
 )
-from fedlocal.report.analysis.comparable import has_held_out_clients
+from fedlocal.report.analysis.comparable import are_tested_on_held_out_clients
 from fedlocal.report.analysis.series import COSTS, REGION_COSTS, Series, is_evaluation_metric
-from fedlocal.report.overrides import NAME, get_resolved_value, is_unfinished
+from fedlocal.report.overrides import NAME, get_run_setting_text, is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.runs.results.predictions_file import MAX_LISTED_CLIENTS, Predictions, load_predictions
 from fedlocal.utils.run_layout import PREDICTIONS
@@ -66,7 +66,9 @@ def compute_prediction_metric(run: FinishedRun, metric: str) -> float:
     return _pool_predictions([run]).compute_score(metric)
 
 
-def split_by_client(groups: Sequence[Group], include_local_models: bool = True) -> list[Group]:
+def split_groups_by_test_client(
+    groups: Sequence[Group], include_local_models: bool = True
+) -> list[Group]:
     """Split groups of runs by the client on whose test examples they are scored.
 
     Each group gives one group per client, unless there are too many clients to list, and one for
@@ -77,8 +79,12 @@ def split_by_client(groups: Sequence[Group], include_local_models: bool = True) 
         include_local_models: Whether to add groups for the models that single clients trained
             alone, each scored on every client's test examples.
     """
-    parts = [part for group in groups for part in _split_group(group, include_local_models)]
-    if not has_held_out_clients([run for group in groups for run in group.runs]):
+    parts = [
+        part
+        for group in groups
+        for part in _split_group_by_test_client(group, include_local_models)
+    ]
+    if not are_tested_on_held_out_clients([run for group in groups for run in group.runs]):
         return parts
     # The setting `client` already names the held-out client.
     return [
@@ -87,7 +93,7 @@ def split_by_client(groups: Sequence[Group], include_local_models: bool = True) 
     ]
 
 
-def _split_group(group: Group, include_local_models: bool) -> Iterator[Group]:
+def _split_group_by_test_client(group: Group, include_local_models: bool) -> Iterator[Group]:
     """Yield a copy of a group of runs for each client on whose test examples it is scored.
 
     One more copy covers all clients together. With `include_local_models`, this is repeated for
@@ -102,7 +108,7 @@ def _split_group(group: Group, include_local_models: bool) -> Iterator[Group]:
             ALL_CLIENTS if ALL_CLIENTS not in clients_by_label else f"{ALL_CLIENTS} clients"
         ] = None
     for owner in predictions.owners.tolist() if include_local_models else [""]:
-        method = {"strategy": get_resolved_value(group.runs[0], "strategy")} | group.settings
+        method = {"strategy": get_run_setting_text(group.runs[0], "strategy")} | group.settings
         if owner:
             name_keys = [key for key in ("strategy", NAME) if method.get(key)]
             method |= dict.fromkeys(name_keys, f"{owner} alone")
@@ -161,7 +167,7 @@ def pool_folds_by_seed(group: Group) -> list[LabeledPredictions]:
     return [_pool_predictions([run for run in group.runs if run.seed == seed]) for seed in seeds]
 
 
-def compute_group_scores(group: Group) -> dict[str, Any]:
+def compute_classification_metrics(group: Group) -> dict[str, Any]:
     """Compute classification metrics from a group's saved predictions, averaged over its seeds.
 
     Returns:

@@ -11,7 +11,7 @@ import numpy as np
 
 from fedlocal.runs.results.predictions_file import NO_CLASS
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.logistic_fit import compute_likelihood_sums, fit_by_newton, sigmoid
+from fedlocal.utils.logistic_fit import compute_likelihood_sums, fit_logistic_by_newton, sigmoid
 
 BINARY_SCORES = ("auc", "sensitivity", "specificity", "brier", "calibration_slope")
 SCORES = ("accuracy", *BINARY_SCORES)
@@ -96,7 +96,7 @@ class LabeledPredictions(NamedTuple):
         if not self.has_both_classes or not (scale := float(self.logit.std())) > 1e-12:
             return nan
         x = np.stack([np.ones(len(self.logit)), (self.logit - self.logit.mean()) / scale], axis=1)
-        fit = fit_by_newton(lambda at: compute_likelihood_sums(x, self.target, at), 2)
+        fit = fit_logistic_by_newton(lambda at: compute_likelihood_sums(x, self.target, at), 2)
         return nan if fit.separating.any() else float(fit.coefficients[1] / scale)
 
 

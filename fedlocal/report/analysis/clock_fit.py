@@ -20,7 +20,7 @@ from fedlocal.rounds.clock.workload import (
     count_round_load,
     read_workload,
 )
-from fedlocal.rounds.trace_status import find_checked_round
+from fedlocal.rounds.trace_status import find_last_trace_check_round
 from fedlocal.utils.arrays import FloatArray
 
 MIN_ROUNDS = 3
@@ -62,7 +62,7 @@ def read_run_timing(run: FinishedRun) -> RunTiming:
         ValueError: The run is unsuitable, for example because it used one process, diverged, or has
             too few usable rounds.
     """
-    runtime, processes = _find_runtime(run.summary)
+    runtime, processes = _read_runtime_and_process_count(run.summary)
     workload = read_workload(run.summary)
     if run.diverged:
         raise ValueError("the run has diverged; repeat it with a lower lr")
@@ -108,7 +108,7 @@ def fit_clock(runs: list[RunTiming]) -> FittedClock:
     """
     _check_same_setup(runs)
     compressors = sorted({kind for run in runs for load in run.loads for kind in load.encodings})
-    quantities = np.array([_build_design_row(run, compressors) for run in runs])
+    quantities = np.array([_build_timing_features(run, compressors) for run in runs])
     scales = np.maximum(quantities.max(0), 1)
     # Overlap hides either the steps or the bytes. The other runs are linear in all terms.
     is_linear = np.array([not any(load.early_bytes for load in run.loads) for run in runs])
@@ -116,18 +116,18 @@ def fit_clock(runs: list[RunTiming]) -> FittedClock:
     if missing := [*_suggest_missing_runs(design, compressors, runs)]:
         raise ValueError(f"these runs cannot determine the clock; add {'; and '.join(missing)}")
     measured = np.array([run.seconds for run in runs])
-    longest_run = max(runs, key=_average_steps)
+    longest_run = max(runs, key=_average_busiest_process_steps)
 
     def compute_errors(scaled_terms: FloatArray) -> FloatArray:
-        clock = _create_clock(longest_run, compressors, scaled_terms / scales)
+        clock = _build_fitted_clock(longest_run, compressors, scaled_terms / scales)
         return np.array([predict_round_seconds(clock, run) for run in runs]) / measured - 1
 
     start, _ = nnls(design / measured[:, None], np.ones(len(runs)))
     solution = least_squares(compute_errors, start, bounds=(0, np.inf), method="dogbox")
-    return _create_clock(longest_run, compressors, solution.x / scales)
+    return _build_fitted_clock(longest_run, compressors, solution.x / scales)
 
 
-def _find_runtime(summary: dict[str, Any]) -> tuple[str, int]:
+def _read_runtime_and_process_count(summary: dict[str, Any]) -> tuple[str, int]:
     """Read from a run's summary how it was spread over processes.
 
     Returns:
@@ -156,7 +156,7 @@ def _is_training_only_round(row: dict[str, Any]) -> bool:
     is_evaluated = any(
         row[key] is not None for key in row if key == "train_loss" or is_evaluation_metric(key)
     )
-    return not is_evaluated and find_checked_round(row["round"]) != row["round"]
+    return not is_evaluated and find_last_trace_check_round(row["round"]) != row["round"]
 
 
 def _describe_processes(setup: RunTiming | FittedClock) -> str:
@@ -179,12 +179,12 @@ def _check_same_setup(runs: list[RunTiming]) -> None:
                 )
 
 
-def _average_steps(run: RunTiming) -> float:
+def _average_busiest_process_steps(run: RunTiming) -> float:
     """Return the mean number of local steps per round in a run's busiest process."""
     return fmean(load.steps for load in run.loads)
 
 
-def _build_design_row(run: RunTiming, compressors: list[str]) -> list[float]:
+def _build_timing_features(run: RunTiming, compressors: list[str]) -> list[float]:
     """Return a run's features for the least-squares fit of the time per round.
 
     The features are means per round, in this order: the number of messages compressed by each of
@@ -195,11 +195,13 @@ def _build_design_row(run: RunTiming, compressors: list[str]) -> list[float]:
         *(fmean(load.encodings[kind] for load in run.loads) for kind in compressors),
         fmean(load.exchanges for load in run.loads),
         fmean(load.early_bytes + load.late_bytes for load in run.loads),
-        _average_steps(run),
+        _average_busiest_process_steps(run),
     ]
 
 
-def _create_clock(run: RunTiming, compressors: list[str], coefficients: FloatArray) -> FittedClock:
+def _build_fitted_clock(
+    run: RunTiming, compressors: list[str], coefficients: FloatArray
+) -> FittedClock:
     """Build a timing model from fitted coefficients, for the processes and workload of `run`.
 
     `coefficients` holds the seconds that each of the `compressors` needs for one message, followed
@@ -228,7 +230,10 @@ def _suggest_missing_runs(
     A coefficient is undetermined if its column of `design_matrix`, [runs, terms], is nearly a
     linear combination of the earlier columns.
     """
-    period = max(_average_steps(run) / ceil(run.workload.clients / run.processes) for run in runs)
+    period = max(
+        _average_busiest_process_steps(run) / ceil(run.workload.clients / run.processes)
+        for run in runs
+    )
     # Averaged momentum doubles the bytes in every runtime, and needs no compressor.
     has_doubled = any(run.workload.report_bytes >= run.workload.upload_range[1] / 3 for run in runs)
     momentum = "" if has_doubled else " strategy.momentum=0.5 strategy.buffers=average"

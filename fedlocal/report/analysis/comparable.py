@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from fedlocal.report.overrides import get_resolved_value, is_unfinished
+from fedlocal.report.overrides import get_run_setting_text, is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.run_layout import PERSONAL
 
@@ -27,7 +27,7 @@ def choose_accuracy_metric(groups: list[Group]) -> str:
     held-out client always use "test_accuracy".
     """
     runs = [run for group in groups for run in group.runs]
-    if has_held_out_clients(runs):
+    if are_tested_on_held_out_clients(runs):
         return "test_accuracy"
     global_count = sum(not _has_personal_parameters(run) for run in runs)
     per_client_count = sum(map(_has_client_accuracy, runs))
@@ -35,7 +35,7 @@ def choose_accuracy_metric(groups: list[Group]) -> str:
     return CLIENT_ACCURACY if has_personal and per_client_count >= global_count else "test_accuracy"
 
 
-def has_held_out_clients(runs: Sequence[FinishedRun]) -> bool:
+def are_tested_on_held_out_clients(runs: Sequence[FinishedRun]) -> bool:
     """Return whether every run was tested on the data of a client left out of training."""
     return all(isinstance(run.summary.get("held_out"), str) for run in runs)
 
@@ -49,7 +49,9 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     Returns:
         All runs, with the hidden metrics set to None, and explanatory notes for the report.
     """
-    runs = [_infer_personalization(run, runs) if is_unfinished(run) else run for run in runs]
+    runs = [
+        _fill_in_personalization_flags(run, runs) if is_unfinished(run) else run for run in runs
+    ]
     # A run with personalized models may also have a global model, which is comparable.
     personal = [_has_personal_parameters(run) and "companion" not in run.summary for run in runs]
     if len(runs) == 1 or not any(personal):
@@ -57,7 +59,7 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     left_out = "" if all(personal) else " of runs with personal parameters are left out: they"
     advice = (
         "by_client.md has each model's result on the held-out client"
-        if has_held_out_clients(runs)
+        if are_tested_on_held_out_clients(runs)
         else f"compare {CLIENT_ACCURACY}"
     )
     notes = [
@@ -65,7 +67,7 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
         f" the data of all clients; {advice}"
     ]
     lacking = [run.label for run in runs if not _has_client_accuracy(run)]
-    if lacking and not has_held_out_clients(runs):
+    if lacking and not are_tested_on_held_out_clients(runs):
         some_lack = (
             f"{len(lacking)} of {len(runs)} runs lack {CLIENT_ACCURACY}, the first is run"
             f" {lacking[0]}"
@@ -74,11 +76,14 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
         notes.append(f"{problem}; evaluate.clients=true measures it")
     if left_out:
         pairs = zip(runs, personal, strict=True)
-        runs = [_hide_global_metrics(run) if is_personal else run for run, is_personal in pairs]
+        runs = [
+            _hide_test_and_validation_metrics(run) if is_personal else run
+            for run, is_personal in pairs
+        ]
     return runs, notes
 
 
-def _infer_personalization(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
+def _fill_in_personalization_flags(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
     """Return a copy of an unfinished run whose summary says whether it is personalized.
 
     The summary entries that say so are copied from the first finished run in `runs` with the same
@@ -87,7 +92,7 @@ def _infer_personalization(run: FinishedRun, runs: list[FinishedRun]) -> Finishe
 
     def identify_method(other: FinishedRun) -> list[str]:
         keys = "strategy._target_", "companion._target_", "model.personal", "model.buffers"
-        return [get_resolved_value(other, key) for key in keys]
+        return [get_run_setting_text(other, key) for key in keys]
 
     similar_summaries = (
         other.summary
@@ -123,7 +128,7 @@ def _has_client_accuracy(run: FinishedRun) -> bool:
     return any(row.get(CLIENT_ACCURACY) is not None for row in run.history)
 
 
-def _hide_global_metrics(run: FinishedRun) -> FinishedRun:
+def _hide_test_and_validation_metrics(run: FinishedRun) -> FinishedRun:
     """Return a copy of a personalized run whose test and validation metrics are None."""
     rows: Sequence[dict[str, Any]] = [*run.history, run.summary]
     # With `local_only`, the training loss also belongs to a model that no client uses.

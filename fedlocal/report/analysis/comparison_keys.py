@@ -8,13 +8,17 @@ from collections.abc import Iterable, Sequence
 from operator import getitem
 from typing import NamedTuple
 
-from fedlocal.config.baselines import BASELINES, is_algorithm_key, is_optimizer_key
+from fedlocal.config.baselines import (
+    BASELINES,
+    is_client_optimizer_config_key,
+    is_federated_only_config_key,
+)
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (
     NAME,
     REPORT_KEYS,
     UNFINISHED,
-    get_resolved_value,
+    get_run_setting_text,
     is_determined_by_key,
     list_varied_keys,
     parse_run_overrides,
@@ -123,7 +127,7 @@ def split_comparison_keys(
         keys = [
             key
             for key in rows[0]
-            if key in varied_named or (is_fixed_condition(key) and key in varied_unnamed)
+            if key in varied_named or (is_always_condition_key(key) and key in varied_unnamed)
         ]
     else:
         keys = [*_intersect_keys([NAME], varied_named), *varied_unnamed]
@@ -133,7 +137,7 @@ def split_comparison_keys(
             return True
         if {"strategy", NAME} & {*compared_keys} and _is_per_strategy(rows, key):
             return True
-        if _get_root_key(key) in CONDITIONS or is_fixed_condition(key):
+        if _get_root_key(key) in CONDITIONS or is_always_condition_key(key):
             return False
         sources = compared_keys
         if is_schedule_key(rows, key):
@@ -143,9 +147,11 @@ def split_comparison_keys(
     method_keys = sorted(
         filter(is_method_key, keys), key=lambda key: key not in (NAME, *compared_keys)
     )
-    lr_keys = [key for key in keys if key not in method_keys and _is_learning_rate(key)]
+    lr_keys = [key for key in keys if key not in method_keys and _is_learning_rate_key(key)]
     others = [key for key in keys if key not in (*method_keys, *lr_keys)]
-    if lr_keys and not is_grid_with_methods(rows, ComparisonKeys(method_keys, others), lr_keys):
+    if lr_keys and not are_keys_swept_across_methods(
+        rows, ComparisonKeys(method_keys, others), lr_keys
+    ):
         return ComparisonKeys([*method_keys, *lr_keys], others)
     return ComparisonKeys(method_keys, [key for key in keys if key not in method_keys])
 
@@ -187,11 +193,13 @@ def is_schedule_key(rows: Sequence[Settings], key: str) -> bool:
     them at least two different non-empty values. A base learning rate `lr` never counts.
     """
     if _get_root_key(key) in OPTIONAL_SCHEDULES:
-        return not _is_learning_rate(key) and len({row[key] for row in rows} - {""}) > 1
-    return _get_root_key(key) == "rate" and not _is_learning_rate(key)
+        return not _is_learning_rate_key(key) and len({row[key] for row in rows} - {""}) > 1
+    return _get_root_key(key) == "rate" and not _is_learning_rate_key(key)
 
 
-def note_unequal_schedules(rows: Sequence[Settings], comparison_keys: ComparisonKeys) -> list[str]:
+def list_unequal_schedule_notes(
+    rows: Sequence[Settings], comparison_keys: ComparisonKeys
+) -> list[str]:
     """Return a report note if different schedules keep methods from being compared; else [].
 
     An example is a learning rate decay that only one method uses. `rows` holds the settings of each
@@ -199,7 +207,7 @@ def note_unequal_schedules(rows: Sequence[Settings], comparison_keys: Comparison
     """
     for key in (key for key in comparison_keys.conditions if is_schedule_key(rows, key)):
         others = [one for one in comparison_keys.conditions if not is_schedule_key(rows, one)]
-        if not is_grid_with_methods(
+        if not are_keys_swept_across_methods(
             rows, ComparisonKeys(comparison_keys.method_keys, others), [key]
         ):
             first = comparison_keys.method_keys[0]
@@ -217,17 +225,17 @@ def _is_per_strategy(rows: Sequence[Settings], key: str) -> bool:
     experimental conditions, such as the dataset. `rows` holds the settings of the runs.
     """
     per_strategy = rows[0].get(PER_STRATEGY, "").split(",")
-    return not is_fixed_condition(key) and any(
+    return not is_always_condition_key(key) and any(
         f"{key}.".startswith(f"{one}.") for one in per_strategy
     )
 
 
-def _is_learning_rate(key: str) -> bool:
+def _is_learning_rate_key(key: str) -> bool:
     """Return whether a dotted config key names a learning rate, such as `strategy.lr`."""
     return key.rpartition(".")[2] == "lr"
 
 
-def is_grid_with_methods(
+def are_keys_swept_across_methods(
     rows: Sequence[Settings], comparison_keys: ComparisonKeys, keys: Sequence[str]
 ) -> bool:
     """Return whether config keys were swept across the methods, instead of chosen per method.
@@ -260,12 +268,12 @@ def get_row_values(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:
     return tuple(row[key] for key in keys)
 
 
-def is_data_key(key: str) -> bool:
+def is_data_partition_key(key: str) -> bool:
     """Return whether a config key determines which client holds which examples."""
     return _get_root_key(key) in DATA_KEYS
 
 
-def is_fixed_condition(key: str) -> bool:
+def is_always_condition_key(key: str) -> bool:
     """Return whether a config key is an experimental condition even if it is set per method.
 
     These keys concern the data, attacks, client participation, faults and privacy. Only `--compare`
@@ -274,7 +282,7 @@ def is_fixed_condition(key: str) -> bool:
     return _get_root_key(key) in FIXED_CONDITIONS or key in ("sampling.bound", "sampling.clients")
 
 
-def repeat_shared_groups(groups: list[Group]) -> list[Group]:
+def repeat_groups_over_ignored_keys(groups: list[Group]) -> list[Group]:
     """Return the groups of runs, with each repeated for every swept value that cannot affect it.
 
     For example, a method that ignores `H` (local steps per round) is listed under each `H` of the
@@ -301,7 +309,7 @@ def repeat_shared_groups(groups: list[Group]) -> list[Group]:
     return [*by_settings.values()]
 
 
-def describe_shared_groups(groups: list[Group], names: DisplayNames) -> list[str]:
+def describe_repeated_groups(groups: list[Group], names: DisplayNames) -> list[str]:
     """Return notes that tell the reader where a table shows the same runs in several rows.
 
     This happens when a method is listed under each value of a swept setting that does not affect
@@ -312,7 +320,7 @@ def describe_shared_groups(groups: list[Group], names: DisplayNames) -> list[str
     for group in groups:
         settings = first_settings.setdefault(id(group.runs), group.settings)
         if keys := [key for key in settings if settings[key] != group.settings[key]]:
-            method = names.format_value("strategy", get_resolved_value(group.runs[0], "strategy"))
+            method = names.format_value("strategy", get_run_setting_text(group.runs[0], "strategy"))
             key = names.format_keys(keys)[keys[0]]
             notes[f"The same runs of {method} are shown for each value of {key}."] = None
     return [*notes]
@@ -322,14 +330,14 @@ def _find_ignored_keys(group: Group) -> list[str]:
     """Return the swept keys that have no effect on the runs of a group."""
     run = group.runs[0]
     unread = _intersect_keys(["H"], run.summary.get("used", ()))
-    if get_resolved_value(run, "strategy") in BASELINES:
+    if get_run_setting_text(run, "strategy") in BASELINES:
         left_out = (key for key in group.settings if key not in parse_run_overrides(run))
         # A baseline run with one optimizer cannot represent the baseline with another.
-        left_out = (key for key in left_out if not is_optimizer_key(key))
+        left_out = (key for key in left_out if not is_client_optimizer_config_key(key))
         unread += [
             k
             for k in left_out
-            if is_algorithm_key(k) and _get_root_key(k) not in ("strategy", NAME)
+            if is_federated_only_config_key(k) and _get_root_key(k) not in ("strategy", NAME)
         ]
     return _intersect_keys(unread, group.settings)
 

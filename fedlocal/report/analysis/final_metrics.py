@@ -6,11 +6,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedlocal.report.analysis.budgets import has_budget, has_missed_budget
+from fedlocal.report.analysis.budgets import has_cost_budget, has_ended_far_from_budget
 from fedlocal.report.analysis.by_client import compute_prediction_metric, list_prediction_metrics
-from fedlocal.report.analysis.comparable import choose_accuracy_metric, has_held_out_clients
+from fedlocal.report.analysis.comparable import (
+    are_tested_on_held_out_clients,
+    choose_accuracy_metric,
+)
 from fedlocal.report.analysis.series import (
-    collect_final_value_names,
+    collect_result_display_names,
     compute_rounded_mean,
     get_last_value,
 )
@@ -22,7 +25,7 @@ from fedlocal.report.analysis.target import (
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_direction
+from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_higher_is_better
 from fedlocal.utils.checks import did_you_mean
 
 # Columns with the cost of the target, and their keys in `target.COST_READERS`.
@@ -54,15 +57,17 @@ class FinalResults(NamedTuple):
     def metrics(self) -> list[str]:
         """Names of all available metrics and costs."""
         costs = [] if self.target is None else TARGET_COST_COLUMNS
-        logged = collect_final_value_names(self.groups)
+        logged = collect_result_display_names(self.groups)
         from_predictions = list_prediction_metrics(self.groups)
         return [*dict.fromkeys([*logged, *from_predictions, *costs])]
 
     @property
     def default_metrics(self) -> list[str]:
         """The default columns for model quality: the accuracies, or else a loss."""
-        metrics = collect_final_value_names(self.groups)
-        is_held_out = has_held_out_clients([run for group in self.groups for run in group.runs])
+        metrics = collect_result_display_names(self.groups)
+        is_held_out = are_tested_on_held_out_clients(
+            [run for group in self.groups for run in group.runs]
+        )
         client_metrics = () if is_held_out else CLIENT_ACCURACY_METRICS
         accuracies = dict.fromkeys([choose_accuracy_metric(self.groups), *client_metrics])
         losses = [key for key in ("train_loss", "local_loss") if key in metrics]
@@ -70,7 +75,7 @@ class FinalResults(NamedTuple):
 
     def is_cost_to_target(self, metric: str) -> bool:
         """Return whether a column is a cost to the target, and not a run metric of that name."""
-        return metric in TARGET_COST_COLUMNS and metric not in collect_final_value_names(
+        return metric in TARGET_COST_COLUMNS and metric not in collect_result_display_names(
             self.groups
         )
 
@@ -89,7 +94,7 @@ class FinalResults(NamedTuple):
             ]
         read_value = (
             get_last_value
-            if metric in collect_final_value_names(self.groups)
+            if metric in collect_result_display_names(self.groups)
             else compute_prediction_metric
         )
         return [_summarize_final_metric(one, metric, read_value) for one in self.groups]
@@ -121,11 +126,11 @@ def get_metric_direction(metric: str, groups: Sequence[Group] = ()) -> int:
         metric in row for group in groups for run in group.runs for row in run.history
     )
     if not declared and not is_count and not metric.endswith("_std"):
-        declared = {infer_direction(metric)}
+        declared = {infer_higher_is_better(metric)}
     return (True in declared) - (False in declared)
 
 
-def declare_directions(
+def set_metric_directions(
     runs: list[FinishedRun], maximize: Sequence[str], minimize: Sequence[str]
 ) -> list[FinishedRun]:
     """Return copies of the runs whose summaries record which metrics to maximize or minimize.
@@ -170,7 +175,7 @@ def _summarize_final_metric(
     """
     sample = _summarize_values(group, [read_value(run, metric) for run in group.runs])
     # The column of a budget shows only how far the last round has passed it.
-    if has_budget(group, metric) or any(map(has_missed_budget, group.runs)):
+    if has_cost_budget(group, metric) or any(map(has_ended_far_from_budget, group.runs)):
         return sample._replace(is_rankable=False)
     return sample
 

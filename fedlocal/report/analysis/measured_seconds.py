@@ -1,12 +1,12 @@
 """Detect asynchronous runs whose `sim_seconds` were measured instead of simulated."""
 
-from fedlocal.report.overrides import get_resolved_value
+from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.runs import FinishedRun
 from fedlocal.runs.record.record import load_record
 from fedlocal.utils.run_layout import ORIGIN
 
 
-def describe_time_kind(runs: list[FinishedRun]) -> str:
+def describe_time_source(runs: list[FinishedRun]) -> str:
     """Return a label that says how the times in the runs' column `sim_seconds` were obtained.
 
     It is "simulated", "measured" for real arrival times of asynchronous updates, or "measured or
@@ -17,7 +17,7 @@ def describe_time_kind(runs: list[FinishedRun]) -> str:
     return " or ".join(sorted(kinds)) or "simulated"
 
 
-def note_measured_seconds(runs: list[FinishedRun]) -> list[str]:
+def list_measured_time_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a report note if some runs' times were measured instead of simulated; else []."""
     measured = [run for run in runs if has_measured_seconds(run)]
     if not measured:
@@ -36,9 +36,9 @@ def has_measured_seconds(run: FinishedRun) -> bool:
 
     Such a run stores the real arrival times of asynchronous updates in the column `sim_seconds`.
     """
-    if get_resolved_value(run, "runtime.arrivals") == "real":
+    if get_run_setting_text(run, "runtime.arrivals") == "real":
         return True
-    if get_resolved_value(run, "clock") == "arrivals":
+    if get_run_setting_text(run, "clock") == "arrivals":
         return True
     # A result from Python has only a record. Of the built-in clocks, a stored order has a digest.
     record = None if (run.folder / ORIGIN).exists() else load_record(run.folder)

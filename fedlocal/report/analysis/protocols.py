@@ -4,12 +4,16 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.report.analysis.budgets import read_budget
-from fedlocal.report.overrides import flatten_to_text, format_setting_value, get_resolved_value
-from fedlocal.report.printing import read_strategy_spellings
+from fedlocal.report.analysis.budgets import read_cost_budget
+from fedlocal.report.overrides import (
+    flatten_config_to_strings,
+    format_setting_value,
+    get_run_setting_text,
+)
+from fedlocal.report.printing import read_strategy_display_names
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import LEDGER
 
 UNKNOWN = "unknown"
@@ -56,14 +60,14 @@ _NONLOCAL_MOMENTUM_STRATEGIES = (
 _UNIFORM_WEIGHT_STRATEGIES = "feddyn fedsmoo fedspeed fedvarp mifa scaffold vrl_sgd".split()
 
 
-def read_protocol(run: FinishedRun) -> dict[str, str]:
+def describe_training_setup(run: FinishedRun) -> dict[str, str]:
     """Return a run's training setup as {aspect: description}, for comparison with other runs.
 
     Aspects are, for example, "client optimizer", "weight decay", and settings of a config option
     such as "model.hidden of mlp". A description is "" if the aspect does not apply; if it was not
     recorded, it is "" or "unknown".
     """
-    inferred = _infer_protocol(run)
+    inferred = _infer_training_setup(run)
     protocol = inferred | run.summary.get("protocol", {})
     # A method may apply these settings outside its client optimizer.
     protocol |= {key: inferred[key] for key in ("weight_decay", "buffers") if key in inferred}
@@ -74,7 +78,7 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
     sizes = run.summary.get("client_weights")
     # Clients of one size get the same weights under both rules; isolated clients get none.
     has_weights = not sizes or max(sizes) > 1.01 * min(sizes)
-    if not has_weights and get_resolved_value(run, "batch_size").startswith("["):
+    if not has_weights and get_run_setting_text(run, "batch_size").startswith("["):
         # Only weights by batch size then differ from uniform ones.
         has_weights = True
         if protocol.get("weights") == "examples":
@@ -93,28 +97,29 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
         **_describe_learning_rate(run),
         "clipping": format_setting_value(protocol.get("clip_norm", UNKNOWN) or "none"),
         "client weights": client_weights if has_weights else "",
-        "batch_size": get_resolved_value(run, "batch_size"),
-        "batch_order": get_resolved_value(run, "batch_order"),
-        EXAMPLES_PER_STEP: _read_examples_per_step(run),
+        "batch_size": get_run_setting_text(run, "batch_size"),
+        "batch_order": get_run_setting_text(run, "batch_order"),
+        EXAMPLES_PER_STEP: _describe_largest_batch_size(run),
         **{group: format_setting_value(choices.get(group)) for group in _COMPARED_GROUPS},
         **{
-            k: get_resolved_value(run, k) or "default" * bool(choices) for k in ("sampling", "loss")
+            k: get_run_setting_text(run, k) or "default" * bool(choices)
+            for k in ("sampling", "loss")
         },
-        "H": get_resolved_value(run, "H") * ("H" not in run.summary.get("used", ())),
+        "H": get_run_setting_text(run, "H") * ("H" not in run.summary.get("used", ())),
         "local steps": format_setting_value(run.summary.get("local_steps")),
-        TOTAL_STEPS: _read_total_steps(run),
+        TOTAL_STEPS: _describe_total_local_steps(run),
         "tokens": format_setting_value(run.summary.get("tokens")),
-        "budget": str(read_budget(run) or "none"),
+        "budget": str(read_cost_budget(run) or "none"),
         **{
             f"{group}.{key} of {choices[group]}": value or "none"
             for group in filter(choices.get, _COMPARED_GROUPS)
-            for key, value in flatten_to_text(_get_config_group(run, group)).items()
+            for key, value in flatten_config_to_strings(_get_config_group(run, group)).items()
             if not key.endswith(("_", "seed"))
         },
     }
 
 
-def get_aspect_keys(aspect: str) -> tuple[str, ...]:
+def get_config_keys_for_aspect(aspect: str) -> tuple[str, ...]:
     """Return the config keys that control an aspect of the training setup.
 
     For example, "clipping" gives `("clip_norm",)`. A table with a column for one of these keys
@@ -138,13 +143,13 @@ def _describe_parameter_groups(training_setup: dict[str, Any]) -> str:
     return " and ".join([*map(str, groups[:_MAX_LISTED]), *more]) or UNGROUPED
 
 
-def _read_examples_per_step(run: FinishedRun) -> str:
+def _describe_largest_batch_size(run: FinishedRun) -> str:
     """Return the largest mini-batch size of any client in a run, as text; "" if not recorded."""
     examples = _read_ledger_column(run, "examples")
     return str(examples.max()) if examples.size else ""
 
 
-def _read_total_steps(run: FinishedRun) -> str:
+def _describe_total_local_steps(run: FinishedRun) -> str:
     """Return the number of local steps of a run, summed over clients and rounds, as text.
 
     The text is "" if the steps were not recorded, or if there is only one client, as in centralized
@@ -164,7 +169,7 @@ def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
     try:
         # `load_ledger` would read all columns.
         with (
-            explain_parse_errors(path, "a ledger"),
+            wrap_parse_errors(path, "a ledger"),
             path.open("rb") as file,
             np.load(file) as ledger,
         ):
@@ -184,16 +189,16 @@ def _describe_learning_rate(run: FinishedRun) -> dict[str, str]:
         return {"learning rate": rates[0] if schedule == "constant" else "", "schedule": schedule}
     settings = [
         f"{key}={value}"
-        for key, value in flatten_to_text(_get_config_group(run, "rate")).items()
+        for key, value in flatten_config_to_strings(_get_config_group(run, "rate")).items()
         if value not in ("", "0", "false") and not key.endswith(("_", "lr"))
-        if not (key.endswith("rounds") and value == get_resolved_value(run, "rounds"))
+        if not (key.endswith("rounds") and value == get_run_setting_text(run, "rounds"))
     ]
-    rates = (get_resolved_value(run, key) for key in ("rate.lr", "rate.rate.lr", "strategy.lr"))
+    rates = (get_run_setting_text(run, key) for key in ("rate.lr", "rate.rate.lr", "strategy.lr"))
     schedule = " ".join([run.summary["choices"].get("rate") or "constant", *settings])
     return {"learning rate": next(filter(None, rates), ""), "schedule": schedule}
 
 
-def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
+def _infer_training_setup(run: FinishedRun) -> dict[str, Any]:
     """Infer a run's training setup (optimizer, weight decay, clipping, etc.) from its config.
 
     The result has the format of the summary entry `protocol`, which some runs lack. It is {} unless
@@ -202,22 +207,22 @@ def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
     strategy = _get_config_group(run, "strategy")
     inner = _get_config_group(run, "inner")
     package, _, name = str(strategy.get("_target_")).partition(".")
-    if package != "strategies" or name not in read_strategy_spellings():
+    if package != "strategies" or name not in read_strategy_display_names():
         return {}
     protocol = {key: strategy[key] for key in ("weight_decay", "buffers") if key in strategy}
     is_grouped = strategy.get("decayed") == "matrices" and bool(strategy.get("weight_decay"))
     protocol["parameter_groups"] = ["weight_decay=0"] if is_grouped else []
     protocol["clip_norm"] = run.summary["config"].get("clip_norm")
-    if get_resolved_value(run, "mixing") not in ("", "none"):
+    if get_run_setting_text(run, "mixing") not in ("", "none"):
         weights = _get_config_group(run, "mixing").get("weights")
     else:
         weights = strategy.get("weights", "uniform" * (name in _UNIFORM_WEIGHT_STRATEGIES))
-    if weights and get_resolved_value(run, "privacy") in ("", "none"):
+    if weights and get_run_setting_text(run, "privacy") in ("", "none"):
         protocol["weights"] = weights
     default_optimizer = "SGD"
     if "betas" in strategy:
         default_optimizer = "Muon" if "exclude" in strategy else "AdamW"
-    choice = get_resolved_value(run, "inner")
+    choice = get_run_setting_text(run, "inner")
     names = {"": default_optimizer, "sgd": "SGD", "adam": "Adam", "adamw": "AdamW", "muon": "Muon"}
     protocol["optimizer"] = names.get(choice, choice)
     for key in ("momentum", "nesterov"):

@@ -8,14 +8,14 @@ import numpy as np
 from omegaconf import DictConfig
 
 from fedlocal.config.errors import format_error_line, instantiate_group
-from fedlocal.report.overrides import flatten_to_text, is_unfinished
+from fedlocal.report.overrides import flatten_config_to_strings, is_unfinished
 from fedlocal.report.runs import FinishedRun
 from fedlocal.rounds import clock as clocks
 from fedlocal.rounds.clock import Clock, RegionClock, read_clock
 from fedlocal.rounds.clock.workload import read_workload
 from fedlocal.rounds.ledger import Ledger, load_ledger
 from fedlocal.runs.results.retimed import replay
-from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.formats import update_target_paths
 from fedlocal.utils.reading import check_npz
 from fedlocal.utils.run_layout import LEDGER
@@ -55,7 +55,7 @@ def retime_runs(runs: list[FinishedRun], clock_overrides: dict[str, Any]) -> Ret
         ValueError: The clock settings are invalid, or no run can be retimed.
     """
     if "path" in clock_overrides:
-        _check_fitted_changes(clock_overrides)
+        _check_fitted_clock_overrides(clock_overrides)
         read_clock(**clock_overrides)
     else:
         replace(RegionClock(), **clock_overrides)
@@ -67,7 +67,9 @@ def retime_runs(runs: list[FinishedRun], clock_overrides: dict[str, Any]) -> Ret
         )
     return RetimedRuns(
         [
-            _clear_seconds(run) if reasons[run.label] else _retime_run(run, clock_overrides)
+            _clear_simulated_seconds(run)
+            if reasons[run.label]
+            else _retime_run(run, clock_overrides)
             for run in runs
         ],
         left_out,
@@ -102,11 +104,11 @@ def read_ledger(run: FinishedRun) -> Ledger:
     """
     path = run.folder / LEDGER
     check_npz(path)
-    check_unchanged(path)
+    verify_checksum(path)
     return load_ledger(path)
 
 
-def _check_fitted_changes(clock_overrides: dict[str, Any]) -> None:
+def _check_fitted_clock_overrides(clock_overrides: dict[str, Any]) -> None:
     """Raise ValueError if `clock_overrides` has keys other than `path` and `bandwidth_bytes`.
 
     Only these settings can be overridden for a timing model that was fitted to measurements.
@@ -132,7 +134,7 @@ def _find_retiming_obstacle(run: FinishedRun, clock_overrides: dict[str, Any]) -
     if "path" in clock_overrides:
         return _find_fitted_clock_obstacle(run, clock_overrides)
     try:
-        replayed = _replay_ledger(run, _build_clock(run, {}))
+        replayed = _compute_simulated_seconds(run, _build_clock(run, {}))
     except Exception as error:
         # A trace's file may be missing, or a class may not be installed here.
         return f"the clock cannot be built again: {format_error_line(error)}"
@@ -155,7 +157,7 @@ def _find_fitted_clock_obstacle(run: FinishedRun, changes: dict[str, Any]) -> st
     `changes["path"]` names the model's file. The run's original timing model is not needed.
     """
     try:
-        _replay_ledger(run, _build_clock(run, changes))
+        _compute_simulated_seconds(run, _build_clock(run, changes))
     except ValueError as error:
         return format_error_line(error)
     return ""
@@ -163,26 +165,26 @@ def _find_fitted_clock_obstacle(run: FinishedRun, changes: dict[str, Any]) -> st
 
 def _retime_run(run: FinishedRun, clock_overrides: dict[str, Any]) -> FinishedRun:
     """Return a copy of a run with `sim_seconds` recomputed under the timing settings `clock_overrides`."""
-    times = _replay_ledger(run, _build_clock(run, clock_overrides)).tolist()
+    times = _compute_simulated_seconds(run, _build_clock(run, clock_overrides)).tolist()
     rows = [row | {"sim_seconds": s} for row, s in zip(run.history, times, strict=True)]
     config = run.summary["config"]
     summary = run.summary | {
         "sim_seconds": times[-1],
         "config": config | {"clock": _build_clock_config(run, clock_overrides)},
-        "overrides": _merge_overrides(run, clock_overrides),
+        "overrides": _merge_clock_overrides(run, clock_overrides),
     }
     if "path" in clock_overrides:
         summary["choices"] = summary.get("choices", {}) | {"clock": "fitted"}
     return run._replace(history=rows, summary=summary)
 
 
-def _clear_seconds(run: FinishedRun) -> FinishedRun:
+def _clear_simulated_seconds(run: FinishedRun) -> FinishedRun:
     """Return a copy of a run whose `sim_seconds` are all None."""
     rows = [row | {"sim_seconds": None} for row in run.history]
     return run._replace(history=rows, summary=run.summary | {"sim_seconds": None})
 
 
-def _merge_overrides(run: FinishedRun, clock_overrides: dict[str, Any]) -> list[str]:
+def _merge_clock_overrides(run: FinishedRun, clock_overrides: dict[str, Any]) -> list[str]:
     """Return a run's command-line overrides, with `clock_overrides` added as `clock.<key>=<value>`.
 
     Overrides that the changes supersede are removed, so that tables show the new timing settings.
@@ -199,11 +201,14 @@ def _merge_overrides(run: FinishedRun, clock_overrides: dict[str, Any]) -> list[
             if not override.lstrip("+").startswith((CLOCK_PREFIX, "clock="))
         ]
     return unchanged + [
-        f"{CLOCK_PREFIX}{key}={value}" for key, value in flatten_to_text(clock_overrides).items()
+        f"{CLOCK_PREFIX}{key}={value}"
+        for key, value in flatten_config_to_strings(clock_overrides).items()
     ]
 
 
-def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
+def _compute_simulated_seconds(
+    run: FinishedRun, clock: Clock
+) -> "np.ndarray[Any, np.dtype[np.float64]]":
     """Return a run's cumulative simulated seconds after each round under the timing model `clock`.
 
     They are computed from the run's ledger, which records each client's bytes and local steps.
@@ -233,13 +238,15 @@ def _build_clock(run: FinishedRun, clock_overrides: dict[str, Any]) -> Clock:
     """
     clock = update_target_paths(_build_clock_config(run, clock_overrides))
     if clock.get("_target_") == FITTED_CLOCK_TARGET:
-        _check_fitted_changes(clock_overrides)
+        _check_fitted_clock_overrides(clock_overrides)
         fitted = read_clock(clock["path"], clock.get("bandwidth_bytes"))
         return fitted.bind(read_workload(run.summary))
     if clock.get("_target_") == f"{clocks.__name__}.Clock":
         # `RegionClock` is equivalent, and also accepts the settings of the regions' links.
         clock["_target_"] = f"{clocks.__name__}.RegionClock"
-    custom_targets = [name for name in _find_hydra_targets(clock) if name not in BUILT_IN_CLOCKS]
+    custom_targets = [
+        name for name in _find_executable_config_entries(clock) if name not in BUILT_IN_CLOCKS
+    ]
     if custom_targets:
         # The run folder may be untrusted.
         raise ValueError(
@@ -248,7 +255,7 @@ def _build_clock(run: FinishedRun, clock_overrides: dict[str, Any]) -> Clock:
     return instantiate_group("clock", DictConfig({"clock": clock}).clock)
 
 
-def _find_hydra_targets(value: Any) -> Iterator[Any]:
+def _find_executable_config_entries(value: Any) -> Iterator[Any]:
     """Yield every Hydra `_target_` value and every `${...}` interpolation in a nested config.
 
     These are the entries through which instantiating the config could run code.
@@ -259,4 +266,4 @@ def _find_hydra_targets(value: Any) -> Iterator[Any]:
         yield from (each for key, each in value.items() if key == "_target_")
     if isinstance(value, dict | list):
         for each in value.values() if isinstance(value, dict) else value:
-            yield from _find_hydra_targets(each)
+            yield from _find_executable_config_entries(each)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.report.analysis.budgets import has_budget
+from fedlocal.report.analysis.budgets import has_cost_budget
 from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.arrays import FloatArray
@@ -119,7 +119,7 @@ class Series(NamedTuple):
     deviation: list[float]
 
 
-def compute_series(group: Group, metric: str, axis: Axis) -> Series:
+def compute_learning_curve(group: Group, metric: str, axis: Axis) -> Series:
     """Compute a metric's learning curve: its mean and standard deviation over a group's runs.
 
     `axis` gives the x coordinates. The curve is empty if no round has a value from all runs.
@@ -139,14 +139,14 @@ def compute_series(group: Group, metric: str, axis: Axis) -> Series:
         ]
     ).reshape(len(points), -1, 2)
     is_active = np.array([[r <= end for r in rounds] for end in last_rounds])
-    if has_budget(group):
+    if has_cost_budget(group):
         # The increments of the remaining seeds would extend the curve beyond the budget.
         is_active[:] = True
     # A seed that diverged has nan or inf from there on, and so has the mean.
     with np.errstate(invalid="ignore"):
         mean = values[:, :, 1].mean(axis=0)
         deviation = values[:, :, 1].std(axis=0, ddof=1).tolist() if group.size > 1 else []
-    return Series(_average_positions(values[:, :, 0], is_active), mean.tolist(), deviation)
+    return Series(_average_x_coordinates(values[:, :, 0], is_active), mean.tolist(), deviation)
 
 
 def scale_series(curve: Series, factor: float) -> Series:
@@ -156,7 +156,7 @@ def scale_series(curve: Series, factor: float) -> Series:
     return Series(curve.x, means, deviations)
 
 
-def _average_positions(x: FloatArray, is_active: NDArray[np.bool_]) -> list[float]:
+def _average_x_coordinates(x: FloatArray, is_active: NDArray[np.bool_]) -> list[float]:
     """Return a curve's x coordinate in each round, averaged over several runs.
 
     Once some runs have ended, the coordinate advances by the mean increment of the remaining runs.
@@ -173,7 +173,7 @@ def _average_positions(x: FloatArray, is_active: NDArray[np.bool_]) -> list[floa
     return positions
 
 
-def has_early_ending_seed(groups: Sequence[Group]) -> bool:
+def has_runs_of_unequal_length(groups: Sequence[Group]) -> bool:
     """Return whether, in any group, the runs that did not diverge differ in number of rounds."""
     lengths = ({len(run.history) for run in group.runs if not run.diverged} for group in groups)
     return any(len(group_lengths) > 1 for group_lengths in lengths)
@@ -200,7 +200,7 @@ def summarize_last_values(group: Group, metric: str) -> tuple[float, float]:
         ) if group.size > 1 else 0.0
 
 
-def describe_repeats(groups: Sequence[Group]) -> str:
+def describe_seeds_and_folds(groups: Sequence[Group]) -> str:
     """Describe the seeds and folds that are averaged, such as "3 seeds"; "" for single runs."""
     counts = {
         name: sorted({len({run.repeat[index] for run in group.runs}) for group in groups})
@@ -213,14 +213,14 @@ def describe_repeats(groups: Sequence[Group]) -> str:
     )
 
 
-def describe_bands(groups: Sequence[Group]) -> str:
+def describe_error_bands(groups: Sequence[Group]) -> str:
     """Return a figure caption that explains the mean lines and the standard deviation bands.
 
     It starts with "unfinished" if all groups are unfinished. Otherwise it is "" if each group has
     only one run.
     """
-    repeats = describe_repeats(groups)
-    early_end_note = f"; {EARLY_END_NOTE}" * has_early_ending_seed(groups)
+    repeats = describe_seeds_and_folds(groups)
+    early_end_note = f"; {EARLY_END_NOTE}" * has_runs_of_unequal_length(groups)
     bands = (
         repeats and f"lines: means over {repeats}; bands: ± one standard deviation{early_end_note}"
     )
@@ -241,7 +241,7 @@ def compute_rounded_mean(values: Sequence[float] | FloatArray) -> float:
     return float(f"{np.mean(values):.15g}")
 
 
-def collect_metric_names(groups: list[Group]) -> dict[str, str]:
+def collect_metric_display_names(groups: list[Group]) -> dict[str, str]:
     """Return {column: display name} for each metric that any run logged, standard ones first."""
     rows = [row for group in groups for run in group.runs for row in run.history]
     logged = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
@@ -250,7 +250,7 @@ def collect_metric_names(groups: list[Group]) -> dict[str, str]:
     return {key: METRICS.get(key, key.replace("_", " ")) for key in (*standard, *others)}
 
 
-def collect_final_value_names(groups: list[Group]) -> dict[str, str]:
+def collect_result_display_names(groups: list[Group]) -> dict[str, str]:
     """Return {key: display name} for all final values: metrics, costs and best evaluations."""
     summary_items = (item for group in groups for run in group.runs for item in run.summary.items())
     best = [
@@ -260,12 +260,12 @@ def collect_final_value_names(groups: list[Group]) -> dict[str, str]:
     ]
     return (
         {key: key.replace("_", " ") for key in best}
-        | collect_metric_names(groups)
-        | collect_cost_names(groups)
+        | collect_metric_display_names(groups)
+        | collect_cost_display_names(groups)
     )
 
 
-def collect_cost_names(groups: list[Group]) -> dict[str, str]:
+def collect_cost_display_names(groups: list[Group]) -> dict[str, str]:
     """Return {column: display name} for the cost columns: rounds, steps, bytes and seconds.
 
     The bytes of regional servers are included if any run has them.

@@ -8,14 +8,14 @@ from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.analysis.unequal import abridge_list
 from fedlocal.report.overrides import (
     REPORT_KEYS,
-    get_resolved_value,
+    get_run_setting_text,
     is_determined_by_key,
     is_unfinished,
     list_override_keys,
     parse_run_overrides,
 )
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.selection.hydra_records import read_hydra_record
+from fedlocal.report.selection.hydra_records import read_hydra_yaml
 
 # Keys and groups that name, time, evaluate or execute a run, and are not meant to change weights.
 _NON_TRAINING_KEYS = (
@@ -41,12 +41,12 @@ _NON_TRAINING_KEYS = (
 )
 
 
-def note_missing_keys(runs: list[FinishedRun]) -> list[str]:
+def list_unapplied_override_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a report note on config overrides that did not apply to all runs; else [].
 
     For example, `strategy.momentum` does not apply to the runs of a strategy without that setting.
     """
-    per_strategy = get_resolved_value(runs[0], PER_STRATEGY).split(",")
+    per_strategy = get_run_setting_text(runs[0], PER_STRATEGY).split(",")
     override_keys = list_override_keys(runs)
     parts = [
         f"{', '.join(options)} did not get {key}"
@@ -69,7 +69,7 @@ def _list_dropped_keys(runs: list[FinishedRun]) -> Iterator[str]:
         if run.summary.get("choices", {}).get("experiment")
     }
     for folder in folders.values():
-        record = read_hydra_record(folder, "hydra") or {}
+        record = read_hydra_yaml(folder, "hydra") or {}
         yield from record.get("hydra", {}).get("runtime", {}).get("dropped_keys", ())
 
 
@@ -92,9 +92,9 @@ def _list_options_without_key(
     for group in root_groups or override_keys:
         chosen = (run for run in lacking if group in run.summary.get("choices", ()))
         options = [
-            get_resolved_value(run, group) for run in chosen if group in parse_run_overrides(run)
+            get_run_setting_text(run, group) for run in chosen if group in parse_run_overrides(run)
         ]
-        if options and {get_resolved_value(run, group) for run in having}.isdisjoint(options):
+        if options and {get_run_setting_text(run, group) for run in having}.isdisjoint(options):
             return [f"{group}={option}" for option in dict.fromkeys(options)]
     return []
 
@@ -111,19 +111,19 @@ def _has_key(run: FinishedRun, key: str) -> bool:
     return True
 
 
-def note_identical_weights(runs: list[FinishedRun]) -> list[str]:
+def list_identical_weights_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a report note on swept settings whose values gave identical final models; else []."""
     runs = [run for run in runs if run.summary.get("params_sha256")]
     runs = [run for run in runs if not run.diverged and not is_unfinished(run)]
     if len({*map(_fingerprint_models, runs)}) == len(runs):
         return []
     keys = [key for key in list_override_keys(runs) if not key.endswith("_")]
-    varied = [key for key in keys if len({get_resolved_value(run, key) for run in runs}) > 1]
+    varied = [key for key in keys if len({get_run_setting_text(run, key) for run in runs}) > 1]
     parts = [
         part
         for key in varied
         if key.partition(".")[0] not in _NON_TRAINING_KEYS
-        for part in _describe_equivalent_values(
+        for part in _describe_values_with_same_weights(
             [run for run in runs if _has_key(run, key)], key, varied
         )
     ]
@@ -139,7 +139,7 @@ def _fingerprint_models(run: FinishedRun) -> str:
     return f"{run.summary['params_sha256']} {sorted(scores.items())}"
 
 
-def _describe_equivalent_values(
+def _describe_values_with_same_weights(
     runs: list[FinishedRun], key: str, varied_keys: Sequence[str]
 ) -> Iterator[str]:
     """Yield a text "key=<values>" for each set of values that gave identical final model weights.
@@ -147,7 +147,7 @@ def _describe_equivalent_values(
     `key` is the swept config key to examine, and `varied_keys` lists all keys that vary between the
     runs. Only runs that agree in their other settings are compared.
     """
-    rows = [{one: get_resolved_value(run, one) for one in varied_keys} for run in runs]
+    rows = [{one: get_run_setting_text(run, one) for one in varied_keys} for run in runs]
     others = [
         one for one in varied_keys if one != "name" and not is_determined_by_key(rows, one, key)
     ]
@@ -161,11 +161,13 @@ def _describe_equivalent_values(
         if len(values := tuple(dict.fromkeys(row[key] for row in tied_rows))) > 1:
             ties.setdefault(values, []).extend(tied_rows)
     for values, tied in ties.items():
-        scope = _describe_tied_settings(tied, [row for row in rows if row[key] in values], others)
+        scope = _describe_runs_with_same_weights(
+            tied, [row for row in rows if row[key] in values], others
+        )
         yield f"{key}={abridge_list([value or 'null' for value in values])}{scope}"
 
 
-def _describe_tied_settings(
+def _describe_runs_with_same_weights(
     tied_settings: list[Settings], all_settings: list[Settings], keys: Sequence[str]
 ) -> str:
     """Return a suffix for a note, such as " with H=1", that says which runs had identical weights.

@@ -9,14 +9,14 @@ from typing import Any
 
 import pandas as pd
 
-from fedlocal.report.analysis.budgets import has_missed_budget
+from fedlocal.report.analysis.budgets import has_ended_far_from_budget
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.series import AXES
-from fedlocal.report.overrides import get_resolved_value
+from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.tables import compute_column_statistics
 from fedlocal.rounds.cost_budget import COST_FIELDS
-from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_direction
+from fedlocal.rounds.directions import DIRECTIONS_KEY, infer_higher_is_better
 
 Row = dict[str, Any]
 COST_READERS = {axis.key: axis.position for axis in AXES} | {
@@ -61,7 +61,7 @@ def choose_target_accuracy(groups: list[Group], group_fraction: float = 0.5) -> 
     have no accuracy do not count; the result is None if no group is left.
     """
     accuracy = choose_accuracy_metric(groups)
-    best_by_group = (_find_best_accuracy(group, accuracy) for group in groups)
+    best_by_group = (_find_lowest_peak_accuracy(group, accuracy) for group in groups)
     reached = sorted((best for best in best_by_group if best is not None), reverse=True)
     if not reached:
         return None
@@ -69,7 +69,7 @@ def choose_target_accuracy(groups: list[Group], group_fraction: float = 0.5) -> 
     return floor(best * 100) / 100 or best
 
 
-def find_shared_target(groups: list[Group]) -> float | None:
+def find_common_metric_target(groups: list[Group]) -> float | None:
     """Return the metric value `goal.target` that all runs were configured to reach.
 
     The result is a plain float for the accuracy, and a `MetricTarget` for another metric. It is
@@ -78,13 +78,13 @@ def find_shared_target(groups: list[Group]) -> float | None:
     """
     runs = [run for group in groups for run in group.runs]
     keys = ("metric", "target", "mode")
-    goals = {tuple(get_resolved_value(run, f"goal.{key}") for key in keys) for run in runs}
+    goals = {tuple(get_run_setting_text(run, f"goal.{key}") for key in keys) for run in runs}
     if len({goal[:2] for goal in goals}) > 1:
         return None
     metric, target, mode = goals.pop()
     if not target or metric == choose_accuracy_metric(groups):
         return float(target) if target else None
-    declared = runs[0].summary.get(DIRECTIONS_KEY, {}).get(metric, infer_direction(metric))
+    declared = runs[0].summary.get(DIRECTIONS_KEY, {}).get(metric, infer_higher_is_better(metric))
     # A budget of privacy or of a cost is not a target to reach.
     is_budget = metric in ("epsilon", *COST_FIELDS)
     if goals or is_budget or not all(metric in run.history[0] for run in runs):
@@ -101,15 +101,15 @@ def has_missed_goal(run: FinishedRun) -> bool:
     Either it ended more than 10 % away from its cost budget, or it was to stop at a target value of
     a metric and diverged or never reached that value.
     """
-    if has_missed_budget(run):
+    if has_ended_far_from_budget(run):
         return True
-    target = find_shared_target([Group(run.label, {}, (run,))])
-    if target is None or get_resolved_value(run, "goal.stop") != "true":
+    target = find_common_metric_target([Group(run.label, {}, (run,))])
+    if target is None or get_run_setting_text(run, "goal.stop") != "true":
         return False
-    return find_first_row_at_target(run, get_resolved_value(run, "goal.metric"), target) is None
+    return find_first_row_at_target(run, get_run_setting_text(run, "goal.metric"), target) is None
 
 
-def check_target(target: float) -> float:
+def validate_target_accuracy(target: float) -> float:
     """Validate a target accuracy and return it.
 
     Raises:
@@ -130,11 +130,11 @@ def tabulate_target_costs(groups: list[Group], target: float) -> pd.DataFrame:
     """
     metric = get_target_metric(target, groups)
     return pd.DataFrame(
-        [_build_target_row(group, metric, target) for group in groups], dtype=object
+        [_build_cost_to_target_row(group, metric, target) for group in groups], dtype=object
     )
 
 
-def _build_target_row(group: Group, metric: str, target: float) -> Row:
+def _build_cost_to_target_row(group: Group, metric: str, target: float) -> Row:
     """Return a table row with the costs that a group's runs needed to reach `target` in `metric`.
 
     The row has the group's settings, its number of runs, and how many reached the target. The means
@@ -173,7 +173,7 @@ def find_first_row_at_target(run: FinishedRun, metric: str, target: float) -> Ro
     return next((row for row in evaluated if sign * row[metric] >= sign * target), None)
 
 
-def _find_best_accuracy(group: Group, metric: str) -> float | None:
+def _find_lowest_peak_accuracy(group: Group, metric: str) -> float | None:
     """Return the highest accuracy that all runs of a group reach: the minimum of their peaks.
 
     `metric` names the accuracy column. The result is None if a run diverged or has no accuracy.

@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedlocal.report.analysis.budgets import has_missed_budget
+from fedlocal.report.analysis.budgets import has_ended_far_from_budget
 from fedlocal.report.analysis.comparable import HIDDEN_METRICS
 from fedlocal.report.analysis.comparison_keys import Settings, get_row_values
 from fedlocal.report.analysis.final_metrics import explain_unknown_direction, get_metric_direction
-from fedlocal.report.analysis.series import collect_final_value_names, get_last_value
-from fedlocal.report.overrides import build_labels
+from fedlocal.report.analysis.series import collect_result_display_names, get_last_value
+from fedlocal.report.overrides import build_labels_from_settings
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.groups import select_finished_groups
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
@@ -42,7 +42,7 @@ class TuningResult(NamedTuple):
         return [group._replace(settings=group.settings | chosen) for group, chosen in pairs]
 
 
-def select_best_values(
+def select_best_hyperparameters(
     groups: list[Group], keys: Sequence[str], tuning_metric: str | None = None
 ) -> TuningResult:
     """Select the hyperparameter values with the best final metric, averaged over seeds.
@@ -70,7 +70,7 @@ def select_best_values(
         raise ValueError(
             f"--best must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
-    tuning_metric = _choose_selection_metric(groups, tuning_metric)
+    tuning_metric = _choose_tuning_metric(groups, tuning_metric)
     others = [key for key in groups[0].settings if key not in keys]
     candidate_sets: dict[tuple[str, ...], list[Group]] = {}
     for group in groups:
@@ -79,11 +79,11 @@ def select_best_values(
     tuned = TuningResult([], [], tuning_metric, notes)
     edges = list[str]()
     for label, row, candidates in zip(
-        build_labels(rows), rows, candidate_sets.values(), strict=True
+        build_labels_from_settings(rows), rows, candidate_sets.values(), strict=True
     ):
         folds = sorted({run.repeat.fold for group in candidates for run in group.runs})
         best = {fold: _select_best_group(candidates, fold, tuning_metric) for fold in folds}
-        runs = [run for fold, group in best.items() for run in _select_fold(group, fold)]
+        runs = [run for fold, group in best.items() for run in _select_runs_of_fold(group, fold)]
         tuned.groups.append(Group(label, row, (*sorted(runs, key=lambda run: run.repeat),)))
         values = {key: dict.fromkeys(one.settings[key] for one in best.values()) for key in keys}
         tuned.best_values.append(
@@ -92,7 +92,7 @@ def select_best_values(
         edges += [
             f"{label}: {key}={end}"
             for key in keys
-            if (end := _find_edge_value(candidates, key, [*values[key]]))
+            if (end := _find_best_value_at_grid_edge(candidates, key, [*values[key]]))
         ]
     if edges:
         if len(edges) > 3:
@@ -118,13 +118,13 @@ def is_test_metric(metric: str) -> bool:
     return "test_" in metric or "client_" in metric
 
 
-def _choose_selection_metric(groups: list[Group], requested_metric: str | None) -> str:
+def _choose_tuning_metric(groups: list[Group], requested_metric: str | None) -> str:
     """Return the metric to tune on: `requested_metric`, or by default a validation metric.
 
     Raises:
         ValueError: A run lacks the metric, or it is unknown whether larger values are better.
     """
-    metrics = collect_final_value_names(groups)
+    metrics = collect_result_display_names(groups)
     requested_metric = requested_metric or next(
         (key for key in DEFAULT_SELECTION_METRICS if key in metrics), DEFAULT_SELECTION_METRICS[0]
     )
@@ -132,7 +132,7 @@ def _choose_selection_metric(groups: list[Group], requested_metric: str | None) 
         run.label
         for group in groups
         for run in group.runs
-        if not run.diverged and not isfinite(_get_selection_value(run, requested_metric))
+        if not run.diverged and not isfinite(_get_tuning_metric_value(run, requested_metric))
     ]
     if lacking and requested_metric.startswith("validation_"):
         raise ValueError(
@@ -156,7 +156,7 @@ def _select_best_group(groups: list[Group], fold: int, metric: str) -> Group:
     The mean covers the seeds that all groups share, or all seeds if they share none. Groups with a
     diverged run rank last, after those with a run that ended far from its cost budget.
     """
-    candidates = [(group, runs) for group in groups if (runs := _select_fold(group, fold))]
+    candidates = [(group, runs) for group in groups if (runs := _select_runs_of_fold(group, fold))]
     common_seeds = set.intersection(*({run.seed for run in runs} for _, runs in candidates))
 
     def rank_runs(runs: list[FinishedRun]) -> tuple[bool, bool, float]:
@@ -164,17 +164,17 @@ def _select_best_group(groups: list[Group], fold: int, metric: str) -> Group:
         if any(run.diverged for run in runs):
             return False, False, 0.0
         values = [
-            _get_selection_value(run, metric)
+            _get_tuning_metric_value(run, metric)
             for run in runs
             if run.seed in common_seeds or not common_seeds
         ]
-        is_near_budget = not any(map(has_missed_budget, runs))
+        is_near_budget = not any(map(has_ended_far_from_budget, runs))
         return True, is_near_budget, get_metric_direction(metric, groups) * float(np.mean(values))
 
     return max(candidates, key=lambda rival: rank_runs(rival[1]))[0]
 
 
-def _get_selection_value(run: FinishedRun, metric: str) -> float:
+def _get_tuning_metric_value(run: FinishedRun, metric: str) -> float:
     """Return a run's final value of the metric by which hyperparameters are tuned.
 
     This also finds the validation metrics of personalized runs, which reports hide from
@@ -184,12 +184,12 @@ def _get_selection_value(run: FinishedRun, metric: str) -> float:
     return get_last_value(run, metric) if hidden is None else hidden
 
 
-def _select_fold(group: Group, fold: int) -> list[FinishedRun]:
+def _select_runs_of_fold(group: Group, fold: int) -> list[FinishedRun]:
     """Return the runs of a group that belong to one cross-validation fold."""
     return [run for run in group.runs if run.repeat.fold == fold]
 
 
-def _find_edge_value(groups: list[Group], key: str, best_values: list[str]) -> str:
+def _find_best_value_at_grid_edge(groups: list[Group], key: str, best_values: list[str]) -> str:
     """Return a hyperparameter's best value if it is the smallest or largest one tried; else "".
 
     Args:

@@ -89,7 +89,8 @@ def compare_paired(a: MetricSample, b: MetricSample) -> Difference:
     count = len(differences)
     mean = float(differences.mean()) if count else nan
     if count < 2 or (
-        count < MIN_PAIRS and _has_tied_differences(differences, max(abs(a.mean), abs(b.mean)))
+        count < MIN_PAIRS
+        and _has_constant_nonzero_difference(differences, max(abs(a.mean), abs(b.mean)))
     ):
         return Difference(count, mean)
     half_width = _compute_t_quantile(count - 1) * sqrt(
@@ -98,7 +99,7 @@ def compare_paired(a: MetricSample, b: MetricSample) -> Difference:
     return Difference(count, mean, mean - half_width, mean + half_width)
 
 
-def _has_tied_differences(differences: FloatArray, metric_magnitude: float) -> bool:
+def _has_constant_nonzero_difference(differences: FloatArray, metric_magnitude: float) -> bool:
     """Return whether all paired differences have the same nonzero value, up to float32 rounding.
 
     `metric_magnitude` is the magnitude of the metric values that were subtracted, and sets the
@@ -161,12 +162,12 @@ def apply_holm_correction(p_values: Sequence[float]) -> list[float]:
     return p.tolist()
 
 
-def count_required_pairs(comparison_count: int) -> int:
+def count_pairs_for_significance(comparison_count: int) -> int:
     """Return the fewest pairs of runs with which a sign-flip test can reach p < 0.05.
 
     `comparison_count` is the number of tests over which the p-values are Holm-corrected.
 
-    >>> [count_required_pairs(count) for count in (1, 2, 4, 9)]
+    >>> [count_pairs_for_significance(count) for count in (1, 2, 4, 9)]
     [6, 7, 8, 9]
     """
     return ceil(log2(2 * comparison_count / SIGNIFICANCE_LEVEL))

@@ -4,16 +4,16 @@ from collections.abc import Iterable, Sequence
 
 from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
-    is_fixed_condition,
-    is_grid_with_methods,
+    are_keys_swept_across_methods,
+    is_always_condition_key,
 )
 from fedlocal.report.analysis.protocols import (
     EXAMPLES_PER_STEP,
     TOTAL_STEPS,
     UNGROUPED,
     UNKNOWN,
-    get_aspect_keys,
-    read_protocol,
+    describe_training_setup,
+    get_config_keys_for_aspect,
 )
 from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
@@ -23,7 +23,7 @@ from fedlocal.utils.escaping import is_number
 _MAX_LISTED = 4
 
 
-def note_unequal_conditions(
+def list_unequal_condition_notes(
     groups: list[Group], comparison_keys: ComparisonKeys, names: DisplayNames
 ) -> list[str]:
     """Return a table note if methods are not compared because their experimental setups differ.
@@ -35,8 +35,8 @@ def note_unequal_conditions(
     methods = [names.format_settings(row, comparison_keys.method_keys[:1], "") for row in rows]
     keys = [
         key
-        for key in filter(is_fixed_condition, comparison_keys.conditions)
-        if not is_grid_with_methods(
+        for key in filter(is_always_condition_key, comparison_keys.conditions)
+        if not are_keys_swept_across_methods(
             rows, ComparisonKeys(comparison_keys.method_keys[:1], []), [key]
         )
     ]
@@ -47,7 +47,7 @@ def note_unequal_conditions(
     return [f"Rows are not compared where they differ in {'; '.join(parts)}."] if parts else []
 
 
-def note_unequal_protocols(
+def list_unequal_training_notes(
     groups: list[Group], comparison_keys: ComparisonKeys, names: DisplayNames
 ) -> list[str]:
     """Return table notes on training settings that differ between methods but are in no column.
@@ -57,14 +57,16 @@ def note_unequal_protocols(
     """
     rows = [group.settings for group in groups]
     blocks = [block for block in comparison_keys.group_by_condition(rows) if len(block) > 1]
-    protocols = {index: _merge_protocols(groups[index]) for block in blocks for index in block}
+    protocols = {
+        index: _merge_training_setups(groups[index]) for block in blocks for index in block
+    }
     methods = {
         index: names.format_settings(rows[index], comparison_keys.method_keys, "")
         for index in protocols
     }
     parts: dict[str, list[str]] = {"also differ": [], "may differ": []}
-    for aspect in _list_protocol_keys(protocols.values()):
-        keys = get_aspect_keys(aspect)
+    for aspect in _list_training_setup_keys(protocols.values()):
+        keys = get_config_keys_for_aspect(aspect)
         values = {index: protocol.get(aspect, "") for index, protocol in protocols.items()}
         if aspect == EXAMPLES_PER_STEP and all(
             values[index] == protocols[index]["batch_size"] for index in values
@@ -112,24 +114,24 @@ def _has_differing_values(values: set[str]) -> bool:
     return len(known) > 1 or (UNKNOWN in values and bool(known - {"none", UNGROUPED}))
 
 
-def _merge_protocols(group: Group) -> dict[str, str]:
+def _merge_training_setups(group: Group) -> dict[str, str]:
     """Merge the training settings (optimizer, steps etc.) of a group's runs into {name: text}.
 
     A setting that differs between the runs becomes a range, such as "90 to 100".
     """
     # A diverged run ends early, which the table shows.
     protocols = [
-        read_protocol(run)
+        describe_training_setup(run)
         | dict.fromkeys(["local steps", TOTAL_STEPS, "tokens"] * run.diverged, "")
         for run in group.runs
     ]
     return {
         aspect: _format_range({one.get(aspect, "") for one in protocols})
-        for aspect in _list_protocol_keys(protocols)
+        for aspect in _list_training_setup_keys(protocols)
     }
 
 
-def _list_protocol_keys(training_setups: Iterable[dict[str, str]]) -> list[str]:
+def _list_training_setup_keys(training_setups: Iterable[dict[str, str]]) -> list[str]:
     """Return the names of all training settings, such as "optimizer", in order of appearance.
 
     Each of `training_setups` describes how a run or group was trained, as {setting name: text}.

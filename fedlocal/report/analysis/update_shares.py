@@ -4,7 +4,7 @@ from fedlocal.report.analysis.measured_seconds import has_measured_seconds
 from fedlocal.report.runs import FinishedRun
 
 
-def note_update_shares(runs: list[FinishedRun]) -> list[str]:
+def list_site_update_share_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a note for each asynchronous run with the percentage of updates from each site.
 
     It applies to runs with real arrival times, in which faster sites have more weight.

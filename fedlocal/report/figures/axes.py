@@ -31,7 +31,7 @@ def limit_loss_axis(plot: Any, curves: Sequence[Series]) -> None:
         )
 
 
-def is_out_of_view(line: Any) -> bool:
+def is_line_above_y_range(line: Any) -> bool:
     """Return whether a matplotlib line has points, and each is above the y range or is nan."""
     values = line.get_ydata()
     return len(values) > 0 and not any(value <= line.axes.dataLim.y1 for value in values)
@@ -53,7 +53,7 @@ def has_wide_range(values: list[float], min_ratio: float) -> bool:
     return bool(finite) and min(finite) > 0 and max(finite) >= min_ratio * min(finite)
 
 
-def set_scale(
+def set_axis_scale_and_ticks(
     plot: Any, axis_name: str, values: list[float], min_log_ratio: float, axis_inches: float
 ) -> None:
     """Choose a linear or logarithmic scale for an axis, and as many ticks as fit.
@@ -89,7 +89,7 @@ def set_scale(
     axis.set_minor_formatter(format_tick if minor_ticks else NullFormatter())
 
 
-def set_value_ticks(plot: Any, values: Sequence[float], axis_inches: float) -> None:
+def set_x_ticks_at_values(plot: Any, values: Sequence[float], axis_inches: float) -> None:
     """Put the x ticks at the sorted `values`, if their labels fit on an axis `axis_inches` long."""
     positions = [log10(value) if plot.get_xscale() == "log" else value for value in values]
     gaps = [after - before for before, after in pairwise(positions)]

@@ -9,11 +9,11 @@ import numpy as np
 import pandas as pd
 
 from fedlocal.report.figures.lines import COLOR_COUNT, add_legend, choose_line_style, save_png
-from fedlocal.report.overrides import describe_majority_values
+from fedlocal.report.overrides import describe_prevailing_settings
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import Group
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.reading import explain_parse_errors, read_text
+from fedlocal.utils.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_layout import CLIENT_SCORES
 
 # The first of these columns with any value is drawn, both before and after any fine-tuning.
@@ -27,7 +27,7 @@ def has_client_scores(groups: list[Group]) -> bool:
     return any((run.folder / CLIENT_SCORES).exists() for group in groups for run in group.runs)
 
 
-def draw_client_distribution(
+def draw_client_metric_cdf(
     groups: list[Group], path: Path, names: DisplayNames = DEFAULT_NAMES
 ) -> None:
     """Save a PNG with the cumulative distribution of the clients' test accuracy, or else loss.
@@ -38,7 +38,7 @@ def draw_client_distribution(
     from matplotlib.figure import Figure
 
     groups = names.relabel_groups(groups)
-    tables = [(group, _read_group_scores(group)) for group in groups]
+    tables = [(group, _read_group_client_metrics(group)) for group in groups]
     tables = [(group, table) for group, table in tables if len(table)]
     available = (
         name
@@ -68,7 +68,7 @@ def draw_client_distribution(
     if column == "loss":
         plot.invert_xaxis()
     plot.grid(alpha=0.3)
-    majority_note = describe_majority_values([group.settings for group in groups])
+    majority_note = describe_prevailing_settings([group.settings for group in groups])
     add_legend(figure, list(lines.values()), list(lines), majority_note)
     save_png(figure, path)
 
@@ -96,15 +96,15 @@ def _get_defined_values(table: pd.DataFrame, column: str) -> FloatArray:
     return values[~np.isnan(values)]
 
 
-def _read_group_scores(group: Group) -> pd.DataFrame:
+def _read_group_client_metrics(group: Group) -> pd.DataFrame:
     """Return the per-client metrics of all runs of a group, concatenated."""
     files = [run.folder / CLIENT_SCORES for run in group.runs]
-    tables = [_read_scores(file) for file in files if file.exists()]
+    tables = [_read_client_metrics(file) for file in files if file.exists()]
     return pd.concat(tables) if tables else pd.DataFrame()
 
 
-def _read_scores(file: Path) -> pd.DataFrame:
+def _read_client_metrics(file: Path) -> pd.DataFrame:
     """Read the numeric columns of a file of per-client metrics."""
     text = io.StringIO(read_text(file))
-    with explain_parse_errors(file, "a table of numbers"):
+    with wrap_parse_errors(file, "a table of numbers"):
         return pd.read_csv(text, usecols=lambda column: column not in ("name", "site"), dtype=float)

@@ -4,21 +4,21 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
-from fedlocal.report.analysis.measured_seconds import describe_time_kind
+from fedlocal.report.analysis.measured_seconds import describe_time_source
 from fedlocal.report.analysis.series import (
     AXES,
     METRICS,
     Series,
-    collect_metric_names,
-    compute_series,
-    describe_bands,
+    collect_metric_display_names,
+    compute_learning_curve,
+    describe_error_bands,
     scale_series,
 )
 from fedlocal.report.figures.axes import (
     compute_band_edges,
-    is_out_of_view,
+    is_line_above_y_range,
     limit_loss_axis,
-    set_scale,
+    set_axis_scale_and_ticks,
 )
 from fedlocal.report.figures.lines import (
     DEFAULT_FIGURE_OPTIONS,
@@ -46,7 +46,7 @@ def draw_training_curves(
     """
     from matplotlib.figure import Figure
 
-    metric_names = collect_metric_names(groups)
+    metric_names = collect_metric_display_names(groups)
     preferred = ("train_loss", choose_accuracy_metric(groups))
     metrics = [key for key in preferred if key in metric_names] or ["local_loss"]
     # Keep a name for the local loss: a run whose nodes never answered has no metric.
@@ -63,17 +63,19 @@ def draw_training_curves(
         plots[0].set_ylabel(options.names.add_unit(key, metric_names[key]))
         factor = options.names.get_display_factor(key)
         for plot, axis in zip(plots, AXES, strict=True):
-            curves = [scale_series(compute_series(group, key, axis), factor) for group in groups]
+            curves = [
+                scale_series(compute_learning_curve(group, key, axis), factor) for group in groups
+            ]
             _draw_series(plot, curves, styles, key)
     # The figure of a single run has no report, and thus the default design.
     names = DisplayNames(
-        time_kind=describe_time_kind([run for group in groups for run in group.runs])
+        time_kind=describe_time_source([run for group in groups for run in group.runs])
     )
     for plot, axis in zip(grid[-1], AXES, strict=True):
         plot.set_xlabel(names.apply_time_kind(axis.label))
     lines = zip(styles.line_styles, grid[0][0].get_lines(), strict=True)
-    is_visible = {style: not is_out_of_view(line) for style, line in lines}
-    legend_height = add_style_legend(figure, styles, is_visible, describe_bands(groups))
+    is_visible = {style: not is_line_above_y_range(line) for style, line in lines}
+    legend_height = add_style_legend(figure, styles, is_visible, describe_error_bands(groups))
     figure.subplots_adjust(
         **_compute_margins(figure, left=0.95, right=0.15, top=0.1, bottom=0.55 + legend_height)
     )
@@ -107,9 +109,11 @@ def _draw_series(plot: Any, curves: list[Series], styles: FigureStyles, metric: 
         )
     plot.grid(alpha=0.3)
     # Use a logarithmic scale if the shortest run would otherwise be squeezed against the edge.
-    set_scale(plot, "x", [curve.x[-1] for curve in curves if curve.x], 8, PLOT_WIDTH - 0.6)
+    set_axis_scale_and_ticks(
+        plot, "x", [curve.x[-1] for curve in curves if curve.x], 8, PLOT_WIDTH - 0.6
+    )
     if "loss" in metric:
         limit_loss_axis(plot, curves)
-        set_scale(
+        set_axis_scale_and_ticks(
             plot, "y", [value for curve in curves for value in curve.mean], 3, PLOT_HEIGHT - 0.3
         )

@@ -48,7 +48,7 @@ class CommunicationGraphs(NamedTuple):
     errors: dict[str, str]
 
 
-def rebuild_graphs(groups: list[Group]) -> CommunicationGraphs:
+def rebuild_communication_graphs(groups: list[Group]) -> CommunicationGraphs:
     """Rebuild the communication graphs of the decentralized groups from their configurations."""
     labels_by_graph: dict[tuple[Graph, int, int], list[str]] = {}
     errors: dict[str, str] = {}

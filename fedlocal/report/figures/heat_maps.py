@@ -96,8 +96,10 @@ def build_heat_maps(
     groups: list[Group], keys: tuple[str, str], metric: str, names: DisplayNames = DEFAULT_NAMES
 ) -> list[HeatMap]:
     """Build a heat map of `metric` over two `keys` for each combination of the other settings."""
-    titles = names.format_labels(_select_other_settings(groups, keys))
-    rows, columns = (_sort_values([group.settings[key] for group in groups]) for key in keys)
+    titles = names.format_labels(_select_heat_map_facet_settings(groups, keys))
+    rows, columns = (
+        _sort_distinct_axis_values([group.settings[key] for group in groups]) for key in keys
+    )
     key_names = names.format_keys(keys)
     row_labels = [names.format_value(keys[0], value) for value in rows]
     column_labels = [names.format_value(keys[1], value) for value in columns]
@@ -133,7 +135,7 @@ def explain_skipped_heat_maps(
         needs_half_filled: Whether to skip the maps if fewer than half of their cells have a run.
     """
     rows, columns = (len({group.settings[key] for group in groups}) for key in keys)
-    others = {str(one) for one in _select_other_settings(groups, keys)}
+    others = {str(one) for one in _select_heat_map_facet_settings(groups, keys)}
     if max(rows, columns) <= MAX_SIDE and len(others) <= MAX_MAPS:
         cells = rows * columns * len(others)
         if not needs_half_filled or 2 * len(groups) >= cells:
@@ -149,7 +151,9 @@ def explain_skipped_heat_maps(
     )
 
 
-def _select_other_settings(groups: list[Group], axis_keys: tuple[str, str]) -> list[dict[str, str]]:
+def _select_heat_map_facet_settings(
+    groups: list[Group], axis_keys: tuple[str, str]
+) -> list[dict[str, str]]:
     """Return, for each group of runs, the swept settings that decide which heat map it is in.
 
     These are the varying settings other than the two axes, `axis_keys`, and other than those set
@@ -209,7 +213,7 @@ def _build_cell(group: Group, metric: str, names: DisplayNames) -> Cell | None:
     return Cell(value, "diverged" if isnan(value) else f"{value:#.3g}".rstrip("."))
 
 
-def _sort_values(values: list[str]) -> list[str]:
+def _sort_distinct_axis_values(values: list[str]) -> list[str]:
     """Return a setting's distinct values in the order for a heat map axis.
 
     Numbers are sorted in ascending order, after "" (unset). If any other text occurs, all values
@@ -266,7 +270,7 @@ def draw_heat_maps(
     for plot in grid.flat[len(maps) :]:
         plot.axis("off")
     images = [
-        _draw_map(plot, one, low, high, metric_direction)
+        _draw_heat_map(plot, one, low, high, metric_direction)
         for plot, one in zip(grid.flat, maps, strict=False)
     ]
     for plot, title in zip(grid.flat, titles, strict=False):
@@ -283,7 +287,9 @@ def _estimate_text_size(texts: list[str]) -> tuple[float, float]:
     )
 
 
-def _draw_map(plot: Any, heat_map: HeatMap, low: float, high: float, metric_direction: int) -> Any:
+def _draw_heat_map(
+    plot: Any, heat_map: HeatMap, low: float, high: float, metric_direction: int
+) -> Any:
     """Draw one annotated heat map with colors from `low` to `high`, and return its image.
 
     `metric_direction` is -1 if smaller values are better.

@@ -10,11 +10,11 @@ from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
     get_row_values,
-    is_data_key,
+    is_data_partition_key,
     split_comparison_keys,
 )
 from fedlocal.report.analysis.series import Series
-from fedlocal.report.overrides import describe_majority_values
+from fedlocal.report.overrides import describe_prevailing_settings
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.utils import escaping
 
@@ -180,7 +180,7 @@ def assign_line_styles(
     if not color_keys:
         color_keys = dash_keys[:1]
         dash_keys = dash_keys[1:]
-    for key in sorted(reversed(dash_keys), key=lambda key: not is_data_key(key)):
+    for key in sorted(reversed(dash_keys), key=lambda key: not is_data_partition_key(key)):
         line_count = _count_combinations(rows, color_keys + dash_keys)
         is_crowded = line_count > MAX_LINES or _count_combinations(rows, dash_keys) > len(DASHES)
         # Runs that do not form a grid would get one panel each.
@@ -210,7 +210,7 @@ def assign_line_styles(
             for block in ComparisonKeys([], panels).group_by_condition(rows)
         ],
         _count_combinations(rows, panels[-1:]) if len(panels) > 1 else 0,
-        describe_majority_values(color_settings),
+        describe_prevailing_settings(color_settings),
     )
 
 
@@ -255,7 +255,7 @@ def list_caption_notes(
     ]
 
 
-def describe_hidden_lines(styles: FigureStyles, curves: Sequence[Series]) -> str:
+def describe_overlapping_lines(styles: FigureStyles, curves: Sequence[Series]) -> str:
     """Return a note that names lines which coincide and so hide each other; "" if none do."""
     names: dict[tuple[str, ...], list[str]] = {}
     for style, curve in zip(styles.line_styles, curves, strict=True):
@@ -348,7 +348,7 @@ def save_png(figure: Any, path: Path) -> None:
 
 def wrap_label(label: str, max_length: int = MAX_LABEL_CHARS) -> str:
     """Return a label for matplotlib, wrapped to a maximum line length."""
-    lines = wrap(escaping.escape_controls(label), max_length, break_on_hyphens=False)
+    lines = wrap(escaping.escape_control_characters(label), max_length, break_on_hyphens=False)
     return "\n".join(map(escaping.escape_matplotlib, lines))
 
 

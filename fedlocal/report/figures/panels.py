@@ -9,28 +9,28 @@ from fedlocal.report.analysis.by_client import (
     CLIENT,
     compute_classifier_curve,
     list_prediction_metrics,
-    split_by_client,
+    split_groups_by_test_client,
 )
 from fedlocal.report.analysis.comparison_keys import find_per_method_keys, is_determined_by_keys
 from fedlocal.report.analysis.series import (
     AXES,
     OTHER_AXES,
     Series,
-    collect_cost_names,
-    collect_final_value_names,
-    collect_metric_names,
-    compute_series,
-    describe_bands,
-    describe_repeats,
+    collect_cost_display_names,
+    collect_metric_display_names,
+    collect_result_display_names,
+    compute_learning_curve,
+    describe_error_bands,
+    describe_seeds_and_folds,
     scale_series,
     summarize_last_values,
 )
 from fedlocal.report.figures.axes import (
     compute_band_edges,
-    is_out_of_view,
+    is_line_above_y_range,
     limit_loss_axis,
-    set_scale,
-    set_value_ticks,
+    set_axis_scale_and_ticks,
+    set_x_ticks_at_values,
 )
 from fedlocal.report.figures.lines import (
     DEFAULT_FIGURE_OPTIONS,
@@ -38,11 +38,11 @@ from fedlocal.report.figures.lines import (
     FigureOptions,
     add_style_legend,
     assign_line_styles,
-    describe_hidden_lines,
+    describe_overlapping_lines,
     list_caption_notes,
     wrap_label,
 )
-from fedlocal.report.overrides import build_labels, list_varied_keys
+from fedlocal.report.overrides import build_labels_from_settings, list_varied_keys
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import Group
 
@@ -121,7 +121,7 @@ def draw_paper_figure(
     Raises:
         ValueError: No run has the metric, or an option does not fit.
     """
-    if metric in CLASSIFIER_CURVES and metric not in collect_metric_names(groups):
+    if metric in CLASSIFIER_CURVES and metric not in collect_metric_display_names(groups):
         plot = build_classifier_plot(groups, metric)
         needed = "curve (it needs examples of both classes)"
         options = add_client_panels(plot, options)
@@ -129,7 +129,7 @@ def draw_paper_figure(
         plot = build_metric_plot(groups, metric, axis, options.names)
         needed = f"{metric} and {axis}" if axis in {one.key for one in OTHER_AXES} else metric
     caption = "; ".join(draw_panels(plot, path, options, for_paper=True))
-    names = build_labels([curve.settings for curve in plot.curves])
+    names = build_labels_from_settings([curve.settings for curve in plot.curves])
     is_drawn = [any(map(isfinite, curve.series.mean)) for curve in plot.curves]
     missing = "; ".join(name for name, shown in zip(names, is_drawn, strict=True) if not shown)
     note = f"{path.name} leaves out the lines without a finite {needed}: {missing}"
@@ -153,19 +153,22 @@ def build_metric_plot(
     """
     axes = {axis.key: axis for axis in (*AXES, *OTHER_AXES)}
     metrics = (
-        collect_metric_names(groups) | collect_cost_names(groups)
+        collect_metric_display_names(groups) | collect_cost_display_names(groups)
         if x_key in axes
-        else collect_final_value_names(groups)
+        else collect_result_display_names(groups)
     )
     if metric not in metrics:
         raise ValueError(f"--y must be one of {', '.join(metrics)}, got {metric}")
     y_label = names.add_unit(metric, names.format_metric(metric))
     factor = names.get_display_factor(metric)
-    note = describe_bands(groups)
+    note = describe_error_bands(groups)
     is_loss = "loss" in metric
     if x_key in axes:
         curves = [
-            Curve(group.settings, scale_series(compute_series(group, metric, axes[x_key]), factor))
+            Curve(
+                group.settings,
+                scale_series(compute_learning_curve(group, metric, axes[x_key]), factor),
+            )
             for group in groups
         ]
         x_label = names.custom_labels.get(x_key, names.apply_time_kind(axes[x_key].label))
@@ -188,7 +191,7 @@ def build_metric_plot(
     lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
     rows = []
     missed_note = ""
-    is_cost = metric in collect_cost_names(groups)
+    is_cost = metric in collect_cost_display_names(groups)
     for settings, group in zip(lines, groups, strict=True):
         moments = summarize_last_values(group, metric)
         # The cost of such a run says only when it was cut off.
@@ -200,7 +203,10 @@ def build_metric_plot(
         tuned
     )
     note = "; ".join(filter(None, [note, tuned_note, missed_note]))
-    curves = [Curve(row, scale_series(points, factor)) for row, points in join_points(rows, x_key)]
+    curves = [
+        Curve(row, scale_series(points, factor))
+        for row, points in join_points_into_curves(rows, x_key)
+    ]
     return Plot(curves, names.format_keys([x_key])[x_key], y_label, True, note, is_loss=is_loss)
 
 
@@ -234,18 +240,18 @@ def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
     """
     if "auc" not in list_prediction_metrics(groups):
         raise ValueError(f"--y {kind} needs runs on two classes with a predictions.npz")
-    parts = split_by_client(groups, include_local_models=False)
+    parts = split_groups_by_test_client(groups, include_local_models=False)
     if len(groups) > MAX_LINES:
         # The last part of each group has all of its clients.
         parts = [
             part
             for group in groups
-            for part in split_by_client([group], include_local_models=False)[-1:]
+            for part in split_groups_by_test_client([group], include_local_models=False)[-1:]
         ]
     curves = [Curve(part.settings, compute_classifier_curve(part, kind)) for part in parts]
     seeds = [group._replace(runs=(*{r.seed: r for r in group.runs}.values(),)) for group in groups]
-    note = "the test examples of the folds together" * ("folds" in describe_repeats(groups))
-    note = "; ".join(filter(None, [note, describe_bands(seeds)]))
+    note = "the test examples of the folds together" * ("folds" in describe_seeds_and_folds(groups))
+    note = "; ".join(filter(None, [note, describe_error_bands(seeds)]))
     return Plot(curves, *CLASSIFIER_CURVES[kind], kind != "roc", note, is_unit_square=True)
 
 
@@ -255,7 +261,9 @@ def add_client_panels(plot: Plot, options: FigureOptions) -> FigureOptions:
     return options._replace(panels=[*dict.fromkeys([*options.panels, *[CLIENT] * several])])
 
 
-def join_points(rows: list[tuple[dict[str, str], float, float, float]], x_key: str) -> list[Curve]:
+def join_points_into_curves(
+    rows: list[tuple[dict[str, str], float, float, float]], x_key: str
+) -> list[Curve]:
     """Join points into curves; the points of a curve differ only in the setting `x_key`.
 
     Args:
@@ -322,10 +330,10 @@ def _build_figure(
     from matplotlib import rc_context
 
     with rc_context({"font.size": LARGE_FONT if options.width > 5 else SMALL_FONT}):
-        return _lay_out_figure(plot, options, for_paper)
+        return _draw_panels_and_legend(plot, options, for_paper)
 
 
-def _lay_out_figure(
+def _draw_panels_and_legend(
     plot: Plot, options: FigureOptions, for_paper: bool
 ) -> tuple["Figure", list[str]]:
     """Draw the panels, curves and legend; return (figure, caption sentences).
@@ -357,7 +365,7 @@ def _lay_out_figure(
             )
     for unused in grid[len(titles) :]:
         unused.remove()
-    _set_axes([*panels.values()], plot, width - 0.2, height)
+    _set_axis_limits_and_scales([*panels.values()], plot, width - 0.2, height)
     for index, (title, panel) in enumerate(panels.items()):
         panel.grid(alpha=0.3)
         panel.set_title(wrap_label(title, int(15 * width)), fontsize="small", pad=3)
@@ -367,8 +375,8 @@ def _lay_out_figure(
             panel.set_xlabel(wrap_label(plot.x_label, int(14 * width)))
         if index % columns == 0:
             panel.set_ylabel(wrap_label(plot.y_label, int(14 * height)))
-    visibility = {style: not is_out_of_view(line) for style, line in lines.items()}
-    hidden = describe_hidden_lines(styles, [curve.series for curve in plot.curves])
+    visibility = {style: not is_line_above_y_range(line) for style, line in lines.items()}
+    hidden = describe_overlapping_lines(styles, [curve.series for curve in plot.curves])
     note = "; ".join(filter(None, [plot.note, hidden]))
     add_style_legend(figure, styles, visibility, note, for_paper)
     return figure, list_caption_notes(styles, visibility, note)
@@ -390,7 +398,9 @@ def choose_column_count(panel_count: int, preferred: int, limit: int) -> int:
     )
 
 
-def _set_axes(panels: Sequence[Any], plot: Plot, width: float, height: float) -> None:
+def _set_axis_limits_and_scales(
+    panels: Sequence[Any], plot: Plot, width: float, height: float
+) -> None:
     """Set the limits and scales that all panels share; a panel is `width` by `height` inches."""
     from matplotlib.transforms import Bbox
 
@@ -410,8 +420,8 @@ def _set_axes(panels: Sequence[Any], plot: Plot, width: float, height: float) ->
     values = [value for one in runs for value in one.mean]
     # Accuracies are read on a linear scale.
     linear = plot.is_unit_square or "accuracy" in plot.y_label.lower()
-    set_scale(panels[0], "y", values, inf if linear else 8, height)
-    set_scale(
+    set_axis_scale_and_ticks(panels[0], "y", values, inf if linear else 8, height)
+    set_axis_scale_and_ticks(
         panels[0],
         "x",
         [one.x[-1] for one in runs if one.x],
@@ -419,4 +429,4 @@ def _set_axes(panels: Sequence[Any], plot: Plot, width: float, height: float) ->
         width,
     )
     if plot.has_markers and not plot.is_unit_square:
-        set_value_ticks(panels[0], sorted({one.x[0] for one in runs}), width)
+        set_x_ticks_at_values(panels[0], sorted({one.x[0] for one in runs}), width)

@@ -8,11 +8,16 @@ from collections.abc import Sequence
 
 from fedlocal.report.analysis.comparison_keys import (
     Settings,
-    is_data_key,
+    is_always_condition_key,
+    is_data_partition_key,
     is_determined_by_keys,
-    is_fixed_condition,
 )
-from fedlocal.report.overrides import NAME, flatten_to_text, get_resolved_value, list_override_keys
+from fedlocal.report.overrides import (
+    NAME,
+    flatten_config_to_strings,
+    get_run_setting_text,
+    list_override_keys,
+)
 from fedlocal.report.runs import FinishedRun
 
 # Keys that locate or load the same data, or that other parts of a report handle.
@@ -29,7 +34,7 @@ _IGNORED_KEYS = (
 _OPTIONAL_GROUPS = ("attack", "availability", "privacy")
 
 
-def add_condition_overrides(
+def expose_differing_conditions(
     runs: list[FinishedRun], compared_keys: Sequence[str]
 ) -> tuple[list[FinishedRun], list[str]]:
     """Add the experimental conditions (data, attack etc.) in which runs differ to their overrides.
@@ -51,9 +56,15 @@ def add_condition_overrides(
     configured = [run for run in runs if "choices" in run.summary and "config" in run.summary]
     added = _find_implicit_condition_keys(configured, override_keys)
     sources = [key for key in compared_keys if key != "strategy"]
-    named = [key for key in override_keys if is_fixed_condition(key) and not is_data_key(key)]
+    named = [
+        key
+        for key in override_keys
+        if is_always_condition_key(key) and not is_data_partition_key(key)
+    ]
     candidates = added + named * (NAME in sources)
-    rows = [{key: get_resolved_value(run, key) for key in (*sources, *candidates)} for run in runs]
+    rows = [
+        {key: get_run_setting_text(run, key) for key in (*sources, *candidates)} for run in runs
+    ]
     selected = [
         key
         for key in candidates
@@ -75,14 +86,14 @@ def _find_implicit_condition_keys(
     conditions = [*map(_read_conditions, runs)]
     digests = {run.summary.get("data_sha256") for run in runs}
     has_same_data = len(digests) == 1 and None not in digests
-    shown = [key for key in override_keys if is_fixed_condition(key)]
+    shown = [key for key in override_keys if is_always_condition_key(key)]
     for key in sorted({key for row in conditions for key in row}, key=lambda k: ("." in k, k)):
         if key in shown or (has_same_data and key in ("dataset.path", "dataset.reading")):
             continue
         related = [
             one
             for one in shown
-            if _get_root_key(one) in (_get_root_key(key), *_list_default_sources(key))
+            if _get_root_key(one) in (_get_root_key(key), *_list_keys_affecting_default(key))
         ]
         # A run lacks the keys of other options, and those of later versions.
         having = [(run, row) for run, row in zip(runs, conditions, strict=True) if key in row]
@@ -96,9 +107,13 @@ def _find_implicit_condition_keys(
 
 def _read_conditions(run: FinishedRun) -> Settings:
     """Return a run's experimental conditions (data, attack, privacy etc.) as {key: text}."""
-    values = dict.fromkeys(_OPTIONAL_GROUPS, "none") | flatten_to_text(run.summary["config"])
+    values = dict.fromkeys(_OPTIONAL_GROUPS, "none") | flatten_config_to_strings(
+        run.summary["config"]
+    )
     values |= {group: str(option) for group, option in run.summary["choices"].items() if option}
-    return {k: v for k, v in values.items() if is_fixed_condition(k) and k not in _IGNORED_KEYS}
+    return {
+        k: v for k, v in values.items() if is_always_condition_key(k) and k not in _IGNORED_KEYS
+    }
 
 
 def _get_root_key(key: str) -> str:
@@ -106,17 +121,17 @@ def _get_root_key(key: str) -> str:
     return key.partition(".")[0]
 
 
-def _list_default_sources(key: str) -> tuple[str, ...]:
+def _list_keys_affecting_default(key: str) -> tuple[str, ...]:
     """Return the top-level config keys on which the default value of `key` may depend.
 
     These are `dataset`, `partition` and `K` for a key that determines the clients' data, and none
     for any other key.
     """
-    return ("dataset", "partition", "K") if is_data_key(key) else ()
+    return ("dataset", "partition", "K") if is_data_partition_key(key) else ()
 
 
 def _add_overrides(run: FinishedRun, keys: Sequence[str]) -> FinishedRun:
     """Return a copy of a run whose overrides also list its resolved values of `keys`."""
-    added = [f"{key}={value}" for key in keys if (value := get_resolved_value(run, key))]
+    added = [f"{key}={value}" for key in keys if (value := get_run_setting_text(run, key))]
     overrides = [*run.summary.get("overrides", []), *added]
     return run._replace(summary=run.summary | {"overrides": overrides})

@@ -4,20 +4,20 @@ from collections import Counter
 
 import pandas as pd
 
-from fedlocal.config.rounding import round_override
+from fedlocal.config.rounding import remove_float_noise_from_override
 from fedlocal.report.overrides import (
-    build_labels,
-    flatten_to_text,
-    get_resolved_value,
+    build_labels_from_settings,
+    flatten_config_to_strings,
+    get_run_setting_text,
     is_unfinished,
     list_override_keys,
     list_varied_keys,
     parse_run_overrides,
 )
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.selection.lengths import is_unused_privacy_rounds
+from fedlocal.report.selection.lengths import is_unused_privacy_rounds_key
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.flat_config import is_gpu_selection
+from fedlocal.utils.flat_config import is_non_cpu_device_setting
 from fedlocal.utils.formats import LEGACY_CLIENT_TESTS_KEY
 
 # Neither the destination of metrics nor checkpoints change a run's numbers.
@@ -42,24 +42,24 @@ def filter_runs(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun
         key, separator, value = setting.partition("=")
         if not separator:
             raise ValueError(f"--only must be KEY=VALUE, got {setting!r}")
-        if (rounded := round_override(setting)) != setting:
+        if (rounded := remove_float_noise_from_override(setting)) != setting:
             value = rounded.partition("=")[2].removesuffix(".0")
         values.setdefault(key, []).append("" if value == "null" else value)
     for key, accepted in values.items():
-        counts = Counter(get_resolved_value(run, key) for run in runs)
+        counts = Counter(get_run_setting_text(run, key) for run in runs)
         for value in (value for value in accepted if value not in counts):
             available = ", ".join(f"{one or 'nothing'} ({count})" for one, count in counts.items())
             raise ValueError(
                 f"no run has {key}={value}{did_you_mean(value, counts)}; {key} is {available}"
             )
-        runs = [run for run in runs if get_resolved_value(run, key) in accepted]
+        runs = [run for run in runs if get_run_setting_text(run, key) in accepted]
     return runs
 
 
-def note_mixed_datasets(runs: list[FinishedRun]) -> list[str]:
+def list_mixed_dataset_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a note if the runs use several datasets, with advice on selecting one."""
     for key in DATASET_KEYS:
-        counts = Counter(get_resolved_value(run, key) for run in runs)
+        counts = Counter(get_run_setting_text(run, key) for run in runs)
         if len(counts) > 1:
             sets = ", ".join(f"{value or 'none'} ({count})" for value, count in counts.items())
             first = next(filter(None, counts))
@@ -70,7 +70,7 @@ def note_mixed_datasets(runs: list[FinishedRun]) -> list[str]:
     return []
 
 
-def note_unequal_training_sets(runs: list[FinishedRun]) -> list[str]:
+def list_unequal_train_size_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a note if runs on the same clients train on different numbers of examples.
 
     By default, personalized methods hold out a part of each client's examples for testing.
@@ -92,7 +92,7 @@ def note_unequal_training_sets(runs: list[FinishedRun]) -> list[str]:
     return []
 
 
-def note_selection_privacy_cost(runs: list[FinishedRun]) -> list[str]:
+def list_tuning_privacy_cost_notes(runs: list[FinishedRun]) -> list[str]:
     """Return report notes on the privacy cost of picking the best of several DP runs.
 
     Tuning reads the results of all runs on the same data, so their privacy costs add up.
@@ -101,9 +101,9 @@ def note_selection_privacy_cost(runs: list[FinishedRun]) -> list[str]:
     for run in (_add_privacy_cost_so_far(run, runs) for run in runs):
         report = run.summary.get("privacy") or {}
         if report.get("epsilon") is not None:
-            data = *(get_resolved_value(run, key) for key in DATASET_KEYS), report["neighbours"]
+            data = *(get_run_setting_text(run, key) for key in DATASET_KEYS), report["neighbours"]
             compared.setdefault(data, []).append(run)
-    return [_describe_selection_cost(group) for group in compared.values() if len(group) > 1]
+    return [_describe_tuning_privacy_cost(group) for group in compared.values() if len(group) > 1]
 
 
 def _add_privacy_cost_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
@@ -112,16 +112,18 @@ def _add_privacy_cost_so_far(run: FinishedRun, runs: list[FinishedRun]) -> Finis
     The definition of neighboring datasets is copied from a finished run in `runs` with the same
     privacy mechanism. A finished or non-private run is returned unchanged.
     """
-    kind, delta = (get_resolved_value(run, f"privacy.{key}") for key in ("_target_", "delta"))
+    kind, delta = (get_run_setting_text(run, f"privacy.{key}") for key in ("_target_", "delta"))
     if not is_unfinished(run) or not delta:
         return run
-    summaries = (one.summary for one in runs if get_resolved_value(one, "privacy._target_") == kind)
+    summaries = (
+        one.summary for one in runs if get_run_setting_text(one, "privacy._target_") == kind
+    )
     report = next((one["privacy"] for one in summaries if "privacy" in one), {"neighbours": kind})
     cost = {"epsilon": run.summary.get("epsilon"), "delta": float(delta)}
     return run._replace(summary=run.summary | {"privacy": report | cost})
 
 
-def _describe_selection_cost(runs: list[FinishedRun]) -> str:
+def _describe_tuning_privacy_cost(runs: list[FinishedRun]) -> str:
     """Return a note that picking one of these DP runs by its results spends all their budgets.
 
     The note states the summed epsilon and delta, and warns if runs share a seed and thus their
@@ -180,7 +182,7 @@ def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list
     return [*map(add_data_version, runs, versions)], [note]
 
 
-def note_unequal_repeats(groups: list[Group]) -> list[str]:
+def list_seed_and_fold_mismatch_notes(groups: list[Group]) -> list[str]:
     """Return notes if folds are missing or the groups have different seeds."""
     notes = list[str]()
     groups = select_finished_groups(groups)
@@ -188,7 +190,7 @@ def note_unequal_repeats(groups: list[Group]) -> list[str]:
         folds = {run.repeat.fold for run in group.runs}
         if min(folds) < 0:
             continue
-        fold_count = int(get_resolved_value(group.runs[0], "dataset.folds") or 0)
+        fold_count = int(get_run_setting_text(group.runs[0], "dataset.folds") or 0)
         if len(folds) < fold_count:
             notes = [f"some results cover only {len(folds)} of the {fold_count} folds"]
     if len({frozenset(run.seed for run in group.runs) for group in groups}) > 1:
@@ -203,14 +205,14 @@ def group_runs(runs: list[FinishedRun]) -> list[Group]:
     separate group, marked by the setting `repeat`. Of runs that differ only in a setting that their
     strategy ignores, only the first is kept.
     """
-    runs = _unify_gpu_devices(_drop_duplicate_runs(runs))
+    runs = _unify_gpu_device_settings(_drop_duplicate_runs(runs))
     numbers = _assign_group_numbers(runs)
     members = [
         tuple(sorted((runs[at] for at in rows), key=lambda run: run.repeat))
         for rows in numbers.groupby(numbers).groups.values()
     ]
     settings = _list_group_settings(runs, numbers)
-    names = build_labels(settings)
+    names = build_labels_from_settings(settings)
     if len(members) == 1:
         names = [members[0][0].label if len(members[0]) == 1 else "all seeds"]
     return [Group(*one) for one in zip(names, settings, members, strict=True)]
@@ -249,7 +251,7 @@ def _drop_duplicate_runs(runs: list[FinishedRun]) -> list[FinishedRun]:
     return distinct
 
 
-def _unify_gpu_devices(runs: list[FinishedRun]) -> list[FinishedRun]:
+def _unify_gpu_device_settings(runs: list[FinishedRun]) -> list[FinishedRun]:
     """Return the runs with one common `device` setting if they all ran on GPUs.
 
     The jobs of a sweep that was resumed on another GPU are then still averaged together. If two
@@ -257,7 +259,7 @@ def _unify_gpu_devices(runs: list[FinishedRun]) -> list[FinishedRun]:
     """
     configs = [run.summary.get("config", {}) for run in runs]
     devices = {str(config.get("device", "cpu")) for config in configs}
-    if len(devices) < 2 or not all(is_gpu_selection("device", name) for name in devices):
+    if len(devices) < 2 or not all(is_non_cpu_device_setting("device", name) for name in devices):
         return runs
     merged = [
         run._replace(summary=run.summary | {"config": config | {"device": min(devices)}})
@@ -280,14 +282,16 @@ def _assign_group_numbers(runs: list[FinishedRun]) -> pd.Series:
     is_independent = (
         configs[seed_keys]
         .ne(seeds.astype(str), axis=0)
-        .groupby(_number_rows(shared))
+        .groupby(_assign_ids_to_distinct_rows(shared))
         .transform("any")
     )
-    config_index = _number_rows(shared.join(configs[seed_keys].where(is_independent, "")))
+    config_index = _assign_ids_to_distinct_rows(
+        shared.join(configs[seed_keys].where(is_independent, ""))
+    )
     repeat = seeds.groupby(
         [config_index, seeds, pd.Series([run.repeat.fold for run in runs])]
     ).cumcount()
-    return _number_rows(pd.DataFrame({"kind": config_index, "repeat": repeat}))
+    return _assign_ids_to_distinct_rows(pd.DataFrame({"kind": config_index, "repeat": repeat}))
 
 
 def _list_group_settings(runs: list[FinishedRun], group_ids: pd.Series) -> list[dict[str, str]]:
@@ -299,7 +303,7 @@ def _list_group_settings(runs: list[FinishedRun], group_ids: pd.Series) -> list[
     keys = [
         key for key in list_override_keys(runs) if all(_is_grouping_key(key, run) for run in runs)
     ]
-    run_settings = [{key: get_resolved_value(run, key) for key in keys} for run in runs]
+    run_settings = [{key: get_run_setting_text(run, key) for key in keys} for run in runs]
     values = pd.DataFrame(run_settings, index=group_ids.index)
     for key in (key for key in keys if key.endswith(".seed")):
         # Some groups may fix a seed that follows the run's seed in the others.
@@ -308,20 +312,22 @@ def _list_group_settings(runs: list[FinishedRun], group_ids: pd.Series) -> list[
         )
         if not all(follows) and any(values[key].groupby(group_ids).nunique() > 1):
             values.loc[follows, key] = "seed"
-    settings = _select_common_columns(values, group_ids)
+    settings = _collapse_settings_by_group(values, group_ids)
     if _count_distinct_rows(settings) < len(settings):
         configs = pd.DataFrame(
             [_select_grouping_settings(run) for run in runs], index=group_ids.index
         ).fillna("")
-        settings = _add_distinguishing_columns(settings, _select_common_columns(configs, group_ids))
+        settings = _add_distinguishing_columns(
+            settings, _collapse_settings_by_group(configs, group_ids)
+        )
     if _count_distinct_rows(settings) < len(settings):
-        same = _number_rows(settings)
+        same = _assign_ids_to_distinct_rows(settings)
         settings = settings.assign(repeat=(same.groupby(same).cumcount() + 1).astype(str))
     # In pandas 2, `to_dict("records")` is empty for a frame without columns.
     return [row.to_dict() for _, row in settings.iterrows()]
 
 
-def _select_common_columns(run_settings: pd.DataFrame, group_ids: pd.Series) -> pd.DataFrame:
+def _collapse_settings_by_group(run_settings: pd.DataFrame, group_ids: pd.Series) -> pd.DataFrame:
     """Reduce a row of settings per run to a row per group, dropping columns that vary in a group.
 
     `group_ids` has the group index of each row of `run_settings`.
@@ -346,10 +352,10 @@ def _add_distinguishing_columns(
 
 
 def _count_distinct_rows(rows: pd.DataFrame) -> int:
-    return _number_rows(rows).nunique()
+    return _assign_ids_to_distinct_rows(rows).nunique()
 
 
-def _number_rows(rows: pd.DataFrame) -> pd.Series:
+def _assign_ids_to_distinct_rows(rows: pd.DataFrame) -> pd.Series:
     """Return an id for each row, from 0 in order of appearance; equal rows get the same id."""
     # A frame without columns has one distinct row.
     keys = [pd.Series(0, index=rows.index), *(rows[key] for key in rows)]
@@ -359,7 +365,7 @@ def _number_rows(rows: pd.DataFrame) -> pd.Series:
 def _select_grouping_settings(run: FinishedRun) -> dict[str, str]:
     """Return the settings by which a run is grouped, as {dotted key: text}."""
     values = (
-        flatten_to_text(run.summary["config"])
+        flatten_config_to_strings(run.summary["config"])
         if "config" in run.summary
         else parse_run_overrides(run)
     )
@@ -373,7 +379,7 @@ def _is_grouping_key(key: str, run: FinishedRun) -> bool:
     results of `run`, such as logging and checkpoints.
     """
     # In a sweep of an earlier version, only the jobs that finish today store the second key.
-    if is_unused_privacy_rounds(run, key) or key == f"partition.{LEGACY_CLIENT_TESTS_KEY}":
+    if is_unused_privacy_rounds_key(run, key) or key == f"partition.{LEGACY_CLIENT_TESTS_KEY}":
         return False
     # A user's loader may have a `fold` setting unrelated to fedlocal's cross-validation.
     is_relevant = key not in NON_GROUPING_KEYS and key.split(".")[0] not in NON_GROUPING_KEYS

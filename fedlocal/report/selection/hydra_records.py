@@ -11,7 +11,7 @@ from fedlocal.utils.run_layout import HYDRA_RECORDS
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
-def read_hydra_record(folder: Path, name: Literal["config", "hydra", "overrides"]) -> Any:
+def read_hydra_yaml(folder: Path, name: Literal["config", "hydra", "overrides"]) -> Any:
     """Read a run's `.hydra/NAME.yaml` without resolving it; None if it is missing or damaged.
 
     The file is missing, for example, if the run folder was copied without its hidden files.

@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 from fedlocal.report.overrides import (
     SCHEDULED_FOR,
     add_setting,
-    flatten_to_text,
+    flatten_config_to_strings,
     format_setting_value,
-    get_resolved_value,
+    get_run_setting_text,
     parse_run_overrides,
 )
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.selection.hydra_records import read_hydra_record
+from fedlocal.report.selection.hydra_records import read_hydra_yaml
 from fedlocal.utils.flat_config import flatten
 
 LENGTH_KEYS = ("rounds", "steps")
@@ -55,7 +55,7 @@ class OriginalSchedule(NamedTuple):
     length: str = ""
 
 
-def separate_by_schedule_length(
+def tag_runs_with_schedule_length(
     runs: list[FinishedRun], compared_keys: Sequence[str]
 ) -> tuple[list[FinishedRun], list[str], list[str]]:
     """Tag runs that were resumed for more rounds, so that they are not grouped with fresh runs.
@@ -103,23 +103,23 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
     Returns:
         The runs, and notes on whether runs with different limits are compared.
     """
-    stopped = [run for run in runs if _has_stopped_at_goal(run)]
-    if not stopped or len({_get_length_overrides(run) for run in runs}) == 1:
+    stopped = [run for run in runs if _has_stopped_early(run)]
+    if not stopped or len({_get_rounds_and_steps_overrides(run) for run in runs}) == 1:
         return runs, []
     runs_by_limit = {
-        _get_length_overrides(run): run for run in runs if not _has_stopped_at_goal(run)
+        _get_rounds_and_steps_overrides(run): run for run in runs if not _has_stopped_early(run)
     }
     is_within_limits = all(
         _has_ended_within_limit(run, other) for run in stopped for other in runs_by_limit.values()
     )
-    uncapped = [_remove_round_limit(run) for run in runs]
+    uncapped = [_remove_round_and_step_limits(run) for run in runs]
     if (
         len(runs_by_limit) > 1
         or not is_within_limits
         or _count_distinct_configs(uncapped) < _count_distinct_configs(runs)
     ):
         return runs, []
-    if keys := [key for run in stopped for key in _find_length_formulas(run)]:
+    if keys := [key for run in stopped for key in _find_run_length_interpolations(run)]:
         return runs, [
             "runs that stopped at their goal under different limits on their length are kept"
             f" apart, since {keys[0]} depends on that limit"
@@ -127,7 +127,7 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
     note = (
         "runs that stopped at their goal are compared, although the limits on their length differ"
     )
-    intervals = dict.fromkeys(get_resolved_value(run, EVALUATE_EVERY) for run in runs)
+    intervals = dict.fromkeys(get_run_setting_text(run, EVALUATE_EVERY) for run in runs)
     if len(intervals) > 1:
         note += f"; they checked the goal every {' or '.join(intervals)} rounds ({EVALUATE_EVERY})"
     return uncapped, [note]
@@ -139,68 +139,70 @@ def _find_original_schedule(run: FinishedRun) -> OriginalSchedule:
     An example is the number of rounds of a cosine learning rate schedule. The result is empty if
     the run's length never changed, or no setting depends on it.
     """
-    original_overrides = read_hydra_record(run.folder, "overrides")
+    original_overrides = read_hydra_yaml(run.folder, "overrides")
     if original_overrides is not None:
-        original_length = _get_length_overrides(
+        original_length = _get_rounds_and_steps_overrides(
             run._replace(summary={"overrides": original_overrides})
         )
         # An override that refers to another setting is stored with its value.
-        if original_length == _get_length_overrides(run) or "${" in str(original_length):
+        if original_length == _get_rounds_and_steps_overrides(run) or "${" in str(original_length):
             return OriginalSchedule({})
-    rounds = get_resolved_value(run, "rounds")
+    rounds = get_run_setting_text(run, "rounds")
     settings = {
         key: value
-        for key, formula in _find_length_formulas(run).items()
-        if (value := get_resolved_value(run, key))
+        for key, formula in _find_run_length_interpolations(run).items()
+        if (value := get_run_setting_text(run, key))
         and (formula != _ROUNDS_FORMULA or value != rounds)
     }
     if not settings or not rounds:
         return OriginalSchedule({})
-    config = read_hydra_record(run.folder, "config") or {"rounds": next(iter(settings.values()))}
+    config = read_hydra_yaml(run.folder, "config") or {"rounds": next(iter(settings.values()))}
     unit = "steps" if "steps" in str(config.get("rounds")) else "rounds"
     length = format_setting_value(config.get(unit))
-    if length == get_resolved_value(run, unit):
+    if length == get_run_setting_text(run, unit):
         return OriginalSchedule({})
     return OriginalSchedule(
         settings, f"{length} {unit}" if length.isdecimal() else "the default length"
     )
 
 
-def _find_length_formulas(run: FinishedRun) -> dict[str, str]:
+def _find_run_length_interpolations(run: FinishedRun) -> dict[str, str]:
     """Find the training settings that are defined in terms of a run's `rounds` or `steps`.
 
     Returns:
         The OmegaConf interpolation of each such key, such as `{"rate.rounds": "${rounds}"}`. If
         Hydra's config file is missing, the default interpolations are assumed.
     """
-    formulas = _read_length_formulas(run.folder)
+    formulas = _read_run_length_interpolations(run.folder)
     if formulas is None:
         default_keys = (
             key
             for key in _DEFAULT_ROUNDS_KEYS
-            if get_resolved_value(run, key) and key not in parse_run_overrides(run)
+            if get_run_setting_text(run, key) and key not in parse_run_overrides(run)
         )
         formulas = dict.fromkeys(default_keys, _ROUNDS_FORMULA)
     return {
-        key: formula for key, formula in formulas.items() if not is_unused_privacy_rounds(run, key)
+        key: formula
+        for key, formula in formulas.items()
+        if not is_unused_privacy_rounds_key(run, key)
     }
 
 
-def is_unused_privacy_rounds(run: FinishedRun, key: str) -> bool:
+def is_unused_privacy_rounds_key(run: FinishedRun, key: str) -> bool:
     """Return whether `key` is `privacy.rounds` and that setting has no effect on the run.
 
     The setting matters only if the DP noise is calibrated to a target `privacy.epsilon`.
     """
-    return key == "privacy.rounds" and not get_resolved_value(run, "privacy.epsilon")
+    return key == "privacy.rounds" and not get_run_setting_text(run, "privacy.epsilon")
 
 
-def _read_length_formulas(folder: Path) -> dict[str, str] | None:
+def _read_run_length_interpolations(folder: Path) -> dict[str, str] | None:
     """Read the training settings that refer to `${rounds}` or `${steps}` in .hydra/config.yaml.
 
     Returns:
         {dotted key: unresolved text}; None if the file is missing or damaged.
     """
-    if (config := read_hydra_record(folder, "config")) is None:
+    if (config := read_hydra_yaml(folder, "config")) is None:
         return None
     return {
         key: str(value)
@@ -209,18 +211,18 @@ def _read_length_formulas(folder: Path) -> dict[str, str] | None:
     }
 
 
-def _get_length_overrides(run: FinishedRun) -> tuple[str | None, ...]:
+def _get_rounds_and_steps_overrides(run: FinishedRun) -> tuple[str | None, ...]:
     """Return the run's overrides of (`rounds`, `steps`), each None if it was not given."""
     return tuple(map(parse_run_overrides(run).get, LENGTH_KEYS))
 
 
-def _has_stopped_at_goal(run: FinishedRun) -> bool:
+def _has_stopped_early(run: FinishedRun) -> bool:
     """Return whether early stopping ended a run: it met its target or ran out of patience."""
-    if get_resolved_value(run, "goal.stop") == "true" and run.summary.get("rounds_to_target"):
+    if get_run_setting_text(run, "goal.stop") == "true" and run.summary.get("rounds_to_target"):
         return not run.diverged
-    cap = get_resolved_value(run, "rounds")
+    cap = get_run_setting_text(run, "rounds")
     is_early = cap.isdecimal() and len(run.history) < int(cap)
-    return is_early and bool(get_resolved_value(run, "goal.patience")) and not run.diverged
+    return is_early and bool(get_run_setting_text(run, "goal.patience")) and not run.diverged
 
 
 def _has_ended_within_limit(run: FinishedRun, reference_run: FinishedRun) -> bool:
@@ -230,11 +232,11 @@ def _has_ended_within_limit(run: FinishedRun, reference_run: FinishedRun) -> boo
         if "rounds" in parse_run_overrides(reference_run)
         else ("steps", "local_steps")
     )
-    cap = get_resolved_value(reference_run, key)
+    cap = get_run_setting_text(reference_run, key)
     return cap.isdecimal() and run.history[-1][column] <= int(cap)
 
 
-def _remove_round_limit(run: FinishedRun) -> FinishedRun:
+def _remove_round_and_step_limits(run: FinishedRun) -> FinishedRun:
     """Return a copy of a run whose settings lack the length limits `rounds` and `steps`.
 
     `evaluate.every` is cleared too unless the user set it, as its default depends on the length.
@@ -256,7 +258,7 @@ def _count_distinct_configs(runs: list[FinishedRun]) -> int:
     """Count the distinct configurations among the runs, ignoring checkpoint settings."""
 
     def serialize_settings(run: FinishedRun) -> str:
-        values = flatten_to_text(run.summary.get("config", {})) | parse_run_overrides(run)
+        values = flatten_config_to_strings(run.summary.get("config", {})) | parse_run_overrides(run)
         return str(sorted(one for one in values.items() if not one[0].startswith("checkpoint.")))
 
     return len({*map(serialize_settings, runs)})

@@ -27,23 +27,25 @@ _MAX_LISTED_RUNS = 12
 _SEED_DEPENDENT_SUFFIXES = "seed", "attack.clients", INITIAL_MODEL
 
 
-def list_record_notes(groups: list[Group]) -> list[str]:
+def list_provenance_mismatch_notes(groups: list[Group]) -> list[str]:
     """Return notes on averaged or compared runs whose recorded code, model or settings differ."""
     runs = [run for group in groups for run in group.runs]
     records = {run.folder: record for run in runs if (record := load_record(run.folder))}
     recorded = [run for run in runs if run.folder in records]
-    pooled = _find_pooled_mismatches(groups, records)
+    pooled = _find_mismatches_within_groups(groups, records)
     notes = [
         f"means pool {_format_run_labels(firsts)} with {_format_run_labels(others)}, which differ"
-        f" in {_format_entry_names(entries, [*firsts, *others], records)}"
+        f" in {_format_differing_item_names(entries, [*firsts, *others], records)}"
         for entries, (firsts, others) in pooled.items()
     ]
-    notes += _note_differing_files(recorded, records, {name for one in pooled for name in one})
-    notes += _note_edits_before_resume(recorded, records)
-    return notes + _note_mixed_legacy_code(groups, records)
+    notes += _describe_differing_source_files(
+        recorded, records, {name for one in pooled for name in one}
+    )
+    notes += _describe_code_edits_before_resume(recorded, records)
+    return notes + _list_legacy_code_mismatch_notes(groups, records)
 
 
-def _find_pooled_mismatches(
+def _find_mismatches_within_groups(
     groups: list[Group], records: _Records
 ) -> dict[tuple[str, ...], tuple[list[FinishedRun], list[FinishedRun]]]:
     """Find runs that are averaged in one group although their code, model or settings differ.
@@ -60,7 +62,7 @@ def _find_pooled_mismatches(
         runs = [run for run in group.runs if run.folder in records]
         variants = dict[tuple[str, ...], list[FinishedRun]]()
         for run in runs:
-            variants.setdefault(_list_differences(runs[0], run, records), []).append(run)
+            variants.setdefault(_list_provenance_differences(runs[0], run, records), []).append(run)
         for entries in filter(None, variants):
             firsts, others = pooled.setdefault(entries, ([], []))
             firsts += variants[()]
@@ -68,7 +70,7 @@ def _find_pooled_mismatches(
     return pooled
 
 
-def _list_differences(
+def _list_provenance_differences(
     reference_run: FinishedRun, other_run: FinishedRun, records: _Records
 ) -> tuple[str, ...]:
     """Name the recorded code, layers and settings in which two runs differ, apart from seeds."""
@@ -90,7 +92,7 @@ def _list_differences(
     )
 
 
-def _note_differing_files(
+def _describe_differing_source_files(
     runs: list[FinishedRun], records: _Records, reported_files: set[str]
 ) -> Iterator[str]:
     """Yield a note for each source file that differs between runs and is not in `reported_files`."""
@@ -102,21 +104,21 @@ def _note_differing_files(
     for name, versions in versions_by_file.items():
         firsts, *later = versions.values()
         if others := [run for some in later for run in some]:
-            entry = _format_entry_names([name], [*firsts, *others], records)
+            entry = _format_differing_item_names([name], [*firsts, *others], records)
             yield f"{_format_run_labels(firsts)} and {_format_run_labels(others)} differ in {entry}"
 
 
-def _note_edits_before_resume(runs: list[FinishedRun], records: _Records) -> Iterator[str]:
+def _describe_code_edits_before_resume(runs: list[FinishedRun], records: _Records) -> Iterator[str]:
     """Yield notes on the runs that were resumed after their code had changed."""
     resumed = dict[tuple[str, ...], list[FinishedRun]]()
     for run in runs:
         resumed.setdefault(tuple(records[run.folder].edits), []).append(run)
     for entries in filter(None, resumed):
-        changed = _format_entry_names(entries, resumed[entries], records)
+        changed = _format_differing_item_names(entries, resumed[entries], records)
         yield f"{_format_run_labels(resumed[entries])} resumed after a change of {changed}"
 
 
-def _note_mixed_legacy_code(groups: list[Group], records: _Records) -> list[str]:
+def _list_legacy_code_mismatch_notes(groups: list[Group], records: _Records) -> list[str]:
     """Return a note on groups that average runs of different code and include a legacy run.
 
     A legacy run has no entry in `records`. It stores only one hash of all its code, so the note
@@ -131,7 +133,9 @@ def _note_mixed_legacy_code(groups: list[Group], records: _Records) -> list[str]
     return [f"these are means over runs of different code: {'; '.join(mixed)}"] if mixed else []
 
 
-def _format_entry_names(entries: Iterable[str], runs: list[FinishedRun], records: _Records) -> str:
+def _format_differing_item_names(
+    entries: Iterable[str], runs: list[FinishedRun], records: _Records
+) -> str:
     """Join the names of the source files, layers or settings in which `runs` differ, for a note.
 
     If any of the runs uses differential privacy, the names are withheld and only counted.

@@ -1,6 +1,6 @@
 """Notes on runs whose metrics are not comparable because their scoring settings differ."""
 
-from fedlocal.report.overrides import get_resolved_value
+from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.groups import DATASET_KEYS
 
@@ -21,7 +21,7 @@ def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
     first_runs: dict[tuple[str, ...], FinishedRun] = {}
     for run in (run for run in scored if run.summary["scoring"].get("task")):
         other = first_runs.setdefault(
-            tuple(get_resolved_value(run, key) for key in DATASET_KEYS), run
+            tuple(get_run_setting_text(run, key) for key in DATASET_KEYS), run
         )
         if _describe_scored_targets(run) != _describe_scored_targets(other):
             difference = (

@@ -6,7 +6,7 @@ from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import WARNINGS
 from fedlocal.utils.run_warnings import LOG_CATEGORY
-from fedlocal.utils.secret_files import is_private
+from fedlocal.utils.secret_files import uses_differential_privacy
 from fedlocal.utils.warnings_file import read_warnings
 
 
@@ -26,7 +26,9 @@ def list_warnings(runs: Sequence[FinishedRun]) -> list[str]:
 
 def is_private_run(run: FinishedRun) -> bool:
     """Return whether a run, finished or not, uses differential privacy."""
-    return bool(run.summary.get("privacy")) or is_private(run.summary.get("config") or {})
+    return bool(run.summary.get("privacy")) or uses_differential_privacy(
+        run.summary.get("config") or {}
+    )
 
 
 def _describe_warnings(run: FinishedRun) -> list[str]:

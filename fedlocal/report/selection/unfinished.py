@@ -8,17 +8,17 @@ from fedlocal.report.overrides import UNFINISHED, add_setting, is_unfinished
 from fedlocal.report.runs import (
     FinishedRun,
     build_run_labels,
-    find_folders,
+    find_folders_containing,
     note_unfinished_runs,
-    parse_rows,
+    parse_metrics_csv,
     read_run,
     read_runs,
     upgrade_summary_settings,
 )
-from fedlocal.report.selection.hydra_records import read_hydra_record
+from fedlocal.report.selection.hydra_records import read_hydra_yaml
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.formats import check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
+from fedlocal.utils.formats import check_format_version
+from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
 
 
@@ -30,7 +30,7 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
     Raises:
         ValueError: No run has completed a round, or the files of a finished run are damaged.
     """
-    run_folders = find_folders(folders, SUMMARY, ORIGIN)
+    run_folders = find_folders_containing(folders, SUMMARY, ORIGIN)
     unfinished = dict[Path, FinishedRun]()
     without_rounds = list[Path]()
     notes = list[str]()
@@ -70,12 +70,12 @@ def _read_unfinished_run(folder: Path) -> FinishedRun | None:
     path = folder / METRICS_CSV
     text = read_text(path) if path.exists() else ""
     # A process that was killed, or is still writing, may leave a part of a row.
-    rows = parse_rows(path, text[: text.rfind("\n") + 1])
+    rows = parse_metrics_csv(path, text[: text.rfind("\n") + 1])
     if not rows:
         return None
     last = {key: value for row in rows for key, value in row.items() if value is not None}
     metrics = {key: value for key, value in last.items() if isfinite(value) or key == "epsilon"}
-    with explain_parse_errors(folder / ORIGIN, "the origin of a run"):
+    with wrap_parse_errors(folder / ORIGIN, "the origin of a run"):
         summary = upgrade_summary_settings(metrics | _rebuild_summary_settings(folder))
     run = FinishedRun(folder, folder.name, rows, summary)
     return add_setting(run, UNFINISHED, f"round {rows[-1]['round']}")
@@ -87,21 +87,21 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
     They are read from the files that the run wrote at its start.
     """
     origin = read_json(folder / ORIGIN)
-    check_format(folder / ORIGIN, origin.get("format", 0))
+    check_format_version(folder / ORIGIN, origin.get("format", 0))
     config = origin["config"]
     overrides = [*map(str, origin["overrides"])]
     folds, fold, site = (config["dataset"].get(key) for key in ("folds", "fold", "held_out"))
     return {
         "seed": int(config["seed"]),
         "overrides": overrides,
-        "choices": _read_group_choices(folder, overrides, config),
+        "choices": _read_hydra_group_choices(folder, overrides, config),
         "config": config,
         **({"cross_validation": {"fold": int(fold or 0)}} if folds else {}),
         **({} if site is None else {"held_out": str(site)}),
     }
 
 
-def _read_group_choices(
+def _read_hydra_group_choices(
     folder: Path, overrides: list[str], config: dict[str, Any]
 ) -> dict[str, str]:
     """Return the option that a run chose for each Hydra config group, such as `strategy: fedavg`.
@@ -111,7 +111,7 @@ def _read_group_choices(
     prefix = "hydra.runtime.choices."
     recorded = {
         key.removeprefix(prefix): value
-        for key, value in flatten(read_hydra_record(folder, "hydra") or {}).items()
+        for key, value in flatten(read_hydra_yaml(folder, "hydra") or {}).items()
         if key.startswith(prefix) and value
     }
     pairs = (one.lstrip("+").partition("=")[::2] for one in overrides)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from fedlocal.report.analysis.by_client import compute_group_scores
+from fedlocal.report.analysis.by_client import compute_classification_metrics
 from fedlocal.report.analysis.classifier import SCORES
 from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.printing import DisplayNames
@@ -39,7 +39,7 @@ def write_client_table(
     keys = [*comparison_keys.conditions, *comparison_keys.method_keys]
     order = [at for block in blocks for at in block]
     rows = [rows[at] for at in order]
-    scores = [compute_group_scores(groups[at]) for at in order]
+    scores = [compute_classification_metrics(groups[at]) for at in order]
     frame = pd.DataFrame([row | one for row, one in zip(rows, scores, strict=True)], dtype=object)
     write_csv(frame.where(frame.notna(), None), output_folder / "by_client.csv")
     no_bold = [False] * len(rows)

@@ -10,7 +10,7 @@ import pandas as pd
 from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
-    describe_shared_groups,
+    describe_repeated_groups,
     get_row_values,
 )
 from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
@@ -23,7 +23,7 @@ from fedlocal.report.analysis.uncertainty import (
     compare_paired,
     compute_paired_differences,
     compute_sign_flip_p_value,
-    count_required_pairs,
+    count_pairs_for_significance,
 )
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames, format_interval_columns
 from fedlocal.report.tabular.paper_table import (
@@ -31,7 +31,7 @@ from fedlocal.report.tabular.paper_table import (
     PaperTable,
     assemble_table,
     build_setting_columns,
-    choose_unit,
+    choose_column_heading_and_divisor,
     find_best_index,
 )
 from fedlocal.report.tabular.tables import write_csv
@@ -99,7 +99,7 @@ def compare_methods(
     rows = [group.settings for group in final_results.groups]
     blocks = [block for block in keys.group_by_condition(rows) if len(block) > 1]
     if not blocks:
-        raise ValueError(_explain_no_pairs(rows, keys))
+        raise ValueError(_explain_no_comparable_methods(rows, keys))
     comparisons: list[Comparison] = []
     for metric in metrics:
         results = final_results.summarize_metric(metric)
@@ -115,7 +115,7 @@ def compare_methods(
     return comparisons
 
 
-def _explain_no_pairs(rows: list[Settings], keys: ComparisonKeys) -> str:
+def _explain_no_comparable_methods(rows: list[Settings], keys: ComparisonKeys) -> str:
     """Return the error message for a `--compare` that finds no two methods to compare.
 
     Either only one method has finished runs, or the methods also differ in other settings. The
@@ -186,7 +186,7 @@ def _compare_pairs(
         nan if has_folds else compute_sign_flip_p_value(compute_paired_differences(*pair))
         for pair in samples
     ]
-    required_pairs = 0 if has_folds else count_required_pairs(len(pairs))
+    required_pairs = 0 if has_folds else count_pairs_for_significance(len(pairs))
     corrected = apply_holm_correction(p_values)
     return [
         Comparison(metric, rows[a], rows[b], compare_paired(*pair), one, p, required_pairs)
@@ -208,7 +208,7 @@ def build_comparison_table(
     cells = dict[int, tuple[str, str, str]]()
     metrics = [*dict.fromkeys(one.metric for one in comparisons)]
     for metric in metrics:
-        heading, divisor = choose_unit(final_results, metric, metrics, names)
+        heading, divisor = choose_column_heading_and_divisor(final_results, metric, metrics, names)
         indices = [at for at, one in enumerate(comparisons) if one.metric == metric]
         numbers = [[value / divisor for value in comparisons[at].interval[1:]] for at in indices]
         texts = zip(*format_interval_columns(numbers), strict=True)
@@ -238,7 +238,7 @@ def build_comparison_table(
     if not all(isnan(one.p) for one in comparisons):
         columns.append(Column("p", [_format_p_value(one.p) for one in comparisons], no_bold))
         notes.append(P_VALUE_NOTE)
-    notes += _describe_limitations(comparisons) + describe_shared_groups(
+    notes += _list_comparison_footnotes(comparisons) + describe_repeated_groups(
         final_results.groups, names
     )
     return assemble_table(columns)._replace(notes=notes)
@@ -289,7 +289,7 @@ def _format_p_value(value: float) -> str:
     return f"{value:.3f}" if value >= 0.001 else "< 0.001"
 
 
-def _describe_limitations(comparisons: Sequence[Comparison]) -> list[str]:
+def _list_comparison_footnotes(comparisons: Sequence[Comparison]) -> list[str]:
     """Return footnotes on why comparisons lack a difference or an interval, or need more seeds."""
     notes = list[str]()
     if required := [

@@ -4,10 +4,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.report.analysis.by_client import CLIENT, list_prediction_metrics, split_by_client
+from fedlocal.report.analysis.by_client import (
+    CLIENT,
+    list_prediction_metrics,
+    split_groups_by_test_client,
+)
 from fedlocal.report.analysis.comparison_keys import ComparisonKeys, split_comparison_keys
 from fedlocal.report.analysis.final_metrics import FinalResults
-from fedlocal.report.analysis.series import REGION_COSTS, collect_cost_names
+from fedlocal.report.analysis.series import REGION_COSTS, collect_cost_display_names
 from fedlocal.report.analysis.tuning import is_test_metric
 from fedlocal.report.overrides import SCHEDULED_FOR
 from fedlocal.report.report import Report
@@ -75,12 +79,12 @@ def build_paper_tables(
         *dict.fromkeys([*find_published_metrics(groups), *FinalResults(groups).default_metrics])
     ]
     if CLIENT in pivot_keys and CLIENT not in groups[0].settings:
-        groups = _build_client_groups(groups, columns)
+        groups = _split_results_by_client(groups, columns)
         scores = ["auc" if "auc" in list_prediction_metrics(groups) else "accuracy"]
     finals = FinalResults(groups, report.target)
     rows = [group.settings for group in groups]
     comparison_keys = split_comparison_keys(rows, design.compared)
-    region_costs = [key for key in REGION_COSTS if key in collect_cost_names(groups)]
+    region_costs = [key for key in REGION_COSTS if key in collect_cost_display_names(groups)]
     metrics = columns or (scores[:1] if pivot_keys else [*scores, *COSTS, *region_costs])
     table_finals = finals
     table_keys = comparison_keys
@@ -119,14 +123,14 @@ def build_paper_tables(
     return paper._replace(differences=differences, comparison=table)
 
 
-def _build_client_groups(groups: list[Group], columns: Sequence[str]) -> list[Group]:
+def _split_results_by_client(groups: list[Group], columns: Sequence[str]) -> list[Group]:
     """Split each group's test results by client, for a table with a column per client.
 
     Raises:
         ValueError: The runs stored no per-client predictions, or a metric in `columns` cannot be
             computed from them.
     """
-    parts = split_by_client(groups)
+    parts = split_groups_by_test_client(groups)
     scores = list_prediction_metrics(groups)
     if len({part.settings[CLIENT] for part in parts}) < 2:
         raise ValueError(

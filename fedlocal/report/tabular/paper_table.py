@@ -10,12 +10,12 @@ import pandas as pd
 from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
-    describe_shared_groups,
+    describe_repeated_groups,
     get_row_values,
     split_comparison_keys,
 )
 from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
-from fedlocal.report.analysis.series import describe_repeats
+from fedlocal.report.analysis.series import describe_seeds_and_folds
 from fedlocal.report.analysis.target import MetricTarget, get_target_metric
 from fedlocal.report.analysis.uncertainty import MetricSample, is_indistinguishable
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames, format_mean_column
@@ -178,7 +178,7 @@ def build_sweep_table(
     notes = []
     for metric in metrics:
         sign = get_metric_direction(metric, final_results.groups)
-        unit = choose_unit(final_results, metric, metrics, names)
+        unit = choose_column_heading_and_divisor(final_results, metric, metrics, names)
         is_cost = metric in UNITS or final_results.is_cost_to_target(metric)
         full_column = _build_result_column(
             unit, sign, final_results.summarize_metric(metric), blocks, is_cost
@@ -232,7 +232,7 @@ def assemble_table(columns: Sequence[Column], section_start_rows: Sequence[int] 
     return PaperTable(texts, best, breaks=section_start_rows)
 
 
-def choose_unit(
+def choose_column_heading_and_divisor(
     final_results: FinalResults, metric: str, table_metrics: Sequence[str], names: DisplayNames
 ) -> tuple[str, float]:
     """Choose the display unit of a metric's table column, such as MB, from the final results.
@@ -373,7 +373,7 @@ def _list_table_notes(
     """Return footnotes that explain ±, bold type, missed targets and repeated rows."""
     groups = finals.groups
     notes = list[str]()
-    if repeats := describe_repeats(groups):
+    if repeats := describe_seeds_and_folds(groups):
         notes.append(f"± is the standard deviation over {repeats}.")
     if table.is_bold.any(axis=None):
         conditions = " and ".join(names.format_keys(keys.conditions).values())
@@ -387,4 +387,4 @@ def _list_table_notes(
     ]
     if any(one.text for one in costs):
         notes.append("If some runs miss the target, the cell shows how many runs reach it.")
-    return notes + describe_shared_groups(groups, names)
+    return notes + describe_repeated_groups(groups, names)

@@ -11,15 +11,15 @@ import pandas as pd
 
 from fedlocal._compat.recipes_v5 import CHANGED_IN, INCOMPARABLE_RECIPES
 from fedlocal.report.analysis.final_metrics import get_metric_direction
-from fedlocal.report.analysis.series import collect_final_value_names
-from fedlocal.report.overrides import format_setting_value, get_resolved_value, list_varied_keys
+from fedlocal.report.analysis.series import collect_result_display_names
+from fedlocal.report.overrides import format_setting_value, get_run_setting_text, list_varied_keys
 from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.paper_table import PaperTable
 from fedlocal.report.tabular.tables import write_csv
-from fedlocal.utils.formats import parse_release
+from fedlocal.utils.formats import parse_major_minor
 from fedlocal.utils.published import PUBLISHED, PublishedResult
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import SUMMARY
 
 
@@ -69,8 +69,8 @@ def compare_with_published(groups: Sequence[Group]) -> list[PublishedComparison]
     for group in groups:
         if (run := next((run for run in group.runs if PUBLISHED in run.summary), None)) is None:
             continue
-        with explain_parse_errors(run.folder / SUMMARY, "the published results of a run"):
-            reasons = _find_legacy_deviations(run)
+        with wrap_parse_errors(run.folder / SUMMARY, "the published results of a run"):
+            reasons = _list_legacy_recipe_mismatches(run)
             record: dict[str, Any] = {"incomparable": reasons} | run.summary[PUBLISHED]
             results = [PublishedResult(**one) for one in record["results"]]
             for key in ("changed", "deviations", "incomparable"):
@@ -85,7 +85,7 @@ def compare_with_published(groups: Sequence[Group]) -> list[PublishedComparison]
 def find_published_metrics(groups: list[Group]) -> list[str]:
     """Return the names of the metrics that both the reproduced papers and the runs report."""
     metrics = dict.fromkeys(one.result.metric for one in compare_with_published(groups))
-    return [metric for metric in metrics if metric in collect_final_value_names(groups)]
+    return [metric for metric in metrics if metric in collect_result_display_names(groups)]
 
 
 def compute_run_statistic(
@@ -146,8 +146,8 @@ def build_published_table(
             "source": one.result.source,
             "statistic": _describe_statistic(one.result, names),
             "runs": str(one.group.size),
-            "ours": _format_our_result(one, digits),
-            "published": _format_mean(one.result.value, one.result.std, digits),
+            "ours": _format_reproduced_result(one, digits),
+            "published": _format_mean_and_std(one.result.value, one.result.std, digits),
             "difference": _format_difference(one, digits),
         }
         for row, one, digits in zip(settings, comparisons, precisions, strict=True)
@@ -165,7 +165,7 @@ def build_published_table(
     )
 
 
-def write_published(
+def write_published_comparison(
     comparisons: Sequence[PublishedComparison], names: DisplayNames, output_folder: Path
 ) -> None:
     """Write the runs' results next to the papers' as published.md, .tex and .csv in `output_folder`.
@@ -188,14 +188,14 @@ def write_published(
     write_csv(pd.DataFrame(defined, dtype=object), output_folder / f"{PUBLISHED}.csv")
 
 
-def _find_legacy_deviations(run: FinishedRun) -> list[str]:
+def _list_legacy_recipe_mismatches(run: FinishedRun) -> list[str]:
     """List the reasons why an old run is not comparable with its paper's result; [] if none.
 
     In older fedlocal versions, some recipes (experiment configs that reproduce a paper) deviated
     from the paper, and their runs did not record that.
     """
     version = run.summary.get("versions", {}).get("fedlocal")
-    is_legacy = version is not None and parse_release(version) < CHANGED_IN
+    is_legacy = version is not None and parse_major_minor(version) < CHANGED_IN
     if is_legacy and run.summary[PUBLISHED].get("recipe") in INCOMPARABLE_RECIPES:
         return [f"In fedlocal {version}, this recipe had deviations of unknown size."]
     return []
@@ -205,7 +205,7 @@ def _list_row_settings(comparisons: Sequence[PublishedComparison]) -> list[dict[
     """Return the settings that label each comparison's row: `strategy` and those that vary."""
     keys = list_varied_keys([one.group.settings for one in comparisons])
     return [
-        {"strategy": get_resolved_value(one.group.runs[0], "strategy")}
+        {"strategy": get_run_setting_text(one.group.runs[0], "strategy")}
         | {key: one.group.settings[key] for key in keys}
         for one in comparisons
     ]
@@ -239,15 +239,15 @@ def _choose_published_decimals(results: Sequence[PublishedResult]) -> list[int]:
     return [max_decimals[kind] for kind in kinds]
 
 
-def _format_mean(mean: float, std: float | None, decimals: int) -> str:
+def _format_mean_and_std(mean: float, std: float | None, decimals: int) -> str:
     """Format "mean ± std" with `decimals` decimals; only the mean if `std` is None or nan."""
     return f"{mean:.{decimals}f}" + ("" if std is None or isnan(std) else f" ± {std:.{decimals}f}")
 
 
-def _format_our_result(comparison: PublishedComparison, decimals: int) -> str:
+def _format_reproduced_result(comparison: PublishedComparison, decimals: int) -> str:
     """Format the runs' mean and deviation, or the reason why they have no value."""
     if not isnan(comparison.mean):
-        return _format_mean(comparison.mean, comparison.std, decimals)
+        return _format_mean_and_std(comparison.mean, comparison.std, decimals)
     if any(run.diverged for run in comparison.group.runs):
         return "diverged"
     if comparison.result.statistic == "rounds_to_target":

@@ -17,13 +17,13 @@ from fedlocal.report.method_names import STRATEGY, TARGET
 from fedlocal.report.overrides import (
     NAME,
     format_setting_value,
-    get_resolved_value,
+    get_run_setting_text,
     list_override_keys,
 )
 from fedlocal.report.printing import VARIANT_KEY, DisplayNames, format_mean_column
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.escaping import (
-    escape_controls,
+    escape_control_characters,
     escape_csv_cell,
     escape_latex,
     escape_markdown,
@@ -55,7 +55,7 @@ def tabulate_runs(runs: list[FinishedRun]) -> pd.DataFrame:
     results = list_result_columns(runs)
     rows = [
         {"run": run.label}
-        | {key: get_resolved_value(run, key) for key in keys}
+        | {key: get_run_setting_text(run, key) for key in keys}
         | {key: get_final_metric(run, key) for key in results}
         for run in runs
     ]
@@ -182,7 +182,7 @@ def format_cell(value: Any) -> str:
     return f"{value:.0f}" if 1e4 <= abs(value) < 1e15 else f"{value:.4g}"
 
 
-def is_numeric(texts: pd.Series) -> bool:
+def is_numeric_text_column(texts: pd.Series) -> bool:
     """Return whether each cell of a column starts with a number, or is "", "-" or "diverged"."""
     first = (text.lstrip("[< ").split(" ")[0].rstrip(",") for text in texts)
     return all(is_number(text) for text in first if text not in ("", "-", "diverged"))
@@ -216,7 +216,7 @@ def write_table(
 
 def to_latex_comments(notes: Sequence[str]) -> str:
     """Return the notes of a table as LaTeX comments."""
-    return "".join(f"% {escape_controls(note)}\n" for note in notes)
+    return "".join(f"% {escape_control_characters(note)}\n" for note in notes)
 
 
 def to_markdown(
@@ -232,7 +232,9 @@ def to_markdown(
     plain = table.map(escape_markdown)
     if bold is not None:
         plain = plain.where(~bold, "**" + plain + "**")
-    alignments = ["right" if is_numeric(texts) else "left" for _, texts in table.items()]
+    alignments = [
+        "right" if is_numeric_text_column(texts) else "left" for _, texts in table.items()
+    ]
     plain = plain.rename(columns=escape_markdown)
     footnotes = "".join(f"\n{escape_markdown(note)}\n" for note in notes)
     return (
@@ -256,7 +258,9 @@ def to_latex(
         breaks: Indices of the rows with extra space above them.
         for_print: Whether to wrap wide headings, and to typeset minus signs in math mode.
     """
-    alignments = "".join("r" if is_numeric(texts) else "l" for _, texts in table.items())
+    alignments = "".join(
+        "r" if is_numeric_text_column(texts) else "l" for _, texts in table.items()
+    )
     cells = table.map(escape_latex)
     for name, alignment in zip(table, alignments, strict=True):
         if for_print and alignment == "r":

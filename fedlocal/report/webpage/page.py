@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from fedlocal.config.per_strategy import PER_STRATEGY
-from fedlocal.report.figures.graphs import rebuild_graphs
+from fedlocal.report.figures.graphs import rebuild_communication_graphs
 from fedlocal.report.report import Report
 from fedlocal.report.tabular.published import build_published_table
 from fedlocal.report.webpage.page_charts import (
@@ -19,9 +19,9 @@ from fedlocal.report.webpage.page_curves import (
     list_legend_entries,
 )
 from fedlocal.report.webpage.page_tables import (
-    render_heat_tables,
+    render_cost_to_target_tables,
+    render_heat_map_tables,
     render_result_table,
-    render_target_tables,
     render_text_table,
 )
 from fedlocal.utils.escaping import escape_html
@@ -29,7 +29,7 @@ from fedlocal.utils.escaping import escape_html
 TEMPLATE_FOLDER = Path(__file__).with_name("page")
 
 
-def check_plotly() -> None:
+def check_plotly_installed() -> None:
     """Check that plotly, which the HTML report needs, is installed.
 
     Raises:
@@ -41,7 +41,7 @@ def check_plotly() -> None:
         raise ValueError("--html needs plotly: uv pip install 'fedlocal[report]'") from error
 
 
-def write_page(report: Report, path: Path) -> None:
+def write_html_report(report: Report, path: Path) -> None:
     """Write the report as a single interactive HTML file that works offline.
 
     The file embeds plotly.js (MIT license, about 5 MB).
@@ -60,7 +60,7 @@ def write_page(report: Report, path: Path) -> None:
     templates.filters["json"] = charts_to_json
     names = report.figure_options.names
     groups = names.relabel_groups(report.groups)
-    graphs = rebuild_graphs(groups)
+    graphs = rebuild_communication_graphs(groups)
     graph_notes = [
         f"the graph of {label} is not drawn: {why}" for label, why in graphs.errors.items()
     ]
@@ -85,14 +85,14 @@ def write_page(report: Report, path: Path) -> None:
         below=report.run_table_notes,
         published=published and render_text_table(published.texts, "published"),
         published_notes=published and published.notes,
-        target=render_target_tables(report),
+        target=render_cost_to_target_tables(report),
         lines=list_legend_entries(
             build_line_styles(report.displayed_groups, report.figure_options)
         ),
         curves=curves,
         first=choose_initial_charts(report.groups, curves),
         band=BAND_CAPTION if any(group.size > 1 for group in report.groups) else "",
-        heat=render_heat_tables(report),
+        heat=render_heat_map_tables(report),
         partitions=build_partition_charts(report.runs),
         graphs=build_graph_charts(graphs.layouts),
         results=render_result_table(report.group_table, shared_keys, "groups", names),

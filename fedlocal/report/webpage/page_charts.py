@@ -15,7 +15,7 @@ from fedlocal.report.webpage.partition_summary import (
     read_class_names,
     summarize_partitions,
 )
-from fedlocal.utils.escaping import escape_controls, escape_html
+from fedlocal.utils.escaping import escape_control_characters, escape_html
 
 AXIS_LAYOUT = {
     "gridcolor": "#e6e8eb",
@@ -65,13 +65,17 @@ def charts_to_json(charts: Sequence[Chart]) -> Any:
     from plotly.io import to_json
 
     figures = [
-        {"data": one.data, "layout": LAYOUT | one.layout, "caption": escape_controls(one.caption)}
+        {
+            "data": one.data,
+            "layout": LAYOUT | one.layout,
+            "caption": escape_control_characters(one.caption),
+        }
         for one in charts
     ]
     return Markup(f"[{','.join(str(to_json(one, validate=False)) for one in figures)}]")
 
 
-def pack_numbers(values: ArrayLike) -> dict[str, str]:
+def encode_plotly_array(values: ArrayLike) -> dict[str, str]:
     """Encode numbers as a base64 float32 array for plotly, which keeps about seven digits."""
     return {"dtype": "f4", "bdata": b64encode(np.asarray(values, "<f4").tobytes()).decode()}
 
@@ -216,7 +220,7 @@ def _build_scatter_trace(points: np.ndarray, **attributes: Any) -> dict[str, Any
     """Return a plotly scatter trace of `points`, [n, 2], with further trace attributes."""
     return {
         "type": "scatter",
-        "x": pack_numbers(points[:, 0]),
-        "y": pack_numbers(points[:, 1]),
+        "x": encode_plotly_array(points[:, 0]),
+        "y": encode_plotly_array(points[:, 1]),
         **attributes,
     }

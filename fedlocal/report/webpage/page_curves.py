@@ -12,8 +12,8 @@ from fedlocal.report.analysis.series import (
     EARLY_END_NOTE,
     Axis,
     Series,
-    collect_metric_names,
-    compute_series,
+    collect_metric_display_names,
+    compute_learning_curve,
     scale_series,
 )
 from fedlocal.report.figures.axes import has_wide_range
@@ -28,8 +28,8 @@ from fedlocal.report.figures.lines import (
 )
 from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
-from fedlocal.report.webpage.page_charts import AXIS_LAYOUT, Chart, pack_numbers
-from fedlocal.utils.escaping import escape_controls, escape_html
+from fedlocal.report.webpage.page_charts import AXIS_LAYOUT, Chart, encode_plotly_array
+from fedlocal.utils.escaping import escape_control_characters, escape_html
 
 # Panels per row, few enough to fit a phone screen, and the height of a row in pixels.
 PANELS_PER_ROW = 2
@@ -94,7 +94,7 @@ def build_curve_charts(
     lines = build_line_styles(groups, options)
     charts = (
         _build_chart(groups, lines, metric, label, axis, options.names)
-        for metric, label in collect_metric_names(groups).items()
+        for metric, label in collect_metric_display_names(groups).items()
         for axis in AXES
     )
     return [chart for chart in charts if chart.data]
@@ -105,7 +105,7 @@ def choose_initial_charts(groups: list[Group], charts: list[Chart]) -> list[int]
 
     Their x axis is local steps, because the number of steps in a round may differ between runs.
     """
-    metric_names = collect_metric_names(groups)
+    metric_names = collect_metric_display_names(groups)
     wanted = [
         key
         for key in (choose_accuracy_metric(groups), "train_loss", "local_loss")
@@ -132,7 +132,7 @@ def _build_chart(
     """Build the chart of `metric`, displayed as `label`, against `axis`, with a line per group."""
     axis = axis._replace(label=names.apply_time_kind(axis.label))
     curves = [
-        scale_series(compute_series(group, metric, axis), names.get_display_factor(metric))
+        scale_series(compute_learning_curve(group, metric, axis), names.get_display_factor(metric))
         for group in groups
     ]
     values = [value for curve in curves for value in curve.mean]
@@ -189,7 +189,7 @@ def _lay_out_panels(
         layout[f"yaxis{n}"]["showticklabels"] = is_left
         above = {"xref": f"x{n} domain", "yref": f"y{n} domain", "x": 0.5, "y": 1}
         text = {
-            "text": escape_html(escape_controls(title)),
+            "text": escape_html(escape_control_characters(title)),
             "font": {"size": 11},
             "showarrow": False,
         }
@@ -213,9 +213,9 @@ def _build_traces(curve: Series, style: CurveStyle, band_minimum: float) -> list
     mean = np.array(curve.mean)[indices]
     mean_trace = {
         "type": "scatter",
-        "x": pack_numbers(x),
-        "y": pack_numbers(mean),
-        "name": "<br>".join(map(escape_html, wrap(escape_controls(style.name), 40))),
+        "x": encode_plotly_array(x),
+        "y": encode_plotly_array(mean),
+        "name": "<br>".join(map(escape_html, wrap(escape_control_characters(style.name), 40))),
         # A line of one point would not be seen.
         "mode": "lines+markers" if len(x) < 20 else "lines",
         "line": {"color": style.colour, "dash": style.dash, "width": 1.2 * style.width},
@@ -225,7 +225,7 @@ def _build_traces(curve: Series, style: CurveStyle, band_minimum: float) -> list
     if not curve.deviation:
         return [mean_trace]
     deviation = np.array(curve.deviation)[indices]
-    mean_trace["customdata"] = pack_numbers(deviation)
+    mean_trace["customdata"] = encode_plotly_array(deviation)
     mean_trace["hovertemplate"] = "%{y:.4g} ± %{customdata:.2g}<extra>%{fullData.name}</extra>"
     is_finite = np.isfinite(mean) & np.isfinite(deviation)
     x = x[is_finite]
@@ -234,8 +234,8 @@ def _build_traces(curve: Series, style: CurveStyle, band_minimum: float) -> list
     low = np.maximum(mean - deviation, band_minimum)
     band = {
         "type": "scatter",
-        "x": pack_numbers(np.concatenate([x, x[::-1]])),
-        "y": pack_numbers(np.concatenate([mean + deviation, low[::-1]])),
+        "x": encode_plotly_array(np.concatenate([x, x[::-1]])),
+        "y": encode_plotly_array(np.concatenate([mean + deviation, low[::-1]])),
         "mode": "lines",
         "line": {"width": 0},
         "fill": "toself",

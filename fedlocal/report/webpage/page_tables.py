@@ -30,7 +30,7 @@ from fedlocal.report.tabular.tables import (
     STD_SUFFIX,
     apply_display_names,
     format_table,
-    is_numeric,
+    is_numeric_text_column,
 )
 from fedlocal.utils.escaping import escape_html
 
@@ -102,7 +102,7 @@ def render_text_table(texts: pd.DataFrame, table_id: str) -> str:
     return _style_table(texts, [*map(str, texts)], table_id).to_html()
 
 
-def render_target_tables(report: Report) -> TargetCostTables | None:
+def render_cost_to_target_tables(report: Report) -> TargetCostTables | None:
     """Render HTML tables of the bytes, rounds, steps and time needed to reach target accuracies.
 
     The columns are the report's target and the best accuracies that 25, 50, 75 and 100 % of the
@@ -156,7 +156,7 @@ def render_target_tables(report: Report) -> TargetCostTables | None:
     )
 
 
-def render_heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
+def render_heat_map_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
     """Render the report's heat maps as colored HTML tables: {metric name: [(title, HTML)]}.
 
     They cover `report.metric`, and each standard metric whose value differs between cells.
@@ -189,7 +189,7 @@ def _style_table(texts: pd.DataFrame, headings: list[str], table_id: str) -> "St
         {"selector": "", "props": "text-align: right"},
         {"selector": "td", "props": "overflow-wrap: normal; white-space: nowrap"},
     ]
-    numbers: Any = {place: right for place, cells in texts.items() if is_numeric(cells)}
+    numbers: Any = {place: right for place, cells in texts.items() if is_numeric_text_column(cells)}
     style = (
         texts.style.set_uuid(table_id.replace(" ", "_"))
         .hide(axis="index")
@@ -221,7 +221,7 @@ def _render_cost_table(
     """
     texts = pd.DataFrame(
         {"setting": labels}
-        | {level: _format_costs(rows, cost_name) for level, rows in columns.items()}
+        | {level: _format_costs_to_target(rows, cost_name) for level, rows in columns.items()}
     )
     costs = pd.DataFrame(
         {
@@ -237,7 +237,7 @@ def _render_cost_table(
     return style.apply(lambda _: bold, axis=None, subset=list(bold)).to_html()
 
 
-def _format_costs(rows: list[dict[str, Any]], cost_name: str) -> list[str]:
+def _format_costs_to_target(rows: list[dict[str, Any]], cost_name: str) -> list[str]:
     """Format each configuration's cost of reaching a target accuracy as "mean ± deviation".
 
     `cost_name` names the cost, such as "bytes" (shown in MB). If only some runs reach the target,

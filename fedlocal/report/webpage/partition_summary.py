@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.loaders.text.stored_vocabulary import read_vocabulary
-from fedlocal.data.tables.preparation import read_preparation
-from fedlocal.report.overrides import build_labels, get_resolved_settings
+from fedlocal.data.tables.preparation import read_table_preprocessing
+from fedlocal.report.overrides import build_labels_from_settings, get_resolved_settings
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.reading import read_npz
 from fedlocal.utils.run_layout import PARTITION, PREPARATION, VOCABULARY
@@ -55,7 +55,7 @@ class PartitionSummary(NamedTuple):
 def read_class_names(folder: Path) -> Sequence[str]:
     """Return the names of the classes of a run's data; () if the run has stored none."""
     if (folder / PREPARATION).exists():
-        return read_preparation(folder / PREPARATION).target.classes or ()
+        return read_table_preprocessing(folder / PREPARATION).target.classes or ()
     return read_vocabulary(folder / VOCABULARY).classes if (folder / VOCABULARY).exists() else ()
 
 
@@ -72,7 +72,7 @@ def summarize_partitions(runs: list[FinishedRun]) -> dict[Path, PartitionSummary
     first_runs = list(run_by_digest.values())
     settings = [get_resolved_settings(run, runs) for run in first_runs]
     rows = [{k: v for k, v in row.items() if _is_partition_key(k)} for row in settings]
-    names = build_labels(rows) if len(rows) > 1 else [""] * len(rows)
+    names = build_labels_from_settings(rows) if len(rows) > 1 else [""] * len(rows)
     parts = {
         run.folder: _summarize_partition(run, name)
         for run, name in zip(first_runs, names, strict=True)
@@ -103,7 +103,7 @@ def _summarize_partition(run: FinishedRun, label: str) -> PartitionSummary | Non
     overlap = arrays.get("overlap_matrix", np.zeros((0, 0), dtype=np.int64))
     shapes = sizes.shape, counts.shape[:1], counts.ndim, overlap.shape
     is_integer = all(array.dtype.kind in "iu" for array in (sizes, counts, overlap))
-    if not is_integer or shapes not in _list_valid_shapes(sizes.size):
+    if not is_integer or shapes not in _list_valid_partition_shapes(sizes.size):
         raise ValueError(f"{path}: sizes, label_histogram and overlap_matrix do not fit together")
     total = len(sizes)
     clients = subsample_indices(total, MAX_CLIENTS)
@@ -114,7 +114,7 @@ def _summarize_partition(run: FinishedRun, label: str) -> PartitionSummary | Non
     return PartitionSummary(label, clients, counts[clients], shared, total, copies)
 
 
-def _list_valid_shapes(client_count: int) -> tuple[Any, ...]:
+def _list_valid_partition_shapes(client_count: int) -> tuple[Any, ...]:
     """Return the valid shapes of the statistics in a partition file with `client_count` clients.
 
     Each entry is (shape of the sizes, first dimension of the label histogram, its number of

@@ -9,12 +9,12 @@ import numpy as np
 from torch import Tensor
 
 from fedlocal.slots import Guarantee
-from fedlocal.slots.conflicts import describe_guarantee
+from fedlocal.slots.conflicts import describe_run_requirement
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import Purpose, derive_client_keys
+from fedlocal.vectors.rng import Purpose, derive_client_rng_keys
 from fedlocal.vectors.trees import Tree
 
 # Default fraction of Byzantine clients, if neither their ids nor a fraction is given.
@@ -101,7 +101,9 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         if ids is None:
             share = DEFAULT_BYZANTINE_FRACTION if self.share is None else self.share
             count = max(1, round(share * num_clients)) if share else 0
-            order = np.argsort(derive_client_keys(seed, Purpose.ATTACK, np.arange(num_clients), 0))
+            order = np.argsort(
+                derive_client_rng_keys(seed, Purpose.ATTACK, np.arange(num_clients), 0)
+            )
             ids = tuple(sorted(order[:count].tolist()))
         if ids and max(ids) >= num_clients:
             raise ValueError(
@@ -127,7 +129,7 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         for slot, part, breaks in [*parts, ("timing", timing.value, timing.breaks)]:
             for broken in sorted(self.requires & breaks, key=str):
                 raise ValueError(
-                    f"attack={type(self).__name__} needs: {describe_guarantee(broken)};"
+                    f"attack={type(self).__name__} needs: {describe_run_requirement(broken)};"
                     f" {slot}={part} breaks that. Use attack=label_flip, which works with every"
                     " method, or another method"
                 )

@@ -54,8 +54,8 @@ class LabelFlip(DataAttack):
             return x[rows], torch.where(
                 labels >= 0, (largest_label - labels.long()).to(y.dtype), labels
             )
-        check_class_exists("source", self.source, largest_label)
-        check_class_exists("target", self.target, largest_label)
+        check_attack_label("source", self.source, largest_label)
+        check_attack_label("target", self.target, largest_label)
         return x[rows], torch.where(labels == self.source, self.target, labels).to(y.dtype)
 
 
@@ -73,7 +73,7 @@ def find_largest_label(y: Tensor, attack: DataAttack) -> int:
     return int(y.max())
 
 
-def check_class_exists(setting_name: str, label: int, largest_label: int) -> None:
+def check_attack_label(setting_name: str, label: int, largest_label: int) -> None:
     """Raise ValueError if `label`, the value of the setting `attack.<key>`, is too large."""
     if label > largest_label:
         raise ValueError(
@@ -141,7 +141,7 @@ class Backdoor(DataAttack, UpdateAttack):
                 f" [C, H, W], but an example has shape {list(x.shape[1:])}; use images (digits:"
                 " dataset.flat=false model=cnn) or another attack"
             )
-        check_class_exists("target", self.target, find_largest_label(y, self))
+        check_attack_label("target", self.target, find_largest_label(y, self))
         return self._add_trigger(x[rows], x), torch.full_like(y[rows], self.target)
 
     def wanted(self, x: Tensor, test_x: Tensor, test_y: Tensor) -> tuple[Tensor, Tensor]:

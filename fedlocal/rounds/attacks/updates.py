@@ -173,10 +173,10 @@ class MinMax(UpdateAttack):
         if not bool(p.any()):
             return mean.unsqueeze(0), state
         p = p / l2_norm(p)
-        return (mean + _find_largest_gamma(honest, mean, p) * p).unsqueeze(0), state
+        return (mean + _find_min_max_scale(honest, mean, p) * p).unsqueeze(0), state
 
 
-def _find_largest_gamma(honest_updates: Tensor, mean: Tensor, p: Tensor) -> Tensor:
+def _find_min_max_scale(honest_updates: Tensor, mean: Tensor, p: Tensor) -> Tensor:
     """Return the largest step gamma >= 0 of the min-max attack along the unit vector p [P].
 
     The distance of mean + gamma p to each of the honest updates [n, P] must not exceed the largest

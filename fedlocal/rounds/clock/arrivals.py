@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedlocal.rounds.clock.clock import Clock
-from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
+from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
 from fedlocal.utils.run_layout import ARRIVALS, SUMMARY
 
 HEADER = "seconds,event,client,steps"
@@ -102,7 +102,7 @@ def read_arrivals(path: str | Path) -> Clock:
 def _read_client_sizes(folder: Path) -> tuple[float | None, ...]:
     """Read each client's number of examples from a run's summary; () without a summary."""
     file = folder / SUMMARY
-    with explain_parse_errors(file, "the summary of a run"):
+    with wrap_parse_errors(file, "the summary of a run"):
         sizes = read_json(file).get("client_weights", ()) if file.exists() else ()
         return tuple(None if size is None else float(size) for size in sizes)
 
@@ -116,7 +116,7 @@ def parse_events(text: str, file: Path) -> list[Event]:
     """Parse the text of `arrivals.csv`; raise FileRefused for invalid or misordered events."""
     events = list[Event]()
     busy = set[int]()
-    with explain_parse_errors(file, "the order of arrivals"):
+    with wrap_parse_errors(file, "the order of arrivals"):
         for number, cells in _read_rows(text.split("\n")):
             try:
                 event = _parse_event(cells)

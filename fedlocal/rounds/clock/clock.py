@@ -17,7 +17,7 @@ from fedlocal._compat.member_clashes import allow_clashing_fields
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.rng import Purpose, create_generator, derive_client_keys
+from fedlocal.vectors.rng import Purpose, create_generator, derive_client_rng_keys
 
 
 @dataclass(frozen=True)
@@ -186,9 +186,9 @@ class Clock:
         clients = np.arange(len(examples))
         if per_example is None and (not batch_size or (examples <= batch_size).all()):
             return self
-        seconds = _get_client_values(self.seconds_per_step, clients)
+        seconds = _get_per_client_setting(self.seconds_per_step, clients)
         if per_example is not None:
-            seconds = seconds + _get_client_values(per_example, clients) * examples
+            seconds = seconds + _get_per_client_setting(per_example, clients) * examples
         elif batch_size:
             seconds = seconds * np.maximum(1, examples / batch_size)
         # An array, as a list of many clients would be converted in every round.
@@ -258,7 +258,7 @@ class Clock:
         bandwidth = self.bandwidth_bytes
         if isinstance(latency, float) and isinstance(bandwidth, float):
             return latency + nbytes / np.float64(bandwidth)
-        return _get_client_values(latency, clients) + nbytes / _get_client_values(
+        return _get_per_client_setting(latency, clients) + nbytes / _get_per_client_setting(
             bandwidth, clients
         )
 
@@ -285,12 +285,14 @@ class Clock:
                 " not record it"
             )
         if self.spread == 0:
-            return _get_client_values(self.seconds_per_step, clients)
+            return _get_per_client_setting(self.seconds_per_step, clients)
         # Keys that no generator of a round uses.
-        keys = derive_client_keys(seed, Purpose.COMPUTE, clients, 0)
+        keys = derive_client_rng_keys(seed, Purpose.COMPUTE, clients, 0)
         uniforms = ((keys >> np.uint64(12)) + 0.5) / 2.0**52
         normals = np.array([NormalDist().inv_cdf(uniform) for uniform in uniforms.tolist()])
-        return _get_client_values(self.seconds_per_step, clients) * np.exp(self.spread * normals)
+        return _get_per_client_setting(self.seconds_per_step, clients) * np.exp(
+            self.spread * normals
+        )
 
 
 def combined_seconds(travel: FloatArray, compute: FloatArray, overlapped: bool) -> FloatArray:
@@ -298,7 +300,7 @@ def combined_seconds(travel: FloatArray, compute: FloatArray, overlapped: bool) 
     return np.maximum(travel, compute) if overlapped else travel + compute
 
 
-def _get_client_values(values: float | Sequence[float], clients: IntArray) -> FloatArray:
+def _get_per_client_setting(values: float | Sequence[float], clients: IntArray) -> FloatArray:
     """Look up a clock setting for each of the client ids `clients`, [S].
 
     A single number applies to all clients. From a list, client i takes entry i modulo its length.

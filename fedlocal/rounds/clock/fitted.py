@@ -12,8 +12,8 @@ from fedlocal.rounds.clock.workload import PROCESS_NAMES, RoundLoad, Workload, c
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 
 # The keys of the file besides its format.
 _FIELD_TYPES = {
@@ -72,14 +72,14 @@ class FittedClock(Clock):
                 f"runtime must be {' or '.join(PROCESS_NAMES)}, and processes their number, got"
                 f" {self.runtime!r} and {self.processes}"
             )
-        if not _has_type(self.bandwidth_bytes, int | float):
+        if not _is_non_bool_instance(self.bandwidth_bytes, int | float):
             raise ValueError(
                 "a fitted clock has one shared link, so clock.bandwidth_bytes must be one number"
                 f" of bytes per second, such as 12.5e6 for 100 Mbit/s; got {self.bandwidth_bytes!r}"
             )
         times = {"seconds_per_round": self.seconds_per_round, **self.seconds_per_encoding}
         for name, seconds in times.items():
-            if not (_has_type(seconds, int | float) and 0 <= seconds < inf):
+            if not (_is_non_bool_instance(seconds, int | float) and 0 <= seconds < inf):
                 raise ValueError(f"{name} must be a finite time >= 0, got {seconds!r}")
         super().__post_init__()
 
@@ -150,14 +150,14 @@ def read_clock(path: str | Path, bandwidth_bytes: float | None = None) -> Fitted
     """
     file = Path(path).expanduser()
     entries = read_json(file)
-    with explain_parse_errors(file, "a fitted clock", "write it with fedlocal-clock"):
+    with wrap_parse_errors(file, "a fitted clock", "write it with fedlocal-clock"):
         if not isinstance(entries, dict):
             raise ValueError("it is not a JSON object")
-        if not _has_type(number := entries.pop("format", FORMAT), int):
+        if not _is_non_bool_instance(number := entries.pop("format", FORMAT), int):
             raise ValueError(f"format is {number!r}")
-        check_format(file, number)
+        check_format_version(file, number)
         for key, kind in _FIELD_TYPES.items():
-            if not _has_type(entries.get(key), kind):
+            if not _is_non_bool_instance(entries.get(key), kind):
                 raise ValueError(f"{key} is {repr(entries[key]) if key in entries else 'missing'}")
         if unknown := entries.keys() - _FIELD_TYPES.keys():
             raise ValueError(f"the key {min(unknown)} is unknown")
@@ -165,6 +165,6 @@ def read_clock(path: str | Path, bandwidth_bytes: float | None = None) -> Fitted
     return clock if bandwidth_bytes is None else replace(clock, bandwidth_bytes=bandwidth_bytes)
 
 
-def _has_type(value: object, expected_type: Any) -> bool:
+def _is_non_bool_instance(value: object, expected_type: Any) -> bool:
     """Return `isinstance(value, kind)`, except that a bool never matches."""
     return isinstance(value, expected_type) and not isinstance(value, bool)

@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from fedlocal.rounds.clock.clock import FloatArray, Law
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_npy, read_numbers
+from fedlocal.utils.reading import FileRefused, read_npy, read_numeric_table, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -72,10 +72,10 @@ def read_trace(path: str) -> Trace:
     file = Path(path)
     if not file.is_file():
         raise FileNotFoundError(f"no file {path}; clock.law.path is a .csv or .npy of step times")
-    with explain_parse_errors(file, "a trace"):
+    with wrap_parse_errors(file, "a trace"):
         if path.endswith(".npy"):
             return Trace.of(read_npy(file))
-        trace = Trace.of(read_numbers(file))
+        trace = Trace.of(read_numeric_table(file))
     for kind, row in (("line", trace.rows[0]), ("column", [row[0] for row in trace.rows])):
         if len(row) > 1 and list(row) == list(range(len(row))):
             raise FileRefused(

@@ -18,7 +18,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def resolve_timing(strategy: Strategy) -> Strategy:
+def disable_unsupported_overlap(strategy: Strategy) -> Strategy:
     """Return the strategy with overlapped timing turned off if its aggregation rule must wait.
 
     Overlapped timing hides communication behind the local steps. This is impossible if each round

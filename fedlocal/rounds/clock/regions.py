@@ -30,7 +30,7 @@ class RegionClock(Clock):
         """Raise ValueError for a negative latency, or a bandwidth that is not positive."""
         super().__post_init__()
         try:
-            _build_link_clock(self)
+            _build_region_link_clock(self)
         except ValueError:
             raise ValueError(
                 "clock.region_latency_seconds must be >= 0 and finite, and"
@@ -39,7 +39,7 @@ class RegionClock(Clock):
             ) from None
 
 
-def _build_link_clock(clock: Clock) -> Clock:
+def _build_region_link_clock(clock: Clock) -> Clock:
     """Build a clock that times the transfers between regional servers and the global server.
 
     Its latency and bandwidth are the `region_*` settings of `clock`, or their defaults for a plain
@@ -62,7 +62,7 @@ def compute_region_transfer_seconds(clock: Clock, nbytes: IntArray) -> FloatArra
     >>> compute_region_transfer_seconds(clock, np.array([50, 50, 0]))
     array([5.05, 0.55, 0.  ])
     """
-    seconds = _build_link_clock(clock).travel_seconds(np.arange(len(nbytes)), nbytes)
+    seconds = _build_region_link_clock(clock).travel_seconds(np.arange(len(nbytes)), nbytes)
     return np.where(nbytes > 0, seconds, 0.0)
 
 

@@ -112,12 +112,12 @@ def count_round_load(
     uploads = np.clip(record.uplink_bytes[answered] / workload.ledger_copies, shortest, longest)
     if runtime_name == "distributed":
         process_ids = (record.clients if workload.has_states else answered.cumsum()) % num_processes
-        early, late = _count_rank_bytes(workload, uploads, num_processes)
+        early, late = _count_inter_rank_bytes(workload, uploads, num_processes)
         exchanges = 1
     else:
-        process_ids = _find_sites(record.clients, workload.clients, num_processes)
+        process_ids = _map_clients_to_sites(record.clients, workload.clients, num_processes)
         early = 0.0
-        late = _count_site_bytes(workload, uploads, record.downlink_bytes, process_ids)
+        late = _count_deployed_round_bytes(workload, uploads, record.downlink_bytes, process_ids)
         exchanges = 2 if workload.gradient_bytes else 1
     encodings = Counter[str]()
     if workload.uplink:
@@ -128,7 +128,7 @@ def count_round_load(
     return RoundLoad(exchanges, steps, encodings, early_bytes=early, late_bytes=late)
 
 
-def _count_rank_bytes(
+def _count_inter_rank_bytes(
     workload: Workload, upload_bytes: FloatArray, num_ranks: int
 ) -> tuple[float, float]:
     """Count the bytes that the ranks of a distributed run exchange in one round.
@@ -148,7 +148,7 @@ def _count_rank_bytes(
     return early, total - early
 
 
-def _count_site_bytes(
+def _count_deployed_round_bytes(
     workload: Workload, upload_bytes: FloatArray, downlink_bytes: IntArray, client_sites: IntArray
 ) -> float:
     """Count the bytes that a deployed run's server sends and receives in one round.
@@ -172,7 +172,7 @@ def _count_site_bytes(
     return float(upload_bytes.sum() + broadcasts.sum() + gradients)
 
 
-def _find_sites(clients: IntArray, num_clients: int, num_sites: int) -> IntArray:
+def _map_clients_to_sites(clients: IntArray, num_clients: int, num_sites: int) -> IntArray:
     """Return the index of the machine (site) that hosts each of the client ids `clients`.
 
     The ids 0 to `num_clients` - 1 are divided into `num_sites` consecutive, nearly equal blocks.

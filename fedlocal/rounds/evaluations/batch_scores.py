@@ -14,36 +14,39 @@ from torch import Tensor, nn
 from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import AccuracyCounts
-from fedlocal.objective.checks.alignment import align_tensors
+from fedlocal.objective.checks.alignment import clone_for_memory_alignment
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
 from fedlocal.objective.metrics import AUROC, Evaluated
-from fedlocal.objective.network.evaluation_state import copy_modules, use_train_mode
+from fedlocal.objective.network.evaluation_state import (
+    copy_model_sharing_parameters,
+    use_train_mode,
+)
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.inference import interpret_outputs
+from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.scoring.metric_counts import MetricCounts, can_compute_from_counts
 from fedlocal.objective.steps.target_weights import (
-    has_known_weights,
     is_mean_over_tokens,
+    is_standard_cross_entropy,
 )
-from fedlocal.objective.widening import call_widened
+from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.rounds.evaluations.batching import compute_max_batch_size, split_evaluation_batches
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, CustomMetrics, compute_metric
 from fedlocal.rounds.evaluations.scoring import (
+    ChunkScores,
     ClientScore,
     Examples,
-    PartScores,
     Scores,
     add_perplexity,
     add_r2,
-    combine_part_scores,
+    combine_chunk_scores,
     score_predictions,
     sum_target_weights,
 )
-from fedlocal.rounds.evaluations.unequal_batches import UnequalBatches
-from fedlocal.vectors.global_rng import follow_torch_seed
+from fedlocal.rounds.evaluations.unequal_batches import RaggedBatchConcatenator
+from fedlocal.vectors.global_rng import use_torch_seed_for_other_rngs
 from fedlocal.vectors.trees import leaves, tree_map
 
 Loss = Callable[..., Tensor]
@@ -95,11 +98,11 @@ class BatchScorer:
 
     def _interpret_outputs(self, pair: OutputAndTargets) -> Evaluated:
         """Combine a batch's outputs and targets with the rule that derives predictions."""
-        return interpret_outputs(self.decision, self.loss, *pair)
+        return prepare_outputs_for_metrics(self.decision, self.loss, *pair)
 
     def _compute_loss(self, pair: OutputAndTargets) -> Tensor:
         output, targets = pair
-        return call_widened(self.loss, output, targets.clone())
+        return call_in_at_least_float32(self.loss, output, targets.clone())
 
     def _needs_accumulation(self, first_batch: OutputAndTargets, num_batches: int) -> bool:
         """Return whether to accumulate scores per batch, as all outputs may not fit in memory."""
@@ -118,14 +121,14 @@ class BatchScorer:
         """Accumulate the scores batch by batch, without holding all outputs in memory."""
         counts = MetricCounts(self.metrics.metrics.values())
 
-        def score_part(pair: OutputAndTargets) -> PartScores:
+        def score_part(pair: OutputAndTargets) -> ChunkScores:
             part = self._interpret_outputs(pair)
             if self.metrics.metrics:
                 counts.add(part)
             scored = score_predictions(lambda *_: self._compute_loss(pair), part, NO_METRICS, "")
-            return PartScores(*scored, sum_target_weights(self.loss, pair[1]))
+            return ChunkScores(*scored, sum_target_weights(self.loss, pair[1]))
 
-        values, count = combine_part_scores(map(score_part, pairs))
+        values, count = combine_chunk_scores(map(score_part, pairs))
         return build_client_score(
             values | self.metrics.compute_all_with(counts.compute, self.place), count
         )
@@ -146,7 +149,7 @@ class BatchScorer:
     def _score_unequal_batches(self, pairs: list[OutputAndTargets]) -> ClientScore:
         """Score batches of unequal shapes; a metric that ignores padding gets whole examples."""
         parts = [*map(self._interpret_outputs, pairs)]
-        batches = UnequalBatches(parts)
+        batches = RaggedBatchConcatenator(parts)
         flat = batches.flat
         scores, count = score_predictions(
             lambda *_: self._join_losses(pairs, parts), flat, NO_METRICS, ""
@@ -162,7 +165,7 @@ class BatchScorer:
                 states |= self.metrics.compute_states(joined, name)
         return build_client_score(scores, count, **states)
 
-    def _join_for_metric(self, name: str, batches: UnequalBatches) -> Evaluated:
+    def _join_for_metric(self, name: str, batches: RaggedBatchConcatenator) -> Evaluated:
         """Join batches of unequal shapes in the form that suits a metric: padded or flattened."""
         metric = self.metrics.metrics[name]
         flat = batches.flat
@@ -177,14 +180,17 @@ class BatchScorer:
 
     def _join_losses(self, pairs: list[OutputAndTargets], parts: list[Evaluated]) -> Tensor:
         """Return the loss of the whole set if possible, or else its mean over the batches."""
-        if has_known_weights(self.loss) and getattr(self.loss, "reduction", "mean") == "mean":
+        if (
+            is_standard_cross_entropy(self.loss)
+            and getattr(self.loss, "reduction", "mean") == "mean"
+        ):
             weights = [sum_target_weights(self.loss, targets) for _, targets in pairs]
         else:
             raw_parts = [
                 part._replace(outputs=output, targets=targets)
                 for part, (output, targets) in zip(parts, pairs, strict=True)
             ]
-            raw = UnequalBatches(raw_parts)
+            raw = RaggedBatchConcatenator(raw_parts)
             if padded := raw.pad_if_invariant(lambda part: float(self._compute_loss(part[:2]))):
                 return self._compute_loss(padded[:2])
             self.metrics.warn_of_unequal_batches("the loss", "is a mean over the batches")
@@ -200,7 +206,7 @@ class BatchScorer:
 
 
 @torch.no_grad()
-def score_task(
+def score_with_custom_forward(
     objective: Objective,
     x: Tensor,
     parts: LocalParts,
@@ -229,7 +235,7 @@ def score_task(
         return ClientScore(dict.fromkeys(("loss", "accuracy", *metrics)), {})
     if not all(bool(one.isfinite().all()) for one in leaves((x, parts.personal))):
         return ClientScore(dict.fromkeys(("loss", *metrics), nan) | {"accuracy": None}, {})
-    model = build_model(objective, x, parts)
+    model = build_eval_module(objective, x, parts)
     batches = split_evaluation_batches(
         objective.task, to_example_set(objective, examples), batch_size
     )
@@ -241,7 +247,7 @@ def score_task(
         place=error_label,
         is_pooled=return_metric_states,
     )
-    with objective.drawn_from(torch.tensor(seed, device=x.device)), follow_torch_seed():
+    with objective.drawn_from(torch.tensor(seed, device=x.device)), use_torch_seed_for_other_rngs():
         score = scorer.score(model, batches, batches.sizes)
     if "perplexity" not in metrics.metrics:
         # The caller derives the perplexity from the loss, which may be a mean over several models.
@@ -249,16 +255,16 @@ def score_task(
     return score
 
 
-def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
+def build_eval_module(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
     """Build an `nn.Module` in eval mode from flat parameter vectors.
 
     It holds copies of the shared parameters x [P] and of the personal parameters and buffers in
     `parts`. Frozen weights are shared with the objective's model.
     """
-    model = copy_modules(objective.evaluated)
+    model = copy_model_sharing_parameters(objective.evaluated)
     with use_train_mode(model):
         named = objective.layout.tensors_by_name(*tree_map(torch.clone, (x, parts)))
-        ModelTensors(model).assign(align_tensors(objective.model, named))
+        ModelTensors(model).assign(clone_for_memory_alignment(objective.model, named))
     return model
 
 

@@ -20,12 +20,15 @@ from fedlocal.objective.scoring.metric_counts import can_compute_from_counts
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
 from fedlocal.rounds.evaluations.batching import compute_max_batch_size
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
-from fedlocal.rounds.evaluations.model_outputs import compute_batch_output, create_evaluation_key
+from fedlocal.rounds.evaluations.model_outputs import (
+    compute_batch_output,
+    create_evaluation_rng_key,
+)
 
 
 def has_perplexity(objective: Objective) -> bool:
     """Return whether perplexity is defined: the loss is a mean token negative log-likelihood."""
-    return is_token_likelihood(objective.loss, objective.sample_targets)
+    return is_token_nll_loss(objective.loss, objective.sample_targets)
 
 
 def compute_perplexity(loss: float) -> float:
@@ -33,7 +36,7 @@ def compute_perplexity(loss: float) -> float:
     return inf if loss > 709 else exp(loss)
 
 
-def is_token_likelihood(loss: Any, y: Tensor) -> bool:
+def is_token_nll_loss(loss: Any, y: Tensor) -> bool:
     """Return whether a loss is the mean negative log-likelihood of the tokens of sequences."""
     return y.dim() == 2 and is_mean_over_tokens(loss, y) and not getattr(loss, "label_smoothing", 0)
 
@@ -59,7 +62,7 @@ def can_accumulate_scores(objective: Objective, metrics: CustomMetrics) -> bool:
 
 
 @use_full_precision()
-def choose_part_size(
+def choose_scoring_chunk_size(
     objective: Objective,
     x: Tensor,
     parts: LocalParts,
@@ -85,7 +88,7 @@ def choose_part_size(
     """
     if len(inputs) < 2:
         return None
-    key = create_evaluation_key(objective, seed=0, like=x)
+    key = create_evaluation_rng_key(objective, seed=0, like=x)
     first_output = compute_batch_output(objective, x, parts, inputs[:1], key=key)
     size = compute_max_batch_size(first_output.numel())
     if len(inputs) <= size or first_output.dim() <= objective.y.dim():

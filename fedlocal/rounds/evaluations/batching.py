@@ -6,7 +6,7 @@ examples and `MAX_OUTPUT_ELEMENTS` logits, unless the model's outputs depend on 
 
 from weakref import WeakSet
 
-from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, split_evaluation_rows
+from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, split_into_eval_batches
 from fedlocal.objective.network.forward import Task
 from fedlocal.utils.run_warnings import get_logger
 
@@ -33,7 +33,7 @@ def split_evaluation_batches(task: Task, examples: ExampleSet, batch_size: int) 
     size = min(batch_size, compute_max_batch_size(task.logit_count))
     batches = OrderedBatches(examples, size, task.is_rowwise)
     if not task.is_rowwise:
-        requested_batches = split_evaluation_rows(examples.source.x, examples.rows, batch_size)
+        requested_batches = split_into_eval_batches(examples.source.x, examples.rows, batch_size)
         if len(requested_batches) > len(batches):
             warn_of_ignored_batch_size(task, batch_size)
     return batches

@@ -10,7 +10,7 @@ from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 
 
-def choose_best_models(
+def choose_best_model_per_client(
     sim: Simulation, global_models: Tensor, plan: RoundPlan, parts: LocalParts
 ) -> Tensor:
     """Return the index of the global model with the lowest training loss on each client, [S].

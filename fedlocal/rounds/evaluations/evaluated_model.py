@@ -9,7 +9,7 @@ from torch import Tensor
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.evaluations.choice import choose_best_models
+from fedlocal.rounds.evaluations.choice import choose_best_model_per_client
 from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
 from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState, select_global_models
 from fedlocal.rounds.simulation import Simulation
@@ -18,7 +18,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import is_too_large_to_stack, split_row_indices
 from fedlocal.vectors.shared_rows import SharedRows
-from fedlocal.vectors.stacking import accumulate_rows
+from fedlocal.vectors.stacking import accumulate_weighted_sum
 from fedlocal.vectors.trees import Tree, is_absent, is_present, take, tree_map
 
 
@@ -34,17 +34,17 @@ def compute_consensus_model(sim: Simulation, state: RunState) -> Tensor:
     if not can_client_models_differ(sim, state):
         return state.server.anchor[0]
     if isinstance(sim.population, DistributedPopulation) and has_per_client_models(sim):
-        return _average_over_ranks(sim, state, sim.population.ranks)
+        return _all_reduce_mean_model(sim, state, sim.population.ranks)
     honest = sim.honest
     size = len(sim.start)
     if not is_too_large_to_stack(len(honest), size):
         return select_honest_rows(sim, compute_client_models(sim, state)).mean(0)
     models = compute_client_models_lazily(sim, state)
     parts = ((rows, models[honest[rows]]) for rows in split_row_indices(len(honest), size))
-    return accumulate_rows(parts, sim.start.new_ones(len(honest))).mean(0)
+    return accumulate_weighted_sum(parts, sim.start.new_ones(len(honest))).mean(0)
 
 
-def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
+def _all_reduce_mean_model(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
     """Average the models of all non-Byzantine clients of a distributed run, [P].
 
     Each rank sums the models of its own clients, and an all-reduce adds up these sums.
@@ -96,14 +96,14 @@ def compute_client_models_lazily(sim: Simulation, state: RunState) -> Tensor | L
         and is_too_large_to_stack(count, len(sim.start))
     ):
         return compute_client_models(sim, state)
-    rows = _assign_global_models(sim, state)
+    rows = _find_global_model_indices(sim, state)
     derive_models = partial(
         _derive_models_from_table, strategy, state.clients, state.server.anchor, rows
     )
     return LazyRows(np.arange(count), derive_models)
 
 
-def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
+def _find_global_model_indices(sim: Simulation, state: RunState) -> Tensor:
     """Return, for each client, the index by which its global model is looked up, [K].
 
     If clients choose among several global models, this is the model with the lowest loss on the
@@ -116,7 +116,7 @@ def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
 
     def choose_models(ids: IntArray) -> Tensor:
         client_parts = take(parts, torch.from_numpy(ids))
-        return choose_best_models(
+        return choose_best_model_per_client(
             sim, state.server.anchor, plan_evaluation(state, ids), client_parts
         )
 

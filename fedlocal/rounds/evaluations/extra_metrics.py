@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.metrics import Evaluated, Metric, Undefined
-from fedlocal.objective.widening import call_widened
+from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.rounds.directions import find_metric_direction
 from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.utils.device import to_float64
@@ -132,7 +132,7 @@ class CustomMetrics:
     @property
     def stateful_names(self) -> list[str]:
         """Names of the metrics with a state, which may be summed over clients."""
-        return [name for name in self if _has_state(self.metrics[name])]
+        return [name for name in self if _is_stateful_metric(self.metrics[name])]
 
     def compute_states(
         self, evaluated: Evaluated, only: str | None = None
@@ -233,8 +233,8 @@ def compute_metric(metric: Any, evaluated: Evaluated) -> float:
     # Copies: a function may write to what it is given.
     outputs = evaluated.outputs.clone()
     targets = evaluated.targets.clone()
-    function = partial(_compute_stateful_metric, metric) if _has_state(metric) else metric
-    result = call_widened(function, outputs, targets)
+    function = partial(_compute_stateful_metric, metric) if _is_stateful_metric(metric) else metric
+    result = call_in_at_least_float32(function, outputs, targets)
     # Regression outputs may have diverged although none is NaN.
     defined = evaluated.rule is not None or evaluated.outputs.isfinite().all()
     if isnan(value := convert_metric_result(result)) and defined:
@@ -280,7 +280,7 @@ def _compute_metric_state(metric: Any, outputs: Tensor, targets: Tensor) -> dict
     """
     with _suppress_warnings():
         metric.reset()
-        call_widened(metric.update, outputs.clone(), targets.clone())
+        call_in_at_least_float32(metric.update, outputs.clone(), targets.clone())
     return dict(getattr(metric, "metric_state", {}))
 
 
@@ -301,7 +301,7 @@ def _is_state_additive(
     return bool(full_set_state)
 
 
-def _has_state(metric: Any) -> bool:
+def _is_stateful_metric(metric: Any) -> bool:
     """Return whether a metric is stateful, with the interface of torchmetrics."""
     return all(callable(getattr(metric, part, None)) for part in ("update", "compute", "reset"))
 
@@ -312,7 +312,7 @@ def _check_metric(name: str, metric: Any) -> None:
         raise ValueError(
             f"metrics: {name} is the class {metric.__name__}; make an object: {metric.__name__}()"
         )
-    if isinstance(metric, Metric) or _has_state(metric):
+    if isinstance(metric, Metric) or _is_stateful_metric(metric):
         return
     if not callable(metric):
         raise ValueError(f"metrics: {name} is {metric!r}; it must be {ACCEPTED_METRIC_FORMS}")

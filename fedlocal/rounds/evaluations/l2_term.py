@@ -9,14 +9,14 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots.coupled_decay import sum_coupled_decay
+from fedlocal.slots.coupled_decay import sum_l2_weight_decay
 from fedlocal.vectors.trees import leaves
 
 # Numbers that are squared at once, so that a large model is not copied.
 _BLOCK_SIZE = 2**22
 
 
-def has_objective_column(sim: Simulation) -> bool:
+def reports_train_objective(sim: Simulation) -> bool:
     """Return whether the run reports `train_objective`, the training loss plus the L2 term.
 
     It does if there is an L2 term, and no extension has a column of that name.
@@ -48,4 +48,4 @@ def sum_squares(tensors: Iterable[Tensor]) -> float:
 
 def _sum_l2_coefficients(sim: Simulation) -> float:
     """Return the run's total L2 coefficient: the setting `model.l2` plus coupled weight decay."""
-    return float(sim.objective.l2 + sum_coupled_decay(sim.strategy))
+    return float(sim.objective.l2 + sum_l2_weight_decay(sim.strategy))

@@ -5,17 +5,17 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.lazy.sources import is_batched_per_dataset
+from fedlocal.data.lazy.sources import needs_per_dataset_batches
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
 from fedlocal.objective.network.evaluation_state import use_train_mode
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import (
-    compute_checksums,
+    clone_shared_frozen_parameters,
+    compute_frozen_checksums,
     copy_sharing_frozen,
-    find_changed_parameter,
-    unshare_frozen,
+    find_changed_frozen_parameter,
 )
 from fedlocal.rounds.evaluations.batch_scores import to_example_set
 from fedlocal.rounds.evaluations.batching import split_evaluation_batches
@@ -26,7 +26,7 @@ from fedlocal.rounds.simulation import Simulation
 
 
 @torch.no_grad()
-def score_model_copies(
+def run_model_metrics_on_copies(
     sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples, error_label: str
 ) -> Scores:
     """Compute the user's metrics that take the model itself, each on a fresh copy of the model.
@@ -44,17 +44,17 @@ def score_model_copies(
     if not sim.metrics.model_metrics or not len(examples.x):
         return {}
     objective = sim.objective
-    task = objective.task or _build_pair_task(objective, x, parts, examples.x)
+    task = objective.task or _build_task_for_batch_sizing(objective, x, parts, examples.x)
     size = sim.evaluate.batch_size
     # The default scores have warned of a set that is scored whole.
     size = size if task.is_rowwise else len(examples.x)
     batches = split_evaluation_batches(task, to_example_set(objective, examples), size)
     load = partial(_copy_model, objective, x, parts)
-    checksums = compute_checksums(objective.evaluated)
+    checksums = compute_frozen_checksums(objective.evaluated)
     scores = compute_model_metrics(
         sim.metrics, load, batches, seed=sim.seed, device=x.device, error_label=error_label
     )
-    if changed := find_changed_parameter(objective.evaluated, checksums):
+    if changed := find_changed_frozen_parameter(objective.evaluated, checksums):
         raise ValueError(
             f"{error_label}: a ModelMetric has changed the frozen parameter {changed}, and there is no"
             " memory for a copy; do not write to frozen weights, for example by merging adapters"
@@ -62,14 +62,16 @@ def score_model_copies(
     return scores
 
 
-def _build_pair_task(objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor) -> Task:
+def _build_task_for_batch_sizing(
+    objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor
+) -> Task:
     """Describe a model of plain (input, target) batches, so that its batch size can be chosen.
 
     The returned `Task` says whether the model treats examples independently and, where this limits
     the batch size, how many logits an example has. To count them, the model with the shared
     parameters x and the personal parameters and buffers `parts` runs on the first of `inputs`.
     """
-    if not objective.separable or is_batched_per_dataset(inputs):
+    if not objective.separable or needs_per_dataset_batches(inputs):
         return Task(is_rowwise=objective.separable)
     return Task(
         logit_count=compute_model_outputs(objective, x, parts, inputs[:1], batch_size=1).numel()
@@ -83,7 +85,7 @@ def _copy_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module
     `parts`. Frozen weights are copied only if memory allows.
     """
     model = copy_sharing_frozen(objective.evaluated)
-    unshare_frozen(model, objective.evaluated)
+    clone_shared_frozen_parameters(model, objective.evaluated)
     parameters = dict(model.named_parameters())
     tensors = {
         name: nn.Parameter(value.clone()) if name in parameters else value.clone()

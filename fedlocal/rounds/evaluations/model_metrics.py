@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from fedlocal.objective.metrics import Undefined
-from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics, convert_metric_result
 from fedlocal.rounds.evaluations.scoring import Scores
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 
 def compute_model_metrics(
@@ -41,7 +41,11 @@ def compute_model_metrics(
     for name in metrics.model_metrics:
         used_names = {*metrics, *metrics.model_metrics, *scores}
         model = load_model()
-        with torch.no_grad(), seed_globals(seed), seed_generators(torch.tensor(seed), device):
+        with (
+            torch.no_grad(),
+            use_global_seed(seed),
+            use_seeded_global_generators(torch.tensor(seed), device),
+        ):
             scores |= _run_model_metric(metrics, name, model, batches, used_names, error_label)
         # Two copies of a large model may not fit into memory.
         del model
@@ -66,7 +70,9 @@ def _run_model_metric(
     if not all(one.isfinite().all() for one in model.parameters() if one.requires_grad):
         return dict.fromkeys(score_names, nan)
     try:
-        scores = _name_scores(name, metrics.model_metrics[name](model, batches), used_names)
+        scores = _convert_to_named_scores(
+            name, metrics.model_metrics[name](model, batches), used_names
+        )
     except Exception as error:  # Functions of users may raise anything.
         metrics.report_failure(name, error, error_label)
         return dict.fromkeys(score_names)
@@ -78,7 +84,7 @@ def _run_model_metric(
     return scores
 
 
-def _name_scores(name: str, result: Any, used_names: Collection[str]) -> Scores:
+def _convert_to_named_scores(name: str, result: Any, used_names: Collection[str]) -> Scores:
     """Convert the result of the metric `name`, a number or a dict, to scores by column name.
 
     A dict gives one score `<name>_<key>` per entry.
@@ -86,7 +92,7 @@ def _name_scores(name: str, result: Any, used_names: Collection[str]) -> Scores:
     Raises:
         ValueError: Such a name is invalid, repeated, or already taken (`used_names`).
 
-    >>> _name_scores("rank", {"ndcg@10": 0.5}, ())
+    >>> _convert_to_named_scores("rank", {"ndcg@10": 0.5}, ())
     {'rank_ndcg_10': 0.5}
     """
     if not isinstance(result, Mapping):

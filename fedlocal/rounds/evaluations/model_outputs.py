@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from fedlocal.data.lazy.sources import is_batched_per_dataset, split_evaluation_rows
+from fedlocal.data.lazy.sources import needs_per_dataset_batches, split_into_eval_batches
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.rowwise_check import ROWWISE_SUBJECT, SMALL_BATCH, restore_batch_axis
 from fedlocal.objective.checks.tolerances import are_close, are_within_rounding
@@ -22,7 +22,7 @@ from fedlocal.objective.network.frozen import copy_sharing_frozen
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.evaluations.batching import warn_of_ignored_batch_size
 from fedlocal.utils.memory import is_out_of_memory
-from fedlocal.utils.run_warnings import get_logger, log_once
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 from fedlocal.utils.threads import run_in_threads
 from fedlocal.vectors.trees import Tree, is_absent, leaves
 
@@ -50,26 +50,26 @@ def compute_model_outputs(
     There are two exceptions to `batch_size`: inputs from a `DataLoader` keep the loader's batches,
     and a model whose outputs depend on the rest of their batch gets all inputs at once.
     """
-    key = create_evaluation_key(objective, seed, x)
+    key = create_evaluation_rng_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
         sample_output = compute_batch_output(objective, x, other_parts, inputs[:2], key)
         return sample_output.new_full((len(inputs), *sample_output.shape[1:]), nan)
     forward = partial(compute_batch_output, objective, x, other_parts, key=key)
     _, is_random_in_eval = objective.random
     draws_per_batch = is_random_in_eval and objective.separable and len(inputs) > batch_size
-    if is_batched_per_dataset(inputs) or draws_per_batch:
-        batches = split_evaluation_rows(
+    if needs_per_dataset_batches(inputs) or draws_per_batch:
+        batches = split_into_eval_batches(
             inputs, np.arange(len(inputs)), batch_size, objective.separable
         )
         keys = (key if is_absent(key) else key + number for number in range(len(batches)))
         return torch.cat([forward(inputs[rows], key=next(keys)) for rows in batches])
     joined = None
-    if objective.rowwise and is_absent(key) and _is_cpu_convolution(objective, inputs):
+    if objective.rowwise and is_absent(key) and _is_cnn_on_cpu(objective, inputs):
         joined = _try_channels_last(
             objective, x, other_parts, inputs, batch_size=batch_size, compute_reference=forward
         )
     if objective.separable and joined is None:
-        joined = _compute_in_batches(
+        joined = _try_compute_in_batches(
             lambda parts: [*map(forward, parts)], forward, inputs, batch_size
         )
     if joined is not None:
@@ -110,7 +110,7 @@ def _try_channels_last(
     compute_batches = partial(_compute_channels_last, objective, x, parts, cores)
     # A model may depend on the layout, or fail.
     with suppress(RuntimeError):
-        return _compute_in_batches(compute_batches, compute_reference, inputs, size)
+        return _try_compute_in_batches(compute_batches, compute_reference, inputs, size)
     return None
 
 
@@ -125,14 +125,14 @@ def compute_batch_output(
     return restore_batch_axis(objective.output(x, parts, inputs, key), inputs)
 
 
-def _is_cpu_convolution(objective: Objective, inputs: Tensor) -> bool:
+def _is_cnn_on_cpu(objective: Objective, inputs: Tensor) -> bool:
     """Return whether the inputs are images on the CPU and the model has a `Conv2d` layer."""
     layers = objective.evaluated.modules()
     on_cpu = inputs.device.type == "cpu" and inputs.dim() == 4
     return on_cpu and any(isinstance(layer, nn.Conv2d) for layer in layers)
 
 
-def _compute_in_batches(
+def _try_compute_in_batches(
     compute_batches: Callable[[Sequence[Tensor]], list[Tensor]],
     compute_reference: Callable[[Tensor], Tensor],
     inputs: Tensor,
@@ -161,7 +161,7 @@ def _compute_in_batches(
     except Exception as error:
         if probe_size <= batch_size or not is_out_of_memory(error):
             raise
-        log_once(log, f"not enough memory: skipped the check {ROWWISE_SUBJECT}")
+        log_warning_once(log, f"not enough memory: skipped the check {ROWWISE_SUBJECT}")
         return torch.cat(batch_outputs)
     if not are_close(reference[:count], batch_outputs[0][:count]):
         # A GPU may use TF32 for batches of one size and not for those of another.
@@ -185,7 +185,7 @@ def _compute_channels_last(
     batch_outputs: dict[int, Tensor] = {}
 
     def compute(core: int) -> None:
-        with _ViewsAsCopies():
+        with _ViewAsReshapeMode():
             for number in range(core, len(batches), cores):
                 inputs = batches[number]
                 batch_outputs[number] = copies[core].output(
@@ -196,7 +196,7 @@ def _compute_channels_last(
     return [batch_outputs[number] for number in range(len(batches))]
 
 
-class _ViewsAsCopies(TorchFunctionMode):
+class _ViewAsReshapeMode(TorchFunctionMode):
     """A context in which `Tensor.view` acts as `Tensor.reshape`, and so copies if it must.
 
     Models flatten images with `view`, which fails in channels-last format.
@@ -209,7 +209,7 @@ class _ViewsAsCopies(TorchFunctionMode):
         return (Tensor.reshape if reshapes else func)(*args, **(kwargs or {}))
 
 
-def create_evaluation_key(objective: Objective, seed: int, like: Tensor) -> Tree:
+def create_evaluation_rng_key(objective: Objective, seed: int, like: Tensor) -> Tree:
     """Return `seed` as a tensor on the device of `like`; () if eval mode is deterministic."""
     _, is_random_in_eval = objective.random
     return torch.tensor(seed, device=like.device) if is_random_in_eval else ()

@@ -11,22 +11,22 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.lazy.sources import is_batched_per_dataset, split_evaluation_rows
-from fedlocal.data.windows.lazy_windows import LazyWindows, select_subset
+from fedlocal.data.lazy.sources import needs_per_dataset_batches, split_into_eval_batches
+from fedlocal.data.windows.lazy_windows import LazyWindows, select_rows_keeping_lazy
 from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import AccuracyCounts, count_correct
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import R2, Evaluated
 from fedlocal.objective.scoring.decision import ScoredSet
-from fedlocal.objective.scoring.inference import interpret_outputs
+from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.scoring.metric_counts import MetricCounts
 from fedlocal.objective.steps.target_weights import compute_target_weights
-from fedlocal.objective.widening import call_widened
+from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.rounds.evaluations.batched_metrics import (
     can_accumulate_scores,
-    choose_part_size,
+    choose_scoring_chunk_size,
     compute_perplexity,
-    is_token_likelihood,
+    is_token_nll_loss,
 )
 from fedlocal.rounds.evaluations.batching import DEFAULT_BATCH_SIZE
 from fedlocal.rounds.evaluations.extra_metrics import (
@@ -35,7 +35,10 @@ from fedlocal.rounds.evaluations.extra_metrics import (
     MetricState,
     compute_metric,
 )
-from fedlocal.rounds.evaluations.model_outputs import compute_model_outputs, create_evaluation_key
+from fedlocal.rounds.evaluations.model_outputs import (
+    compute_model_outputs,
+    create_evaluation_rng_key,
+)
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.device import to_float64
@@ -90,13 +93,15 @@ class Evaluate:
 
     def subset(self, x: Tensor, y: Tensor, held: IntArray, seed: int) -> "Examples":
         """Select the examples for the train loss; `held` indexes the clients' rows of x and y."""
-        held = select_train_rows(self, held, seed)
+        held = sample_train_loss_examples(self, held, seed)
         if len(held) == len(x):
             return Examples(x, y)
-        return Examples(select_subset(x, held), select_subset(y, held))
+        return Examples(select_rows_keeping_lazy(x, held), select_rows_keeping_lazy(y, held))
 
 
-def select_train_rows(evaluate: Evaluate, example_indices: IntArray, seed: int) -> IntArray:
+def sample_train_loss_examples(
+    evaluate: Evaluate, example_indices: IntArray, seed: int
+) -> IntArray:
     """Choose the fixed random subset of the example indices `example_indices` that measures the train loss.
 
     The subset has at most `evaluate.train_examples` examples; 0 keeps all of them.
@@ -157,7 +162,7 @@ def score_model(
         metrics: Metrics besides loss and accuracy.
         place: Label of the round and the evaluation set, for error messages.
     """
-    accumulated = score_in_parts(
+    accumulated = try_score_in_chunks(
         objective, x, parts, examples, batch_size, seed=seed, metrics=metrics, error_label=place
     )
     if accumulated:
@@ -166,12 +171,12 @@ def score_model(
     output = compute_model_outputs(
         objective, x, parts, examples.x, batch_size=batch_size, seed=seed
     )
-    evaluated = interpret_model_outputs(objective, output, examples.y)
+    evaluated = build_metric_inputs(objective, output, examples.y)
     scores, _ = score_outputs(objective, evaluated, metrics, error_label=place, seed=seed)
     return add_r2(scores, evaluated)
 
 
-def score_in_parts(
+def try_score_in_chunks(
     objective: Objective,
     x: Tensor,
     parts: LocalParts,
@@ -201,28 +206,30 @@ def score_in_parts(
     groups = trimmed or [examples]
     is_summed = can_accumulate_scores(objective, metrics)
     sizes = [
-        choose_part_size(objective, x, parts, group.x, batch_size, metrics) if is_summed else None
+        choose_scoring_chunk_size(objective, x, parts, group.x, batch_size, metrics)
+        if is_summed
+        else None
         for group in groups
     ]
     if not trimmed and sizes[0] is None:
         return None
     counts = MetricCounts(metrics.metrics.values())
 
-    def score_part(group: Examples, rows: slice) -> PartScores:
+    def score_part(group: Examples, rows: slice) -> ChunkScores:
         # Each part draws other random numbers.
         part_seed = seed + (rows.start or 0)
         output = compute_model_outputs(
             objective, x, parts, group.x[rows], batch_size=batch_size, seed=part_seed
         )
-        evaluated = interpret_model_outputs(objective, output, group.y[rows])
+        evaluated = build_metric_inputs(objective, output, group.y[rows])
         if metrics.metrics:
             counts.add(evaluated)
         values, count = score_outputs(
             objective, evaluated, NO_METRICS, error_label="", seed=part_seed
         )
-        return PartScores(values, count, sum_target_weights(objective.loss, evaluated.targets))
+        return ChunkScores(values, count, sum_target_weights(objective.loss, evaluated.targets))
 
-    values, count = combine_part_scores(
+    values, count = combine_chunk_scores(
         score_part(group, rows)
         for group, size in zip(groups, sizes, strict=True)
         for rows in _slice_into_chunks(group.x, size)
@@ -230,7 +237,7 @@ def score_in_parts(
     return values | metrics.compute_all_with(counts.compute, error_label), count
 
 
-class PartScores(NamedTuple):
+class ChunkScores(NamedTuple):
     """The scores of one chunk of an evaluation set that is scored chunk by chunk.
 
     Attributes:
@@ -252,8 +259,8 @@ def _slice_into_chunks(inputs: Tensor, size: int | None) -> Iterable[slice]:
     """
     if size is None:
         return [slice(None)]
-    if is_batched_per_dataset(inputs):
-        batches = split_evaluation_rows(inputs, np.arange(len(inputs)), size)
+    if needs_per_dataset_batches(inputs):
+        batches = split_into_eval_batches(inputs, np.arange(len(inputs)), size)
         return (slice(int(rows[0]), int(rows[-1]) + 1) for rows in batches)
     return (slice(at, at + size) for at in range(0, len(inputs), size))
 
@@ -267,7 +274,7 @@ def sum_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> float:
     return float(to_float64(compute_target_weights(loss, targets)).sum())
 
 
-def combine_part_scores(chunks: Iterator[PartScores]) -> tuple[Scores, AccuracyCounts]:
+def combine_chunk_scores(chunks: Iterator[ChunkScores]) -> tuple[Scores, AccuracyCounts]:
     """Combine the scores of the chunks of an evaluation set into those of the whole set.
 
     Returns:
@@ -321,7 +328,7 @@ def add_perplexity(scores: Scores, loss: Callable[..., Tensor], targets: Tensor)
 
     Any other loss adds nothing. An existing "perplexity" from a user's metric is kept.
     """
-    if (value := scores["loss"]) is None or not is_token_likelihood(loss, targets):
+    if (value := scores["loss"]) is None or not is_token_nll_loss(loss, targets):
         return scores
     return {"perplexity": compute_perplexity(value)} | scores
 
@@ -334,7 +341,7 @@ def compute_r2(evaluated: Evaluated) -> float | None:
         return None
 
 
-def interpret_model_outputs(objective: Objective, output: Tensor, targets: Tensor) -> Evaluated:
+def build_metric_inputs(objective: Objective, output: Tensor, targets: Tensor) -> Evaluated:
     """Bundle a model's outputs and the targets as the input of metrics.
 
     The result also says how outputs become predicted classes, for example by argmax or a threshold.
@@ -342,7 +349,7 @@ def interpret_model_outputs(objective: Objective, output: Tensor, targets: Tenso
     if isinstance(targets, LazyWindows):
         # Metrics receive an ordinary tensor, which is small compared with the outputs.
         targets = targets.clone()
-    return interpret_outputs(objective.decision, objective.loss, output, targets)
+    return prepare_outputs_for_metrics(objective.decision, objective.loss, output, targets)
 
 
 def score_outputs(
@@ -355,7 +362,7 @@ def score_outputs(
     """
 
     def compute_loss(output: Tensor, targets: Tensor) -> Tensor:
-        with objective.drawn_from(create_evaluation_key(objective, seed, output)):
+        with objective.drawn_from(create_evaluation_rng_key(objective, seed, output)):
             return objective.loss(output, targets)
 
     return score_predictions(compute_loss, evaluated, metrics, error_label)
@@ -375,7 +382,11 @@ def score_predictions(
     output, targets, rule = evaluated
     count = AccuracyCounts(0, 0) if rule is None else count_correct(output, targets, rule)
     # A loss may leave NaN out, as `nansum` does, and would be best for a model without predictions.
-    loss = float(call_widened(criterion, output, targets.clone())) if evaluated.is_defined else nan
+    loss = (
+        float(call_in_at_least_float32(criterion, output, targets.clone()))
+        if evaluated.is_defined
+        else nan
+    )
     ignores_all_targets = rule is not None and count.counted == 0 and isnan(loss)
     values = {
         "loss": None if ignores_all_targets else loss,

@@ -7,13 +7,13 @@ from math import isclose, isnan
 import torch
 from torch import Tensor
 
-from fedlocal.objective.accuracy import read_labels
+from fedlocal.objective.accuracy import convert_targets_to_labels
 from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.utils.hook_error import HookError
 
 
-class UnequalBatches:
+class RaggedBatchConcatenator:
     """Concatenates the outputs and targets of evaluation batches that differ in shape.
 
     Batches of sequences may differ in length, for example. `padded` pads them to one shape, and
@@ -99,7 +99,7 @@ def _flatten_batch(batch: Evaluated) -> Evaluated:
     output, targets, rule = batch
     if rule is not None and rule.axis is not None:
         if targets.shape == output.shape:
-            targets = read_labels(output, targets, rule)
+            targets = convert_targets_to_labels(output, targets, rule)
         output = output.movedim(rule.axis, -1)
         rule = rule._replace(axis=1)
     elif output.numel() != targets.numel():

@@ -16,9 +16,14 @@ from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes, read_json
+from fedlocal.utils.reading import (
+    FileRefused,
+    read_decompressed_bytes,
+    read_json,
+    wrap_parse_errors,
+)
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
+from fedlocal.utils.text_encoding import SAMPLE_BYTES, detect_encoding
 from fedlocal.vectors.trees import Tree
 
 log = get_logger(__name__)
@@ -155,8 +160,8 @@ def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: flo
         )
     if repeat_seconds is not None:
         check_number("availability.repeat_seconds", repeat_seconds, above=0)
-    head = read_bytes(file)[:SAMPLE_BYTES]
-    bom_length, encoding = find_encoding(head)
+    head = read_decompressed_bytes(file)[:SAMPLE_BYTES]
+    bom_length, encoding = detect_encoding(head)
     if head.startswith(b"\x80"):
         columns, count = _parse_fedscale_trace(file, _load_plain_pickle(file))
     elif head[bom_length:].decode(encoding, "replace").lstrip().startswith("{"):
@@ -233,7 +238,7 @@ def _parse_fedscale_trace(file: Path, file_content: Any) -> tuple[IntervalColumn
     entries: list[int] = []
     times: list[tuple[float, float, float]] = []
     advice = "it needs for each client the lists active and inactive, and finish_time"
-    with explain_parse_errors(file, "a trace of availability", advice):
+    with wrap_parse_errors(file, "a trace of availability", advice):
         if not isinstance(file_content, Mapping) or not file_content:
             raise ValueError("no clients")
         for entry, device in enumerate(file_content.values()):
@@ -271,5 +276,5 @@ class _RestrictedUnpickler(pickle.Unpickler):
 def _load_plain_pickle(file: Path) -> Any:
     """Load a pickle of built-in containers and numbers, without running any code in it."""
     advice = "only dictionaries, lists and numbers are read; write them as JSON"
-    with explain_parse_errors(file, "a pickled trace", advice):
-        return _RestrictedUnpickler(io.BytesIO(read_bytes(file))).load()
+    with wrap_parse_errors(file, "a pickled trace", advice):
+        return _RestrictedUnpickler(io.BytesIO(read_decompressed_bytes(file))).load()

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
+from fedlocal.rounds.extensions.base import Extension, Outcome, has_synchronous_rounds
 from fedlocal.rounds.messages.packing import build_dense_layout, count_message_bytes
 from fedlocal.rounds.messages.summed import decode_uploads
 from fedlocal.rounds.metrics import EPSILON
@@ -12,14 +12,14 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import Attendance
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.stable_repr import stored_as
+from fedlocal.utils.stable_repr import keep_legacy_repr_name
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import leaves
 
 log = get_logger(__name__)
 
 
-@stored_as("Polls")
+@keep_legacy_repr_name("Polls")
 @dataclass(frozen=True)
 class LossPollTraffic(Extension):
     """Adds the traffic of loss-based client selection to each round's byte counts.
@@ -29,7 +29,7 @@ class LossPollTraffic(Extension):
     """
 
     def is_in(self, sim: Simulation) -> bool:
-        return sim.hooks.polls_losses and has_cohorts(sim)
+        return sim.hooks.polls_losses and has_synchronous_rounds(sim)
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         record = now.record
@@ -58,7 +58,7 @@ class LossPollTraffic(Extension):
         return now._replace(record=record, answers=now.answers._replace(reached=reached))
 
 
-@stored_as("Observes")
+@keep_legacy_repr_name("Observes")
 @dataclass(frozen=True)
 class SamplerFeedback(Extension):
     """Passes each client's loss, duration and update norm to an adaptive client sampler.
@@ -68,7 +68,7 @@ class SamplerFeedback(Extension):
 
     def is_in(self, sim: Simulation) -> bool:
         initial_state = sim.hooks.init_sampling(len(sim.clients))
-        return next(leaves(initial_state), None) is not None and has_cohorts(sim)
+        return next(leaves(initial_state), None) is not None and has_synchronous_rounds(sim)
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
         plan = now.plan
@@ -97,7 +97,7 @@ class SamplerFeedback(Extension):
         return now._replace(after=now.after._replace(sampling=sampling))
 
 
-@stored_as("EnoughUpdates")
+@keep_legacy_repr_name("EnoughUpdates")
 @dataclass(frozen=True)
 class MinimumUpdateCheck(Extension):
     """Skips a round's aggregation if fewer updates arrived than the aggregation rule needs.
@@ -123,7 +123,7 @@ class MinimumUpdateCheck(Extension):
         return now._replace(after=now.after._replace(clients=clients), received=None)
 
 
-@stored_as("Epsilon")
+@keep_legacy_repr_name("Epsilon")
 @dataclass(frozen=True)
 class EpsilonColumn(Extension):
     """Reports the privacy budget (epsilon) that the rounds so far have spent, as a column."""

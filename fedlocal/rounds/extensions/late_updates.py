@@ -5,7 +5,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.rounds.extensions.base import Outcome
-from fedlocal.rounds.round_info import get_round_staleness, weigh_by_targets
+from fedlocal.rounds.round_info import get_round_staleness, reweight_by_target_counts
 from fedlocal.rounds.server import LateUpdates, ReceivedUpdates
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Round
@@ -83,7 +83,9 @@ def _concatenate_updates(
         staleness=torch.from_numpy(ages + get_round_staleness(sim)).to(last.weights),
         batch_sizes=torch.from_numpy(sim.widths[members]).to(last.weights),
     )
-    return ReceivedUpdates(members, uploads, noise, weigh_by_targets(sim, info, uploads), ages)
+    return ReceivedUpdates(
+        members, uploads, noise, reweight_by_target_counts(sim, info, uploads), ages
+    )
 
 
 def _get_client_tensors(received: ReceivedUpdates) -> Tree:

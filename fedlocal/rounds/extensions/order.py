@@ -5,14 +5,14 @@ from dataclasses import replace
 from difflib import get_close_matches
 
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
-from fedlocal.rounds.evaluations.l2_term import has_objective_column
+from fedlocal.rounds.evaluations.l2_term import reports_train_objective
 from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.availability import AvailabilityFilter
 from fedlocal.rounds.extensions.base import (
     SYNCHRONOUS_HOOKS,
     Extension,
     RoundHooks,
-    has_cohorts,
+    has_synchronous_rounds,
     list_overridden_hooks,
 )
 from fedlocal.rounds.extensions.deadline import BusyClientFilter, DeadlineCutoff
@@ -33,9 +33,9 @@ from fedlocal.rounds.extensions.tokens import TrainedTokens
 from fedlocal.rounds.ledger import REGION_BYTES
 from fedlocal.rounds.metrics import NON_EVALUATION_COLUMNS
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.state_scores import list_evaluation_columns
-from fedlocal.slots.conflicts import describe_guarantee
-from fedlocal.utils.stable_repr import get_stored_name
+from fedlocal.rounds.state_scores import get_evaluation_column_directions
+from fedlocal.slots.conflicts import describe_run_requirement
+from fedlocal.utils.stable_repr import get_checkpoint_class_name
 
 ORDER = (
     # Corrects the simulated seconds, which later extensions read.
@@ -91,12 +91,13 @@ def attach_extensions(sim: Simulation, requested: Sequence[Extension]) -> Simula
         ValueError: An extension is incompatible with the run.
     """
     sim = replace(
-        sim, extensions=tuple(sorted([*requested, *IMPLICIT_EXTENSIONS], key=_find_order_index))
+        sim,
+        extensions=tuple(sorted([*requested, *IMPLICIT_EXTENSIONS], key=_find_call_order_index)),
     )
     for extension in sim.extensions:
         extension.check(sim)
     sim = replace(sim, extensions=tuple(each for each in sim.extensions if each.is_in(sim)))
-    names = [get_stored_name(extension) for extension in sim.extensions]
+    names = [get_checkpoint_class_name(extension) for extension in sim.extensions]
     for extension in list_custom_extensions(sim):
         if names.count(name := type(extension).__name__) > 1:
             raise ValueError(f"two extensions are called {name}; give one class another name")
@@ -106,10 +107,10 @@ def attach_extensions(sim: Simulation, requested: Sequence[Extension]) -> Simula
 
 def list_custom_extensions(sim: Simulation) -> list[Extension]:
     """Return the run's user-defined extensions (round hooks), without the built-in ones."""
-    return [each for each in sim.extensions if ORDER[_find_order_index(each)] is Extension]
+    return [each for each in sim.extensions if ORDER[_find_call_order_index(each)] is Extension]
 
 
-def _find_order_index(extension: Extension) -> int:
+def _find_call_order_index(extension: Extension) -> int:
     """Return an extension's position in the calling order; all user-defined ones tie."""
     kinds = [kind for kind in ORDER if kind is not Extension and isinstance(extension, kind)]
     return ORDER.index(kinds[0] if kinds else Extension)
@@ -124,7 +125,7 @@ def _check_custom_extension(sim: Simulation, extension: Extension) -> None:
     name = f"extension {type(extension).__name__}"
     _check_custom_hooks(sim, extension, name)
     _check_custom_columns(sim, extension, name)
-    _check_custom_guarantees(sim, extension, name)
+    _check_strategy_assumptions(sim, extension, name)
 
 
 def _check_custom_hooks(sim: Simulation, extension: Extension, extension_name: str) -> None:
@@ -145,7 +146,9 @@ def _check_custom_hooks(sim: Simulation, extension: Extension, extension_name: s
             f"{extension_name} has {points[0]}, which privacy does not account for; in a private run an"
             " extension may only measure"
         )
-    if not has_cohorts(sim) and (lacking := list_overridden_hooks(extension, *SYNCHRONOUS_HOOKS)):
+    if not has_synchronous_rounds(sim) and (
+        lacking := list_overridden_hooks(extension, *SYNCHRONOUS_HOOKS)
+    ):
         raise ValueError(
             f"{extension_name} has {lacking[0]}, which an asynchronous round does not call"
         )
@@ -164,9 +167,9 @@ def _check_custom_columns(sim: Simulation, extension: Extension, extension_name:
         *NON_EVALUATION_COLUMNS,
         *link_columns,
         *DIAGNOSTIC_COLUMNS,
-        *list_evaluation_columns(sim_without),
+        *get_evaluation_column_directions(sim_without),
     }
-    if has_objective_column(sim_without):
+    if reports_train_objective(sim_without):
         # Extensions could use this name before fedlocal did.
         used_columns.remove(TRAIN_OBJECTIVE)
     for column in sorted({*columns} & used_columns):
@@ -175,7 +178,7 @@ def _check_custom_columns(sim: Simulation, extension: Extension, extension_name:
         )
 
 
-def _check_custom_guarantees(sim: Simulation, extension: Extension, extension_name: str) -> None:
+def _check_strategy_assumptions(sim: Simulation, extension: Extension, extension_name: str) -> None:
     """Raise ValueError if a user's extension may break an assumption of the strategy.
 
     Such assumptions (guarantees) are, for example, that all clients participate or take equally
@@ -184,7 +187,7 @@ def _check_custom_guarantees(sim: Simulation, extension: Extension, extension_na
     for slot, component in sim.strategy.components():
         for broken in sorted(component.requires & extension.breaks, key=str):
             raise ValueError(
-                f"{slot}={component} needs: {describe_guarantee(broken)}; {extension_name} may break that."
+                f"{slot}={component} needs: {describe_run_requirement(broken)}; {extension_name} may break that."
                 " Use another method, or, if the extension keeps this guarantee, set"
                 " breaks = frozenset() in its class"
             )

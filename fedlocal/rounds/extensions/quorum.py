@@ -14,11 +14,11 @@ from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import EndsAtQuorum
-from fedlocal.slots.period.around import find_period
-from fedlocal.utils.stable_repr import stored_as
+from fedlocal.slots.period.around import find_period_of_type
+from fedlocal.utils.stable_repr import keep_legacy_repr_name
 
 
-@stored_as("AtQuorum")
+@keep_legacy_repr_name("AtQuorum")
 @dataclass(frozen=True)
 class QuorumCutoff(Extension):
     """Ends a round once enough clients (a quorum) have finished and a grace period has passed.
@@ -28,10 +28,10 @@ class QuorumCutoff(Extension):
     """
 
     def is_in(self, sim: Simulation) -> bool:
-        return find_period(sim.strategy.period, EndsAtQuorum) is not None
+        return find_period_of_type(sim.strategy.period, EndsAtQuorum) is not None
 
     def check(self, sim: Simulation) -> None:
-        quorum = find_period(sim.strategy.period, EndsAtQuorum)
+        quorum = find_period_of_type(sim.strategy.period, EndsAtQuorum)
         if quorum is None:
             return
         if (quorum.clients or 0) > len(sim.clients):
@@ -45,7 +45,7 @@ class QuorumCutoff(Extension):
             )
 
     def plan(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
-        quorum = find_period(sim.strategy.period, EndsAtQuorum)
+        quorum = find_period_of_type(sim.strategy.period, EndsAtQuorum)
         members = plan.members
         if quorum is None or len(members) == 0:
             return plan

@@ -9,7 +9,7 @@ import torch
 
 from fedlocal.rounds.clock.regions import compute_region_end_times, compute_region_transfer_seconds
 from fedlocal.rounds.extensions.availability import Availability, Markov, get_availability
-from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
+from fedlocal.rounds.extensions.base import Extension, Outcome, has_synchronous_rounds
 from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.goal import has_spent_budget
 from fedlocal.rounds.ledger import REGION_BYTES, RegionRecord
@@ -17,10 +17,10 @@ from fedlocal.rounds.run_state import RunState, ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.capabilities import EndsAtQuorum, GroupsArrivals
 from fedlocal.slots.mixing.regions import AsynchronousRegions, InRegions
-from fedlocal.slots.period.around import find_period
+from fedlocal.slots.period.around import find_period_of_type
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.stable_repr import get_stored_name
+from fedlocal.utils.stable_repr import get_checkpoint_class_name
 from fedlocal.vectors.trees import is_present
 
 log = get_logger(__name__)
@@ -67,7 +67,7 @@ class RegionLinks(Extension):
         x = sim.start
         name = f"mixing={type(strategy.mixing).__name__}"
         timing = strategy.timing.value
-        if isinstance(strategy.mixing, AsynchronousRegions) and has_cohorts(sim):
+        if isinstance(strategy.mixing, AsynchronousRegions) and has_synchronous_rounds(sim):
             raise ValueError(f"{name} acts on arrivals, got timing={timing}; use asynchronous")
         for slot, part in (("inner", strategy.inner), ("correction", strategy.correction)):
             if is_present(part.control(x)):
@@ -75,7 +75,7 @@ class RegionLinks(Extension):
                     f"{slot}={part} needs one server that receives the updates of all clients in"
                     f" every round, and {name} has one for each region; leave one of the two out"
                 )
-        if setting := _find_shared_clock_setting(sim):
+        if setting := _find_setting_needing_one_clock(sim):
             raise ValueError(
                 f"{setting} needs one clock for all clients, but with {name} each region has its"
                 " own clock; leave it out"
@@ -83,12 +83,14 @@ class RegionLinks(Extension):
 
     def init(self, sim: Simulation) -> Traffic:
         zeros = np.zeros(sim.once(get_client_regions).max() + 1, dtype=np.int64)
-        return Traffic(zeros, zeros, np.full(len(zeros), 0.0 if has_cohorts(sim) else inf))
+        return Traffic(
+            zeros, zeros, np.full(len(zeros), 0.0 if has_synchronous_rounds(sim) else inf)
+        )
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
         before = self.kept(now.before)
         after = self.kept(now.after)
-        if has_cohorts(sim):
+        if has_synchronous_rounds(sim):
             sent = _count_sent_messages(sim, now.after)
             after = Traffic(sent, sent, before.seconds)
         size = sim.messages.model.nbytes
@@ -98,7 +100,7 @@ class RegionLinks(Extension):
             downlink_bytes=size * (after.down - before.down),
         )
         record = now.record._replace(regions=regions)
-        if has_cohorts(sim):
+        if has_synchronous_rounds(sim):
             end_times = compute_region_end_times(sim.timer, record, sim.seed, before.seconds)
             after = after._replace(seconds=end_times)
             now = now._replace(after=now.after._replace(sim_seconds=float(end_times.max())))
@@ -133,14 +135,14 @@ class RegionLinks(Extension):
                 arrival_times[region] = inf
         extension_states = {
             **dict(state.extensions),
-            get_stored_name(self): Traffic(up, down, arrival_times),
+            get_checkpoint_class_name(self): Traffic(up, down, arrival_times),
         }
         return state._replace(server=server, extensions=extension_states)
 
 
 def _warn_if_never_aggregated(sim: Simulation, state: RunState, traffic: Traffic) -> None:
     """Warn after the last round if no region's model has reached the global server."""
-    is_single_region = has_cohorts(sim) and len(traffic.up) == 1
+    is_single_region = has_synchronous_rounds(sim) and len(traffic.up) == 1
     is_last_round = state.round_index == sim.rounds or has_spent_budget(sim.goal, state)
     if is_last_round and not (traffic.up.any() or is_single_region):
         log.warning(
@@ -173,7 +175,7 @@ def _apply_global_reply(sim: Simulation, server: ServerState, region: int) -> Se
     )
 
 
-def _find_shared_clock_setting(sim: Simulation) -> str:
+def _find_setting_needing_one_clock(sim: Simulation) -> str:
     """Find a setting that needs one timeline for all clients, which a hierarchical run lacks.
 
     Examples are a round deadline, a quorum, and availability by the time of day.
@@ -187,8 +189,8 @@ def _find_shared_clock_setting(sim: Simulation) -> str:
         return f"deadline.seconds={seconds}"
     if (
         period.seconds_limit < inf
-        or find_period(period, EndsAtQuorum)
-        or find_period(period, GroupsArrivals)
+        or find_period_of_type(period, EndsAtQuorum)
+        or find_period_of_type(period, GroupsArrivals)
     ):
         return f"period={period}"
     by_rounds = type(availability) in (Availability, Markov)

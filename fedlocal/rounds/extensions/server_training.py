@@ -12,12 +12,12 @@ from fedlocal.rounds.extensions.base import Extension, Outcome
 from fedlocal.rounds.ranks.group import DistributedPopulation
 from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.stable_repr import stored_as
+from fedlocal.utils.stable_repr import keep_legacy_repr_name
 from fedlocal.vectors.rng import Purpose, create_generator
 from fedlocal.vectors.trees import is_present, repeat
 
 
-def split_root_dataset(
+def split_off_trusted_examples(
     num_trusted: int, validation_set: Examples | None, seed: int
 ) -> tuple[Examples, Examples | None]:
     """Split `num_trusted` random validation examples off as the server's trusted data for FLTrust.
@@ -44,7 +44,7 @@ def split_root_dataset(
     return root, rest if num_valid > num_trusted else None
 
 
-@stored_as("ServerTrains")
+@keep_legacy_repr_name("ServerTrains")
 @dataclass(frozen=True, eq=False)
 class ServerTraining(Extension):
     """Computes a reference update on the server's trusted examples in each round, for FLTrust.
@@ -70,7 +70,7 @@ class ServerTraining(Extension):
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         if now.received is None:
             return now
-        update = compute_server_update(sim, now.before, now.plan)
+        update = compute_fltrust_reference(sim, now.before, now.plan)
         if isinstance(sim.population, DistributedPopulation):
             # All ranks need the same bits, which training on a GPU does not guarantee.
             (rank_zero_update,) = sim.population.ranks.transfer_tensors(
@@ -98,7 +98,7 @@ def build_server_simulation(sim: Simulation) -> Simulation:
     return replace(server_sim, objective=objective, seed=seed, restart_seed=None)
 
 
-def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
+def compute_fltrust_reference(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     """Train the global model on the server's trusted examples, and return the model delta, [P].
 
     FLTrust compares the clients' updates with this reference update.

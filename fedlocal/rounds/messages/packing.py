@@ -139,7 +139,9 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
     return Header(*header_fields), tree
 
 
-def pack_rows(messages: Tree, layout: Tree, dtype: torch.dtype, num_messages: int) -> bytes:
+def pack_stacked_messages(
+    messages: Tree, layout: Tree, dtype: torch.dtype, num_messages: int
+) -> bytes:
     """Serialize `num_messages` stacked messages into one byte string, without headers or checksums.
 
     Every tensor of `messages` is [count, ...]. For each field of the wire format `layout`, the
@@ -150,19 +152,23 @@ def pack_rows(messages: Tree, layout: Tree, dtype: torch.dtype, num_messages: in
     if isinstance(layout, OptionalField):
         flags, body = messages
         is_sent = flags.reshape(num_messages) != 0
-        packed_body = pack_rows(take(body, is_sent), layout.body, dtype, int(is_sent.sum()))
-        return pack_rows(flags, layout.flag, dtype, num_messages) + packed_body
+        packed_body = pack_stacked_messages(
+            take(body, is_sent), layout.body, dtype, int(is_sent.sum())
+        )
+        return pack_stacked_messages(flags, layout.flag, dtype, num_messages) + packed_body
     pairs = zip(messages, layout, strict=True)
-    return b"".join(pack_rows(part, fields, dtype, num_messages) for part, fields in pairs)
+    return b"".join(
+        pack_stacked_messages(part, fields, dtype, num_messages) for part, fields in pairs
+    )
 
 
-def unpack_rows(
+def unpack_stacked_messages(
     data: memoryview, layout: Tree, sample: Tree, dtype: torch.dtype, num_messages: int
 ) -> Tree:
     """Deserialize `num_messages` messages that were packed together, into CPU tensors [count, ...].
 
     Args:
-        data: The bytes that `pack_rows` wrote. Omitted optional fields are read as zeros.
+        data: The bytes that `pack_stacked_messages` wrote. Omitted optional fields are read as zeros.
         layout: A `Field` (number of values and bit width) for each of a message's tensors.
         sample: One example message, which gives the result's structure, shapes and dtypes.
         dtype: Dtype of the floating-point fields.

@@ -9,19 +9,19 @@ from torch import Tensor
 
 from fedlocal.rounds.messages.formats import (
     MessageFormat,
-    draw_link_noise,
-    get_server_controls,
+    draw_compression_randomness,
+    get_auxiliary_broadcast,
     get_upload_body,
 )
 from fedlocal.rounds.messages.packing import Header, pack, unpack
 from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots.compress.shifted import build_receiver_copy, update_receiver_copy
+from fedlocal.slots.compress.shifted import apply_compressed_broadcast, build_client_downlink_state
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import Tree, is_present, take, tree_map
 
 
-def check_flower_messages(sim: Simulation) -> None:
+def check_flower_supports_strategy(sim: Simulation) -> None:
     """Raise ValueError if the strategy needs messages that the Flower runtime does not support.
 
     Unsupported are requests for models in the middle of a round, and for losses before the
@@ -97,13 +97,15 @@ def pack_broadcast(
     """
     server = state.server
     formats = sim.messages
-    controls = get_server_controls(server, model_index)
+    controls = get_auxiliary_broadcast(server, model_index)
     header = Header(model_index, state.round_index)
     if send_full_model:
         model = select_global_models(
             server.anchor, torch.tensor([model_index], device=sim.start.device)
         )[0]
-        receiver_copy = build_receiver_copy(sim.strategy.downlink, model, take(server.downlink, 0))
+        receiver_copy = build_client_downlink_state(
+            sim.strategy.downlink, model, take(server.downlink, 0)
+        )
         return pack(header, (receiver_copy, controls), formats.whole.layout, sim.start.dtype)
     change = take(state.broadcast, model_index)
     return pack(header, (change, controls), formats.change.layout, sim.start.dtype)
@@ -135,8 +137,12 @@ def unpack_broadcast(
     )
     downlink = sim.strategy.downlink
     rows = np.array([model_index])
-    noise = draw_link_noise(downlink, Purpose.DOWNLINK, rows, round_index - 1, sim.seed, like)
-    return Broadcast(update_receiver_copy(downlink, previous_model, message, noise[0]), *controls)
+    noise = draw_compression_randomness(
+        downlink, Purpose.DOWNLINK, rows, round_index - 1, sim.seed, like
+    )
+    return Broadcast(
+        apply_compressed_broadcast(downlink, previous_model, message, noise[0]), *controls
+    )
 
 
 def pack_model(

@@ -52,7 +52,7 @@ def count_upload_bytes(formats: MessageFormats, uploads: Upload) -> IntArray:
     return formats.count_upload_bytes(uploads)
 
 
-def has_finite_reports(uploads: Upload) -> Tensor:
+def has_finite_auxiliary_values(uploads: Upload) -> Tensor:
     """Return for each client whether the values sent in addition to its update are finite, [S].
 
     These reports are the values of its optimizer and gradient correction, its model buffers, its

@@ -11,7 +11,7 @@ from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import EncodesMessages, TracksDirection
-from fedlocal.slots.mixing.per_client_controls import has_per_client_part
+from fedlocal.slots.mixing.per_client_controls import has_per_client_control
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import Tree
 
@@ -23,7 +23,7 @@ _CORRECTION_INDEX = 1
 Traffic = tuple[IntArray, IntArray]
 
 
-class ServerBytes(NamedTuple):
+class AuxiliaryBytes(NamedTuple):
     """The bytes per round that a client exchanges with the server in addition to models.
 
     They are counted separately where models do not travel to the server in every round, as in
@@ -60,17 +60,17 @@ def count_round_traffic(sim: Simulation, plan: RoundPlan, upload_bytes: IntArray
     if links is None:
         return _count_centralized_traffic(sim, plan, upload_bytes)
     # Clients send their models to their neighbors in the cohort, and their reports to a server.
-    server_bytes = sim.once(measure_server_bytes)
+    server_bytes = sim.once(measure_auxiliary_bytes)
     shortest = formats.upload.min_nbytes - (server_bytes.reports - server_bytes.optional)
     report_bytes = np.clip(upload_bytes - shortest, 0, server_bytes.reports)
     cohort_links = (
         links if len(upload_bytes) == num_clients else links[plan.invited][:, plan.invited]
     )
-    bytes_per_link = _count_encoded_bytes(sim, upload_bytes - report_bytes)
+    bytes_per_link = _count_rule_encoded_bytes(sim, upload_bytes - report_bytes)
     if strategy.correction.needs_gradient_exchange and not server_bytes.exchanges_gradients:
         # The legacy count sends the gradients to the neighbors.
         bytes_per_link, _ = _add_gradient_traffic(sim, plan, bytes_per_link, bytes_per_link)
-    return _add_server_traffic(
+    return _add_auxiliary_traffic(
         sim,
         plan,
         report_bytes,
@@ -92,13 +92,13 @@ def _count_centralized_traffic(sim: Simulation, plan: RoundPlan, upload_bytes: I
         # The first direction is zero.
         model_layout, _ = formats.whole.layout
         unsent += count_optional_bytes(model_layout, formats.model.sample.dtype)
-    up = _count_encoded_bytes(sim, upload_bytes)
+    up = _count_rule_encoded_bytes(sim, upload_bytes)
     down = formats.count_broadcast_bytes(plan.current) - unsent
     exchanges = strategy.correction.needs_gradient_exchange
     return _add_gradient_traffic(sim, plan, up, down) if exchanges else (up, down)
 
 
-def count_polled_traffic(
+def count_on_demand_traffic(
     sim: Simulation,
     plan: RoundPlan,
     record: RoundRecord,
@@ -128,12 +128,14 @@ def count_polled_traffic(
     model_bytes = sim.messages.model.nbytes
     up = counts.flags_up * flag_bytes + counts.models_up * model_bytes
     down = counts.flags_down * flag_bytes + counts.models_down * model_bytes
-    reports = sim.once(measure_server_bytes).reports * (record.steps > 0)
+    reports = sim.once(measure_auxiliary_bytes).reports * (record.steps > 0)
     record_plan = plan._replace(invited=record.clients)
-    return _add_server_traffic(sim, record_plan, reports, up[record.clients], down[record.clients])
+    return _add_auxiliary_traffic(
+        sim, record_plan, reports, up[record.clients], down[record.clients]
+    )
 
 
-def measure_server_bytes(sim: Simulation) -> ServerBytes:
+def measure_auxiliary_bytes(sim: Simulation) -> AuxiliaryBytes:
     """Measure a client's traffic with the server in a round, excluding models and headers."""
     formats = sim.messages
     dtype = sim.start.dtype
@@ -142,11 +144,11 @@ def measure_server_bytes(sim: Simulation) -> ServerBytes:
     # The last part, the number of targets, belongs to the update.
     reports = list(reports_layout[:-1])
     controls = list(controls_layout)
-    if has_per_client_part(controls[_CORRECTION_INDEX]) and has_neighbors(sim):
+    if has_per_client_control(controls[_CORRECTION_INDEX]) and has_neighbors(sim):
         # Each client computes its own control variate from the reports of its neighbors.
         reports[_CORRECTION_INDEX] = ()
         controls[_CORRECTION_INDEX] = ()
-    return ServerBytes(
+    return AuxiliaryBytes(
         reports=count_message_bytes(tuple(reports), dtype) - OVERHEAD,
         optional=count_optional_bytes(tuple(reports), dtype),
         controls=count_message_bytes(tuple(controls), dtype) - OVERHEAD,
@@ -154,14 +156,17 @@ def measure_server_bytes(sim: Simulation) -> ServerBytes:
     )
 
 
-def is_legacy_count_different(sim: Simulation) -> bool:
+def is_legacy_byte_count_different(sim: Simulation) -> bool:
     """Return whether fedlocal before 0.6 would report different traffic totals for this run.
 
     Where models do not go to the server in every round, as in gossip, those versions did not count
     additional values, such as control variates, as messages to and from the server.
     """
     mixing = sim.strategy.mixing
-    if sim.strategy.timing is Timing.ASYNCHRONOUS or measure_server_bytes(sim) == ServerBytes():
+    if (
+        sim.strategy.timing is Timing.ASYNCHRONOUS
+        or measure_auxiliary_bytes(sim) == AuxiliaryBytes()
+    ):
         return False
     initial_state = mixing.init(sim.start, len(sim.clients))
     if mixing.message_counts(initial_state, initial_state) is not None:
@@ -169,7 +174,7 @@ def is_legacy_count_different(sim: Simulation) -> bool:
     return any(mixing.links(index, len(sim.clients)) is not None for index in range(sim.rounds))
 
 
-def restore_byte_counting(sim: Simulation, state: RunState) -> Simulation:
+def restore_legacy_byte_counting(sim: Simulation, state: RunState) -> Simulation:
     """Return the run set to count traffic as fedlocal did before 0.6, if `state` is marked so.
 
     This keeps the byte totals of an old run consistent when it resumes. For an unmarked state,
@@ -177,7 +182,7 @@ def restore_byte_counting(sim: Simulation, state: RunState) -> Simulation:
     """
     if LEGACY_COUNT not in state.extensions:
         return sim
-    return sim.with_computed(measure_server_bytes, ServerBytes())
+    return sim.with_computed(measure_auxiliary_bytes, AuxiliaryBytes())
 
 
 def has_neighbors(sim: Simulation) -> bool:
@@ -190,7 +195,7 @@ def has_neighbors(sim: Simulation) -> bool:
     return hasattr(mixing, "graph") or (links is not None and bool(links.sum()))
 
 
-def _count_encoded_bytes(sim: Simulation, upload_bytes: IntArray) -> IntArray:
+def _count_rule_encoded_bytes(sim: Simulation, upload_bytes: IntArray) -> IntArray:
     """Return each client's upload size in bytes under the aggregation rule's own encoding.
 
     `upload_bytes` are the sizes under the uplink compressor's encoding. They are returned unchanged
@@ -209,7 +214,7 @@ def _count_encoded_bytes(sim: Simulation, upload_bytes: IntArray) -> IntArray:
     )
 
 
-def _add_server_traffic(
+def _add_auxiliary_traffic(
     sim: Simulation,
     plan: RoundPlan,
     auxiliary_bytes: IntArray,
@@ -229,7 +234,7 @@ def _add_server_traffic(
         uplink_bytes: Bytes sent by each client so far.
         downlink_bytes: Bytes received by each client so far.
     """
-    server_bytes = sim.once(measure_server_bytes)
+    server_bytes = sim.once(measure_auxiliary_bytes)
     if server_bytes.reports:
         uplink_bytes = uplink_bytes + auxiliary_bytes + OVERHEAD * (auxiliary_bytes > 0)
     if server_bytes.controls:

@@ -113,7 +113,7 @@ class PoissonCohorts(Cohorts):
 
     def curve(self, noise: float, delta: float) -> EpsilonCurve:
         # In a full cohort a client takes the place of another one, which moves the sum by 2 C.
-        unsampled = build_unamplified_curve(
+        unsampled = build_unamplified_epsilon_curve(
             noise if self._max_cohort_size is None else noise / 2, delta
         )
         if self._has_full_participation or noise < MIN_PLD_NOISE:
@@ -133,7 +133,7 @@ class PoissonCohorts(Cohorts):
             round_loss = losses.from_gaussian_mechanism(
                 noise, sampling_prob=self.participation, value_discretization_interval=step
             )
-        composed = _build_loss_composer(round_loss)
+        composed = _build_privacy_loss_composer(round_loss)
         return lambda rounds: min(composed(rounds).get_epsilon_for_delta(delta), unsampled(rounds))
 
 
@@ -168,7 +168,7 @@ class FixedSizeCohorts(CohortsOfOneSize):
         return EXACT_ACCOUNTANT if self.size == self.num_clients else RDP_ACCOUNTANT
 
     def curve(self, noise: float, delta: float) -> EpsilonCurve:
-        unsampled = build_unamplified_curve(noise / 2, delta)
+        unsampled = build_unamplified_epsilon_curve(noise / 2, delta)
         if self.size == self.num_clients:
             return unsampled
         from dp_accounting import (
@@ -211,7 +211,7 @@ class KnownCohorts(CohortsOfOneSize):
         return f"{self.name}, with public cohorts (no amplification by sampling)"
 
     def curve(self, noise: float, delta: float) -> EpsilonCurve:
-        return build_unamplified_curve(noise, delta)
+        return build_unamplified_epsilon_curve(noise, delta)
 
 
 class PrivacyCost(NamedTuple):
@@ -317,7 +317,7 @@ def compute_epsilon_curve(cohorts: Cohorts, noise_multiplier: float, delta: floa
     return cohorts.curve(noise_multiplier, delta)
 
 
-def _build_loss_composer(round_distribution: Any) -> Callable[[int], Any]:
+def _build_privacy_loss_composer(round_distribution: Any) -> Callable[[int], Any]:
     """Return a function from a number of rounds to their composed privacy loss distribution.
 
     `round_distribution` is the dp-accounting distribution of one round. The function reuses the
@@ -335,7 +335,7 @@ def _build_loss_composer(round_distribution: Any) -> Callable[[int], Any]:
     return compose
 
 
-def build_unamplified_curve(noise_multiplier: float, delta: float) -> EpsilonCurve:
+def build_unamplified_epsilon_curve(noise_multiplier: float, delta: float) -> EpsilonCurve:
     """Return a function from the number of rounds to epsilon, without amplification by sampling.
 
     Each round counts as one Gaussian mechanism with the noise multiplier `noise_multiplier`, so
@@ -399,13 +399,13 @@ def calibrate_noise(epsilon: float, cohorts: Cohorts, delta: float, rounds: int)
                 " epsilon of 10 or less, or give privacy.noise"
             )
     exponent: Any = brentq(excess, low, high, xtol=1e-5) if low < high else low
-    return _round_up(exp(exponent) * (1 + 2e-5))
+    return _round_up_to_four_digits(exp(exponent) * (1 + 2e-5))
 
 
-def _round_up(value: float) -> float:
+def _round_up_to_four_digits(value: float) -> float:
     """Round up to four significant digits.
 
-    >>> _round_up(0.643512)
+    >>> _round_up_to_four_digits(0.643512)
     0.6436
     """
     scale = 10 ** (NOISE_DIGITS - 1 - floor(log10(value)))

@@ -5,11 +5,11 @@ from math import inf
 
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import EPSILON
-from fedlocal.rounds.privacy.sites import is_awaiting_sites
+from fedlocal.rounds.privacy.sites import is_awaiting_site_noise_reports
 from fedlocal.rounds.simulation import Simulation
 
 
-def limit_rounds_to_budget(sim: Simulation) -> Simulation:
+def limit_rounds_to_privacy_budget(sim: Simulation) -> Simulation:
     """Return the run shortened to the number of rounds that its privacy budget allows.
 
     The budget is `goal.target` if `goal.metric` is epsilon, and the returned run then has no goal.
@@ -27,7 +27,7 @@ def limit_rounds_to_budget(sim: Simulation) -> Simulation:
             "goal.metric=epsilon ends a run when its budget is spent; give goal.target=8 without"
             " goal.patience"
         )
-    if is_awaiting_sites(sim.account):
+    if is_awaiting_site_noise_reports(sim.account):
         # The server applies the goal once it knows the sites' noise.
         return replace(sim, goal=Goal())
     rounds = sim.account.rounds_within(goal.target, sim.rounds)

@@ -9,11 +9,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.clients import compute_assigned_mask
+from fedlocal.data.clients import compute_assigned_example_mask
 from fedlocal.data.target_check import iterate_target_blocks
-from fedlocal.objective.checks.dry_run import explain_failure
+from fedlocal.objective.checks.dry_run import translate_user_errors
 from fedlocal.objective.checks.padding_check import is_mean_over_examples
-from fedlocal.objective.checks.trial_memory import compute_forward_trial_limit, run_check
+from fedlocal.objective.checks.trial_memory import (
+    compute_forward_check_batch_limit,
+    run_check_or_skip_on_oom,
+)
 from fedlocal.objective.context_argument import get_loss_name
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.layout import BATCH_NORMS
@@ -22,9 +25,9 @@ from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.rounds.extensions.availability import Availability, get_availability
 from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.guard import get_guard
-from fedlocal.rounds.messages.formats import build_sample_upload, build_zero_gradient
+from fedlocal.rounds.messages.formats import build_dummy_upload, build_zero_gradient
 from fedlocal.rounds.population import InProcessPopulation
-from fedlocal.rounds.privacy.secrecy import is_sampled_like
+from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
 from fedlocal.rounds.run_state import init_server
 from fedlocal.slots import Timing
 from fedlocal.slots.adapters.stacks import OwnFactors
@@ -62,10 +65,10 @@ def check_client_dp_strategy(strategy: Strategy) -> None:
             "privacy needs a server that averages models, and this method has"
             f" mixing={strategy.mixing}; use local_sgd, fedavg, fedopt, slowmo, scaffold or feddyn"
         )
-    check_no_client_reports(strategy)
+    check_no_gradient_or_loss_readers(strategy)
 
 
-def check_no_client_reports(strategy: Strategy) -> None:
+def check_no_gradient_or_loss_readers(strategy: Strategy) -> None:
     """Raise ValueError for strategy components that read gradients or losses of the clients.
 
     Such values would reach the server without noise, which breaks differential privacy.
@@ -74,14 +77,16 @@ def check_no_client_reports(strategy: Strategy) -> None:
     period = strategy.period
     sampling = strategy.sampling
     if correction.needs_gradient_exchange:
-        _reject_release(f"correction={correction}", "the clients' gradients", "strategy=local_sgd")
+        _reject_unaccounted_leak(
+            f"correction={correction}", "the clients' gradients", "strategy=local_sgd"
+        )
     if period.column is not None:
-        _reject_release(
+        _reject_unaccounted_leak(
             f"period={period}", f"the clients' {period.column}", "a period that reads no loss"
         )
     hooks = Hooks(strategy)
     if hooks.polls_losses or _has_leaves(hooks.init_sampling(1)):
-        _reject_release(f"sampling={sampling}", "what clients report", "sampling=poisson")
+        _reject_unaccounted_leak(f"sampling={sampling}", "what clients report", "sampling=poisson")
 
 
 def check_no_unaccounted_leaks(sim: "Simulation") -> None:
@@ -95,17 +100,23 @@ def check_no_unaccounted_leaks(sim: "Simulation") -> None:
     strategy = sim.strategy
     _, (inner, correction, buffers, loss, *_) = sim.messages.upload.sample
     if _has_leaves(inner):
-        _reject_release(
+        _reject_unaccounted_leak(
             f"inner={strategy.inner}", "the optimizer's buffers", "strategy.buffers=reset"
         )
     if _has_leaves(correction):
         remedy = "option II in place of option I, or strategy=local_sgd"
-        _reject_release(f"correction={strategy.correction}", "a report of each client", remedy)
+        _reject_unaccounted_leak(
+            f"correction={strategy.correction}", "a report of each client", remedy
+        )
     if _has_leaves(buffers):
         remedy = "GroupNorm in place of BatchNorm, or model.buffers=personal"
-        _reject_release("buffers=average", "running statistics of the clients' examples", remedy)
+        _reject_unaccounted_leak(
+            "buffers=average", "running statistics of the clients' examples", remedy
+        )
     if _has_leaves(loss):
-        _reject_release(f"mixing={strategy.mixing}", "the clients' losses", "strategy=local_sgd")
+        _reject_unaccounted_leak(
+            f"mixing={strategy.mixing}", "the clients' losses", "strategy=local_sgd"
+        )
     if (factor := get_guard(sim).factor) is not None:
         raise ValueError(
             f"guard.factor={factor:g} lets one client's update decide whether other updates are"
@@ -117,16 +128,16 @@ def check_no_unaccounted_leaks(sim: "Simulation") -> None:
             "deadline.late=next_round lets a client contribute to a round for which it was not"
             " sampled, which privacy does not account for; use late=drop"
         )
-    uniform = is_sampled_like(strategy.sampling, UniformSampling) and sim.participation < 1
+    uniform = is_unmodified_sampler(strategy.sampling, UniformSampling) and sim.participation < 1
     if uniform and (availability := get_availability(sim)) != Availability():
         raise ValueError(
             f"with availability={availability}, sampling=uniform favors frequently available"
             " clients, so the privacy accounting is invalid; use sampling=poisson"
         )
-    check_stopping_metrics(sim)
+    check_no_stopping_on_client_data(sim)
 
 
-def check_stopping_metrics(sim: "Simulation") -> None:
+def check_no_stopping_on_client_data(sim: "Simulation") -> None:
     """Raise ValueError if a private run stops, or picks its best round, by a metric of the clients.
 
     That choice would leak client data. Only test metrics, validation metrics and epsilon are
@@ -141,14 +152,16 @@ def check_stopping_metrics(sim: "Simulation") -> None:
         monitored.append(("checkpoint.best", best.column))
     for key, column in monitored:
         if column in COST_FIELDS:
-            _reject_release(f"{key}={column}", "the costs of the sampled clients", "rounds")
+            _reject_unaccounted_leak(
+                f"{key}={column}", "the costs of the sampled clients", "rounds"
+            )
         if not column.startswith(PUBLIC_COLUMN_PREFIXES):
-            _reject_release(
+            _reject_unaccounted_leak(
                 f"{key}={column}", "a measurement on the clients' examples", "test_accuracy"
             )
 
 
-def check_adapter_ranks(strategy: Strategy) -> None:
+def check_full_rank_adapters(strategy: Strategy) -> None:
     """Raise ValueError if a private run gives some client a lower LoRA rank than the full adapter.
 
     Privacy noise is added to whole adapters, including the entries that such a client does not
@@ -174,20 +187,20 @@ def check_one_gradient_per_step(sim: "Simulation") -> None:
         readers = (part for part in parts if getattr(getattr(strategy, part), "reads_all_data", 0))
         part = next(readers, "mixing")
         setting = f"{part}={getattr(strategy, part)}"
-        _reject_release(
+        _reject_unaccounted_leak(
             setting, "all examples of a client", "strategy=local_sgd", "the private gradients"
         )
     if strategy.sends_gradients:
         setting = f"mixing={strategy.mixing}"
         remedy = "strategy=fedopt H=1, or diloco"
-        _reject_release(
+        _reject_unaccounted_leak(
             setting, "the number of targets in a batch", remedy, "the private gradients"
         )
     if _count_step_gradients(sim) > 1:
         unpersonalized = replace(sim, strategy=replace(strategy, companion=None))
         part = "correction" if _count_step_gradients(unpersonalized) > 1 else "companion"
         setting = f"{part}={getattr(strategy, part)}"
-        _reject_release(
+        _reject_unaccounted_leak(
             setting, "a second gradient in a step", "strategy=local_sgd", "the private gradient"
         )
     if strategy.timing is Timing.ASYNCHRONOUS:
@@ -212,7 +225,7 @@ def _count_step_gradients(sim: "Simulation") -> int:
 
     server = init_server(sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers)
     with sim.watch.trial(reports=False):
-        build_sample_upload(
+        build_dummy_upload(
             sim.strategy, sim.personal, sim.init_client_state(), server, record_gradient
         )
     return len(points)
@@ -250,8 +263,10 @@ def check_per_example_gradients(sim: "Simulation") -> None:
     if not is_mean_over_examples(objective.loss, objective.y):
         rows = _select_diverse_rows(objective.y)
         subject = "that the loss is a mean over examples, as privacy=example assumes"
-        run_check(subject, partial(_check_loss_is_per_example, sim, rows), len(rows), least=2)
-    if clients.sizes.sum() != np.count_nonzero(compute_assigned_mask(clients)):
+        run_check_or_skip_on_oom(
+            subject, partial(_check_loss_is_per_example, sim, rows), len(rows), least=2
+        )
+    if clients.sizes.sum() != np.count_nonzero(compute_assigned_example_mask(clients)):
         raise ValueError(
             "some examples occur several times, in one client or in several, but privacy=example"
             " accounts for one occurrence; use a partition without redundancy"
@@ -270,14 +285,14 @@ def _check_loss_is_per_example(sim: "Simulation", rows: Tensor, count: int) -> N
     objective = sim.objective
     rows = rows[:: ceil(len(rows) / count)]
     batches = rows.tensor_split(
-        ceil(len(rows) / compute_forward_trial_limit(sim.evaluate.batch_size))
+        ceil(len(rows) / compute_forward_check_batch_limit(sim.evaluate.batch_size))
     )
     targets = objective.y[rows]
     # At the start all outputs may be equal, which would hide weights.
     perturbation = 0.1 * torch.randn(sim.start.shape, generator=torch.Generator().manual_seed(0))
     key = torch.tensor(0, device=targets.device) if any(objective.random) else ()
     failure = "privacy=example needs the loss of single examples, and computing it fails"
-    with objective.drawn_from(key), explain_failure(failure):
+    with objective.drawn_from(key), translate_user_errors(failure):
         point = sim.start + perturbation.to(sim.start)
         output = torch.cat(
             [objective.output(point, sim.initial_parts, objective.x[one]) for one in batches]
@@ -325,7 +340,7 @@ def _select_diverse_rows(targets: Tensor) -> Tensor:
     return torch.from_numpy(chosen).to(targets.device)
 
 
-def check_strict_resume(strict: bool) -> None:
+def require_strict_resume(strict: bool) -> None:
     """Raise ValueError if `checkpoint.strict` is false, which a private run does not allow.
 
     A non-strict resume may repeat a round with changed code but the same privacy noise. The
@@ -340,7 +355,7 @@ def check_strict_resume(strict: bool) -> None:
         )
 
 
-def is_on_nodes(sim: "Simulation") -> bool:
+def runs_on_flower_nodes(sim: "Simulation") -> bool:
     """Return whether the clients run on remote Flower nodes instead of being simulated.
 
     A round that is repeated after a resume may then get different replies.
@@ -348,7 +363,7 @@ def is_on_nodes(sim: "Simulation") -> bool:
     return not isinstance(sim.population, InProcessPopulation)
 
 
-def find_resume_obstacle(
+def find_dp_resume_obstacle(
     sim: "Simulation", old_version: str, new_version: str, can_redraw_noise: bool = False
 ) -> str:
     """Return why a private run cannot resume from a checkpoint; "" if it can.
@@ -369,7 +384,7 @@ def find_resume_obstacle(
             f"fedlocal {new_version} may compute it differently from {old_version}, which started"
             " the run"
         )
-    elif is_on_nodes(sim):
+    elif runs_on_flower_nodes(sim):
         why = "other nodes may answer"
     else:
         return ""
@@ -385,7 +400,7 @@ def _has_leaves(tree: Tree) -> bool:
     return next(leaves(tree), None) is not None
 
 
-def _reject_release(
+def _reject_unaccounted_leak(
     setting: str, leaked_data: str, remedy: str, accounted_data: str = "the clipped sum"
 ) -> NoReturn:
     """Raise ValueError for a setting that reveals client data outside the privacy accounting.

@@ -13,7 +13,7 @@ from fedlocal.rounds.privacy.accounting import (
 )
 from fedlocal.rounds.privacy.base import RELEASE_DESCRIPTION, GaussianNoise, PrivateMethod
 from fedlocal.rounds.privacy.checks import check_client_dp_strategy, check_no_unaccounted_leaks
-from fedlocal.rounds.privacy.secrecy import is_sampled_like
+from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean
 from fedlocal.slots.sampling import PoissonSampling, Sampling, UniformSampling, cohort_size
 from fedlocal.slots.strategy import Strategy
@@ -147,10 +147,12 @@ class ClientPrivacy(NoisySum):
         return replace(strategy, sampling=PoissonSampling()) if is_default else strategy
 
     def cohorts(self, sampling: Sampling, num_clients: int, participation: float) -> Cohorts:
-        if isinstance(sampling, PoissonSampling) and is_sampled_like(sampling, PoissonSampling):
+        if isinstance(sampling, PoissonSampling) and is_unmodified_sampler(
+            sampling, PoissonSampling
+        ):
             return PoissonCohorts(num_clients, participation, sampling.bound)
         size = cohort_size(num_clients, participation)
-        if is_sampled_like(sampling, UniformSampling):
+        if is_unmodified_sampler(sampling, UniformSampling):
             return FixedSizeCohorts(num_clients, participation, size)
         return KnownCohorts(num_clients, participation, size, type(sampling).__name__)
 

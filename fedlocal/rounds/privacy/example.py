@@ -20,12 +20,12 @@ from fedlocal.rounds.privacy.accounting import (
 )
 from fedlocal.rounds.privacy.base import RELEASE_DESCRIPTION, GaussianNoise, PrivateMethod
 from fedlocal.rounds.privacy.checks import (
-    check_no_client_reports,
+    check_no_gradient_or_loss_readers,
+    check_no_stopping_on_client_data,
     check_one_gradient_per_step,
     check_per_example_gradients,
-    check_stopping_metrics,
 )
-from fedlocal.rounds.privacy.secrecy import is_sampled_like
+from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.privacy.tally import ReleaseCounter
 from fedlocal.slots.mixing import FLTrust
@@ -92,18 +92,20 @@ class LocalBatches(Cohorts):
         """Return the largest epsilon of the clients after these numbers of steps, [K]."""
         costs = (
             Account(PoissonCohorts(1, rate), noise, delta).epsilon(steps) or 0.0
-            for rate, steps in find_most_exposed(self.rates, taken)
+            for rate, steps in find_max_epsilon_candidates(self.rates, taken)
         )
         return max(costs, default=0.0)
 
 
-def find_most_exposed(sampling_rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, int]]:
+def find_max_epsilon_candidates(
+    sampling_rates: FloatArray, steps: IntArray
+) -> Iterator[tuple[float, int]]:
     """Yield (sampling rate, steps) of the clients that may have the largest DP-SGD epsilon.
 
     Epsilon grows with a client's example sampling rate and with its number of steps. So only the
     clients on the Pareto front of `sampling_rates` and `steps` need to be evaluated.
 
-    >>> list(find_most_exposed(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8])))
+    >>> list(find_max_epsilon_candidates(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8])))
     [(0.5, 3), (0.1, 9)]
     """
     max_steps = 0
@@ -113,7 +115,7 @@ def find_most_exposed(sampling_rates: FloatArray, steps: IntArray) -> Iterator[t
             yield float(sampling_rates[client]), max_steps
 
 
-def build_dp_sgd_sampling(sim: "Simulation") -> LocalBatches:
+def build_dp_sgd_accounting_inputs(sim: "Simulation") -> LocalBatches:
     """Build the sampling rates and step counts that the DP-SGD accounting needs.
 
     Clients that were sampled count as if they had taken all of their steps. With varying
@@ -131,7 +133,7 @@ def build_dp_sgd_sampling(sim: "Simulation") -> LocalBatches:
     rates = np.minimum(1.0, (sim.batch_size or sizes.max()) / sizes)
     epochs = np.append(sim.epochs, 1 / rates[server])
     are_cohorts_known = (
-        is_sampled_like(sampling, *PREDICTABLE_SAMPLINGS)
+        is_unmodified_sampler(sampling, *PREDICTABLE_SAMPLINGS)
         and get_availability(sim) == Availability()
     )
 
@@ -186,7 +188,7 @@ class ExamplePrivacy(GaussianNoise):
         self, strategy: Strategy, num_clients: int, participation: float, rounds: int
     ) -> PrivateMethod:
         check_accountant_installed()
-        check_no_client_reports(strategy)
+        check_no_gradient_or_loss_readers(strategy)
         return PrivateMethod(strategy, None)
 
     def applied(self, sim: "Simulation") -> "Simulation":
@@ -210,19 +212,21 @@ class ExamplePrivacy(GaussianNoise):
         }
         # A subclass that changes the mechanism keeps its noise from the seed.
         if sim.clients.here is not None and type(self).applied is ExamplePrivacy.applied:
-            account = _create_site_account(self, sim, facts)
+            account = _create_site_accountant(self, sim, facts)
         else:
-            account = self.account(build_dp_sgd_sampling(sim), sim.strategy, sim.rounds, facts)
+            account = self.account(
+                build_dp_sgd_accounting_inputs(sim), sim.strategy, sim.rounds, facts
+            )
         private = PrivateGradients(float(self.clip), account.noise, has_float64(sim.start.device))
         return replace(sim, objective=replace(sim.objective, private=private), account=account)
 
     def check(self, sim: "Simulation") -> None:
         check_one_gradient_per_step(sim)
         check_per_example_gradients(sim)
-        check_stopping_metrics(sim)
+        check_no_stopping_on_client_data(sim)
 
 
-def _create_site_account(
+def _create_site_accountant(
     privacy: ExamplePrivacy, sim: "Simulation", report_entries: dict[str, Any]
 ) -> SiteAccount:
     """Create the DP-SGD accountant of a deployment whose sites (remote clients) hold the data.
@@ -234,7 +238,7 @@ def _create_site_account(
         ValueError: The server also trains on private examples, which its noise cannot protect
             because every site knows the seed.
     """
-    batches = build_dp_sgd_sampling(sim)
+    batches = build_dp_sgd_accounting_inputs(sim)
     noise = 1.0 if privacy.noise is None else privacy.noise
     if len(batches.rates) > len(sim.clients):
         raise ValueError(

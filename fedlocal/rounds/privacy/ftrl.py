@@ -15,7 +15,7 @@ from fedlocal.rounds.privacy.accounting import (
     compute_gaussian_epsilon,
 )
 from fedlocal.rounds.privacy.client import NoisySum
-from fedlocal.rounds.privacy.secrecy import is_sampled_like
+from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
 from fedlocal.rounds.privacy.tally import ReleaseCounter
 from fedlocal.slots.mixing import PrivateMean, TreeMean
 from fedlocal.slots.sampling import RoundRobin, Sampling, UniformSampling, cohort_size
@@ -112,7 +112,7 @@ class TreePrivacy(NoisySum):
                 " privacy=client"
             )
         size = cohort_size(num_clients, participation)
-        other = "" if is_sampled_like(sampling, RoundRobin) else type(sampling).__name__
+        other = "" if is_unmodified_sampler(sampling, RoundRobin) else type(sampling).__name__
         return EpochsOfCohorts(
             num_clients, participation, size, epoch=num_clients // size, other=other
         )

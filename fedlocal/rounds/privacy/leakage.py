@@ -1,7 +1,7 @@
 """Account for privacy loss outside training: preprocessing, class weights, model selection.
 
-`list_preprocessing_costs` lists the statistics of the clients' examples that were used to prepare
-the run, and `list_selection_costs` the decisions based on metrics of these examples. The account
+`list_preprocessing_privacy_costs` lists the statistics of the clients' examples that were used to prepare
+the run, and `list_tuning_privacy_costs` the decisions based on metrics of these examples. The account
 adds these privacy costs to that of the rounds.
 """
 
@@ -15,7 +15,7 @@ from torch import nn
 from fedlocal.data.loaders.flamby_heart import FITTED_STATISTICS as OF_HOSPITALS
 from fedlocal.data.loaders.vision.scaling import FITTED_STATISTICS as OF_IMAGES
 from fedlocal.rounds.privacy.accounting import PrivacyCost
-from fedlocal.rounds.privacy.sites import is_awaiting_sites
+from fedlocal.rounds.privacy.sites import is_awaiting_site_noise_reports
 from fedlocal.slots.period import Period
 from fedlocal.utils.run_warnings import get_logger
 
@@ -31,7 +31,7 @@ _REMEDIES = {
 }
 
 
-def build_non_private_cost(statistic_names: Sequence[str]) -> PrivacyCost:
+def build_infinite_privacy_cost(statistic_names: Sequence[str]) -> PrivacyCost:
     """Return an infinite privacy cost for statistics of client data that were used without noise.
 
     `statistic_names` describes these preprocessing statistics, such as feature means, for the
@@ -42,14 +42,14 @@ def build_non_private_cost(statistic_names: Sequence[str]) -> PrivacyCost:
     return PrivacyCost(description, inf, _REMEDIES.get(description, remedy))
 
 
-def list_preprocessing_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
+def list_preprocessing_privacy_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
     """Yield the privacy costs of preprocessing statistics and of the loss's class weights.
 
     Both count only if they were computed from the clients' examples. As they get no noise, their
     epsilon is infinite.
     """
     if sim.clients.learnt:
-        yield build_non_private_cost(sim.clients.learnt)
+        yield build_infinite_privacy_cost(sim.clients.learnt)
     loss = sim.objective.loss
     parts = loss.modules() if isinstance(loss, nn.Module) else ()
     if any(getattr(part, "class_weights", None) == "balanced" for part in parts):
@@ -59,7 +59,7 @@ def list_preprocessing_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
         )
 
 
-def list_selection_costs(
+def list_tuning_privacy_costs(
     sim: "Simulation", sets_from_client_data: Sequence[str] | None
 ) -> Iterator[PrivacyCost]:
     """Yield a privacy cost for each decision that may depend on metrics of the clients' data.
@@ -77,7 +77,7 @@ def list_selection_costs(
     settings_by_column = {} if best is None else {best.column: "checkpoint.best"}
     if goal.ends_run:
         settings_by_column[goal.column] = "goal.metric"
-    yield from _list_period_costs(sim.strategy.period)
+    yield from _list_step_rule_privacy_costs(sim.strategy.period)
     for column, key in settings_by_column.items():
         examples = f"{column.partition('_')[0]} examples"
         if sets_from_client_data is None:
@@ -94,7 +94,7 @@ def list_selection_costs(
             )
 
 
-def _list_period_costs(period: Period) -> Iterator[PrivacyCost]:
+def _list_step_rule_privacy_costs(period: Period) -> Iterator[PrivacyCost]:
     """Yield a privacy cost if the rule for the number of local steps may read client metrics.
 
     This is so for a custom `Period` that overrides `observe` without declaring the metric that it
@@ -117,7 +117,7 @@ def add_privacy_costs(sim: "Simulation", costs: Iterable[PrivacyCost]) -> "Simul
 def warn_of_privacy_costs(sim: "Simulation") -> None:
     """Log a warning for each privacy cost outside the training rounds."""
     account = sim.account
-    if account is None or account.noise == 0 or is_awaiting_sites(account):
+    if account is None or account.noise == 0 or is_awaiting_site_noise_reports(account):
         return
     for cost in account.learnt:
         if cost.epsilon is None:

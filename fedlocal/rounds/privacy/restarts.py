@@ -22,7 +22,7 @@ from fedlocal.rounds.privacy.accounting import (
     PoissonCohorts,
     compute_gaussian_epsilon,
 )
-from fedlocal.rounds.privacy.example import LocalBatches, build_dp_sgd_sampling
+from fedlocal.rounds.privacy.example import LocalBatches, build_dp_sgd_accounting_inputs
 from fedlocal.rounds.privacy.ftrl import EpochsOfCohorts
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
@@ -80,10 +80,10 @@ class RestartedAccount(Account):
 
     def report(self, rounds: int) -> dict[str, Any]:
         charged = [each for each in self.restarts if each.after_round <= rounds]
-        return super().report(rounds) | _report_restarts(charged)
+        return super().report(rounds) | _summarize_restarts(charged)
 
 
-def _report_restarts(restarts: Sequence[Restart]) -> dict[str, Any]:
+def _summarize_restarts(restarts: Sequence[Restart]) -> dict[str, Any]:
     """Return the privacy report's entries on the times that a run was resumed with new noise.
 
     They are the list of these restarts, and the number of rounds that epsilon counts twice.
@@ -94,7 +94,7 @@ def _report_restarts(restarts: Sequence[Restart]) -> dict[str, Any]:
     }
 
 
-def can_restart(sim: Simulation) -> bool:
+def can_resume_with_new_noise(sim: Simulation) -> bool:
     """Return whether a differentially private run can be resumed with newly drawn noise.
 
     This is true only for the built-in privacy mechanisms, whose noise fedlocal can reseed.
@@ -111,7 +111,7 @@ def can_restart(sim: Simulation) -> bool:
     return cohorts in (PoissonCohorts, FixedSizeCohorts, KnownCohorts) and mixing in means
 
 
-def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
+def apply_privacy_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
     """Return a private run as it continues after these resumes with newly drawn noise.
 
     The run gets a new seed for noise and sampling, and its epsilon includes the rounds that were
@@ -123,17 +123,17 @@ def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
     planned = account = sim.account
     if isinstance(account, SiteAccount):
         # Sites draw new noise for every request, and their account counts every request.
-        facts = {**account.facts, **_report_restarts(restarts)}
+        facts = {**account.facts, **_summarize_restarts(restarts)}
         return replace(sim, account=replace(account, facts=facts))
     settings = {field.name: getattr(planned, field.name) for field in fields(Account)}
     attempt = sim
-    releases = _build_release_counter(sim, restart_round=0, earlier_releases=0)
+    releases = _build_dp_release_counter(sim, restart_round=0, earlier_releases=0)
     for count, restart in enumerate(restarts, 1):
         history = tuple(restarts[:count])
         attempt = _set_restart_seed(
             sim, _derive_restart_seed(sim.seed, history), restart.after_round
         )
-        releases = _build_release_counter(
+        releases = _build_dp_release_counter(
             attempt, restart.after_round, releases(restart.charged_until)
         )
         account = RestartedAccount(**settings, before=account, restarts=history, releases=releases)
@@ -161,7 +161,7 @@ def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulatio
     return replace(sim, strategy=strategy, restart_seed=seed)
 
 
-def _build_release_counter(
+def _build_dp_release_counter(
     restarted_sim: Simulation, restart_round: int, earlier_releases: IntArray | int
 ) -> Callable[[int], IntArray]:
     """Return a function that counts a restarted private run's noisy outputs up to a given round.
@@ -177,7 +177,7 @@ def _build_release_counter(
     assert restarted_sim.account is not None
     cohorts = restarted_sim.account.cohorts
     if isinstance(cohorts, LocalBatches):
-        steps = build_dp_sgd_sampling(restarted_sim).taken
+        steps = build_dp_sgd_accounting_inputs(restarted_sim).taken
         offset = earlier_releases - steps.count_after(restart_round)
         return lambda last: offset + steps.count_after(last)
     if isinstance(cohorts, EpochsOfCohorts):

@@ -1,13 +1,13 @@
 """Check that a sampling draws its cohorts exactly as the privacy accounting assumes."""
 
-from fedlocal._compat.member_clashes import resolve_member
+from fedlocal._compat.member_clashes import resolve_override_or_base_member
 from fedlocal.slots.sampling import Sampling
 
 # The methods of a sampling that select clients.
 SELECTION_METHODS = "cohort", "select", "choose"
 
 
-def is_sampled_like(sampling: Sampling, *sampler_classes: type[Sampling]) -> bool:
+def is_unmodified_sampler(sampling: Sampling, *sampler_classes: type[Sampling]) -> bool:
     """Return whether a client sampler is an instance of one of `sampler_classes`, and selects alike.
 
     It is false for a subclass that overrides a selection method. Privacy accounting cannot rely on
@@ -17,7 +17,9 @@ def is_sampled_like(sampling: Sampling, *sampler_classes: type[Sampling]) -> boo
     return any(
         issubclass(actual, kind)
         and all(
-            resolve_member(actual, part) is resolve_member(kind, part) for part in SELECTION_METHODS
+            resolve_override_or_base_member(actual, part)
+            is resolve_override_or_base_member(kind, part)
+            for part in SELECTION_METHODS
         )
         for kind in sampler_classes
     )

@@ -127,6 +127,6 @@ class SiteAccount(Account):
         return find_curve
 
 
-def is_awaiting_sites(account: Account | None) -> bool:
+def is_awaiting_site_noise_reports(account: Account | None) -> bool:
     """Return whether epsilon is unknown because remote clients have yet to report their noise."""
     return isinstance(account, SiteAccount) and not account.sites

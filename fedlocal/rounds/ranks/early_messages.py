@@ -10,9 +10,9 @@ from torch import Tensor
 from fedlocal.objective.precision import use_product_precision
 from fedlocal.rounds.client import encode_start_model
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import expand_broadcast
+from fedlocal.rounds.cohort import add_client_axis_to_broadcast
 from fedlocal.rounds.receivers import BroadcastReceivers
-from fedlocal.rounds.runtime_interface import CohortWork, order_longest_first
+from fedlocal.rounds.runtime_interface import CohortWork, argsort_by_most_steps
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.compress.base import Dense
 from fedlocal.slots.custom import find_custom_components
@@ -53,12 +53,12 @@ def encode_before_training(
     stores_messages = not (is_uncompressed and is_too_large_to_stack(count, len(sim.start)))
     encode = map_rows(partial(encode_start_model, sim.strategy))
     inputs = (
-        expand_broadcast(cohort.build_start_broadcast(lazy=True)),
-        _count_shared_steps(work, sim.start),
+        add_client_axis_to_broadcast(cohort.build_start_broadcast(lazy=True)),
+        _sum_shared_steps_and_lrs(work, sim.start),
         work.noise,
     )
-    order = order_longest_first(work.steps)
-    block_size = sim.once(_choose_block_size)
+    order = argsort_by_most_steps(work.steps)
+    block_size = sim.once(_choose_encoding_block_size)
     table = None
     for first in range(0, count, block_size):
         rows = order[first : first + block_size]
@@ -72,7 +72,7 @@ def encode_before_training(
     return table
 
 
-def _count_shared_steps(work: CohortWork, like: Tensor) -> tuple[Tensor, Tensor]:
+def _sum_shared_steps_and_lrs(work: CohortWork, like: Tensor) -> tuple[Tensor, Tensor]:
     """Count each client's local steps that train the shared (not the personal) parameters.
 
     Returns:
@@ -84,7 +84,7 @@ def _count_shared_steps(work: CohortWork, like: Tensor) -> tuple[Tensor, Tensor]
     return like.new_tensor(steps), like.new_tensor(sums[np.arange(len(steps)), steps - 1])
 
 
-def _choose_block_size(sim: Simulation) -> int:
+def _choose_encoding_block_size(sim: Simulation) -> int:
     """Return how many clients' messages are encoded in one vectorized call.
 
     It is 1 with a user-defined aggregation rule or compressor, which may not support `torch.vmap`.

@@ -3,17 +3,17 @@
 from math import ceil
 from typing import Literal, NamedTuple
 
-from fedlocal.rounds.extensions.base import has_cohorts, list_overridden_hooks
+from fedlocal.rounds.extensions.base import has_synchronous_rounds, list_overridden_hooks
 from fedlocal.rounds.memory_needs import (
     describe_extension,
-    list_single_update_readers,
-    list_state_readers,
+    list_client_state_readers,
+    list_individual_update_readers,
 )
-from fedlocal.rounds.ranks.message_sizes import measure_message
+from fedlocal.rounds.ranks.message_sizes import measure_rank_message_size
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import SendsStartModel
-from fedlocal.utils.opt_in import find_opted_in_class
+from fedlocal.utils.opt_in import find_method_owner_with_mixin
 
 ExchangeForm = Literal["sums", "messages", "states"]
 
@@ -32,35 +32,35 @@ class Exchange(NamedTuple):
     overlaps: bool
 
 
-def choose_exchange(sim: Simulation) -> Exchange:
+def choose_rank_exchange(sim: Simulation) -> Exchange:
     """Choose whether distributed ranks exchange summed updates, single updates or client states.
 
     The result also says whether the transfer overlaps with the local steps. The choice does not
     depend on the number of ranks.
     """
-    if not has_cohorts(sim) or list_state_readers(sim):
+    if not has_synchronous_rounds(sim) or list_client_state_readers(sim):
         return Exchange("states", overlaps=False)
     overlaps = sim.strategy.timing is Timing.OVERLAPPED and not find_overlap_obstacle(sim)
-    sends_messages = list_single_update_readers(sim) or _are_messages_smaller(sim)
+    sends_messages = list_individual_update_readers(sim) or _is_all_gather_cheaper(sim)
     return Exchange("messages" if sends_messages else "sums", overlaps)
 
 
-def _are_messages_smaller(sim: Simulation) -> bool:
+def _is_all_gather_cheaper(sim: Simulation) -> bool:
     """Return whether all-gathering compressed updates is cheaper than all-reducing their dense sum.
 
     It compares the bytes that the ranks of a distributed run would send in one round.
     """
     members = ceil(sim.participation * len(sim.clients))
-    size = sim.once(measure_message)
+    size = sim.once(measure_rank_message_size)
     # Among N ranks, a message travels N - 1 times, and the sum for a global model twice as often.
     copies = 2 * max(1, sim.messages.num_shared_models)
     if size.shortest < size.longest and members <= copies:
         # Optional parts are not all sent in every round, and whole vectors would only tie.
         return True
-    return members * size.longest < copies * count_sum_bytes(sim)
+    return members * size.longest < copies * count_summed_update_bytes(sim)
 
 
-def count_sum_bytes(sim: Simulation) -> int:
+def count_summed_update_bytes(sim: Simulation) -> int:
     """Return the size in bytes of a sum of updates, which has at least 32 bits per entry."""
     return len(sim.start) * max(4, sim.start.element_size())
 
@@ -72,7 +72,7 @@ def find_overlap_obstacle(sim: Simulation) -> str:
     """
     strategy = sim.strategy
     mixing = strategy.mixing
-    hook = find_opted_in_class(mixing, "transmitted_model", SendsStartModel)
+    hook = find_method_owner_with_mixin(mixing, "transmitted_model", SendsStartModel)
     is_known = hook is not None and hook.sends_start_model(mixing)  # type: ignore[arg-type]
     if not is_known or strategy.sends_gradients:
         return f"mixing={type(mixing).__name__} has its messages only after the local steps"

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from fedlocal.objective.network.frozen import sum_bits
+from fedlocal.objective.network.frozen import compute_tensor_checksum
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.rank_error import RankError
 from fedlocal.utils.run_warnings import get_warning_log
@@ -56,7 +56,7 @@ SENT_BYTES = _ByteCounter()
 
 
 @contextmanager
-def explain_lost_ranks() -> Iterator[None]:
+def reraise_as_rank_error() -> Iterator[None]:
     """Context manager that re-raises a failure of `torch.distributed` as a `RankError`.
 
     The new message says that another process of the run was lost or is too slow. Every RuntimeError
@@ -75,7 +75,7 @@ def explain_lost_ranks() -> Iterator[None]:
         ) from error
 
 
-@explain_lost_ranks()
+@reraise_as_rank_error()
 def broadcast_from_rank_zero(value: T) -> T:
     """Return the value of rank 0 on every rank."""
     values = [value]
@@ -86,8 +86,8 @@ def broadcast_from_rank_zero(value: T) -> T:
     return value
 
 
-@explain_lost_ranks()
-def gather_values(value: T) -> list[T]:
+@reraise_as_rank_error()
+def all_gather_values(value: T) -> list[T]:
     """All-gather a picklable value: return the values of all ranks, in rank order."""
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
@@ -96,8 +96,8 @@ def gather_values(value: T) -> list[T]:
     return values
 
 
-@explain_lost_ranks()
-def share_warnings() -> None:
+@reraise_as_rank_error()
+def all_gather_warnings() -> None:
     """All-gather the recorded warnings, so that each rank's log holds those of all ranks.
 
     This transfer is left out of the measured traffic, so that the wording of a warning changes no
@@ -148,7 +148,7 @@ class Ranks:
     def map_clients(self, clients: IntArray, compute: Callable[[IntArray], list[T]]) -> list[T]:
         """Return a value for each client; each rank computes the values of its own clients."""
         local_clients = self.select_local_clients(clients)
-        values_by_rank = gather_values(compute(local_clients) if len(local_clients) else [])
+        values_by_rank = all_gather_values(compute(local_clients) if len(local_clients) else [])
         values = [value for rank_values in values_by_rank for value in rank_values]
         return [
             values[place] for place in np.argsort(np.concatenate(self.partition_clients(clients)))
@@ -161,7 +161,7 @@ class Ranks:
         """
         return self.start_sum(part)()
 
-    @explain_lost_ranks()
+    @reraise_as_rank_error()
     def start_sum(self, part: Tensor) -> Callable[[], Tensor]:
         """Start to sum a tensor over the ranks; return a function that waits for the sum."""
         total = part.to(self.exchange_device).contiguous()
@@ -195,10 +195,12 @@ class Ranks:
         tensors = [*leaves(local_rows)]
         if not tensors:
             return lambda: local_rows
-        lengths = [sum(_count_row_bytes(tensors, len(share))) for share in shares]
+        lengths = [sum(_count_aligned_row_bytes(tensors, len(share))) for share in shares]
         payload = torch.zeros(lengths[self.rank], dtype=torch.uint8, device=self.exchange_device)
         count = len(shares[self.rank])
-        for view, tensor in zip(_view_rows(payload, tensors, count), tensors, strict=True):
+        for view, tensor in zip(
+            _split_into_typed_views(payload, tensors, count), tensors, strict=True
+        ):
             view.copy_(tensor[:count])
         wait_for_bytes = self.start_gathering_bytes(payload, lengths)
 
@@ -206,13 +208,15 @@ class Ranks:
             stacks = [t.new_empty(sum(map(len, shares)), *t.shape[1:]) for t in tensors]
             for share, data in zip(shares, wait_for_bytes(), strict=True):
                 places = torch.from_numpy(share)
-                for stack, rows in zip(stacks, _view_rows(data, tensors, len(share)), strict=True):
+                for stack, rows in zip(
+                    stacks, _split_into_typed_views(data, tensors, len(share)), strict=True
+                ):
                     stack.index_copy_(0, places.to(stack.device), rows.to(stack.device))
             return unflatten_like(local_rows, stacks)
 
         return wait
 
-    @explain_lost_ranks()
+    @reraise_as_rank_error()
     def start_gathering_bytes(
         self, payload: Tensor, lengths: list[int] | None = None
     ) -> Callable[[], list[Tensor]]:
@@ -240,7 +244,7 @@ class Ranks:
 
         return wait
 
-    @explain_lost_ranks()
+    @reraise_as_rank_error()
     def transfer_tensors(
         self, tensors: list[Tensor], source: int, target: int | None
     ) -> list[Tensor]:
@@ -272,9 +276,11 @@ class Ranks:
 
     def check_agreement(self, models: Tensor, clients: IntArray) -> None:
         """Raise RuntimeError if the ranks are about to train from different models or clients."""
-        checksums = torch.tensor([sum_bits(models), int(clients.sum()), len(clients)])
+        checksums = torch.tensor(
+            [compute_tensor_checksum(models), int(clients.sum()), len(clients)]
+        )
         rank_zero_checksums = checksums.clone()
-        with explain_lost_ranks():
+        with reraise_as_rank_error():
             dist.broadcast(rank_zero_checksums, 0)
         SENT_BYTES.add((self.size - 1) * rank_zero_checksums.nbytes)
         if not torch.equal(rank_zero_checksums, checksums):
@@ -283,7 +289,7 @@ class Ranks:
                 " the same configuration, versions and kind of processor"
             )
 
-    @explain_lost_ranks()
+    @reraise_as_rank_error()
     def _gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """All-gather equally many integers from each rank, in rank order."""
         local = torch.tensor(numbers, dtype=torch.int64)
@@ -312,25 +318,27 @@ def map_clients(
     return compute(clients)
 
 
-@explain_lost_ranks()
+@reraise_as_rank_error()
 def _wait_for_transfers(transfers: list[Any]) -> None:
     """Block until these asynchronous `torch.distributed` operations have finished."""
     for transfer in transfers:
         transfer.wait()
 
 
-def _count_row_bytes(tensors: list[Tensor], num_rows: int) -> list[int]:
+def _count_aligned_row_bytes(tensors: list[Tensor], num_rows: int) -> list[int]:
     """Return for each tensor the bytes that `num_rows` of its rows take, padded for alignment."""
     lengths = (num_rows * tensor[0].nbytes for tensor in tensors)
     return [length + -length % _ALIGNMENT for length in lengths]
 
 
-def _view_rows(payload: Tensor, tensors: list[Tensor], num_rows: int) -> Iterator[Tensor]:
+def _split_into_typed_views(
+    payload: Tensor, tensors: list[Tensor], num_rows: int
+) -> Iterator[Tensor]:
     """Split the flat byte buffer `payload` into one typed view for each of `tensors`.
 
     Each view has `num_rows` rows, with the dtype and row shape of its tensor.
     """
-    parts = payload.split(_count_row_bytes(tensors, num_rows))
+    parts = payload.split(_count_aligned_row_bytes(tensors, num_rows))
     for part, tensor in zip(parts, tensors, strict=True):
         values = part.view(tensor.dtype)[: num_rows * tensor[0].numel()]
         yield values.view(num_rows, *tensor.shape[1:])

@@ -6,13 +6,13 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from fedlocal.rounds.cohort import draw_uplink_noise
+from fedlocal.rounds.cohort import draw_uplink_randomness
 from fedlocal.rounds.messages.packing import (
     OVERHEAD,
     count_message_bytes,
     count_optional_bytes,
-    pack_rows,
-    unpack_rows,
+    pack_stacked_messages,
+    unpack_stacked_messages,
 )
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.custom import find_custom_components
@@ -38,7 +38,7 @@ class MessageSize(NamedTuple):
     fits_layout: bool = True
 
 
-def measure_message(sim: Simulation) -> MessageSize:
+def measure_rank_message_size(sim: Simulation) -> MessageSize:
     """Measure the bytes in which distributed ranks send one client's compressed update.
 
     This also decides whether updates are bit-packed: only if that shortens them and keeps their
@@ -51,12 +51,14 @@ def measure_message(sim: Simulation) -> MessageSize:
     shortest = longest - count_optional_bytes(layout, sim.start.dtype)
     if unpacked <= shortest:
         return MessageSize(unpacked, unpacked, is_packed=False)
-    if find_custom_components(sim.strategy.uplink) and not _can_pack_probe(sim):
+    if find_custom_components(sim.strategy.uplink) and not _passes_bit_packing_test(sim):
         return MessageSize(unpacked, unpacked, is_packed=False, fits_layout=False)
     return MessageSize(shortest, longest, is_packed=True)
 
 
-def pack_exactly(sim: Simulation, messages: Tree, num_clients: int) -> tuple[bytes, Tree] | None:
+def try_pack_losslessly(
+    sim: Simulation, messages: Tree, num_clients: int
+) -> tuple[bytes, Tree] | None:
     """Bit-pack the compressed updates of `num_clients` clients, and verify that no value is changed.
 
     The codes of a diverged update may not fit their fields, and a user's compressor may declare
@@ -69,7 +71,7 @@ def pack_exactly(sim: Simulation, messages: Tree, num_clients: int) -> tuple[byt
     layout, _ = sim.messages.upload.layout
     messages = tree_map(lambda tensor: tensor.cpu(), messages)
     with suppress(ValueError, TypeError), np.errstate(invalid="ignore"):
-        packed = pack_rows(messages, layout, sim.start.dtype, num_clients)
+        packed = pack_stacked_messages(messages, layout, sim.start.dtype, num_clients)
         restored = unpack_messages(sim, memoryview(packed), num_clients)
         if all(leaves(tree_map(torch.equal, messages, restored))):
             return packed, restored
@@ -80,31 +82,31 @@ def unpack_messages(sim: Simulation, data: memoryview, count: int) -> Tree:
     """Unpack the bit-packed compressed updates of `count` clients into CPU tensors [count, ...]."""
     sample, _ = sim.messages.upload.sample
     layout, _ = sim.messages.upload.layout
-    return unpack_rows(data, layout, sample, sim.start.dtype, count)
+    return unpack_stacked_messages(data, layout, sample, sim.start.dtype, count)
 
 
-def _can_pack_probe(sim: Simulation) -> bool:
+def _passes_bit_packing_test(sim: Simulation) -> bool:
     """Return False if bit packing fails on, or alters, a compressed test update; else True.
 
     This tests the bit widths that a user's compressor declares. If the compressor cannot encode
     the test update, the test counts as passed, because real updates are verified anyway.
     """
     try:
-        message = _encode_probe(sim)
+        message = _compress_test_update(sim)
     except Exception:
         # A user's compressor may accept only real updates, whose messages are checked anyway.
         return True
-    return pack_exactly(sim, message, 1) is not None
+    return try_pack_losslessly(sim, message, 1) is not None
 
 
-def _encode_probe(sim: Simulation) -> Tree:
+def _compress_test_update(sim: Simulation) -> Tree:
     """Compress a fixed synthetic update with the run's uplink compressor, to test bit packing.
 
     The update has both signs and many magnitudes. The result is a batch of one message, [1, ...].
     """
     uplink = sim.strategy.uplink
     update = torch.arange(1, len(sim.start) + 1).sin().to(sim.start)
-    (noise,) = draw_uplink_noise(sim, 0, np.array([0]))
+    (noise,) = draw_uplink_randomness(sim, 0, np.array([0]))
     one = update.new_ones(())
     with sim.watch.trial(reports=False):
         message, _ = uplink.encode(update, uplink.observe(uplink.init(sim.start), one, one), noise)

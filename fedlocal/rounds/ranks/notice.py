@@ -2,16 +2,16 @@
 
 from collections.abc import Iterator, Sequence
 
-from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.extensions.deadline import DeadlineCutoff
 from fedlocal.rounds.extensions.quorum import QuorumCutoff
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.ranks.exchange import Exchange, find_overlap_obstacle
-from fedlocal.rounds.ranks.message_sizes import measure_message
+from fedlocal.rounds.ranks.message_sizes import measure_rank_message_size
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import EncodesMessages
-from fedlocal.slots.inner.desynced import get_sync_periods
+from fedlocal.slots.inner.desynced import get_optimizer_sync_intervals
 
 
 def describe_simulated_savings(
@@ -29,20 +29,23 @@ def describe_simulated_savings(
             round; the notice lists them too.
     """
     parts = []
-    if savings := [*_list_byte_savings(sim, exchange), *_list_time_savings(sim, exchange)]:
+    if savings := [
+        *_list_simulated_byte_savings(sim, exchange),
+        *_list_simulated_time_savings(sim, exchange),
+    ]:
         parts.append(f"these savings exist only on the simulated clock: {', '.join(savings)}")
     if state_readers:
         parts.append(f"all client states travel in every round, for {', '.join(state_readers)}")
     return f"between ranks, {'; '.join(parts)}" if parts else ""
 
 
-def _list_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+def _list_simulated_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
     """Yield a phrase for each feature that lowers the reported bytes but not the real traffic.
 
     An example is compression, if the ranks of a distributed run exchange dense sums anyway.
     """
     mixing = sim.strategy.mixing
-    size = sim.once(measure_message)
+    size = sim.once(measure_rank_message_size)
     if not size.fits_layout:
         yield "bit packing (the uplink's layout does not hold the values of its messages)"
     elif size.shortest < sim.start.nbytes:
@@ -54,21 +57,21 @@ def _list_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
         yield "the compressed broadcast (ranks exchange only updates)"
     if isinstance(mixing, EncodesMessages) or mixing.polls:
         yield f"the smaller traffic of mixing={type(mixing).__name__} (ranks send whole updates)"
-    if get_sync_periods(sim.strategy.inner):
+    if get_optimizer_sync_intervals(sim.strategy.inner):
         yield "rarer averaging of optimizer states (they travel in every round)"
     if sim.find(RegionLinks):
         yield "regions (all ranks exchange updates in every round)"
-    elif has_cohorts(sim) and (links := mixing.links(0, len(sim.clients))) is not None:
+    elif has_synchronous_rounds(sim) and (links := mixing.links(0, len(sim.clients))) is not None:
         if links.sum() < len(sim.clients) * (len(sim.clients) - 1):
             yield "having few or no neighbors (every rank receives all updates)"
 
 
-def _list_time_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+def _list_simulated_time_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
     """Yield a phrase for each feature that lowers the simulated time but not the real time.
 
     An example is a deadline for stragglers, since a distributed round waits for all ranks anyway.
     """
-    if not has_cohorts(sim):
+    if not has_synchronous_rounds(sim):
         yield "asynchrony (ranks follow the simulated order of arrivals)"
     is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay
     if is_overlapped and not exchange.overlaps:

@@ -10,12 +10,16 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.ranks.group import Ranks
-from fedlocal.rounds.ranks.message_sizes import measure_message, pack_exactly, unpack_messages
-from fedlocal.rounds.runtime_interface import order_longest_first
+from fedlocal.rounds.ranks.message_sizes import (
+    measure_rank_message_size,
+    try_pack_losslessly,
+    unpack_messages,
+)
+from fedlocal.rounds.runtime_interface import argsort_by_most_steps
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.running_sums import count_rows_per_block
-from fedlocal.vectors.stacking import BlockAssembler, StackBuilder
+from fedlocal.vectors.stacking import RowReorderBuffer, StackBuilder
 from fedlocal.vectors.trees import Tree, concatenate, leaves, tree_map, unflatten_like
 
 # Waits for the messages of all ranks, and yields them in the same blocks on every rank: their
@@ -63,9 +67,9 @@ class PackedOutbox:
         self._sample, _ = sim.messages.upload.sample
         self._block_size = count_rows_per_block(len(sim.start))
         # Each rank packs its messages in the order in which its clients train.
-        self._orders = [share[order_longest_first(steps[share])] for share in shares]
-        self._blocks = BlockAssembler(
-            order_longest_first(steps[shares[ranks.rank]]), self._block_size
+        self._orders = [share[argsort_by_most_steps(steps[share])] for share in shares]
+        self._blocks = RowReorderBuffer(
+            argsort_by_most_steps(steps[shares[ranks.rank]]), self._block_size
         )
         self._payload = bytearray()
         # The block that this rank has packed last, which it need not unpack again.
@@ -100,7 +104,7 @@ class PackedOutbox:
 
     def _measure_payloads(self) -> list[int] | None:
         """Return each rank's padded length, which saves an exchange; None if lengths vary."""
-        size = self._sim.once(measure_message)
+        size = self._sim.once(measure_rank_message_size)
         if size.shortest < size.longest:
             return None
         counts = map(len, self._orders)
@@ -110,7 +114,7 @@ class PackedOutbox:
 
     def _serialize(self, messages: Tree, count: int) -> bytes:
         """Return a packed block with its prefix; only the prefix if packing changes a value."""
-        if forms := pack_exactly(self._sim, messages, count):
+        if forms := try_pack_losslessly(self._sim, messages, count):
             packed, self._last_block = forms
             return _PREFIX.pack(True, len(packed)) + packed
         self._unpackable.append(tree_map(lambda tensor: tensor.cpu().clone(), messages))
@@ -152,6 +156,6 @@ def create_outbox(
         indices_by_rank: For each rank, the indices in the cohort of the clients that it trains.
         steps: Number of local steps of each client in the cohort, [S].
     """
-    if sim.once(measure_message).is_packed:
+    if sim.once(measure_rank_message_size).is_packed:
         return PackedOutbox(sim, ranks, indices_by_rank, steps)
     return TensorOutbox(ranks, indices_by_rank)

@@ -8,10 +8,10 @@ import numpy as np
 from torch import Tensor
 
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import select_members
+from fedlocal.rounds.cohort import restrict_plan_members
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.population import InProcessPopulation, prepare_broadcast
+from fedlocal.rounds.population import InProcessPopulation, build_broadcast_receivers
 from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
 from fedlocal.rounds.ranks.tables import PartialTable
 from fedlocal.rounds.run_state import RoundPlan, RunState
@@ -51,7 +51,9 @@ class RankPopulation(InProcessPopulation, DistributedPopulation):
         shares = self.ranks.partition_clients(plan.members)
         local_gradients = sim.start.unsqueeze(0)
         if len(places := shares[self.ranks.rank]):
-            _, local_gradients = super().compute_gradients(sim, state, select_members(plan, places))
+            _, local_gradients = super().compute_gradients(
+                sim, state, restrict_plan_members(plan, places)
+            )
         return plan.members, self.ranks.gather_rows(local_gradients.to(sim.start.dtype), shares)
 
     def compute_losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
@@ -65,7 +67,9 @@ class RankPopulation(InProcessPopulation, DistributedPopulation):
             return super().collect_models(sim, state)
 
         def compute(ids: IntArray) -> Tensor:
-            return prepare_broadcast(sim, state, plan_evaluation(state, ids)).compute_models()
+            return build_broadcast_receivers(
+                sim, state, plan_evaluation(state, ids)
+            ).compute_models()
 
         return cast(Tensor, LazyRows(np.arange(len(sim.clients)), compute))
 

@@ -17,7 +17,7 @@ from fedlocal.vectors.trees import Tree, leaves, tree_map, unflatten_like
 ALIGNMENT = 64
 
 
-class _Place(NamedTuple):
+class _TensorLocation(NamedTuple):
     """The byte offset, shape and dtype of a tensor in a temporary file of client states."""
 
     offset: int
@@ -25,7 +25,7 @@ class _Place(NamedTuple):
     dtype: torch.dtype
 
 
-class StateFile:
+class ReceivedStateStore:
     """Temporary disk storage for the client states that a rank receives from other ranks.
 
     Each call of `store` writes one unnamed file, and returns the states as tensors that share one
@@ -58,7 +58,12 @@ class StateFile:
             mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
         self._mappings.append(mapping)
         return [
-            (ids, unflatten_like(structure, [_map_tensor(mapping, place) for place in places]))
+            (
+                ids,
+                unflatten_like(
+                    structure, [_view_mapped_tensor(mapping, place) for place in places]
+                ),
+            )
             for ids, structure, places in written
         ]
 
@@ -70,16 +75,16 @@ class StateFile:
             mapping.madvise(mmap.MADV_DONTNEED)
 
 
-def _append_tensor(file: IO[bytes], tensor: Tensor) -> _Place:
+def _append_tensor(file: IO[bytes], tensor: Tensor) -> _TensorLocation:
     """Write a tensor's bytes at the next aligned offset, and return its location in the file."""
     file.write(bytes(-file.tell() % ALIGNMENT))
-    place = _Place(file.tell(), tensor.shape, tensor.dtype)
+    place = _TensorLocation(file.tell(), tensor.shape, tensor.dtype)
     if tensor.numel():
         file.write(tensor.view(-1).view(torch.uint8).numpy().data)
     return place
 
 
-def _map_tensor(mapping: mmap.mmap, location: _Place) -> Tensor:
+def _view_mapped_tensor(mapping: mmap.mmap, location: _TensorLocation) -> Tensor:
     """Return the tensor at a location of the memory-mapped file, without copying it."""
     offset, shape, dtype = location
     if shape.numel() == 0:

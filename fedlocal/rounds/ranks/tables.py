@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedlocal.rounds.client_table import Block, ClientTable
-from fedlocal.rounds.ranks.group import Ranks, gather_values
-from fedlocal.rounds.ranks.state_file import StateFile
+from fedlocal.rounds.ranks.group import Ranks, all_gather_values
+from fedlocal.rounds.ranks.state_file import ReceivedStateStore
 from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.buffer_pool import BufferPool
@@ -96,7 +96,7 @@ def replicate_states(
 
 
 def collect_states(
-    table: PartialTable, target_rank: int | None, state_store: StateFile, stay_mapped: bool
+    table: PartialTable, target_rank: int | None, state_store: ReceivedStateStore, stay_mapped: bool
 ) -> ClientTable:
     """Gather the client states of all ranks into one complete table, as for a checkpoint.
 
@@ -111,7 +111,7 @@ def collect_states(
     Returns:
         The complete table on a receiving rank, and `table` unchanged on the others.
     """
-    shares = gather_values(list_stored_clients(table))
+    shares = all_gather_values(list_stored_clients(table))
     pieces = _exchange_states(table, shares, table.ranks, target_rank)
     if target_rank not in (None, table.ranks.rank):
         # Consuming the generator sends this rank's states.

@@ -2,26 +2,26 @@
 
 import numpy as np
 
-from fedlocal.rounds.batch_positions import read_positions
+from fedlocal.rounds.batch_positions import get_consumed_batch_counts
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import build_cohort_work, select_members
-from fedlocal.rounds.memory_needs import list_single_update_readers
-from fedlocal.rounds.population import prepare_broadcast
+from fedlocal.rounds.cohort import build_cohort_work, restrict_plan_members
+from fedlocal.rounds.memory_needs import list_individual_update_readers
+from fedlocal.rounds.population import build_broadcast_receivers
 from fedlocal.rounds.ranks.early_messages import encode_before_training
-from fedlocal.rounds.ranks.exchange import choose_exchange
+from fedlocal.rounds.ranks.exchange import choose_rank_exchange
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.ranks.tables import PartialTable, replicate_states
-from fedlocal.rounds.ranks.uploads import DenseSums, EncodedMessages, RankUploads
+from fedlocal.rounds.ranks.uploads import AllGatherExchanger, AllReduceExchanger, UploadExchanger
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.streaming import create_pool, train_groups
+from fedlocal.rounds.streaming import create_state_buffer_pool, train_groups
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.shared_rows import get_distinct_rows
+from fedlocal.vectors.shared_rows import unwrap_shared_rows
 from fedlocal.vectors.trees import Tree
 
 
-def train_share(
+def train_and_exchange_uploads(
     sim: Simulation, population: RankPopulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
     """Train the round's clients that belong to this rank, and exchange uploads with all ranks.
@@ -35,17 +35,17 @@ def train_share(
     ranks = population.ranks
     members = plan.members
     table = state.clients
-    ranks.check_agreement(get_distinct_rows(state.server.anchor), members)
+    ranks.check_agreement(unwrap_shared_rows(state.server.anchor), members)
     # Clients without a state can train on any rank, so their cohort is divided evenly.
     shares = ranks.partition_clients(np.arange(len(members)) if table.is_empty else members)
     places = ranks.select_rows(shares)
     # A rank without a member trains a throwaway client to get the shapes of the uploads.
     is_idle = len(shares[ranks.rank]) == 0
     old_states = ClientTable.of(table.fresh, len(table)) if is_idle else table
-    cohort = prepare_broadcast(
-        sim, state._replace(clients=old_states), select_members(plan, places)
+    cohort = build_broadcast_receivers(
+        sim, state._replace(clients=old_states), restrict_plan_members(plan, places)
     )
-    positions = read_positions(sim, state, cohort.plan.members)
+    positions = get_consumed_batch_counts(sim, state, cohort.plan.members)
     work = build_cohort_work(
         sim, plan, lazy_noise=True, member_indices=places, consumed_batches=positions
     )
@@ -54,7 +54,7 @@ def train_share(
         sim, population, state, plan, indices_by_rank=shares, chosen_model_indices=cohort.choice
     )
     early_messages = None
-    if sim.once(choose_exchange).overlaps:
+    if sim.once(choose_rank_exchange).overlaps:
         early_messages = encode_before_training(
             cohort, old_states, work, uploads.put_messages, offload_folder=population.spill
         )
@@ -64,7 +64,9 @@ def train_share(
 
     table = table if is_idle else new_states
     if not (isinstance(table, PartialTable) or table.is_empty):
-        table = replicate_states(table, members, ranks, population.spill, sim.once(create_pool))
+        table = replicate_states(
+            table, members, ranks, population.spill, sim.once(create_state_buffer_pool)
+        )
     return table, answers
 
 
@@ -75,7 +77,7 @@ def _create_upload_collector(
     plan: RoundPlan,
     indices_by_rank: list[IntArray],
     chosen_model_indices: Tree,
-) -> RankUploads:
+) -> UploadExchanger:
     """Create the object that collects a round's client uploads and exchanges them between ranks.
 
     It either all-gathers the encoded updates, or all-reduces their sums.
@@ -89,10 +91,12 @@ def _create_upload_collector(
         chosen_model_indices: Index of the global model that each of this rank's clients has chosen;
             () unless clients choose among several models.
     """
-    if sim.once(list_single_update_readers):
-        return EncodedMessages(sim, plan, sums=None, population=population, shares=indices_by_rank)
+    if sim.once(list_individual_update_readers):
+        return AllGatherExchanger(
+            sim, plan, sums=None, population=population, shares=indices_by_rank
+        )
     ranks = population.ranks
-    exchange = sim.once(choose_exchange)
+    exchange = sim.once(choose_rank_exchange)
     sums = UploadSums(
         sim,
         state,
@@ -103,5 +107,7 @@ def _create_upload_collector(
         separates_messages=exchange.overlaps or exchange.form == "messages",
     )
     if exchange.form == "messages":
-        return EncodedMessages(sim, plan, sums=sums, population=population, shares=indices_by_rank)
-    return DenseSums(sums, ranks, indices_by_rank)
+        return AllGatherExchanger(
+            sim, plan, sums=sums, population=population, shares=indices_by_rank
+        )
+    return AllReduceExchanger(sums, ranks, indices_by_rank)

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.cohort import draw_uplink_noise
+from fedlocal.rounds.cohort import draw_uplink_randomness
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.outboxes import MessageReceiver, create_outbox
 from fedlocal.rounds.ranks.population import RankPopulation
@@ -24,7 +24,7 @@ from fedlocal.vectors.stacking import StackBuilder, assemble_rows
 from fedlocal.vectors.trees import Tree, take
 
 
-class RankUploads(ABC):
+class UploadExchanger(ABC):
     """Collects the uploads of this rank's clients in a round, and exchanges them with all ranks.
 
     In all methods, `rows` [n] are indices among the clients that this rank trains, and noise means
@@ -48,7 +48,7 @@ class RankUploads(ABC):
         """Complete the transfers, and return the uploads and the noise of all members."""
 
 
-class DenseSums(RankUploads):
+class AllReduceExchanger(UploadExchanger):
     """Exchanges uploads by all-reduce: each rank decodes and sums its clients' messages."""
 
     def __init__(self, sums: UploadSums, ranks: Ranks, shares: list[IntArray]) -> None:
@@ -71,7 +71,7 @@ class DenseSums(RankUploads):
         return self._sums.build_summed_upload()
 
 
-class EncodedMessages(RankUploads):
+class AllGatherExchanger(UploadExchanger):
     """Exchanges uploads by all-gather: every rank receives all encoded messages."""
 
     def __init__(
@@ -139,7 +139,7 @@ class EncodedMessages(RankUploads):
 
     def _draw_noise(self, clients: IntArray) -> Tensor:
         """Redraw the random numbers with which these clients have encoded their messages."""
-        return draw_uplink_noise(self._sim, self._plan.round_index, clients)
+        return draw_uplink_randomness(self._sim, self._plan.round_index, clients)
 
 
 @contextmanager

@@ -9,10 +9,10 @@ from typing import Any
 from torch import nn
 
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.progress import Progress, expand_shared_rows, is_finished
+from fedlocal.rounds.progress import Progress, expand_deduplicated_tensors, is_finished
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.sites import fetch_client_models
+from fedlocal.runs.results.sites import fetch_remote_client_params
 from fedlocal.runs.slot_trainer import ensure_trainer
 from fedlocal.runs.trainer import Trainer
 
@@ -59,12 +59,12 @@ class Snapshot:
     @property
     def progress(self) -> Progress:
         """The state from which the run can be resumed; do not write to its tensors."""
-        return expand_shared_rows(get_stored_progress(self))
+        return expand_deduplicated_tensors(get_unexpanded_progress(self))
 
     @cached_property
     def result(self) -> Result:
         """The result as if the run ended after this round; computed on first access."""
-        return fetch_client_models(self._trainer.build_result(get_stored_progress(self)))
+        return fetch_remote_client_params(self._trainer.build_result(get_unexpanded_progress(self)))
 
     @property
     def model(self) -> nn.Module:
@@ -76,7 +76,7 @@ class Snapshot:
         return self.result.client_model(client)
 
 
-def get_stored_progress(snapshot: Snapshot) -> Progress:
+def get_unexpanded_progress(snapshot: Snapshot) -> Progress:
     """Return the run's state and history up to a snapshot's round, as the run stores them.
 
     Unlike `Snapshot.progress`, this does not expand deduplicated tensors (`SharedRows`) to one row
@@ -115,7 +115,7 @@ class Callback:
         """Called after the last round, or on an interruption (`run.is_finished` is then False)."""
 
 
-class SharedResource(ABC):
+class ResourceOwningCallback(ABC):
     """A callback that owns a resource which other callbacks may still use in their `on_end`."""
 
     @abstractmethod
@@ -155,10 +155,10 @@ class Callbacks:
         with ExitStack() as stack:
             # An exit stack calls every callback even if one fails, in reverse order of entry.
             for callback in self._callbacks:
-                if isinstance(callback, SharedResource):
+                if isinstance(callback, ResourceOwningCallback):
                     stack.callback(callback.close)
             for callback in reversed(self._callbacks):
-                stack.callback(_get_method(callback, "on_end"), snapshot)
+                stack.callback(_get_hook_or_noop(callback, "on_end"), snapshot)
 
     @property
     def progress(self) -> Progress:
@@ -183,7 +183,7 @@ class Callbacks:
         """Call the method `name` of each callback with a snapshot of the run."""
         snapshot = Snapshot(self._trainer, self._progress)
         for callback in callbacks:
-            _get_method(callback, name)(snapshot)
+            _get_hook_or_noop(callback, name)(snapshot)
 
 
 def check_callbacks(callbacks: Any) -> list[Any]:
@@ -209,6 +209,6 @@ def check_callbacks(callbacks: Any) -> list[Any]:
     return callback_list
 
 
-def _get_method(callback: Any, name: str) -> Callable[[Snapshot], None]:
+def _get_hook_or_noop(callback: Any, name: str) -> Callable[[Snapshot], None]:
     """Return a callback's method with this name, or a no-op if the callback lacks it."""
     return getattr(callback, name, None) or getattr(Callback(), name)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.callbacks.base import Callback, Snapshot, get_stored_progress, get_trainer
+from fedlocal.runs.callbacks.base import Callback, Snapshot, get_trainer, get_unexpanded_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.slot_trainer import ensure_trainer
@@ -50,7 +50,7 @@ class Checkpoints(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         if self._pending_signals or is_checkpoint_due(self._schedule, run):
-            save_checkpoint(self._folder, Checkpoint(self._identity, get_stored_progress(run)))
+            save_checkpoint(self._folder, Checkpoint(self._identity, get_unexpanded_progress(run)))
 
     @cached_property
     def _identity(self) -> Identity:

@@ -12,7 +12,7 @@ from rich.table import Column
 
 from fedlocal.rounds.metrics import CLIENT_ACCURACY
 from fedlocal.runs.callbacks.base import Callback, Snapshot
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_warnings import warn
 
 # Seconds between two updates of a notebook.
@@ -28,7 +28,7 @@ def create_progress_display(name: str = "", console: Console | None = None) -> C
     """Return the progress callback that suits the output: terminal, notebook or log."""
     console = console or Console()
     if console.is_jupyter:
-        return FailSafeDisplay(NotebookLine())
+        return FailSafeDisplay(NotebookProgressLine())
     return FailSafeDisplay(
         ProgressBar(name, console) if console.is_terminal or not name else ProgressLog(name)
     )
@@ -78,7 +78,7 @@ class ProgressBar(Callback):
             # A line with the result follows.
             transient=True,
         )
-        self._task = self._bar.add_task(escape_controls(name), total=None, metrics="")
+        self._task = self._bar.add_task(escape_control_characters(name), total=None, metrics="")
 
     def on_start(self, run: Snapshot) -> None:
         self._bar.start()
@@ -111,7 +111,7 @@ class ProgressLog(Callback):
     _active_logs: ClassVar[list["ProgressLog"]] = []
 
     def __init__(self, name: str) -> None:
-        text = escape_controls(name)
+        text = escape_control_characters(name)
         self._name = text if len(text) <= MAX_NAME_LENGTH else f"{text[: MAX_NAME_LENGTH - 1]}…"
         self._start_time = 0.0
         self._last_print_time = 0.0
@@ -149,7 +149,7 @@ class ProgressLog(Callback):
             print(f"{self._name}  {text}{suffix}", flush=True)
 
 
-class NotebookLine(Callback):
+class NotebookProgressLine(Callback):
     """Callback that shows the current round and its metrics as one updating line in a notebook.
 
     The line stays visible when the run is over.

@@ -8,17 +8,17 @@ from typing import NamedTuple
 from fedlocal.rounds.clock.arrivals import StoredClock
 from fedlocal.rounds.cost_budget import CostBudget
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.metrics import EPSILON, Row, is_early_stop
+from fedlocal.rounds.metrics import EPSILON, Row, has_diverged_or_hit_limit
 from fedlocal.runs.callbacks.base import (
     Callback,
     OnRound,
     Snapshot,
-    get_stored_progress,
     get_trainer,
+    get_unexpanded_progress,
 )
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import Trainer
-from fedlocal.runtime.changed_values import ChangeDetector
+from fedlocal.runtime.changed_values import StaleTraceDetector
 from fedlocal.utils.run_warnings import print_warning
 
 # Minimum estimated duration, in seconds, for which the estimate is printed.
@@ -31,7 +31,7 @@ MAX_EVALUATION_WAIT_SECONDS = 60.0
 TIME_UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 
 
-class LossCheck(Callback):
+class LossDivergenceCheck(Callback):
     """Callback that warns once if the clients' training loss grows too large or is not finite.
 
     Attributes:
@@ -68,7 +68,7 @@ class LossCheck(Callback):
         )
 
 
-class PersonalLossCheck(Callback):
+class PersonalDivergenceCheck(Callback):
     """Warns once when the clients' personalized models diverge.
 
     Attributes:
@@ -115,12 +115,14 @@ class NoReplyCheck(Callback):
         )
 
 
-class StepsCheck(Callback):
+class UnreachedMaxStepsCheck(Callback):
     """Warns if a run reaches its round limit before it has taken `max_steps` local steps."""
 
     def on_round(self, run: Snapshot) -> None:
         max_steps = get_trainer(run).settings.max_steps
-        is_at_limit = run.round == run.rounds and not has_short_arrival_order(get_trainer(run))
+        is_at_limit = run.round == run.rounds and not is_arrival_recording_too_short(
+            get_trainer(run)
+        )
         if max_steps and is_at_limit and run.row["local_steps"] < max_steps:
             print_warning(
                 f"the run ends at its limit of rounds={run.rounds}, after"
@@ -128,7 +130,7 @@ class StepsCheck(Callback):
             )
 
 
-class ArrivalOrderCheck(Callback):
+class ShortReplayCheck(Callback):
     """Callback that warns if an asynchronous replay runs out of recorded updates too early.
 
     Such a run applies client updates in the order that an earlier run recorded. The warning appears
@@ -136,12 +138,14 @@ class ArrivalOrderCheck(Callback):
     """
 
     def on_round(self, run: Snapshot) -> None:
-        if run.round != run.rounds or not has_short_arrival_order(get_trainer(run)):
+        if run.round != run.rounds or not is_arrival_recording_too_short(get_trainer(run)):
             return
         settings = get_trainer(run).settings
         max_steps = settings.max_steps
-        state = get_stored_progress(run).state
-        if settings.goal.met(run.history) or is_early_stop(state, max_steps, settings.goal):
+        state = get_unexpanded_progress(run).state
+        if settings.goal.met(run.history) or has_diverged_or_hit_limit(
+            state, max_steps, settings.goal
+        ):
             return
         if max_steps or settings.goal.ends_run:
             target = (
@@ -153,7 +157,7 @@ class ArrivalOrderCheck(Callback):
             )
 
 
-def has_short_arrival_order(trainer: Trainer) -> bool:
+def is_arrival_recording_too_short(trainer: Trainer) -> bool:
     """Return whether an asynchronous run replays a recording with fewer rounds than requested.
 
     The recording holds the order in which client updates arrived in an earlier run.
@@ -162,7 +166,7 @@ def has_short_arrival_order(trainer: Trainer) -> bool:
     return isinstance(clock, StoredClock) and clock.is_too_short
 
 
-def warn_of_missed_budget(budget: CostBudget, history: list[Row]) -> None:
+def warn_if_under_or_over_budget(budget: CostBudget, history: list[Row]) -> None:
     """Warn if a finished run ended before it spent its cost budget, or continued beyond it.
 
     The budget limits a cumulative cost, such as bytes or simulated time, which is read from the
@@ -187,15 +191,15 @@ def create_progress_checks(max_loss_factor: float) -> list[Callback]:
     `max_loss_factor` is the factor by which a loss may grow without a warning (`Guard.loss`).
     """
     return [
-        LossCheck(max_loss_factor),
-        PersonalLossCheck(max_loss_factor),
+        LossDivergenceCheck(max_loss_factor),
+        PersonalDivergenceCheck(max_loss_factor),
         NoReplyCheck(),
-        StepsCheck(),
-        ArrivalOrderCheck(),
+        UnreachedMaxStepsCheck(),
+        ShortReplayCheck(),
     ]
 
 
-class _Times(NamedTuple):
+class _RunTimings(NamedTuple):
     """A run's completed rounds, its wall-clock seconds, and how many of these went to evaluation.
 
     They are copied from a `RunState`, because keeping the state would keep its models in memory.
@@ -218,17 +222,17 @@ class DurationEstimator(Callback):
 
     def __init__(self, schedule: Evaluate) -> None:
         self.schedule = schedule
-        self._start_times: _Times | None = None
-        self._first_round_times: _Times | None = None
+        self._start_times: _RunTimings | None = None
+        self._first_round_times: _RunTimings | None = None
         self._has_estimate = False
 
     def on_start(self, run: Snapshot) -> None:
-        self._start_times = _get_times(run)
+        self._start_times = _get_run_timings(run)
 
     def on_round(self, run: Snapshot) -> None:
         if self._has_estimate or run.is_finished:
             return
-        times = _get_times(run)
+        times = _get_run_timings(run)
         if self._start_times is None or self._first_round_times is None:
             self._first_round_times = times
             return
@@ -260,13 +264,13 @@ class DurationEstimator(Callback):
         return until // every - after // every + has_extra_final
 
 
-def _get_times(run: Snapshot) -> _Times:
+def _get_run_timings(run: Snapshot) -> _RunTimings:
     """Return a snapshot's completed rounds, total wall-clock seconds and evaluation seconds."""
-    state = get_stored_progress(run).state
-    return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
+    state = get_unexpanded_progress(run).state
+    return _RunTimings(state.round_index, state.wall_seconds, state.evaluation_seconds)
 
 
-def _subtract_evaluation_time(times: _Times) -> float:
+def _subtract_evaluation_time(times: _RunTimings) -> float:
     """Return the wall-clock seconds that were not spent on evaluations."""
     return times.wall_seconds - times.evaluation_seconds
 
@@ -285,14 +289,14 @@ def format_rounded_duration(seconds: float) -> str:
     return f"{rounded:g} {unit}{'s' * (rounded != 1)}"
 
 
-class ValueChangeCheck(Callback):
+class StaleTraceCheck(Callback):
     """Detects that another callback changed a Python value that the model or the loss reads.
 
     A traced training step would keep using the old value. So the run then executes its local steps
     eagerly and without padded batches, and the new value takes effect.
     """
 
-    def __init__(self, changes: ChangeDetector) -> None:
+    def __init__(self, changes: StaleTraceDetector) -> None:
         self._changes = changes
 
     def on_round(self, run: Snapshot) -> None:
@@ -302,14 +306,14 @@ class ValueChangeCheck(Callback):
         self._changes.check(trainer.runner)
 
 
-def list_snapshot_keepers(callbacks: Iterable[object]) -> list[str]:
+def list_snapshot_keeping_callbacks(callbacks: Iterable[object]) -> list[str]:
     """Return the class names of the user's callbacks that may keep a `Snapshot` of a round.
 
-    These are all callbacks except `OnRound` and `ValueChangeCheck`. If there are any, the run must
+    These are all callbacks except `OnRound` and `StaleTraceCheck`. If there are any, the run must
     not free the client states of earlier rounds, which a kept snapshot can still read.
     """
     return [
         type(callback).__name__
         for callback in callbacks
-        if type(callback) not in (OnRound, ValueChangeCheck)
+        if type(callback) not in (OnRound, StaleTraceCheck)
     ]

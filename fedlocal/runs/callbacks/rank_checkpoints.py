@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedlocal.runs.callbacks.base import Callback, Snapshot, get_stored_progress
+from fedlocal.runs.callbacks.base import Callback, Snapshot, get_unexpanded_progress
 from fedlocal.runs.callbacks.checkpoints import is_checkpoint_due
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.rank_trainer import RankTrainer
@@ -44,6 +44,6 @@ class RankCheckpoints(Callback):
         )
         if is_due or (signal and any_has_folder):
             checkpoint_folder = None if self._folder is None else self._folder / CHECKPOINT
-            self._trainer.save(get_stored_progress(run), checkpoint_folder)
+            self._trainer.save(get_unexpanded_progress(run), checkpoint_folder)
         if signal:
             self.signals.append(signal)

@@ -2,13 +2,13 @@
 
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
-from fedlocal.rounds.evaluations.batched_metrics import is_token_likelihood
-from fedlocal.utils.formats import parse_release
+from fedlocal.rounds.evaluations.batched_metrics import is_token_nll_loss
+from fedlocal.utils.formats import parse_major_minor
 
 _CORRECTED_IN = (0, 8)
 
 
-def describe_batch_correction(
+def list_evaluation_fix_warnings(
     sim: AnySimulation, saved_version: str | None, completed_rounds: int
 ) -> list[str]:
     """Return warnings that a run saved before fedlocal 0.8 may score differently once resumed.
@@ -23,7 +23,7 @@ def describe_batch_correction(
     """
     if (
         saved_version is None
-        or parse_release(saved_version) >= _CORRECTED_IN
+        or parse_major_minor(saved_version) >= _CORRECTED_IN
         or not 0 < completed_rounds < sim.rounds
     ):
         return []
@@ -42,7 +42,7 @@ def describe_batch_correction(
                 "custom metrics and losses depended on the evaluation batches if these had unequal"
                 " shapes. If yours do, run it again in a new folder"
             )
-        if _has_client_models(sim) and is_token_likelihood(loss, task.targets):
+        if _keeps_per_client_models(sim) and is_token_nll_loss(loss, task.targets):
             causes.append("the perplexity of several models was their mean, and not exp(mean loss)")
     return [
         f"may report other scores after round {completed_rounds}: before 0.8, {cause}"
@@ -50,7 +50,7 @@ def describe_batch_correction(
     ]
 
 
-def _has_client_models(sim: AnySimulation) -> bool:
+def _keeps_per_client_models(sim: AnySimulation) -> bool:
     """Return whether clients keep a personal model, or personal parts of one, between rounds."""
     if isinstance(sim, MethodSimulation):
         return sim.keeps_models

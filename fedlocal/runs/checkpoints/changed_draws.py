@@ -4,7 +4,7 @@ from fedlocal.data.clients.batches import LARGE_POOL_SIZE
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.sampling import PowerOfChoice
-from fedlocal.utils.formats import parse_release
+from fedlocal.utils.formats import parse_major_minor
 
 
 def describe_changed_sampling(saved_identity: Identity, sim: AnySimulation) -> str:
@@ -20,7 +20,7 @@ def describe_changed_sampling(saved_identity: Identity, sim: AnySimulation) -> s
         return ""
     sizes = sim.clients.sizes
     affected = list[str]()
-    saved_release = parse_release(saved_identity.version)
+    saved_release = parse_major_minor(saved_identity.version)
     if saved_release < (0, 3) and sizes.max() >= LARGE_POOL_SIZE:
         affected.append(
             f"that hold {LARGE_POOL_SIZE:,} examples or more, and use few of them in a round,"

@@ -19,18 +19,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal._compat.checkpoint_v1 import is_pickled, read_pickled
+from fedlocal._compat.checkpoint_v1 import is_legacy_checkpoint, read_legacy_checkpoint
 from fedlocal._compat.import_hooks import find_current_name
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.goal import Mode, check_mode
+from fedlocal.rounds.goal import Mode, check_min_max_mode
 from fedlocal.rounds.ledger import pack_records, unpack_records
 from fedlocal.rounds.progress import Progress, map_client_tables
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format, infer_writer_version
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.formats import FORMAT, check_format_version, infer_writer_version
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import CALL_SETTINGS, ORIGIN, RECORD, STATE
-from fedlocal.utils.secret_files import inherit_file_mode
+from fedlocal.utils.secret_files import choose_inherited_file_mode
 from fedlocal.utils.systems import is_windows
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.trees import tree_map
@@ -67,7 +67,7 @@ class Checkpointing:
 
     def __post_init__(self) -> None:
         """Raise ValueError for a negative number of rounds, or an unknown mode."""
-        check_mode("checkpoint.mode", self.mode)
+        check_min_max_mode("checkpoint.mode", self.mode)
         if self.every < 0:
             raise ValueError(f"checkpoint.every must be >= 0 rounds, got {self.every}")
 
@@ -121,7 +121,9 @@ def save_checkpoint(
             with _NotifyingFile(path, after_tensor) as file:
                 torch.save(plain, file)
 
-    mode = inherit_file_mode(folder.parent / ORIGIN, folder / RECORD, folder / CALL_SETTINGS)
+    mode = choose_inherited_file_mode(
+        folder.parent / ORIGIN, folder / RECORD, folder / CALL_SETTINGS
+    )
     write_atomically(folder / STATE, write, mode)
 
 
@@ -157,17 +159,19 @@ def load_checkpoint(
     if not has_checkpoint(folder):
         return None
     path = folder / STATE
-    with explain_parse_errors(path, "a checkpoint", "run again in another folder"):
+    with wrap_parse_errors(path, "a checkpoint", "run again in another folder"):
         with ZipFile(path) as archive:
             if (member := archive.testzip()) is not None:
                 raise ValueError(f"the checksum of {member} is wrong")
-        saved = _read_pickled_checkpoint(path) if is_pickled(path) else _read_checkpoint(path)
+        saved = (
+            _read_pickled_checkpoint(path) if is_legacy_checkpoint(path) else _read_checkpoint(path)
+        )
     progress = (
         map_client_tables(saved.progress, _mark_table_offloaded)
         if mmap_client_states
         else saved.progress
     )
-    return saved._replace(progress=copy_progress(progress, device))
+    return saved._replace(progress=copy_progress_to_device(progress, device))
 
 
 def _mark_table_offloaded(table: Any) -> Any:
@@ -182,7 +186,7 @@ def _mark_table_offloaded(table: Any) -> Any:
     return replace(table, blocks=tuple(block._replace(spilled=True) for block in table.blocks))
 
 
-def copy_progress(progress: Progress, device: torch.device) -> Progress:
+def copy_progress_to_device(progress: Progress, device: torch.device) -> Progress:
     """Return the progress with copies of its states on a device."""
 
     def copy_leaf(leaf: Any) -> Any:
@@ -204,7 +208,7 @@ def _read_checkpoint(path: Path) -> Checkpoint:
     """
     # On Windows, a tensor that is mapped would keep the next checkpoint from replacing the file.
     plain = torch.load(path, map_location="cpu", mmap=not is_windows(), weights_only=True)
-    check_format(path, plain.get("format", 0))
+    check_format_version(path, plain.get("format", 0))
     identity, progress = from_plain(plain["checkpoint"])
     identity = identity._replace(
         version=infer_writer_version(identity.version, plain.get("format", 2))
@@ -221,7 +225,7 @@ def _read_pickled_checkpoint(path: Path) -> Checkpoint:
 
     In the returned `identity`, the digests of the run's settings and data are empty strings.
     """
-    _, progress = from_plain(read_pickled(path))
+    _, progress = from_plain(read_legacy_checkpoint(path))
     return Checkpoint(Identity(run="", data="", threads=torch.get_num_threads()), progress)
 
 

@@ -12,9 +12,9 @@ from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.checkpoints.legacy_digests import describe_value
+from fedlocal.runs.checkpoints.legacy_digests import describe_reproducibly
 from fedlocal.runs.checkpoints.model_corrections import CORRECTED_IN
-from fedlocal.utils.formats import parse_release
+from fedlocal.utils.formats import parse_major_minor
 
 
 def is_saved_before_0_7(saved_identity: Identity | None) -> bool:
@@ -22,10 +22,10 @@ def is_saved_before_0_7(saved_identity: Identity | None) -> bool:
 
     The result is False if `saved_identity` is None, which means that there is no checkpoint.
     """
-    return saved_identity is not None and parse_release(saved_identity.version) < CORRECTED_IN
+    return saved_identity is not None and parse_major_minor(saved_identity.version) < CORRECTED_IN
 
 
-def list_fixed_seeding_bugs(
+def list_legacy_seeding_bugs(
     sim: AnySimulation, saved_identity: Identity, current_identity: Identity
 ) -> list[str]:
     """Describe the seeding bugs before version 0.7 that affect a resumed run's data transforms.
@@ -47,7 +47,7 @@ def list_fixed_seeding_bugs(
     return bugs
 
 
-def has_corrected_batches(sim: MethodSimulation) -> bool:
+def is_batching_changed_by_0_7(sim: MethodSimulation) -> bool:
     """Return whether bug fixes of version 0.7 change the batches of a `fedlocal.Method`'s run.
 
     Before 0.7, an epoch ignored `drop_last=True`, and evaluations cut a set into batches even if
@@ -69,11 +69,11 @@ def digest_first_examples(examples: LazyExamples) -> str:
     """
     workers = max((loader.num_workers for loader in examples.loaders), default=0)
     requests = [BatchRequest(np.array([start])) for start in examples.starts[:-1]]
-    parts = [*_describe_values([*Prefetcher(examples, workers).iterate(requests)])]
+    parts = [*_describe_leaves_for_digest([*Prefetcher(examples, workers).iterate(requests)])]
     return hashlib.sha256(repr((examples.starts.tolist(), parts)).encode()).hexdigest()
 
 
-def _describe_values(value: Any) -> Iterator[str]:
+def _describe_leaves_for_digest(value: Any) -> Iterator[str]:
     """Yield a string for each leaf of a nested batch, as input to a digest of the data.
 
     Numbers, strings and dense tensors are described by their value, and other objects by their
@@ -82,8 +82,8 @@ def _describe_values(value: Any) -> Iterator[str]:
     if isinstance(value, dict) or (isinstance(value, tuple | list) and not hasattr(value, "to")):
         parts = value.values() if isinstance(value, dict) else value
         for part in parts:
-            yield from _describe_values(part)
+            yield from _describe_leaves_for_digest(part)
     else:
         is_dense = isinstance(value, Tensor) and value.layout == torch.strided
         is_plain = is_dense or isinstance(value, int | float | str)
-        yield describe_value(value if is_plain else type(value))
+        yield describe_reproducibly(value if is_plain else type(value))

@@ -15,8 +15,8 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_windows
 from fedlocal.data.windows.scan_cache import load_or_compute_scan
-from fedlocal.objective.network.frozen import split_into_blocks, split_sparse
-from fedlocal.utils.source_code import list_edited_files, strip_digest
+from fedlocal.objective.network.frozen import get_sparse_indices_and_values, split_into_blocks
+from fedlocal.utils.source_code import list_uncommitted_sources, strip_source_hash
 
 # Number of values that are hashed at a time.
 _HASH_BLOCK_SIZE = 1 << 18
@@ -29,7 +29,9 @@ SETTINGS_DIFFERENCE = "an extension, the model, the loss, the method or its sett
 def params_sha256(params: Tensor) -> str:
     """Return the digest of a parameter vector, in little-endian bytes of its own dtype."""
     if params.layout != torch.strided:
-        return _sha256(params_sha256(part).encode() for part in split_sparse(params))
+        return _sha256(
+            params_sha256(part).encode() for part in get_sparse_indices_and_values(params)
+        )
     blocks = (_convert_to_numpy(block.cpu()) for block in split_into_blocks(params.detach()))
     return _sha256(array.astype(array.dtype.newbyteorder("<")).tobytes() for array in blocks)
 
@@ -77,12 +79,12 @@ def _can_compare_run_digests(saved_version: str, current_version: str) -> bool:
     """
     if saved_version == current_version:
         return True
-    return strip_digest(saved_version) == strip_digest(current_version) and bool(
-        list_edited_files()
+    return strip_source_hash(saved_version) == strip_source_hash(current_version) and bool(
+        list_uncommitted_sources()
     )
 
 
-def digest_with_partition(
+def digest_data_and_partition(
     arrays: Sequence[Tensor | NDArray[Any]], clients: Clients, use_file_fingerprints: bool
 ) -> str:
     """Return a SHA-256 digest of the data arrays and of the assignment of examples to clients.
@@ -98,11 +100,11 @@ def digest_with_partition(
     fingerprints = [*map(fingerprint_windows, arrays[:2])] if uses_scans else [None]
     if not all(fingerprints):
         return _sha256(chain(*map(_iter_array_bytes, arrays), _iter_partition_bytes(clients)))
-    described = f"{fingerprints} {digest_examples(*arrays[2:])}".encode()
+    described = f"{fingerprints} {digest_array_contents(*arrays[2:])}".encode()
     return SCANNED_PREFIX + _sha256(chain([described], _iter_partition_bytes(clients)))
 
 
-def digest_examples(*arrays: Tensor | NDArray[Any]) -> str:
+def digest_array_contents(*arrays: Tensor | NDArray[Any]) -> str:
     """Return the digest of values, shapes and dtypes of arrays, in their order."""
 
     def compute() -> str:

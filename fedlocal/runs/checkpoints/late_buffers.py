@@ -6,38 +6,40 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedlocal.objective.network.writes import get_writes
+from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.run_state import ClientState, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 
-def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
+def backfill_model_buffers(sim: Simulation, state: RunState) -> RunState:
     """Add the model buffers that a run state saved before fedlocal 0.7 lacks, and return the state.
 
     A late buffer keeps its value in the model's first call, but may change afterward. Those
     versions treated it as constant and did not store it. Its initial value is inserted into each
     flat buffer vector of the server and the clients.
     """
-    if not get_writes(sim.objective.model).late_buffers:
+    if not get_mutation_record(sim.objective.model).late_buffers:
         return state
     if isinstance(table := state.clients, ClientTable):
         blocks = (
-            block._replace(states=_extend_client_buffers(sim, block.states, block.size))
+            block._replace(states=_backfill_client_buffers(sim, block.states, block.size))
             for block in table.blocks
         )
-        table = replace(table, fresh=_extend_client_buffers(sim, table.fresh), blocks=tuple(blocks))
+        table = replace(
+            table, fresh=_backfill_client_buffers(sim, table.fresh), blocks=tuple(blocks)
+        )
         state = state._replace(clients=table)
     if is_absent(sim.averaged_buffers):
         return state
     if is_present(late := state.late):
-        uploads = _extend_buffers(sim, late.received.uploads, len(late.received.members))
+        uploads = _backfill_buffer_vector(sim, late.received.uploads, len(late.received.members))
         late = late._replace(received=late.received._replace(uploads=uploads))
-    return state._replace(server=_extend_buffers(sim, state.server), late=late)
+    return state._replace(server=_backfill_buffer_vector(sim, state.server), late=late)
 
 
-def _extend_client_buffers(
+def _backfill_client_buffers(
     sim: Simulation, states: ClientState, *leading_shape: int
 ) -> ClientState:
     """Return client states with initial values for the model buffers that 0.6 and earlier omitted.
@@ -47,14 +49,18 @@ def _extend_client_buffers(
     """
     fresh = sim.init_client_state()
     if is_present(fresh.personal.buffers):
-        states = states._replace(personal=_extend_buffers(sim, states.personal, *leading_shape))
+        states = states._replace(
+            personal=_backfill_buffer_vector(sim, states.personal, *leading_shape)
+        )
     has_companion_buffers = is_present(fresh.companion) and is_present(fresh.companion.buffers)
     if has_companion_buffers and is_present(states.companion):
-        states = states._replace(companion=_extend_buffers(sim, states.companion, *leading_shape))
+        states = states._replace(
+            companion=_backfill_buffer_vector(sim, states.companion, *leading_shape)
+        )
     return states
 
 
-def _extend_buffers(sim: Simulation, holder: Any, *leading_shape: int) -> Tree:
+def _backfill_buffer_vector(sim: Simulation, holder: Any, *leading_shape: int) -> Tree:
     """Return the named tuple `holder` with the model buffers that checkpoints before 0.7 omitted.
 
     Their initial values are inserted into `holder.buffers`, which is a tensor [*leading_shape, B]
@@ -62,7 +68,7 @@ def _extend_buffers(sim: Simulation, holder: Any, *leading_shape: int) -> Tree:
     returned unchanged.
     """
     spec = sim.objective.layout.buffers
-    missing_names = get_writes(sim.objective.model).late_buffers
+    missing_names = get_mutation_record(sim.objective.model).late_buffers
     is_stored = torch.tensor([name not in missing_names for name in spec.names])
     is_stored = is_stored.repeat_interleave(torch.tensor(spec.sizes))
     buffers = sim.initial_parts.buffers.repeat(*leading_shape, 1)

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from fedlocal._compat.later_fields import share_later_fields
+from fedlocal._compat.later_fields import copy_with_legacy_field_handling
 from fedlocal._compat.nested_parts import map_children, map_nested
 from fedlocal._compat.recipes_v5 import ReplacesDefault
 from fedlocal.objective.network.evaluation_state import CopyingObjective
-from fedlocal.rounds.messages.traffic import LEGACY_COUNT, is_legacy_count_different
-from fedlocal.rounds.privacy.checks import is_on_nodes
+from fedlocal.rounds.messages.traffic import LEGACY_COUNT, is_legacy_byte_count_different
+from fedlocal.rounds.privacy.checks import runs_on_flower_nodes
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
@@ -27,7 +27,7 @@ from fedlocal.slots.correction import Chain, NoCorrection
 from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.formats import parse_release
+from fedlocal.utils.formats import parse_major_minor
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -36,7 +36,7 @@ _CORRECTED_IN = (0, 6)
 _BUG_TEMPLATE = "a fault of versions before 0.6: {}; run again in a new folder to correct it"
 
 
-def _drop_no_corrections(component: Any) -> Any:
+def _restore_legacy_chain_filtering(component: Any) -> Any:
     """Return a `Chain` of gradient corrections without its members that subclass `NoCorrection`.
 
     Versions before 0.6 dropped these members by mistake, and a resumed run of such a version keeps
@@ -58,10 +58,10 @@ def _restore_legacy_decoding(owner: Any) -> Any:
     # A compressor that wraps another one has always called its `decode`.
     if not isinstance(owner, Strategy | Mixing):
         return owner
-    return map_children(_inherit_decode_rows, owner)
+    return map_children(_restore_legacy_decode_rows, owner)
 
 
-def _inherit_decode_rows(component: Any) -> Any:
+def _restore_legacy_decode_rows(component: Any) -> Any:
     """Return a compressor that uses its base class's `decode_rows`, as it did before 0.6.
 
     Since 0.6, `Compressor.__init_subclass__` makes this batched decoding follow a subclass's own
@@ -89,7 +89,7 @@ def _restore_legacy_default(component: Any) -> Any:
     return component.restore_former() if isinstance(component, ReplacesDefault) else component
 
 
-class _Behavior(NamedTuple):
+class _LegacyBehavior(NamedTuple):
     """A bug of strategy components that version 0.6 fixed, and how to restore it for older runs.
 
     A run that began with this behavior keeps it when it resumes, so that its rounds stay
@@ -108,16 +108,18 @@ class _Behavior(NamedTuple):
 
 # Checkpoints store these keys in `RunState.extensions`.
 _BEHAVIORS = {
-    "legacy chain": _Behavior(
-        (0, 1), _drop_no_corrections, "a Chain leaves out subclasses of NoCorrection"
+    "legacy chain": _LegacyBehavior(
+        (0, 1), _restore_legacy_chain_filtering, "a Chain leaves out subclasses of NoCorrection"
     ),
-    "legacy decode": _Behavior(
+    "legacy decode": _LegacyBehavior(
         (0, 1), _restore_legacy_decoding, "the server skips the decode of a compressor's subclass"
     ),
-    "legacy fields": _Behavior(
-        (0, 5), share_later_fields, "CropFlip or Epochs takes a subclass's member as its own field"
+    "legacy fields": _LegacyBehavior(
+        (0, 5),
+        copy_with_legacy_field_handling,
+        "CropFlip or Epochs takes a subclass's member as its own field",
     ),
-    "legacy blend": _Behavior(
+    "legacy blend": _LegacyBehavior(
         (0, 1), _restore_legacy_default, "FedALA takes one step on its weights in a round"
     ),
 }
@@ -139,26 +141,26 @@ def keep_legacy_behavior(
         The simulation with the legacy behaviors, the state that records them, and a warning for
         each behavior that is kept or cannot be kept.
     """
-    if version is None or parse_release(version) >= _CORRECTED_IN:
+    if version is None or parse_major_minor(version) >= _CORRECTED_IN:
         state = state or init_run_state(sim)
         legacy_sim = restore_legacy_behavior(sim, state.extensions)
         return legacy_sim, state, _describe_kept_behaviors(state)
     affected_keys = [
         key
         for key, behavior in _BEHAVIORS.items()
-        if parse_release(version) >= behavior.since
+        if parse_major_minor(version) >= behavior.since
         and _map_components(sim, behavior.restore) is not sim
     ]
     # Nodes build their components themselves, and never see the checkpoint.
-    kept_keys = [] if is_on_nodes(sim) else affected_keys
+    kept_keys = [] if runs_on_flower_nodes(sim) else affected_keys
     legacy_sim = restore_legacy_behavior(sim, kept_keys)
     lost_behaviors = [_BEHAVIORS[key].description for key in affected_keys if key not in kept_keys]
-    lost_behaviors += _find_unrepeatable_behavior(
+    lost_behaviors += _describe_unrestorable_bugs(
         legacy_sim, is_in_batched_sweep=hasattr(sim.runtime, "alone")
     )
     change = f"changes after round {state.round_index}" if state else "differs from earlier jobs"
     state = state or init_run_state(legacy_sim)
-    if is_legacy_count_different(legacy_sim):
+    if is_legacy_byte_count_different(legacy_sim):
         kept_keys.append(LEGACY_COUNT)
     if kept_keys:
         state = state._replace(extensions=dict(state.extensions) | dict.fromkeys(kept_keys, ()))
@@ -231,7 +233,7 @@ def _map_components(sim: Simulation, function: Callable[[Any], Any]) -> Simulati
     return replace(sim, strategy=strategy, objective=objective, runtime=runtime)
 
 
-def _find_unrepeatable_behavior(sim: Simulation, is_in_batched_sweep: bool) -> Iterator[str]:
+def _describe_unrestorable_bugs(sim: Simulation, is_in_batched_sweep: bool) -> Iterator[str]:
     """Yield a phrase for each bug of versions before 0.6 that this run cannot keep when it resumes.
 
     These bugs depended on values that no checkpoint stores, such as a model's caches, so the
@@ -251,11 +253,11 @@ def _find_unrepeatable_behavior(sim: Simulation, is_in_batched_sweep: bool) -> I
     _ = sim.messages
     if sim.watch.reason:
         yield f"{sim.watch.reason}, which traced or batched steps do not follow"
-    if is_in_batched_sweep and any(map(_has_uncompared_values, custom)):
+    if is_in_batched_sweep and any(map(_has_module_or_extra_attribute, custom)):
         yield "stacked runs share a component even if its network or a plain attribute differs"
 
 
-def _has_uncompared_values(component: Component) -> bool:
+def _has_module_or_extra_attribute(component: Component) -> bool:
     """Return whether a component holds an `nn.Module`, or an attribute that is no dataclass field.
 
     Before 0.6, sweeps that trained several runs in one batch ignored such values when they compared

@@ -25,11 +25,11 @@ from fedlocal.objective.network.upcasting import UpcastingForward
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import CALL_SETTINGS
-from fedlocal.utils.stable_repr import get_stored_name
+from fedlocal.utils.stable_repr import get_checkpoint_class_name
 
-# Names of the tensors in `_list_run_parts`.
+# Names of the tensors in `_collect_legacy_digest_inputs`.
 _INITIAL_WEIGHTS = "the initial weights"
 _FROZEN_PREFIX = "the frozen tensor "
 _LOCAL_PART_NAMES = "the personal parameters", "the buffers"
@@ -48,7 +48,9 @@ def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
         return _digest_repr(_describe_method_settings(sim))
     # The default repr contains the address of the object, which differs between processes.
     extensions = [
-        describe_value(extension) if type(extension).__repr__ is object.__repr__ else extension
+        describe_reproducibly(extension)
+        if type(extension).__repr__ is object.__repr__
+        else extension
         for extension in sim.extensions
     ]
     conditions = (
@@ -56,19 +58,24 @@ def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
         sim.clock,
         [each for each in extensions if not isinstance(each, Diagnostics)],
     )
-    return hashlib.sha256(f"{_digest_run(sim, version)} {conditions!r}".encode()).hexdigest()
+    return hashlib.sha256(
+        f"{_digest_legacy_run_inputs(sim, version)} {conditions!r}".encode()
+    ).hexdigest()
 
 
-def _digest_run(sim: Simulation, version: str) -> str:
+def _digest_legacy_run_inputs(sim: Simulation, version: str) -> str:
     """Hash the fedlocal version, strategy, model and training settings as old checkpoints did.
 
     The result is one part of the settings digest in checkpoints of format 6 or earlier.
     """
-    parts = [_describe_part(name, part) for name, part in _list_run_parts(sim).items()]
+    parts = [
+        _to_legacy_digest_input(name, part)
+        for name, part in _collect_legacy_digest_inputs(sim).items()
+    ]
     return _digest_repr((version, *parts))
 
 
-def _list_run_parts(sim: Simulation) -> dict[str, Any]:
+def _collect_legacy_digest_inputs(sim: Simulation) -> dict[str, Any]:
     """Return by name the settings and tensors that checkpoints of format 6 or earlier hashed.
 
     The entries are in the order in which they were hashed.
@@ -103,7 +110,7 @@ def _list_run_parts(sim: Simulation) -> dict[str, Any]:
     }
 
 
-def _describe_part(name: str, value: Any) -> Any:
+def _to_legacy_digest_input(name: str, value: Any) -> Any:
     """Return the value whose repr old checkpoints hashed for the setting or tensor `value`.
 
     If `name` denotes one of the model's tensors, the value is a string with the tensor's SHA-256
@@ -112,8 +119,8 @@ def _describe_part(name: str, value: Any) -> Any:
     if name == _INITIAL_WEIGHTS:
         return params_sha256(value)
     if name.startswith(_FROZEN_PREFIX):
-        return f"{name.removeprefix(_FROZEN_PREFIX)} {describe_value(value)}"
-    return describe_value(value) if name in _LOCAL_PART_NAMES else value
+        return f"{name.removeprefix(_FROZEN_PREFIX)} {describe_reproducibly(value)}"
+    return describe_reproducibly(value) if name in _LOCAL_PART_NAMES else value
 
 
 def _describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
@@ -122,7 +129,7 @@ def _describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
     Checkpoints of format 6 or earlier identified their run by these strings.
     """
     tensors, frozen = _read_initial_model_state(sim)
-    return _format_method_settings(sim, _digest_repr((describe_value(tensors), frozen))[:12])
+    return _format_method_settings(sim, _digest_repr((describe_reproducibly(tensors), frozen))[:12])
 
 
 def _read_initial_model_state(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
@@ -160,8 +167,10 @@ def _format_method_settings(sim: MethodSimulation, model_digest: str) -> dict[st
         **({"accumulate": data.task.micro_batches} if data.task.micro_batches > 1 else {}),
     }
     return {
-        "strategy": describe_value(type(method)),
-        **{f"strategy.{name}": describe_value(value) for name, value in vars(method).items()},
+        "strategy": describe_reproducibly(type(method)),
+        **{
+            f"strategy.{name}": describe_reproducibly(value) for name, value in vars(method).items()
+        },
         "initial model": model_digest,
         "loss": _describe_loss_if_known(sim.loss, sim.origin),
         **_describe_forward(data.task),
@@ -169,7 +178,7 @@ def _format_method_settings(sim: MethodSimulation, model_digest: str) -> dict[st
     }
 
 
-def find_changed_settings(checkpoint_folder: Path, sim: AnySimulation) -> list[str]:
+def diff_legacy_settings(checkpoint_folder: Path, sim: AnySimulation) -> list[str]:
     """Return "key: old -> new" for each setting of `sim` that differs from an old checkpoint's.
 
     The old values come from the JSON settings file next to a checkpoint of format 6 or earlier. The
@@ -181,7 +190,7 @@ def find_changed_settings(checkpoint_folder: Path, sim: AnySimulation) -> list[s
     path = checkpoint_folder / CALL_SETTINGS
     if not path.is_file():
         return []
-    with explain_parse_errors(path, "the settings of a run", "remove the file"):
+    with wrap_parse_errors(path, "the settings of a run", "remove the file"):
         stored = {key: str(text) for key, text in read_json(path)["settings"].items()}
     return [
         f"{key}: {stored[key]} -> {text}"
@@ -205,12 +214,12 @@ def _describe_settings(sim: AnySimulation) -> dict[str, str]:
     parts = {
         "strategy": sim.strategy,
         "initial model": params_sha256(sim.start)[:12],
-        "loss": describe_value(objective.loss),
+        "loss": describe_reproducibly(objective.loss),
         **_describe_forward(objective.task),
         "batch_size": str(sim.batch_size),
         **{name: getattr(sim, name) for name in ("participation", "seed", "clock")},
         **{name: getattr(objective, name) for name in ("l2", "augment", "precision", "clip_norm")},
-        **{get_stored_name(extension): extension for extension in extensions},
+        **{get_checkpoint_class_name(extension): extension for extension in extensions},
     }
     return dict(pair for key, value in parts.items() for pair in _flatten_setting(key, value))
 
@@ -239,15 +248,15 @@ def _describe_loss_if_known(loss: Any, origin: DataOrigin) -> str:
     The result is "" in a deployment with `dataset.structured=true` (`origin.is_structured`), where
     only the remote clients know the loss.
     """
-    return "" if origin.is_structured else describe_value(loss)
+    return "" if origin.is_structured else describe_reproducibly(loss)
 
 
 def _describe_forward(task: Task | None) -> dict[str, str]:
     """Return {"forward": description} for a user's forward function; {} if there is none."""
-    return {"forward": describe_value(task.forward)} if task and task.forward else {}
+    return {"forward": describe_reproducibly(task.forward)} if task and task.forward else {}
 
 
-def describe_value(value: Any) -> str:
+def describe_reproducibly(value: Any) -> str:
     """Describe a loss or a setting by a string that is the same in every process.
 
     A function is described by its dotted path and bound arguments, a tensor or array by its dtype,
@@ -255,21 +264,21 @@ def describe_value(value: Any) -> str:
     other objects by their class and attributes, including a module's tensors.
 
     >>> from fedlocal.objective.losses import cross_entropy
-    >>> describe_value(partial(cross_entropy, margin=2))
+    >>> describe_reproducibly(partial(cross_entropy, margin=2))
     'fedlocal.objective.losses.cross_entropy(margin=2)'
     """
     if isinstance(value, partial):
-        arguments = [describe_value(item) for item in value.args]
+        arguments = [describe_reproducibly(item) for item in value.args]
         arguments += [
-            f"{key}={describe_value(item)}" for key, item in sorted(value.keywords.items())
+            f"{key}={describe_reproducibly(item)}" for key, item in sorted(value.keywords.items())
         ]
-        return f"{describe_value(value.func)}({', '.join(arguments)})"
+        return f"{describe_reproducibly(value.func)}({', '.join(arguments)})"
     if isinstance(value, Tensor):
         return f"{value.dtype}{list(value.shape)} {params_sha256(value)}"
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(describe_value, value))}]"
+        return f"[{', '.join(map(describe_reproducibly, value))}]"
     if isinstance(value, dict):
-        items = ", ".join(f"{key}: {describe_value(item)}" for key, item in value.items())
+        items = ", ".join(f"{key}: {describe_reproducibly(item)}" for key, item in value.items())
         return "{" + items + "}"
     if value is None or isinstance(value, _PLAIN_TYPES):
         return repr(value)
@@ -278,7 +287,7 @@ def describe_value(value: Any) -> str:
     if isinstance(value, np.generic):
         return repr(value.item())
     if isinstance(value, set | frozenset):
-        return f"{{{', '.join(sorted(map(describe_value, value)))}}}"
+        return f"{{{', '.join(sorted(map(describe_reproducibly, value)))}}}"
     return _describe_object(value)
 
 
@@ -296,11 +305,11 @@ def _describe_object(value: Any) -> str:
     if not isinstance(value, nn.Module):
         if not hasattr(value, "__dict__"):
             return class_path
-        return f"{class_path} {describe_value(vars(value))}"
+        return f"{class_path} {describe_reproducibly(vars(value))}"
     attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
     public = {key: member for key, member in attributes.items() if not key.startswith("_")}
-    children = {key: describe_value(member) for key, member in value.named_children()}
-    return f"{class_path} {describe_value(public)} {describe_value(value.state_dict())} {children}"
+    children = {key: describe_reproducibly(member) for key, member in value.named_children()}
+    return f"{class_path} {describe_reproducibly(public)} {describe_reproducibly(value.state_dict())} {children}"
 
 
 def _digest_repr(value: Any) -> str:

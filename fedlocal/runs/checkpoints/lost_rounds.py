@@ -3,27 +3,27 @@
 from pathlib import Path
 
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import LEDGER, METRICS_CSV
 
 
-def find_next_checkpoint(completed_rounds: int, every: int, last_round: int) -> int:
+def find_next_checkpoint_round(completed_rounds: int, every: int, last_round: int) -> int:
     """Return the round of the next scheduled checkpoint, or `last_round` if that comes first.
 
     `every` is the number of rounds between checkpoints; 0 schedules none.
 
-    >>> find_next_checkpoint(4, 4, 16)
+    >>> find_next_checkpoint_round(4, 4, 16)
     8
-    >>> find_next_checkpoint(13, 4, 15)
+    >>> find_next_checkpoint_round(13, 4, 15)
     15
-    >>> find_next_checkpoint(3, 0, 16)
+    >>> find_next_checkpoint_round(3, 0, 16)
     16
     """
     scheduled_round = (completed_rounds // every + 1) * every if every else last_round
     return max(completed_rounds, min(last_round, scheduled_round))
 
 
-def bound_next_checkpoint(completed_rounds: int, last_round: int) -> int:
+def bound_next_checkpoint_round(completed_rounds: int, last_round: int) -> int:
     """Return an upper bound on the round of the next checkpoint, if the schedule is unknown.
 
     This bounds how far an interrupted process got after its checkpoint at `completed_rounds`.
@@ -31,10 +31,10 @@ def bound_next_checkpoint(completed_rounds: int, last_round: int) -> int:
     is twice `completed_rounds`, but at most `last_round`; with no completed round it is
     `last_round`.
 
-    >>> bound_next_checkpoint(6, 16), bound_next_checkpoint(12, 16)
+    >>> bound_next_checkpoint_round(6, 16), bound_next_checkpoint_round(12, 16)
     (12, 16)
     """
-    return find_next_checkpoint(completed_rounds, completed_rounds, last_round)
+    return find_next_checkpoint_round(completed_rounds, completed_rounds, last_round)
 
 
 def count_rounds_in_metrics(folder: Path) -> int:
@@ -57,6 +57,6 @@ def count_rounds_in_files(folder: Path) -> int:
         FileRefused: The ledger is damaged.
     """
     path = folder / LEDGER
-    with explain_parse_errors(path, "a ledger"):
+    with wrap_parse_errors(path, "a ledger"):
         recorded = len(load_ledger(path).records) if path.is_file() else 0
     return max(recorded, count_rounds_in_metrics(folder))

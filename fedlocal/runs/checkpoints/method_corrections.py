@@ -6,16 +6,16 @@ from fedlocal._compat.later_fields import list_fields_ignored_in_0_6
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.progress import Progress
-from fedlocal.runs.checkpoints.data_corrections import has_corrected_batches
+from fedlocal.runs.checkpoints.data_corrections import is_batching_changed_by_0_7
 from fedlocal.runs.checkpoints.model_corrections import (
     CORRECTED_IN,
     can_trigger_legacy_bugs,
-    describe_possible_change,
+    format_0_7_fixes_warning,
 )
-from fedlocal.utils.formats import parse_release
+from fedlocal.utils.formats import parse_major_minor
 
 
-def describe_method_corrections(
+def list_method_fix_warnings(
     sim: MethodSimulation, saved_version: str | None, completed_rounds: int
 ) -> list[str]:
     """Return a list with one warning if the bug fixes of 0.7 may change a resumed `Method` run.
@@ -26,11 +26,11 @@ def describe_method_corrections(
     """
     if (
         saved_version is None
-        or parse_release(saved_version) >= CORRECTED_IN
+        or parse_major_minor(saved_version) >= CORRECTED_IN
         or completed_rounds >= sim.rounds
     ):
         return []
-    return [describe_possible_change(completed_rounds)] if _is_affected_by_0_7_fixes(sim) else []
+    return [format_0_7_fixes_warning(completed_rounds)] if _is_affected_by_0_7_fixes(sim) else []
 
 
 def describe_wrong_best_round(sim: MethodSimulation, saved_progress: Progress) -> list[str]:
@@ -61,6 +61,6 @@ def _is_affected_by_0_7_fixes(sim: MethodSimulation) -> bool:
     """
     if overrides_hook(sim.method, "setup_client", "setup_server", "train", "aggregate"):
         return True
-    if has_corrected_batches(sim) or list_fields_ignored_in_0_6(sim.data.augment):
+    if is_batching_changed_by_0_7(sim) or list_fields_ignored_in_0_6(sim.data.augment):
         return True
     return can_trigger_legacy_bugs(sim.create_model(0) if sim.model is None else sim.model)

@@ -3,14 +3,14 @@
 from torch import nn
 
 from fedlocal._compat.later_fields import list_fields_ignored_in_0_6
-from fedlocal.methods.module_structure import list_hooks
-from fedlocal.objective.network.writes import get_writes
+from fedlocal.methods.module_structure import list_torch_hooks
+from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.late_buffers import add_late_buffers
-from fedlocal.utils.formats import parse_release
-from fedlocal.utils.user_code import get_package
+from fedlocal.runs.checkpoints.late_buffers import backfill_model_buffers
+from fedlocal.utils.formats import parse_major_minor
+from fedlocal.utils.user_code import get_top_level_package
 
 CORRECTED_IN = (0, 7)
 # The packages that define the layers of the built-in models.
@@ -31,19 +31,19 @@ def migrate_progress(
         The progress, which is unchanged for later versions, and a list that has one warning if the
         bug fixes of 0.7 may change the run's results.
     """
-    if saved_version is None or parse_release(saved_version) >= CORRECTED_IN:
+    if saved_version is None or parse_major_minor(saved_version) >= CORRECTED_IN:
         return progress, []
     state = progress.state
-    keeps_fields = parse_release(saved_version) == (0, 5) or "legacy fields" in state.extensions
+    keeps_fields = parse_major_minor(saved_version) == (0, 5) or "legacy fields" in state.extensions
     components = (sim.strategy, sim.objective.augment)
     may_change = not keeps_fields and bool(list_fields_ignored_in_0_6(components))
     if not sim.objective.task and isinstance(state.server, ServerState):
         may_change |= can_trigger_legacy_bugs(sim.objective.model)
         best = progress.best
         if best is not None:
-            best = best._replace(state=add_late_buffers(sim, best.state))
-        progress = progress._replace(state=add_late_buffers(sim, state), best=best)
-    warnings = [describe_possible_change(state.round_index)] if may_change else []
+            best = best._replace(state=backfill_model_buffers(sim, best.state))
+        progress = progress._replace(state=backfill_model_buffers(sim, state), best=best)
+    warnings = [format_0_7_fixes_warning(state.round_index)] if may_change else []
     return progress, warnings
 
 
@@ -53,7 +53,7 @@ def can_trigger_legacy_bugs(model: nn.Module) -> bool:
     This concerns models with custom layers or hooks, with 16-bit parameters, or with state changes
     that those versions missed, such as a forward pass that writes to parameters.
     """
-    writes = get_writes(model)
+    writes = get_mutation_record(model)
     if writes.late_buffers or writes.parameters or writes.sequential_reason:
         return True
     has_16_bits = any(
@@ -68,15 +68,15 @@ def _has_custom_code(layer: nn.Module) -> bool:
     Classes from the packages of the built-in models, such as torch and transformers, do not count.
     Neither do hooks and `forward` functions that fedlocal has added.
     """
-    if get_package(type(layer).__module__) not in _MODEL_PACKAGES:
+    if get_top_level_package(type(layer).__module__) not in _MODEL_PACKAGES:
         return True
-    added = list_hooks(layer)
+    added = list_torch_hooks(layer)
     if "forward" in vars(layer):
         added.append(layer.forward)
-    return any(get_package(getattr(one, "__module__", "")) != "fedlocal" for one in added)
+    return any(get_top_level_package(getattr(one, "__module__", "")) != "fedlocal" for one in added)
 
 
-def describe_possible_change(completed_rounds: int) -> str:
+def format_0_7_fixes_warning(completed_rounds: int) -> str:
     """Return the warning that the bug fixes of version 0.7 may change an older run's results.
 
     The text names `completed_rounds` as the round after which they may change. If that is 0, it

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from fedlocal.rounds.metrics import EPSILON, Row, evaluate_run_state
 from fedlocal.rounds.plain_runs import derive_single_process_run
-from fedlocal.rounds.privacy.restarts import Restart, apply_restarts
+from fedlocal.rounds.privacy.restarts import Restart, apply_privacy_restarts
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.checkpoints.legacy_behavior import restore_legacy_behavior
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
@@ -29,7 +29,7 @@ RESUME_ADVICE = (
 )
 
 
-def list_restarts(progress: Progress) -> list[Restart]:
+def list_dp_noise_restarts(progress: Progress) -> list[Restart]:
     """Return each time that a differentially private run was resumed with new noise."""
     return [Restart(*values) for values in dict(progress.state.extensions).get(RESTARTS_KEY, ())]
 
@@ -42,12 +42,12 @@ def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
     change the random numbers, and may reduce the number of rounds.
     """
     sim = restore_legacy_behavior(sim, progress.state.extensions)
-    resumed = apply_restarts(sim, list_restarts(progress))
+    resumed = apply_privacy_restarts(sim, list_dp_noise_restarts(progress))
     # Callbacks and the final report hold the runner of the run as it was built.
     return sim if resumed is sim else resumed.with_runner_of(sim)
 
 
-def restart_private_run(
+def resume_dp_run_with_new_noise(
     sim: Simulation, progress: Progress, last_lost_round: int, folder: Path
 ) -> Progress:
     """Prepare a differentially private run to resume with new noise, and save its checkpoint.
@@ -70,16 +70,16 @@ def restart_private_run(
     """
     state = progress.state
     completed_rounds = len(progress.history)
-    earlier_restarts = list_restarts(progress)
-    _check_stored_epsilon(apply_restarts(sim, earlier_restarts), progress.history)
+    earlier_restarts = list_dp_noise_restarts(progress)
+    _check_stored_epsilon(apply_privacy_restarts(sim, earlier_restarts), progress.history)
     if isinstance(sim.account, SiteAccount) and sim.account.requested is not None:
         last_lost_round = max(completed_rounds, sim.account.requested.last_round)
         if completed_rounds >= sim.rounds > 0:
             # A budget has ended the run, which computes no further round.
-            last_row = _update_last_row(sim, progress)
+            last_row = _recompute_last_round_metrics(sim, progress)
             return progress._replace(history=[*progress.history[:-1], last_row])
     restarts = [*earlier_restarts, Restart(completed_rounds, last_lost_round, __version__)]
-    resumed = apply_restarts(sim, restarts)
+    resumed = apply_privacy_restarts(sim, restarts)
     if resumed.rounds == 0:
         raise ValueError(
             f"the run has no checkpoint, and the {format_count(last_lost_round, 'round')} that it"
@@ -87,12 +87,14 @@ def restart_private_run(
         )
     # Plain tuples: a checkpoint opens without this module.
     extensions = {**dict(state.extensions), RESTARTS_KEY: tuple(map(tuple, restarts))}
-    last_rows = [_update_last_row(resumed, progress)] if completed_rounds else []
+    last_rows = [_recompute_last_round_metrics(resumed, progress)] if completed_rounds else []
     progress = progress._replace(
         state=state._replace(extensions=extensions), history=progress.history[:-1] + last_rows
     )
-    save_checkpoint(folder, Checkpoint(identify_run(sim), progress))
-    log.warning("%s: %s", folder.parent, _describe_restart(resumed, restarts[-1], sim.rounds))
+    save_checkpoint(folder, Checkpoint(compute_run_identity(sim), progress))
+    log.warning(
+        "%s: %s", folder.parent, _format_new_noise_warning(resumed, restarts[-1], sim.rounds)
+    )
     return progress
 
 
@@ -114,7 +116,7 @@ def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
         )
 
 
-def _update_last_row(sim: Simulation, progress: Progress) -> Row:
+def _recompute_last_round_metrics(sim: Simulation, progress: Progress) -> Row:
     """Return the last completed round's metrics, with epsilon recomputed after a resume.
 
     If that round is now the run's final round, its missing evaluation metrics are computed too.
@@ -128,7 +130,7 @@ def _update_last_row(sim: Simulation, progress: Progress) -> Row:
     return row | {EPSILON: sim.account.epsilon(completed_rounds)}
 
 
-def _describe_restart(sim: Simulation, restart: Restart, planned_rounds: int) -> str:
+def _format_new_noise_warning(sim: Simulation, restart: Restart, planned_rounds: int) -> str:
     """Return the warning that a differentially private run resumes with new noise.
 
     It says which rounds epsilon counts, and whether the privacy budget now ends the run before the

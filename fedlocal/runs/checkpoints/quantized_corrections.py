@@ -2,7 +2,7 @@
 
 from fedlocal.objective.network.quantized import find_8_bit_states
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.formats import parse_release
+from fedlocal.utils.formats import parse_major_minor
 
 _CORRECTED_IN = (0, 8)
 
@@ -20,7 +20,7 @@ def list_8_bit_bug_warnings(
         completed_rounds: Number of rounds in the checkpoint.
     """
     is_earlier = (
-        checkpoint_version is not None and parse_release(checkpoint_version) < _CORRECTED_IN
+        checkpoint_version is not None and parse_major_minor(checkpoint_version) < _CORRECTED_IN
     )
     if not (is_earlier and completed_rounds and find_8_bit_states(sim.objective.model)):
         return []

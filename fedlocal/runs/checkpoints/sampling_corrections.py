@@ -5,12 +5,12 @@ import numpy as np
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import Importance
-from fedlocal.utils.formats import parse_release
+from fedlocal.utils.formats import parse_major_minor
 
 _CORRECTED_IN = (0, 8)
 
 
-def describe_sampling_correction(
+def list_sampling_bug_warnings(
     sim: Simulation, checkpoint_version: str | None, state: RunState
 ) -> list[str]:
     """Return a warning if a resumed run with importance sampling may now select other clients.
@@ -24,7 +24,7 @@ def describe_sampling_correction(
         state: The checkpoint's state, which has the norm of each client's last update.
     """
     is_earlier = (
-        checkpoint_version is not None and parse_release(checkpoint_version) < _CORRECTED_IN
+        checkpoint_version is not None and parse_major_minor(checkpoint_version) < _CORRECTED_IN
     )
     if not (is_earlier and isinstance(sim.strategy.sampling, Importance)):
         return []

@@ -13,22 +13,22 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 from fedlocal.runs.record.mentions import find_mentioned_names, list_wrapped_definitions
-from fedlocal.runs.record.modules import digest_modules
+from fedlocal.runs.record.modules import digest_user_source_files
 from fedlocal.runs.record.names import get_module_name
 from fedlocal.runs.record.record import VARIABLE_PREFIX, digest_text
 from fedlocal.runs.record.syntax import (
     UNKNOWN_DIGEST,
-    digest_trees,
-    find_function_syntax,
+    digest_syntax_trees,
+    find_function_asts,
     list_free_variables,
     list_imports,
     list_mutated_names,
 )
-from fedlocal.runs.record.variables import format_setting, walk_variable
+from fedlocal.runs.record.variables import format_comparable_variable, walk_referenced_members
 from fedlocal.utils.user_code import SCRIPT_NAMES, is_user_module
 
 
-def digest_code(
+def digest_user_code(
     definitions: Iterable[Any], import_paths: Iterable[str], user_packages: Collection[str]
 ) -> dict[str, str]:
     """Return digests of the user's code that a run depends on, so that a resume detects edits.
@@ -41,14 +41,14 @@ def digest_code(
         import_paths: Dotted import paths in the run's configuration.
         user_packages: Top-level packages that count as the user's code even if they are installed.
     """
-    reader = _CodeReader(user_packages)
+    reader = _UserCodeCollector(user_packages)
     for definition in definitions:
         reader.collect_code(definition)
         if isinstance(definition, partial | MethodType):
             function = definition.func if isinstance(definition, partial) else definition
             reader.variables.append((getattr(function, "__name__", "partial"), definition))
     reader.read_variables()
-    digests = digest_modules({*import_paths, *reader.modules}, user_packages)
+    digests = digest_user_source_files({*import_paths, *reader.modules}, user_packages)
     for name, texts in reader.texts.items():
         digests[name] = (
             UNKNOWN_DIGEST if texts == {UNKNOWN_DIGEST} else digest_text(repr(sorted(texts)))
@@ -56,7 +56,7 @@ def digest_code(
     return dict(sorted(digests.items()))
 
 
-class _CodeReader:
+class _UserCodeCollector:
     """Collects the user's code and variables that are reachable from classes and functions.
 
     They are hashed to detect edits between a run and its resume.
@@ -105,9 +105,9 @@ class _CodeReader:
             members = [
                 member
                 for name, value in self.variables
-                for member in walk_variable(name, value, self._mentioned)
+                for member in walk_referenced_members(name, value, self._mentioned)
             ]
-            self._types |= {name: _get_owner_type(value) for name, value in members}
+            self._types |= {name: _resolve_class(value) for name, value in members}
             for name, value in members:
                 # The contents of a cache depend on earlier calls.
                 if "." not in name or callable(value) or not self._is_mutated(name):
@@ -119,7 +119,10 @@ class _CodeReader:
                     for mention in self._mentioned
                     if mention.isidentifier()
                 )
-            elif not self._is_mutated(name) and (text := format_setting(name, value)) is not None:
+            elif (
+                not self._is_mutated(name)
+                and (text := format_comparable_variable(name, value)) is not None
+            ):
                 self._add_text(f"{VARIABLE_PREFIX} {name}", text)
 
     def _is_mutated(self, name: str) -> bool:
@@ -155,7 +158,7 @@ class _CodeReader:
             if name == "__call__" or not (name.startswith("_") and name.endswith("_")):
                 self.variables.append((f"{cls.__name__}.{name}", member))
             # Each version of Python generates other special methods, which have no source.
-            elif any(map(find_function_syntax, _list_functions(member)[-1:])):
+            elif any(map(find_function_asts, _unwrap_to_functions(member)[-1:])):
                 self.collect_code(member)
 
     def _read_function(self, function: FunctionType) -> None:
@@ -163,7 +166,7 @@ class _CodeReader:
         module_name = str(function.__globals__.get("__name__"))
         if not is_user_module(module_name, self._packages):
             return
-        trees = find_function_syntax(function)
+        trees = find_function_asts(function)
         self._mentioned |= find_mentioned_names(function)
         if function.__name__ not in ("__init__", "__post_init__"):
             owner = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
@@ -171,7 +174,7 @@ class _CodeReader:
             self._mutated_names |= {re.sub(r"^(self|cls)\.", f"{owner}.", name) for name in changed}
         variables = dict(_list_closure_variables(function))
         if _is_script(module_name):
-            digest = digest_trees(trees) if trees else UNKNOWN_DIGEST
+            digest = digest_syntax_trees(trees) if trees else UNKNOWN_DIGEST
             self._add_text(f"{function.__qualname__} in the script", digest)
             self.modules.update(list_imports(trees))
             variables = function.__globals__ | variables
@@ -186,19 +189,19 @@ class _CodeReader:
         self.texts.setdefault(name, set()).add(text)
 
 
-def _get_owner_type(value: Any) -> type:
+def _resolve_class(value: Any) -> type:
     """Return the class of an object, or of a bound method's object; return a class unchanged."""
     owner = value.__self__ if isinstance(value, MethodType) else value
     return owner if isinstance(owner, type) else type(owner)
 
 
-def _list_functions(member: Any) -> list[FunctionType]:
+def _unwrap_to_functions(member: Any) -> list[FunctionType]:
     """Unwrap a method, property or decorated function into its plain functions, innermost last."""
     outer = [member] if isinstance(member, FunctionType) else []
     return outer + [
         function
         for inner in list_wrapped_definitions(member)
-        for function in _list_functions(inner)
+        for function in _unwrap_to_functions(inner)
     ]
 
 

@@ -77,7 +77,7 @@ def explain_resume_refusal(
         has_rounds_left: Whether further rounds would be trained. A differentially private run then
             allows no code change at all.
     """
-    if (layers := compare_layers(stored, current)) and _has_same_libraries(stored, current):
+    if (layers := compare_layers(stored, current)) and _has_same_library_versions(stored, current):
         data = ", and the data differ" if stored.data != current.data else ""
         return (
             f"holds another run, with other layers: {format_changes(layers)}{data}; use the same"
@@ -104,7 +104,7 @@ def explain_resume_refusal(
     return ""
 
 
-def _has_same_libraries(stored: RunRecord, current: RunRecord) -> bool:
+def _has_same_library_versions(stored: RunRecord, current: RunRecord) -> bool:
     """Return whether the libraries that define the layers have the same versions in both records.
 
     If not, an upgrade may have restructured the layers of the same model.
@@ -134,7 +134,7 @@ def record_resume_changes(
     return replace(current, edits=dict.fromkeys(changes, completed_rounds + 1) | stored.edits)
 
 
-def warn_of_reuse(folder: Path, stored: RunRecord, current: RunRecord) -> None:
+def warn_of_outdated_results(folder: Path, stored: RunRecord, current: RunRecord) -> None:
     """Warn if a finished run's results are reused although code, model, settings or data differ."""
     changes = [*compare_code(stored, current), *compare_layers(stored, current)]
     changes += compare_settings(stored, current)

@@ -16,8 +16,8 @@ from fedlocal.runs.checkpoints.data_corrections import digest_first_examples, is
 from fedlocal.runs.checkpoints.fingerprint import (
     SCANNED_PREFIX,
     Identity,
-    digest_examples,
-    digest_with_partition,
+    digest_array_contents,
+    digest_data_and_partition,
 )
 
 _digests = WeakKeyDictionary[AnySimulation, str]()
@@ -36,7 +36,7 @@ def digest_run_data(sim: AnySimulation) -> str:
     return _digests[sim]
 
 
-def digest_comparable_data(sim: AnySimulation, checkpoint_identity: Identity | None) -> str:
+def digest_data_like_checkpoint(sim: AnySimulation, checkpoint_identity: Identity | None) -> str:
     """Return a run's data digest in a form that can be compared with a checkpoint's digest.
 
     `checkpoint_identity` holds the checkpoint's digests and fedlocal version, or is None without a
@@ -79,9 +79,9 @@ def _digest_strategy_data(sim: Simulation, use_token_fingerprints: bool) -> str:
         x, y, rows = sim.client_test
         arrays += [x, y, *rows]
     sizes = [len(examples.y) for examples in sets if examples is not None]
-    return digest_with_partition(arrays, clients, use_token_fingerprints) + _digest_split(
-        clients, sizes
-    )
+    return digest_data_and_partition(
+        arrays, clients, use_token_fingerprints
+    ) + _build_streamed_digest_suffix(clients, sizes)
 
 
 def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) -> str:
@@ -100,14 +100,16 @@ def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) ->
     data = (
         _digest_training_data(sim, known_digests.get("clients")),
         [
-            known_digests.get(role) or digest_examples(dataset.x, dataset.y)
+            known_digests.get(role) or digest_array_contents(dataset.x, dataset.y)
             for role, dataset in sources.items()
         ],
-        digest_examples(*rows),
-        digest_examples(sim.public) if isinstance(sim.public, Tensor) else None,
+        digest_array_contents(*rows),
+        digest_array_contents(sim.public) if isinstance(sim.public, Tensor) else None,
     )
     sizes = [len(dataset.rows) for dataset in sets.values()]
-    split_digest = "" if "clients" in known_digests else _digest_split(sim.clients, sizes)
+    split_digest = (
+        "" if "clients" in known_digests else _build_streamed_digest_suffix(sim.clients, sizes)
+    )
     return hashlib.sha256(repr(data).encode()).hexdigest() + split_digest
 
 
@@ -119,11 +121,11 @@ def _digest_training_data(sim: MethodSimulation, known_digest: str | None = None
     # Examples on other machines are placeholders; only their number is known here.
     is_local = sim.clients.here is None
     source = sim.data.source
-    examples = known_digest or (digest_examples(source.x, source.y) if is_local else "")
-    return f"{examples} {digest_with_partition([], sim.clients, use_file_fingerprints=False)}"
+    examples = known_digest or (digest_array_contents(source.x, source.y) if is_local else "")
+    return f"{examples} {digest_data_and_partition([], sim.clients, use_file_fingerprints=False)}"
 
 
-def _digest_split(clients: Clients, other_dataset_sizes: Sequence[int]) -> str:
+def _build_streamed_digest_suffix(clients: Clients, other_dataset_sizes: Sequence[int]) -> str:
     """Return a suffix for the digest of streamed data: a hash of targets, sizes and partition.
 
     It does not cover the inputs, so it stays the same when a damaged input file is repaired.
@@ -135,4 +137,4 @@ def _digest_split(clients: Clients, other_dataset_sizes: Sequence[int]) -> str:
     """
     if not isinstance(clients.x, StreamedInputs):
         return ""
-    return f" {digest_with_partition([clients.y, np.array(other_dataset_sizes)], clients, use_file_fingerprints=False)}"
+    return f" {digest_data_and_partition([clients.y, np.array(other_dataset_sizes)], clients, use_file_fingerprints=False)}"

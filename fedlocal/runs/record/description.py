@@ -8,21 +8,21 @@ from weakref import WeakKeyDictionary
 from fedlocal.methods.method import Method
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
-from fedlocal.runs.record.code import digest_code
+from fedlocal.runs.record.code import digest_user_code
 from fedlocal.runs.record.data import digest_run_data
 from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.names import get_full_name, get_module_name
 from fedlocal.runs.record.record import INITIAL_MODEL, VARIABLE_PREFIX, RunRecord, digest_text
-from fedlocal.runs.record.settings import list_model_state, list_settings
-from fedlocal.runs.record.values import SettingsReader
+from fedlocal.runs.record.settings import collect_initial_model_parts, get_settings_fixed_on_resume
+from fedlocal.runs.record.values import SettingsFlattener
 from fedlocal.slots.component import Component
-from fedlocal.utils.source_code import identify_code
-from fedlocal.utils.user_code import get_package
+from fedlocal.utils.source_code import get_version_with_source_hash
+from fedlocal.utils.user_code import get_top_level_package
 
 _model_digests = WeakKeyDictionary[AnySimulation, str]()
 
 
-def create_record(
+def create_run_record(
     sim: AnySimulation,
     model_description: NetworkDescription,
     import_paths: Collection[str] = (),
@@ -40,12 +40,16 @@ def create_record(
             examples.
     """
     # The code must not depend on `reads_all`, since reports compare both kinds of record.
-    reader = SettingsReader(reads_all=False)
-    settings = reader.read(list_settings(sim))
+    reader = SettingsFlattener(reads_all=False)
+    settings = reader.read(get_settings_fixed_on_resume(sim))
     if include_costly_digests:
-        settings = SettingsReader().read(list_settings(sim)) | {INITIAL_MODEL: _digest_model(sim)}
-    packages = _list_algorithm_packages(reader.definitions) | {get_package(strategy_import_path)}
-    code = digest_code(
+        settings = SettingsFlattener().read(get_settings_fixed_on_resume(sim)) | {
+            INITIAL_MODEL: _digest_initial_model(sim)
+        }
+    packages = _list_algorithm_packages(reader.definitions) | {
+        get_top_level_package(strategy_import_path)
+    }
+    code = digest_user_code(
         [*reader.definitions, *model_description.definitions], import_paths, packages
     )
     code |= {
@@ -53,7 +57,7 @@ def create_record(
         for name, text in model_description.private_attributes.items()
     }
     return RunRecord(
-        version=identify_code(),
+        version=get_version_with_source_hash(),
         is_private=sim.account is not None,
         settings=settings,
         data=digest_run_data(sim) if include_costly_digests else "",
@@ -63,9 +67,9 @@ def create_record(
     )
 
 
-def digest_settings(sim: AnySimulation) -> str:
+def digest_settings_and_model(sim: AnySimulation) -> str:
     """Return one digest of a run's settings and its initial model."""
-    settings = list_settings(sim) | {INITIAL_MODEL: _digest_model(sim)}
+    settings = get_settings_fixed_on_resume(sim) | {INITIAL_MODEL: _digest_initial_model(sim)}
     if not isinstance(sim, MethodSimulation):
         settings["extensions"] = [one for one in sim.extensions if not isinstance(one, Diagnostics)]
     return digest_values(settings)
@@ -76,14 +80,16 @@ def digest_values(values: dict[str, Any]) -> str:
 
     Classes enter with their full dotted paths, so renaming an internal class may change the digest.
     """
-    entries = SettingsReader(get_full_name).read(values)
+    entries = SettingsFlattener(get_full_name).read(values)
     return sha256(ascii(sorted(entries.items())).encode()).hexdigest()
 
 
-def _digest_model(sim: AnySimulation) -> str:
+def _digest_initial_model(sim: AnySimulation) -> str:
     """Return the digest of the initial model's tensors, cached for each simulation."""
     if sim not in _model_digests:
-        _model_digests[sim] = digest_text(repr(SettingsReader().read(list_model_state(sim))))
+        _model_digests[sim] = digest_text(
+            repr(SettingsFlattener().read(collect_initial_model_parts(sim)))
+        )
     return _model_digests[sim]
 
 
@@ -95,5 +101,7 @@ def _list_algorithm_packages(definitions: list[Any]) -> set[str]:
     """
     bases = {base for cls in definitions if isinstance(cls, type) for base in cls.__mro__}
     return {
-        get_package(get_module_name(base)) for base in bases if issubclass(base, Method | Component)
+        get_top_level_package(get_module_name(base))
+        for base in bases
+        if issubclass(base, Method | Component)
     }

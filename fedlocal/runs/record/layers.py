@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedlocal.methods.module_structure import list_hooks
+from fedlocal.methods.module_structure import list_torch_hooks
 from fedlocal.runs.record.mentions import find_mentioned_names
 from fedlocal.runs.record.names import (
     get_module_name,
@@ -17,9 +17,13 @@ from fedlocal.runs.record.names import (
     is_class_or_function,
 )
 from fedlocal.runs.record.record import CLASS_KEY
-from fedlocal.runs.record.variables import IGNORED_ATTRIBUTES, format_setting, walk_variable
-from fedlocal.utils.source_code import identify_code
-from fedlocal.utils.user_code import get_package, is_fedlocal_module, is_user_module
+from fedlocal.runs.record.variables import (
+    IGNORED_ATTRIBUTES,
+    format_comparable_variable,
+    walk_referenced_members,
+)
+from fedlocal.utils.source_code import get_version_with_source_hash
+from fedlocal.utils.user_code import get_top_level_package, is_fedlocal_module, is_user_module
 
 
 @dataclass(frozen=True)
@@ -43,11 +47,13 @@ class NetworkDescription:
         """Return the version of each library that defines a layer."""
         classes = {definition for definition in self.definitions if isinstance(definition, type)}
         modules = {get_module_name(base) for cls in classes for base in cls.__mro__}
-        packages = {get_package(module) for module in modules if not is_user_module(module, ())}
+        packages = {
+            get_top_level_package(module) for module in modules if not is_user_module(module, ())
+        }
         return {name: _read_version(name) for name in sorted(packages - sys.stdlib_module_names)}
 
 
-def describe_network(model: Any) -> NetworkDescription:
+def describe_model_layers(model: Any) -> NetworkDescription:
     """Return the classes and settings of a model's layers.
 
     A value that is not an `nn.Module` gets an empty description; a later check refuses it.
@@ -58,14 +64,14 @@ def describe_network(model: Any) -> NetworkDescription:
     mentions = {kind: find_mentioned_names(kind) for kind in {*map(type, layers.values())}}
     for path, layer in layers.items():
         settings = network.layers[path] = {CLASS_KEY: _get_short_name(type(layer))}
-        network.definitions.extend([type(layer), *list_hooks(layer)])
-        for name, value in _list_attributes(layer, mentions[type(layer)], seen_ids):
+        network.definitions.extend([type(layer), *list_torch_hooks(layer)])
+        for name, value in _iter_layer_settings(layer, mentions[type(layer)], seen_ids):
             if callable(value):
                 network.definitions.append(value)
             text = (
                 _get_short_name(value)
                 if is_class_or_function(value)
-                else format_setting(name, value)
+                else format_comparable_variable(name, value)
             )
             may_be_cache = name.startswith("_") or isinstance(value, Tensor | np.ndarray)
             if text is not None and may_be_cache:
@@ -75,7 +81,7 @@ def describe_network(model: Any) -> NetworkDescription:
     return network
 
 
-def _list_attributes(
+def _iter_layer_settings(
     layer: nn.Module, names_in_source: set[str], seen_ids: set[int]
 ) -> Iterator[tuple[str, Any]]:
     """Yield a layer's attributes and their nested settings, as dotted names and values.
@@ -92,13 +98,13 @@ def _list_attributes(
         if name in IGNORED_ATTRIBUTES:
             continue
         if is_user_layer:
-            yield from walk_variable(name, value, names_in_source)
+            yield from walk_referenced_members(name, value, names_in_source)
         elif not name.startswith("_") and not isinstance(value, Tensor | np.ndarray):
             # Many layers of a library's model share one configuration.
             is_new_config = name == "config" and id(value) not in seen_ids
             seen_ids.add(id(value))
             reads_members = is_new_config or isinstance(value, dict | partial)
-            yield from walk_variable(name, value, {f"**{name}"}, depth=int(reads_members))
+            yield from walk_referenced_members(name, value, {f"**{name}"}, depth=int(reads_members))
 
 
 def _get_short_name(definition: Any) -> str:
@@ -110,6 +116,6 @@ def _get_short_name(definition: Any) -> str:
 def _read_version(package: str) -> str:
     """Return "major.minor" of an imported package; for fedlocal, its version and code digest."""
     if package == "fedlocal":
-        return identify_code()
+        return get_version_with_source_hash()
     version = str(getattr(sys.modules.get(package), "__version__", ""))
     return ".".join(version.split(".")[:2])

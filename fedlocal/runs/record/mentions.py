@@ -6,9 +6,9 @@ from typing import Any
 
 from fedlocal.runs.record.names import get_module_name
 from fedlocal.runs.record.syntax import (
-    find_function_syntax,
+    find_function_asts,
+    iter_attribute_and_string_names,
     list_free_variables,
-    list_mentioned_names,
 )
 from fedlocal.utils.user_code import is_user_module
 
@@ -31,15 +31,15 @@ def find_mentioned_names(*definitions: Any) -> set[str]:
         if isinstance(value, type) and is_user_module(get_module_name(value)):
             pending += [*value.__bases__, *vars(value).values()]
         elif isinstance(value, FunctionType) and is_user_module(get_module_name(value)):
-            trees = find_function_syntax(value)
-            function_mentions = {*list_mentioned_names(trees)}
+            trees = find_function_asts(value)
+            function_mentions = {*iter_attribute_and_string_names(trees)}
             mentions |= function_mentions
             for name in list_free_variables(trees):
-                pending += _expand_user_module(value.__globals__.get(name), function_mentions)
+                pending += _list_used_module_members(value.__globals__.get(name), function_mentions)
     return mentions
 
 
-def _expand_user_module(value: Any, names_in_source: set[str], depth: int = 3) -> list[Any]:
+def _list_used_module_members(value: Any, names_in_source: set[str], depth: int = 3) -> list[Any]:
     """Return the members of a user's Python module whose names are in `names_in_source`.
 
     Members that are user modules too are expanded in turn, down to `depth` levels. Any value other
@@ -49,7 +49,9 @@ def _expand_user_module(value: Any, names_in_source: set[str], depth: int = 3) -
         return [value]
     members = [vars(value)[name] for name in names_in_source & vars(value).keys()]
     return [
-        one for member in members for one in _expand_user_module(member, names_in_source, depth - 1)
+        one
+        for member in members
+        for one in _list_used_module_members(member, names_in_source, depth - 1)
     ]
 
 

@@ -13,7 +13,7 @@ from fedlocal.runs.record.record import digest_text
 from fedlocal.runs.record.syntax import (
     UNKNOWN_DIGEST,
     WILDCARD_SUFFIX,
-    digest_trees,
+    digest_syntax_trees,
     list_imports,
     parse_source,
     select_import_time_statements,
@@ -27,7 +27,9 @@ log = get_logger(__name__)
 _digests_at_import = dict[Path, tuple[object, str]]()
 
 
-def digest_modules(import_paths: Iterable[str], user_packages: Collection[str]) -> dict[str, str]:
+def digest_user_source_files(
+    import_paths: Iterable[str], user_packages: Collection[str]
+) -> dict[str, str]:
     """Return the digest of each of the user's files that importing these dotted paths may run.
 
     Args:
@@ -42,15 +44,15 @@ def digest_modules(import_paths: Iterable[str], user_packages: Collection[str]) 
         seen.add(path)
         if path.endswith(WILDCARD_SUFFIX):
             pending |= {
-                *_list_package_modules(path.removesuffix(WILDCARD_SUFFIX), user_packages)
+                *_iter_user_submodules(path.removesuffix(WILDCARD_SUFFIX), user_packages)
             } - seen
-        for module, file in _locate_modules(path, user_packages):
+        for module, file in _locate_user_modules(path, user_packages):
             is_package = file.stem == "__init__"
             name = module.replace(".", "/") + ("/__init__.py" if is_package else ".py")
             if name in digests:
                 continue
-            digest, imports = _analyze_file(file)
-            digests[name] = _combine_with_imported_digest(module, file, digest)
+            digest, imports = _read_file_digest_and_imports(file)
+            digests[name] = _combine_digests_if_edited(module, file, digest)
             parent = module if is_package else module.rpartition(".")[0]
             for imported in imports:
                 with suppress(ImportError):
@@ -58,13 +60,13 @@ def digest_modules(import_paths: Iterable[str], user_packages: Collection[str]) 
     return digests
 
 
-def _list_package_modules(package: str, user_packages: Collection[str]) -> Iterator[str]:
+def _iter_user_submodules(package: str, user_packages: Collection[str]) -> Iterator[str]:
     """Yield the dotted names of all modules under `package`, if it is the user's code.
 
     `user_packages` names top-level packages that count as user code even if they are installed.
     """
     top, *inner = package.split(".")
-    spec = _find_package(top)
+    spec = _find_non_core_module_spec(top)
     if spec is None:
         return
     for root in spec.submodule_search_locations or ():
@@ -76,7 +78,7 @@ def _list_package_modules(package: str, user_packages: Collection[str]) -> Itera
             yield ".".join([package, *parts]).removesuffix(".__init__")
 
 
-def _find_package(name: str) -> ModuleSpec | None:
+def _find_non_core_module_spec(name: str) -> ModuleSpec | None:
     """Return a top-level module's import spec; None if missing, a script or a core library.
 
     Core libraries, such as torch and fedlocal itself, never count as the user's code.
@@ -89,13 +91,15 @@ def _find_package(name: str) -> ModuleSpec | None:
         return None
 
 
-def _locate_modules(import_path: str, user_packages: Collection[str]) -> Iterator[tuple[str, Path]]:
+def _locate_user_modules(
+    import_path: str, user_packages: Collection[str]
+) -> Iterator[tuple[str, Path]]:
     """Yield (module name, file) for each prefix of a dotted path that is a module of the user.
 
     `user_packages` names top-level packages that count as user code even if they are installed.
     """
     module, *inner = import_path.split(".")
-    spec = _find_package(module)
+    spec = _find_non_core_module_spec(module)
     if spec is None:
         return
     if spec.has_location and spec.origin:
@@ -111,12 +115,12 @@ def _locate_modules(import_path: str, user_packages: Collection[str]) -> Iterato
             for base in folders
             for candidate in (os.path.join(base, "__init__.py"), f"{base}.py")
         )
-        file = next(filter(_is_file, files), None)
+        file = next(filter(_is_file_with_exact_case, files), None)
         if file is not None and is_user_file(file, user_packages):
             yield module, Path(file)
 
 
-def _is_file(path: str) -> bool:
+def _is_file_with_exact_case(path: str) -> bool:
     """Return whether a file exists; a name with capital letters must match in case exactly.
 
     On a case-insensitive file system, the class `Net` would otherwise be taken for `net.py`.
@@ -126,27 +130,27 @@ def _is_file(path: str) -> bool:
     return os.path.isfile(path) and (name.islower() or name in os.listdir(folder))
 
 
-def _analyze_file(file: Path) -> tuple[str, tuple[str, ...]]:
+def _read_file_digest_and_imports(file: Path) -> tuple[str, tuple[str, ...]]:
     """Return the digest of a Python file's syntax tree, and the dotted paths that it imports.
 
     A file that cannot be read or parsed gives `UNKNOWN_DIGEST` and no imports.
     """
     with suppress(OSError):
         if file.suffix == ".py":
-            return _analyze_source(file.read_bytes())
+            return _parse_digest_and_imports(file.read_bytes())
     return UNKNOWN_DIGEST, ()
 
 
 @lru_cache(maxsize=4096)
-def _analyze_source(source: bytes) -> tuple[str, tuple[str, ...]]:
+def _parse_digest_and_imports(source: bytes) -> tuple[str, tuple[str, ...]]:
     """Return the syntax digest of Python source, and the dotted paths that it imports."""
     if (module := parse_source(source)) is None:
         return UNKNOWN_DIGEST, ()
     statements = select_import_time_statements(module)
-    return digest_trees(statements), tuple(list_imports(statements))
+    return digest_syntax_trees(statements), tuple(list_imports(statements))
 
 
-def _combine_with_imported_digest(module_name: str, file: Path, digest: str) -> str:
+def _combine_digests_if_edited(module_name: str, file: Path, digest: str) -> str:
     """Return a file's current `digest`, combined with its earlier one if edited since its import.
 
     After such an edit, which causes a warning, a run may execute both versions: this process keeps

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from fedlocal.runs.record.record import digest_text
-from fedlocal.utils.user_code import SCRIPT_NAMES, get_package, is_fedlocal_module
+from fedlocal.utils.user_code import SCRIPT_NAMES, get_top_level_package, is_fedlocal_module
 
 _SCALARS = type(None), int, float, complex, str, bytes, range, np.dtype, torch.dtype
 _LIBRARIES = {*sys.stdlib_module_names, "numpy", "torch"}
@@ -30,7 +30,7 @@ def format_plain_value(value: Any) -> str | None:
     if isinstance(value, np.generic):
         return repr(value.item())
     if isinstance(value, _SCALARS):
-        return shorten_text(repr(value))
+        return abbreviate_with_digest(repr(value))
     if not isinstance(value, list | tuple | set | frozenset):
         return None
     items = list[str]()
@@ -39,10 +39,10 @@ def format_plain_value(value: Any) -> str | None:
             return None
         items.append(text)
     ordered = items if isinstance(value, list | tuple) else sorted(items)
-    return shorten_text(f"[{', '.join(ordered)}]")
+    return abbreviate_with_digest(f"[{', '.join(ordered)}]")
 
 
-def unwrap_config(value: Any) -> Any:
+def unwrap_omegaconf(value: Any) -> Any:
     """Return a container of OmegaConf as a dict or list, and any other value unchanged."""
     if not get_module_name(type(value)).startswith("omegaconf."):
         return value
@@ -55,7 +55,7 @@ def unwrap_config(value: Any) -> Any:
         return OmegaConf.to_container(value)
 
 
-def shorten_text(text: str) -> str:
+def abbreviate_with_digest(text: str) -> str:
     """Abbreviate a text of 100 or more characters to its first 30 characters and its digest."""
     return text if len(text) < _TEXT_LENGTH_LIMIT else f"{text[:30]}... {digest_text(text)}"
 
@@ -78,8 +78,8 @@ def get_full_name(definition: Any) -> str:
     """
     # Our `strategies` has a longer name if a user's module hides it.
     module_name = get_module_name(definition).replace("fedlocal.strategies.", "strategies.")
-    if get_package(module_name) in _LIBRARIES:
-        module_name = get_package(module_name)
+    if get_top_level_package(module_name) in _LIBRARIES:
+        module_name = get_top_level_package(module_name)
     return f"{module_name}.{getattr(definition, '__qualname__', definition.__name__)}"
 
 

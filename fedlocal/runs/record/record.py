@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import RECORD
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 
@@ -53,7 +53,7 @@ class RunRecord:
 def save_record(folder: Path, record: RunRecord) -> None:
     """Write a run's record to a folder as JSON; owner-only if the run is differentially private."""
     content = {"format": FORMAT} | vars(record)
-    text = json.dumps(content | {_CHECKSUM: _digest_content(content)}, indent=1)
+    text = json.dumps(content | {_CHECKSUM: _compute_record_checksum(content)}, indent=1)
     write_atomically(folder / RECORD, text + "\n", OWNER_ONLY_MODE if record.is_private else None)
 
 
@@ -66,12 +66,12 @@ def load_record(folder: Path) -> RunRecord | None:
     path = folder / RECORD
     if not path.is_file():
         return None
-    with explain_parse_errors(
+    with wrap_parse_errors(
         path, "the record of a run", "restore it, or remove it to skip its comparison"
     ):
         content = json.loads(path.read_bytes())
-        check_format(path, content["format"])
-        if content.pop(_CHECKSUM) != _digest_content(content):
+        check_format_version(path, content["format"])
+        if content.pop(_CHECKSUM) != _compute_record_checksum(content):
             raise ValueError("its checksum is wrong")
         del content["format"]
         return RunRecord(**content)
@@ -82,6 +82,6 @@ def digest_text(text: str) -> str:
     return sha256(text.encode(errors="backslashreplace")).hexdigest()[:16]
 
 
-def _digest_content(content: dict[str, Any]) -> str:
+def _compute_record_checksum(content: dict[str, Any]) -> str:
     """Return the checksum of a record file's content, regardless of the order of its keys."""
     return digest_text(json.dumps(content, sort_keys=True))

@@ -24,9 +24,12 @@ _EXTENSIONS = {
 }
 
 
-def list_settings(sim: AnySimulation) -> dict[str, Any]:
+def get_settings_fixed_on_resume(sim: AnySimulation) -> dict[str, Any]:
     """Return the settings that a resumed run must keep, by name."""
-    settings = list_client_settings(sim) | {"participation": sim.participation, "clock": sim.clock}
+    settings = get_local_training_settings(sim) | {
+        "participation": sim.participation,
+        "clock": sim.clock,
+    }
     if isinstance(sim, MethodSimulation):
         return settings | {"faults": sim.faults, "guard.mode": sim.guard.mode}
     for name, kind in _EXTENSIONS.items():
@@ -35,10 +38,10 @@ def list_settings(sim: AnySimulation) -> dict[str, Any]:
     return settings | {"extensions": list_custom_extensions(sim)}
 
 
-def list_client_settings(sim: AnySimulation) -> dict[str, Any]:
+def get_local_training_settings(sim: AnySimulation) -> dict[str, Any]:
     """Return the local training settings by name, on which server and clients must agree."""
     is_method = isinstance(sim, MethodSimulation)
-    settings = _list_method_settings(sim) if is_method else _list_strategy_settings(sim)
+    settings = _get_method_local_settings(sim) if is_method else _get_strategy_local_settings(sim)
     task = sim.data.task if is_method else sim.objective.task
     loss = sim.loss if is_method else sim.objective.loss
     return settings | {
@@ -52,7 +55,7 @@ def list_client_settings(sim: AnySimulation) -> dict[str, Any]:
     }
 
 
-def list_model_state(sim: AnySimulation) -> dict[str, Any]:
+def collect_initial_model_parts(sim: AnySimulation) -> dict[str, Any]:
     """Return the initial model's trainable and frozen tensors and its structure, for hashing.
 
     The keys are readable labels, such as "the initial weights".
@@ -77,7 +80,7 @@ def list_model_state(sim: AnySimulation) -> dict[str, Any]:
     return state | {"model.frozen_dtype": bool(UpcastingForward.find_all(model))}
 
 
-def _list_strategy_settings(sim: Simulation) -> dict[str, Any]:
+def _get_strategy_local_settings(sim: Simulation) -> dict[str, Any]:
     """Return the local training settings of a `Strategy`'s run, by name."""
     objective = sim.objective
     return {
@@ -95,7 +98,7 @@ def _list_strategy_settings(sim: Simulation) -> dict[str, Any]:
     }
 
 
-def _list_method_settings(sim: MethodSimulation) -> dict[str, Any]:
+def _get_method_local_settings(sim: MethodSimulation) -> dict[str, Any]:
     """Return the local training settings of a `fedlocal.Method`'s run, by name."""
     clients = sim.clients
     sizes = list[tuple[int, Any]]()

@@ -46,7 +46,7 @@ def select_import_time_statements(module: ast.Module) -> list[ast.AST]:
     return statements
 
 
-def find_function_syntax(function: FunctionType) -> list[ast.AST]:
+def find_function_asts(function: FunctionType) -> list[ast.AST]:
     """Return the syntax trees that may be a function's definition.
 
     There is usually one tree, several if lambdas share a line, and none if the source is missing.
@@ -67,19 +67,19 @@ def _index_functions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
     """Return the syntax trees of all functions in the source, by (name, first line number)."""
     module = parse_source(source)
     functions = dict[tuple[str, int], list[ast.AST]]()
-    for node in walk_trees([module] if module else []):
+    for node in walk_syntax_trees([module] if module else []):
         if isinstance(node, _Function):
             line = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
             functions.setdefault((getattr(node, "name", "<lambda>"), line), []).append(node)
     return functions
 
 
-def walk_trees(trees: list[ast.AST]) -> Iterator[ast.AST]:
+def walk_syntax_trees(trees: list[ast.AST]) -> Iterator[ast.AST]:
     """Yield all nodes of several trees."""
     return (node for tree in trees for node in ast.walk(tree))
 
 
-def digest_trees(trees: list[ast.AST]) -> str:
+def digest_syntax_trees(trees: list[ast.AST]) -> str:
     """Return a digest of syntax trees that ignores docstrings, `pass` and the Python version.
 
     Unlike `ast.dump`, it omits empty fields of nodes, since new Python versions add such fields.
@@ -102,7 +102,7 @@ def digest_trees(trees: list[ast.AST]) -> str:
             tokens.append(f"{type(node).__name__}{[*members]}")
             pending += members.values()
         elif isinstance(node, list):
-            items = [child for child in node if not _has_no_effect(child)]
+            items = [child for child in node if not _is_pass_or_bare_constant(child)]
             tokens.append(f"[{len(items)}]")
             pending += items
         else:
@@ -110,7 +110,7 @@ def digest_trees(trees: list[ast.AST]) -> str:
     return digest_text(" ".join(tokens))
 
 
-def _has_no_effect(node: Any) -> bool:
+def _is_pass_or_bare_constant(node: Any) -> bool:
     """Return whether a syntax node is `pass` or a bare constant, such as a docstring."""
     is_text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
     return is_text or isinstance(node, ast.Pass)
@@ -122,7 +122,7 @@ def list_imports(trees: list[ast.AST]) -> Iterator[str]:
     >>> [*list_imports([ast.parse("import a.b; from ..c import d; import_module('e')")])]
     ['a.b', '..c.d', 'e']
     """
-    for node in walk_trees(trees):
+    for node in walk_syntax_trees(trees):
         match node:
             case ast.Import():
                 yield from (alias.name for alias in node.names)
@@ -133,10 +133,10 @@ def list_imports(trees: list[ast.AST]) -> Iterator[str]:
                 func=ast.Name("import_module" | "__import__") | ast.Attribute(attr="import_module"),
                 args=[name, *_],
             ):
-                yield _read_module_name(name)
+                yield _parse_dynamic_import_name(name)
 
 
-def _read_module_name(argument: ast.expr) -> str:
+def _parse_dynamic_import_name(argument: ast.expr) -> str:
     """Return the module name from the syntax of an `import_module` call's argument.
 
     A name that is computed at run time gives a wildcard: `f"models.{x}"` gives "models.**".
@@ -153,7 +153,7 @@ def list_free_variables(trees: list[ast.AST]) -> set[str]:
     """Return the variables that a function reads and never assigns."""
     reads = set[str]()
     writes = set[str]()
-    for node in walk_trees(trees):
+    for node in walk_syntax_trees(trees):
         match node:
             case ast.Name(name, ast.Load()):
                 reads.add(name)
@@ -162,13 +162,13 @@ def list_free_variables(trees: list[ast.AST]) -> set[str]:
     return reads - writes
 
 
-def list_mentioned_names(trees: list[ast.AST]) -> Iterator[str]:
+def iter_attribute_and_string_names(trees: list[ast.AST]) -> Iterator[str]:
     """Yield the attribute names and string literals in syntax trees, and `**name` unpackings.
 
-    >>> sorted(list_mentioned_names([ast.parse("f(args.mu, cfg['p'], **options)")]))
+    >>> sorted(iter_attribute_and_string_names([ast.parse("f(args.mu, cfg['p'], **options)")]))
     ['**options', 'mu', 'p']
     """
-    for node in walk_trees(trees):
+    for node in walk_syntax_trees(trees):
         match node:
             case ast.Attribute(attr=name) | ast.Constant(str(name)):
                 yield name
@@ -182,7 +182,7 @@ def list_mutated_names(trees: list[ast.AST]) -> Iterator[str]:
     >>> sorted(list_mutated_names([ast.parse("seen['h'] = 1; self.log.append(2); stats.n += 3")]))
     ['seen', 'self.log', 'stats.n']
     """
-    for node in walk_trees(trees):
+    for node in walk_syntax_trees(trees):
         match node:
             case ast.Global(names) | ast.Nonlocal(names):
                 yield from names

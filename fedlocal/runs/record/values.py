@@ -17,12 +17,12 @@ from fedlocal.objective.criteria import INITIAL_ATTRIBUTES
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.mentions import find_mentioned_names
 from fedlocal.runs.record.names import (
+    abbreviate_with_digest,
     format_plain_value,
     get_module_name,
     get_stable_name,
     is_class_or_function,
-    shorten_text,
-    unwrap_config,
+    unwrap_omegaconf,
 )
 from fedlocal.runs.record.record import ARRAY_PREFIX, digest_text
 from fedlocal.slots.correction import Chain
@@ -37,7 +37,7 @@ _ROUND_COUNT_KEY = re.compile(r"\b((?:\w+_)?rounds?)(?:'])?$")
 
 
 @dataclass
-class SettingsReader:
+class SettingsFlattener:
     """Flattens nested settings into a dict of dotted keys and strings, for comparing runs.
 
     The strings are the same in every process. A fedlocal component, such as a compressor,
@@ -60,7 +60,7 @@ class SettingsReader:
         """Return a text for each setting and each of its nested members, by dotted key.
 
         >>> from fedlocal.slots.compress import TopK
-        >>> SettingsReader().read({"uplink": TopK(0.1)})
+        >>> SettingsFlattener().read({"uplink": TopK(0.1)})
         {'uplink': 'TopK', 'uplink.ratio': '0.1'}
         """
         entries = dict[str, str]()
@@ -75,7 +75,7 @@ class SettingsReader:
         """
         if not uses_repr and self._is_unused_round_count(key):
             return
-        value = unwrap_config(value)
+        value = unwrap_omegaconf(value)
         if isinstance(value, Tensor | np.ndarray):
             if self.reads_all:
                 yield key, _describe_array(value)
@@ -95,7 +95,9 @@ class SettingsReader:
         elif isinstance(value, ModuleType):
             yield key, value.__name__
         else:
-            yield from self._read_object(key, value, uses_repr or _is_component(value))
+            yield from self._read_object(
+                key, value, uses_repr or _is_non_method_fedlocal_object(value)
+            )
 
     def _is_unused_round_count(self, key: str) -> bool:
         """Return whether a key is a number of rounds that the user's code never mentions."""
@@ -116,7 +118,7 @@ class SettingsReader:
         self._visited[id(container)] = container
         entries = [
             entry
-            for label, item in _label_items(container)
+            for label, item in _iter_keyed_items(container)
             for entry in self._read_value(f"{key}[{label}]", item, uses_repr)
         ]
         del self._visited[id(container)]
@@ -139,14 +141,14 @@ class SettingsReader:
             return
         self._visited[id(value)] = value
         uses_repr = uses_repr and not isinstance(value, nn.Module)
-        for name, member in _list_members(value, uses_repr).items():
+        for name, member in _get_setting_attributes(value, uses_repr).items():
             yield from self._read_value(f"{key}.{name}", member, uses_repr)
         # A shared component equals two copies. Other objects may form large graphs.
         if uses_repr or isinstance(value, nn.Module):
             del self._visited[id(value)]
 
 
-def _label_items(container: Any) -> Iterator[tuple[str, Any]]:
+def _iter_keyed_items(container: Any) -> Iterator[tuple[str, Any]]:
     """Yield (label, item) pairs; the label is a dict's key, a sequence's index, or "" in a set."""
     for index, item in enumerate(container):
         if isinstance(container, dict):
@@ -157,13 +159,13 @@ def _label_items(container: Any) -> Iterator[tuple[str, Any]]:
             yield "", item
 
 
-def _is_component(value: Any) -> bool:
+def _is_non_method_fedlocal_object(value: Any) -> bool:
     """Return whether a value's class derives from a class of fedlocal, and is not a `Method`."""
     bases = map(get_module_name, type(value).__mro__)
     return not isinstance(value, Method) and any(map(is_fedlocal_module, bases))
 
 
-def _list_members(value: Any, uses_repr: bool) -> dict[str, Any]:
+def _get_setting_attributes(value: Any, uses_repr: bool) -> dict[str, Any]:
     """Return the attributes that describe an object as a setting, by name.
 
     An `nn.Module` gives its public attributes, tensors and submodules. With `uses_repr`, a
@@ -189,7 +191,7 @@ def _list_members(value: Any, uses_repr: bool) -> dict[str, Any]:
             for member in fields(value)
             if member.repr
         }
-    return {"repr": shorten_text(repr(value))}
+    return {"repr": abbreviate_with_digest(repr(value))}
 
 
 def _get_attributes(value: Any) -> dict[str, Any]:

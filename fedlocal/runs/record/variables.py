@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedlocal.runs.record.names import format_plain_value, is_class_or_function, unwrap_config
+from fedlocal.runs.record.names import format_plain_value, is_class_or_function, unwrap_omegaconf
 
 # Attributes of layers that have no effect on the trained weights.
 IGNORED_ATTRIBUTES = {
@@ -31,7 +31,7 @@ _MAX_VALUES = 4096
 _MAX_ITEMS = 32
 
 
-def walk_variable(
+def walk_referenced_members(
     name: str, value: Any, names_in_source: Collection[str], depth: int = 4
 ) -> Iterator[tuple[str, Any]]:
     """Yield (dotted name, value) for a variable and the nested members that user code may read.
@@ -40,20 +40,20 @@ def walk_variable(
     nesting. Unread members are skipped because a resume may change them, such as the number of
     rounds in a configuration.
 
-    >>> [*walk_variable("cfg", {"rounds": 9, "loss": {"mu": 1}}, {"loss", "mu"})][1:]
+    >>> [*walk_referenced_members("cfg", {"rounds": 9, "loss": {"mu": 1}}, {"loss", "mu"})][1:]
     [('cfg.loss', {'mu': 1}), ('cfg.loss.mu', 1)]
     """
-    value = unwrap_config(value)
+    value = unwrap_omegaconf(value)
     yield name, value
     if not depth:
         return
     is_unpacked = f"**{name.rpartition('.')[2]}" in names_in_source
-    for key, member in _list_members(value, names_in_source, is_unpacked).items():
+    for key, member in _get_referenced_members(value, names_in_source, is_unpacked).items():
         if key not in IGNORED_ATTRIBUTES and not str(key).startswith("_"):
-            yield from walk_variable(f"{name}.{key}", member, names_in_source, depth - 1)
+            yield from walk_referenced_members(f"{name}.{key}", member, names_in_source, depth - 1)
 
 
-def _list_members(
+def _get_referenced_members(
     value: Any, names_in_source: Collection[str], is_unpacked: bool
 ) -> Mapping[Any, Any]:
     """Return the members of a value that the user's code may read, by name or index.
@@ -64,7 +64,7 @@ def _list_members(
     if isinstance(value, partial):
         return {"func": value.func, **dict(enumerate(value.args)), **value.keywords}
     if isinstance(value, MethodType):
-        return _list_members(value.__self__, names_in_source, is_unpacked=False)
+        return _get_referenced_members(value.__self__, names_in_source, is_unpacked=False)
     if isinstance(value, Tensor | ModuleType) or is_class_or_function(value):
         return {}
     if isinstance(value, nn.Module):
@@ -86,13 +86,13 @@ def _list_members(
     }
 
 
-def format_setting(name: str, value: Any) -> str | None:
+def format_comparable_variable(name: str, value: Any) -> str | None:
     """Format a variable's value for comparison between runs; None if it is not to be compared.
 
     Numbers, strings, their collections and small arrays are formatted. Other objects give None, as
     do file paths and devices, which are recognized by the value or by the variable's `name`.
 
-    >>> format_setting("mode", "sum"), format_setting("cache_dir", "a"), format_setting("x", "a/b")
+    >>> format_comparable_variable("mode", "sum"), format_comparable_variable("cache_dir", "a"), format_comparable_variable("x", "a/b")
     ("'sum'", None, None)
     """
     if type(value) in (Tensor, np.ndarray) and not getattr(value, "requires_grad", False):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from torch import nn
 
-from fedlocal.runs.results.pretrained import has_stored_base, list_unsaved_tensors
+from fedlocal.runs.results.pretrained import has_reloadable_base_model, list_unsaved_tensors
 from fedlocal.utils.run_layout import ADAPTER
 from fedlocal.utils.run_warnings import get_logger
 
@@ -17,7 +17,7 @@ _NO_EFFECT = "adapter_only has no effect, and the whole model is saved: %s"
 _NO_PEFT = "the model must contain exactly one peft model"
 
 
-def request_adapter_only(model: nn.Module) -> None:
+def mark_for_adapter_only_saving(model: nn.Module) -> None:
     """Mark a peft model and its later copies, so that only their adapters are saved."""
     if (peft := _find_peft_model(model)) is None:
         log.warning(_NO_EFFECT, _NO_PEFT)
@@ -38,7 +38,7 @@ def should_save_adapter_only(
         trained_names: Names of the tensors that the run has changed.
         is_requested: The argument `adapter_only` of `Result.save`.
     """
-    if has_stored_base(model):
+    if has_reloadable_base_model(model):
         return True
     if not (is_requested or any(_ATTRIBUTE in vars(module) for module in model.modules())):
         return False

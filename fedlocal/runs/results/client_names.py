@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.checksums import check_unchanged
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.checksums import verify_checksum
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import CLIENT_NAMES
 
 
@@ -29,10 +29,10 @@ def read_client_names(folder: Path, expected_count: int) -> list[str] | None:
     path = folder / CLIENT_NAMES
     if not path.exists():
         return None
-    check_unchanged(path)
-    with explain_parse_errors(path, "the names of a run's clients"):
+    verify_checksum(path)
+    with wrap_parse_errors(path, "the names of a run's clients"):
         content = read_json(path)
-        check_format(path, content["format"])
+        check_format_version(path, content["format"])
         names = content["names"]
         if not isinstance(names, list) or [*map(type, names)] != [str] * expected_count:
             raise ValueError(f"it does not list {expected_count} names")

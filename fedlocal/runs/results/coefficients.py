@@ -19,7 +19,7 @@ from fedlocal.utils.logistic_fit import (
     LogisticFit,
     compute_likelihood_sums,
     compute_residuals,
-    fit_by_newton,
+    fit_logistic_by_newton,
 )
 from fedlocal.utils.run_layout import COEFFICIENTS
 from fedlocal.utils.run_warnings import get_logger
@@ -101,9 +101,9 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
     )
     references = _choose_reference_levels(terms, frequencies=gram[0])
     reported = [index for index in range(len(terms)) if index not in references.values()]
-    design = DesignMatrix(clients, _find_independent_inputs(gram, reported))
-    fit = _unscale_fit(_fit_model(design), [terms[index] for index in design.columns])
-    num_groups = _count_groups(clients)
+    design = DesignMatrix(clients, _find_non_collinear_columns(gram, reported))
+    fit = _unscale_fit(_fit_logistic_regression(design), [terms[index] for index in design.columns])
+    num_groups = _count_example_groups(clients)
     rows = []
     for index in reported:
         term = terms[index]
@@ -161,7 +161,7 @@ def _summarize_coefficient(
     return statistics, ""
 
 
-def _find_independent_inputs(gram: FloatArray, candidates: Sequence[int]) -> list[int]:
+def _find_non_collinear_columns(gram: FloatArray, candidates: Sequence[int]) -> list[int]:
     """Return the candidate columns of X that are not collinear with earlier candidates.
 
     `gram` is proportional to X'X for the design matrix X, and `candidates` are column indices.
@@ -175,7 +175,7 @@ def _find_independent_inputs(gram: FloatArray, candidates: Sequence[int]) -> lis
     return independent
 
 
-def _count_groups(clients: Clients) -> int:
+def _count_example_groups(clients: Clients) -> int:
     """Return the number of groups, such as patients, of the training examples.
 
     Returns 0 if no two examples share a group.
@@ -185,14 +185,14 @@ def _count_groups(clients: Clients) -> int:
     return count if count < len(clients.held) else 0
 
 
-def _fit_model(design: DesignMatrix) -> LogisticFit:
+def _fit_logistic_regression(design: DesignMatrix) -> LogisticFit:
     """Fit a logistic regression by Newton's method.
 
     The covariance is cluster-robust if examples belong to groups, such as the visits of a patient.
     """
-    fit = fit_by_newton(design.compute_sums, len(design.columns))
+    fit = fit_logistic_by_newton(design.compute_sums, len(design.columns))
     ties = design.clients.ties
-    if ties is None or not (groups := _count_groups(design.clients)):
+    if ties is None or not (groups := _count_example_groups(design.clients)):
         return fit
     examples = design.clients.held
     size = len(design.columns)

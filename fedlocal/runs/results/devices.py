@@ -15,7 +15,7 @@ NODE_DEVICES_PATTERN = re.compile(r"\bdevice [^;]+; nodes: .+")
 
 
 @runtime_checkable
-class _NodePopulation(Protocol):
+class _HasNodeDevices(Protocol):
     """A set of clients that run on Flower nodes, which have reported their compute devices."""
 
     @property
@@ -35,7 +35,7 @@ class DevicePlanner(ABC):
 
 def get_node_devices(sim: AnySimulation) -> tuple[str, ...]:
     """Return each Flower node's device, ordered by partition id; () for in-process clients."""
-    return sim.population.node_devices if isinstance(sim.population, _NodePopulation) else ()
+    return sim.population.node_devices if isinstance(sim.population, _HasNodeDevices) else ()
 
 
 def describe_devices(sim: AnySimulation, engine: object = None) -> str:

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.pretrained import CLIENTS_FOLDER, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
-from fedlocal.utils.run_layout import ADAPTER, CLIENT_MODELS, MODEL, insert_suffix
+from fedlocal.utils.run_layout import ADAPTER, CLIENT_MODELS, MODEL, insert_before_extension
 
 
 def save_method_models(
@@ -24,21 +24,23 @@ def save_method_models(
     `suffix` is added to the file and folder names: "" for the last round, ".best" for the best.
     `adapter_only` asks for only the peft adapters of each model.
     """
-    model_file = folder / insert_suffix(MODEL, suffix)
+    model_file = folder / insert_before_extension(MODEL, suffix)
     model_file.unlink(missing_ok=True)
     if model is not None:
-        _save_model(model, model_file, folder / f"{ADAPTER}{suffix}", adapter_only)
-    clients_folder = folder / insert_suffix(CLIENT_MODELS, suffix)
+        _save_weights_or_adapters(model, model_file, folder / f"{ADAPTER}{suffix}", adapter_only)
+    clients_folder = folder / insert_before_extension(CLIENT_MODELS, suffix)
     shutil.rmtree(clients_folder, ignore_errors=True)
     for client, client_model in enumerate(client_models):
         clients_folder.mkdir(exist_ok=True)
-        client_file = get_client_file(folder, client, suffix)
-        _save_model(client_model, client_file, clients_folder / str(client), adapter_only)
+        client_file = get_client_model_path(folder, client, suffix)
+        _save_weights_or_adapters(
+            client_model, client_file, clients_folder / str(client), adapter_only
+        )
 
 
-def get_client_file(folder: Path, client: int, suffix: str = "") -> Path:
+def get_client_model_path(folder: Path, client: int, suffix: str = "") -> Path:
     """Return the path of a client's model in a run folder; `suffix` is "" or ".best"."""
-    return folder / insert_suffix(CLIENT_MODELS, suffix) / f"{client}.safetensors"
+    return folder / insert_before_extension(CLIENT_MODELS, suffix) / f"{client}.safetensors"
 
 
 def export_method_models(
@@ -55,19 +57,21 @@ def export_method_models(
     return folder
 
 
-def list_trained_names(model: nn.Module) -> list[str]:
+def list_trainable_param_names(model: nn.Module) -> list[str]:
     """Return the names of the parameters that are not frozen."""
     return [name for name, param in model.named_parameters() if param.requires_grad]
 
 
-def _save_model(model: nn.Module, file: Path, adapter_folder: Path, adapter_only: bool) -> None:
+def _save_weights_or_adapters(
+    model: nn.Module, file: Path, adapter_folder: Path, adapter_only: bool
+) -> None:
     """Write a model's tensors to `file`, or only its peft adapters to `adapter_folder`.
 
     Only the adapters are written if the base model can be reloaded by name, or if that is
     requested, as by `adapter_only`, and loses no trained tensor.
     """
     statistics = [name for name, _ in model.named_buffers() if name.endswith("running_mean")]
-    trained = list_trained_names(model) + statistics
+    trained = list_trainable_param_names(model) + statistics
     if should_save_adapter_only(model, trained, adapter_only):
         save_pretrained(model, trained, changes={}, folder=adapter_folder, omits_base=True)
     else:
@@ -76,4 +80,4 @@ def _save_model(model: nn.Module, file: Path, adapter_folder: Path, adapter_only
 
 def _export_model(model: nn.Module, folder: Path) -> None:
     """Write one model in the format of peft or Transformers."""
-    save_pretrained(model, list_trained_names(model), changes={}, folder=folder)
+    save_pretrained(model, list_trainable_param_names(model), changes={}, folder=folder)

@@ -7,17 +7,17 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.objective.scoring.inference import interpret_outputs
+from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.evaluations.batching import split_evaluation_batches
 from fedlocal.runs.results.predictions import build_predictions, count_classes, list_client_names
 from fedlocal.runs.results.predictions_file import Predictions
 from fedlocal.runs.results.result import Result
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 
 @torch.no_grad()
-def predict_with_method(
+def compute_method_test_predictions(
     sim: MethodSimulation, result: Result, test_client_name: str
 ) -> Predictions | None:
     """Return the class predictions of a `Method`'s final models for each test example.
@@ -61,19 +61,21 @@ def predict_with_method(
     pairs = [
         pair
         for model, examples in zip(models, sets, strict=True)
-        for pair in _compute_outputs(sim, model, examples)
+        for pair in _compute_outputs_and_targets(sim, model, examples)
     ]
     output, targets = map(torch.cat, zip(*pairs, strict=True))
-    evaluated = interpret_outputs(sim.decision, sim.loss, widen_to_float32(output), targets)
+    evaluated = prepare_outputs_for_metrics(
+        sim.decision, sim.loss, widen_to_float32(output), targets
+    )
     return build_predictions(
         {"": evaluated}, targets, set_names, [len(test_set.rows) for test_set in sets]
     )
 
 
-def _compute_outputs(
+def _compute_outputs_and_targets(
     sim: MethodSimulation, model: nn.Module, examples: ExampleSet
 ) -> list[tuple[Tensor, Tensor]]:
     """Return the model's outputs and the targets for each evaluation batch of the examples."""
     batches = split_evaluation_batches(sim.data.task, examples, sim.evaluate.batch_size)
-    with seed_globals(sim.seed % (1 << 32)):
+    with use_global_seed(sim.seed % (1 << 32)):
         return [sim.data.task.compute_tensors(model, batch) for batch in batches]

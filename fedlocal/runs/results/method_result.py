@@ -13,21 +13,21 @@ from torch import Tensor, nn
 
 from fedlocal.data.clients.batch_sizes import find_smallest_batch_size
 from fedlocal.methods.clients import LocalClients
-from fedlocal.methods.evaluation import find_direction
+from fedlocal.methods.evaluation import is_higher_better
 from fedlocal.methods.server import ServerRunner
-from fedlocal.methods.setup_objects import SetupObjects
+from fedlocal.methods.setup_objects import SetupObjectIndex
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.objective.network.quantized import make_quantized_memo
 from fedlocal.rounds.directions import DIRECTIONS_KEY, select_direction_overrides
 from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
-from fedlocal.runs.checkpoints.fingerprint import digest_examples
+from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
 from fedlocal.runs.results.method_files import export_method_models, save_method_models
 from fedlocal.runs.results.result import Result, attach_warnings
-from fedlocal.runs.results.result_folder import save_tables
+from fedlocal.runs.results.result_folder import save_ledger_and_client_scores
 from fedlocal.runs.results.sites import get_client_sites
-from fedlocal.runs.results.training_protocol import attach_protocol
+from fedlocal.runs.results.training_protocol import attach_optimization_settings
 
 # Returns a client's model and state, which the next call may overwrite.
 LoadClient = Callable[[int], tuple[nn.Module, dict[Any, Any]]]
@@ -129,11 +129,11 @@ class MethodResult(Result):
         clients = self.clients
         if clients.kind and clients.load is not None:
             client_digests = [
-                digest_examples(_flatten_parameters(model, self.params))
+                digest_array_contents(_flatten_parameters(model, self.params))
                 for model in clients.list_models()
             ]
             digests = "".join([summary["params_sha256"], *client_digests]).encode()
-            summary["params_sha256"] = digest_examples(np.frombuffer(digests, np.uint8))
+            summary["params_sha256"] = digest_array_contents(np.frombuffer(digests, np.uint8))
         declared = {DIRECTIONS_KEY: clients.directions} if clients.directions else {}
         return summary | {"num_parameters": len(self.params) or clients.size} | declared
 
@@ -147,7 +147,7 @@ class MethodResult(Result):
                     suffix=suffix,
                     adapter_only=adapter_only,
                 )
-        save_tables(self.ledger, self.client_scores, folder)
+        save_ledger_and_client_scores(self.ledger, self.client_scores, folder)
 
     def save_pretrained(self, folder: str | Path) -> Path:
         return export_method_models(self.model, self.clients.list_models(), Path(folder))
@@ -169,7 +169,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         params=params,
         client_params=params.expand(len(sim.clients), -1),
         server_state=server_state,  # type: ignore[arg-type]
-        clients=_collect_clients(sim, server, progress),
+        clients=_build_final_client_loader(sim, server, progress),
         ledger=Ledger(
             tuple(progress.records), sim.data.widths, find_smallest_batch_size(sim.data.batch_size)
         ),
@@ -185,10 +185,10 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
     )
     vars(result)["budget"] = summarize_budget(sim.goal)
     attach_warnings(result)
-    return attach_protocol(result, sim)
+    return attach_optimization_settings(result, sim)
 
 
-def _collect_clients(
+def _build_final_client_loader(
     sim: MethodSimulation, server: ServerRunner, progress: Progress
 ) -> _FinalClients:
     """Return an object that loads each client's final model and state on demand."""
@@ -201,7 +201,7 @@ def _collect_clients(
     columns = [name for row in progress.history[-1:] for name in row]
     # The metric's direction does not apply to its count or its standard deviation over clients.
     declared = {
-        column: find_direction(sim, column)
+        column: is_higher_better(sim, column)
         for column in columns
         if not column.endswith(("_n", "_std"))
     }
@@ -224,7 +224,7 @@ def _deep_copy_state(value: Any) -> Any:
     These are non-leaf tensors, as in pruned layers, quantized weights, and optimizers that never
     called `Optimizer.__init__`.
     """
-    parts = SetupObjects([("", value)]).by_path.values()
+    parts = SetupObjectIndex([("", value)]).by_path.values()
     memo = dict[int, Any]()
     memo |= {id(t): t.detach().clone() for t in parts if isinstance(t, Tensor) and not t.is_leaf}
     memo |= make_quantized_memo(parts)

@@ -5,13 +5,13 @@ from pathlib import Path
 
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee
-from fedlocal.runs.results.personalized_models import add_tied_names
+from fedlocal.runs.results.personalized_models import add_tied_weight_aliases
 from fedlocal.runs.results.pretrained import CLIENTS_FOLDER, has_adapters, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
-from fedlocal.runs.results.row_files import save_rows
-from fedlocal.runs.results.save_warnings import warn_of_lost_buffers
+from fedlocal.runs.results.row_files import save_tensors_in_row_blocks
+from fedlocal.runs.results.save_warnings import warn_of_unsaved_buffers
 from fedlocal.runs.results.trained_models import TrainedModels
-from fedlocal.utils.run_layout import ADAPTER, MODEL, PERSONAL, insert_suffix
+from fedlocal.utils.run_layout import ADAPTER, MODEL, PERSONAL, insert_before_extension
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.running_sums import split_row_indices
 
@@ -38,18 +38,23 @@ def save_models(
         export_pretrained(
             models, folder / f"{ADAPTER}{suffix}", guarantee, omit_frozen_embeddings=True
         )
-        (folder / insert_suffix(MODEL, suffix)).unlink(missing_ok=True)
+        (folder / insert_before_extension(MODEL, suffix)).unlink(missing_ok=True)
     else:
-        path = folder / insert_suffix(MODEL, suffix)
+        path = folder / insert_before_extension(MODEL, suffix)
         tensors = models.model.state_dict()
         save_tensors(tensors, path, guarantee)
-        warn_of_lost_buffers(models.layout.buffers.names, tensors, path)
+        warn_of_unsaved_buffers(models.layout.buffers.names, tensors, path)
     # Personal tensors of remote clients stay on their machines.
     if models.has_local_client_models:
         count = len(models.clients)
         blocks = map(models.gather_personal_tensors, split_row_indices(count, len(models.params)))
-        named = (add_tied_names(block, models.model) for block in blocks)
-        save_rows(named, count, folder / insert_suffix(PERSONAL, suffix), guarantee and UNPROTECTED)
+        named = (add_tied_weight_aliases(block, models.model) for block in blocks)
+        save_tensors_in_row_blocks(
+            named,
+            count,
+            folder / insert_before_extension(PERSONAL, suffix),
+            guarantee and UNPROTECTED,
+        )
 
 
 def export_pretrained(

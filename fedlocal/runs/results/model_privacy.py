@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from safetensors import safe_open
 
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 
 METADATA_KEYS = ("fedlocal_epsilon", "fedlocal_delta")
 # Key in the privacy report of the best round, whose choice depends on the later rounds too.
@@ -27,7 +27,7 @@ class Guarantee(NamedTuple):
 UNPROTECTED = Guarantee(inf, 0.0)
 
 
-def get_guarantee(privacy_report: Mapping[str, Any]) -> Guarantee | None:
+def get_dp_guarantee(privacy_report: Mapping[str, Any]) -> Guarantee | None:
     """Return the (epsilon, delta) of a `Result.privacy` report; None if the run is not private."""
     if not privacy_report:
         return None
@@ -37,7 +37,7 @@ def get_guarantee(privacy_report: Mapping[str, Any]) -> Guarantee | None:
     )
 
 
-def write_guarantee(model_file: Path, guarantee: Guarantee | None) -> None:
+def write_dp_guarantee(model_file: Path, guarantee: Guarantee | None) -> None:
     """Add epsilon and delta, if given, to the metadata of the temporary safetensors file `model_file`.
 
     The header is rewritten with sorted metadata to keep the file reproducible, because the
@@ -59,7 +59,7 @@ def write_guarantee(model_file: Path, guarantee: Guarantee | None) -> None:
     marked.replace(model_file)
 
 
-def read_guarantee(path: Path) -> Guarantee | None:
+def read_dp_guarantee(path: Path) -> Guarantee | None:
     """Read the privacy (epsilon, delta) from a model file's metadata; None if it has none.
 
     Raises:
@@ -68,7 +68,7 @@ def read_guarantee(path: Path) -> Guarantee | None:
     if path.suffix != ".safetensors":
         return None
     with (
-        explain_parse_errors(path, "a model with its epsilon and delta"),
+        wrap_parse_errors(path, "a model with its epsilon and delta"),
         safe_open(path, "pt") as file,
     ):
         metadata = file.metadata() or {}

@@ -10,7 +10,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.optimizers import ClientOptimizer
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.methods.step_schedule import find_schedule
+from fedlocal.methods.step_schedule import find_active_lr_schedule
 
 # The settings of a group that are compared, besides its learning rate.
 _SETTINGS = ("weight_decay", "momentum", "nesterov", "dampening", "betas", "eps")
@@ -42,9 +42,9 @@ class ParameterGroupRecorder:
 
         def read_groups(optimizer: Optimizer, *_: Any) -> None:
             # Only a client's hook has a schedule; the server may have an optimizer too.
-            if find_schedule() is not None and optimizer not in seen:
+            if find_active_lr_schedule() is not None and optimizer not in seen:
                 seen.add(optimizer)
-                descriptions.update(_describe_groups(optimizer))
+                descriptions.update(_describe_param_groups(optimizer))
 
         with register_optimizer_step_pre_hook(read_groups):
             yield
@@ -52,7 +52,7 @@ class ParameterGroupRecorder:
             self.groups = sorted(descriptions - {""})
 
 
-def _describe_groups(optimizer: Optimizer) -> list[str]:
+def _describe_param_groups(optimizer: Optimizer) -> list[str]:
     """Describe how each parameter group differs from the optimizer's defaults; "" if equal."""
     if len(optimizer.param_groups) == 1 and not isinstance(optimizer, ClientOptimizer):
         return [""]

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedlocal.data.arrays import place_like
-from fedlocal.data.examples import convert_examples, convert_like_training_data
+from fedlocal.data.arrays import match_device_and_float_dtype
+from fedlocal.data.examples import convert_like_training_data, examples_to_tensors
 from fedlocal.data.lazy.opening import DatasetOpener
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.objective import BuiltObjective, Layout, check_test_set
@@ -16,7 +16,7 @@ from fedlocal.objective.class_means import CLASS_MEANS_NAME as CLASS_MEANS
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import use_train_mode
 from fedlocal.objective.network.frozen import copy_sharing_frozen
-from fedlocal.rounds.companion_learning import train_companions
+from fedlocal.rounds.companion_learning import personalize_on_receipt
 from fedlocal.rounds.evaluations.client_scores import fine_tune_clients
 from fedlocal.rounds.evaluations.evaluated_model import derive_personalized_models
 from fedlocal.rounds.evaluations.scoring import Examples
@@ -38,7 +38,7 @@ RoundsAndSteps = tuple[int, int]
 NEW_CLIENT = "the new client"
 
 
-def strip_simulation(sim: Simulation) -> Simulation:
+def drop_unneeded_datasets(sim: Simulation) -> Simulation:
     """Return a single-process copy of a simulation, with only the data that a `Result` needs.
 
     The result uses the copy to fine-tune models later. All datasets are dropped, unless the
@@ -87,7 +87,7 @@ def compute_personalized_models(
         plan = RoundPlan(
             completed_rounds, completed_steps, invited=ids, members=ids, steps=steps, current=nobody
         )
-        states = train_companions(sim, plan, states, received_params, parts)
+        states = personalize_on_receipt(sim, plan, states, received_params, parts)
     elif isinstance(companion, LearnsOnReceipt):
         warn(
             "a pickled or copied result has no examples, so its personalized models are not adapted"
@@ -110,7 +110,7 @@ def compute_personalized_models(
     )
 
 
-def adapt_model(
+def fine_tune_model_copy(
     model: nn.Module,
     sim: Simulation,
     data: Any,
@@ -137,11 +137,11 @@ def adapt_model(
     if objective.task:
         x, y = DatasetOpener(pixels=pixels).open_datasets({NEW_CLIENT: data})[:2]
     else:
-        x, y = convert_examples(data, NEW_CLIENT, pixels)
+        x, y = examples_to_tensors(data, NEW_CLIENT, pixels)
     if objective.task is None:
         x, y = convert_like_training_data(x, y, objective.x, objective.y, NEW_CLIENT)
         check_test_set(BuiltObjective(objective, sim.start, sim.initial_parts), x, y, NEW_CLIENT)
-    x, y = (place_like(tensor, sim.start, NEW_CLIENT) for tensor in (x, y))
+    x, y = (match_device_and_float_dtype(tensor, sim.start, NEW_CLIENT) for tensor in (x, y))
     tuning = replace(sim, objective=objective).derive_single_client_run(
         Examples(x, y), ConstantPeriod(steps)
     )
@@ -189,12 +189,12 @@ def load_model_params(
     """
     # The model may have cached values of its earlier parameters.
     with use_train_mode(model):
-        for spec, values in zip_parts_with_specs(layout, params, parts):
+        for spec, values in iter_specs_and_flat_vectors(layout, params, parts):
             load_flat_vector(model, values, spec)
     return model
 
 
-def zip_parts_with_specs(
+def iter_specs_and_flat_vectors(
     layout: Layout, params: Tree, parts: LocalParts
 ) -> Iterator[tuple[ParamSpec, Tensor]]:
     """Yield each flat vector of a model with its tensor names and shapes, as (spec, vector).
@@ -208,7 +208,9 @@ def zip_parts_with_specs(
             yield spec, values
 
 
-def add_tied_names(named_tensors: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
+def add_tied_weight_aliases(
+    named_tensors: dict[str, Tensor], model: nn.Module
+) -> dict[str, Tensor]:
     """Return named tensors with an added entry for every alias of a tied weight in the model.
 
     `load_state_dict` writes a tied tensor once for each of its names, so an outdated value under

@@ -13,7 +13,7 @@ from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.client_scores import compute_client_outputs, list_client_test_sets
-from fedlocal.rounds.evaluations.scoring import Examples, interpret_model_outputs
+from fedlocal.rounds.evaluations.scoring import Examples, build_metric_inputs
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.predictions_file import MAX_LISTED_CLIENTS, NO_CLASS, Predictions
 from fedlocal.runs.results.result import Result, get_averaged_buffers
@@ -28,7 +28,7 @@ MAX_LOGIT = 1e4
 Models = tuple[Tensor, LocalParts] | LazyRows
 
 
-def compute_predictions(
+def compute_test_predictions(
     sim: Simulation, result: Result, test_client_name: str = ""
 ) -> Predictions | None:
     """Return the class predictions of a run's final models for each test example.
@@ -74,7 +74,7 @@ def compute_predictions(
         for client, name in enumerate(names):
             client_model = take(result.evaluated_models(np.array([client])), 0)
             models[name] = expand(client_model, len(sets))
-    return _predict_sets(sim, sets, set_names, models)
+    return _predict_on_test_sets(sim, sets, set_names, models)
 
 
 def count_classes(task_info: Decision, y: Tensor) -> int:
@@ -95,7 +95,7 @@ def list_client_names(clients: Clients) -> list[str]:
 
 
 @torch.no_grad()
-def _predict_sets(
+def _predict_on_test_sets(
     sim: Simulation,
     test_sets: list[Examples],
     set_names: Sequence[str],
@@ -112,7 +112,7 @@ def _predict_sets(
     """
     targets = torch.cat([examples.y for examples in test_sets])
     evaluated = {
-        owner: interpret_model_outputs(
+        owner: build_metric_inputs(
             sim.objective, _compute_outputs(sim, test_sets, owner_models), targets
         )
         for owner, owner_models in models.items()
@@ -146,7 +146,7 @@ def build_predictions(
     ):
         return None
     predictions = {
-        owner: _extract_classes_and_logits(outputs) for owner, outputs in evaluated.items()
+        owner: _extract_classes_and_log_odds(outputs) for owner, outputs in evaluated.items()
     }
     classes, logits = next(iter(predictions.values()))
     if len(classes) < len(targets):
@@ -178,7 +178,7 @@ def _compute_outputs(sim: Simulation, test_sets: list[Examples], models: Models)
     )
 
 
-def _extract_classes_and_logits(evaluated: Evaluated) -> tuple[IntArray, FloatArray]:
+def _extract_classes_and_log_odds(evaluated: Evaluated) -> tuple[IntArray, FloatArray]:
     """Return the predicted class [n] and the log-odds of class 1 [n] for each example.
 
     The log-odds array is empty if there are more than two classes.

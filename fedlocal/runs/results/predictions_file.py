@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.checksums import check_unchanged
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.checksums import verify_checksum
+from fedlocal.utils.reading import wrap_parse_errors
 
 # Placeholder for the predictions of a model that the run does not have.
 NO_CLASS = -1
@@ -50,6 +50,6 @@ def load_predictions(path: Path) -> Predictions:
     Raises:
         ValueError: The file is damaged.
     """
-    check_unchanged(path)
-    with explain_parse_errors(path, "the predictions of a run"), np.load(path) as arrays:
+    verify_checksum(path)
+    with wrap_parse_errors(path, "the predictions of a run"), np.load(path) as arrays:
         return Predictions(*(arrays[name] for name in Predictions._fields))

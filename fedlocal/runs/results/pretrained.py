@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from fedlocal.models.causal import CausalLM
 from fedlocal.objective.network.model import copy_sharing_tensors
-from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
-from fedlocal.utils.atomic import DRAFT_PREFIX, apply_umask
+from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
+from fedlocal.utils.atomic import DRAFT_PREFIX, reset_file_permissions
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import ParamSpec
 
@@ -23,7 +23,7 @@ log = get_logger(__name__)
 CLIENTS_FOLDER = "clients"
 
 
-def has_stored_base(model: nn.Module) -> bool:
+def has_reloadable_base_model(model: nn.Module) -> bool:
     """Return whether a model's pretrained base can be reloaded by name, and need not be saved."""
     return isinstance(model, CausalLM) and model.has_stored_base
 
@@ -33,7 +33,7 @@ def has_adapters(model: nn.Module) -> bool:
     return any(hasattr(module, "peft_config") for module in model.modules())
 
 
-def compute_merged_deltas(
+def compute_merged_lora_deltas(
     spec: ParamSpec, initial_params: Tensor, final_params: Tensor
 ) -> dict[str, Tensor]:
     """Return the weight change of each layer into which training has merged LoRA updates.
@@ -74,17 +74,17 @@ def save_pretrained(
         ValueError: The model contains no such model, or several.
     """
     model = _convert_changes_to_adapters(model, changes) if changes else model
-    inner = _find_pretrained_module(model)
+    inner = _find_hugging_face_module(model)
     is_peft = hasattr(inner, "peft_config")
-    omits_base = omits_base or has_stored_base(model)
+    omits_base = omits_base or has_reloadable_base_model(model)
     # peft's default, "auto", asks the Hugging Face Hub whether the vocabulary has grown.
     options = {"save_embedding_layers": False} if is_peft and omits_base else {}
     folder.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=folder, prefix=DRAFT_PREFIX) as draft:
         inner.save_pretrained(draft, **options)
         for path in sorted(Path(draft).rglob("*.safetensors")):
-            write_guarantee(path, guarantee)
-        apply_umask(Path(draft))
+            write_dp_guarantee(path, guarantee)
+        reset_file_permissions(Path(draft))
         for path in Path(draft).iterdir():
             if path.is_dir():
                 shutil.rmtree(folder / path.name, ignore_errors=True)
@@ -100,7 +100,7 @@ def save_pretrained(
         )
 
 
-def _find_pretrained_module(model: nn.Module) -> Any:
+def _find_hugging_face_module(model: nn.Module) -> Any:
     """Return the outermost peft or Transformers module, which has `save_pretrained`."""
     candidates = [
         name for name, module in model.named_modules() if hasattr(module, "save_pretrained")
@@ -127,7 +127,7 @@ def _convert_changes_to_adapters(
     One factor of each adapter is the layer's weight change, and the other is an identity matrix.
     """
     model = copy_sharing_tensors(model)
-    peft = _find_pretrained_module(model)
+    peft = _find_hugging_face_module(model)
     names = {module: name for name, module in peft.get_base_model().named_modules()}
     for name, change in weight_deltas.items():
         layer: Any = model.get_submodule(name)
@@ -187,7 +187,7 @@ def _collect_adapter_tensors(model: Any) -> dict[str, Tensor]:
 
 def list_unsaved_tensors(model: nn.Module, trained_names: Collection[str]) -> list[str]:
     """Return the names of the trained tensors that `save_pretrained` leaves out."""
-    inner = _find_pretrained_module(model)
+    inner = _find_hugging_face_module(model)
     saved = _collect_adapter_tensors(inner) if hasattr(inner, "peft_config") else inner.state_dict()
     saved_pointers = {tensor.data_ptr() for tensor in saved.values()}
     tensors = model.state_dict()

@@ -13,31 +13,35 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.directions import DIRECTIONS_KEY
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.optimizer_reset import fill_optimizer_states
+from fedlocal.rounds.optimizer_reset import zero_fill_optimizer_states
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.model_files import export_pretrained, save_models
-from fedlocal.runs.results.model_privacy import get_guarantee
-from fedlocal.runs.results.personalized_models import adapt_model, copy_model_with_params
-from fedlocal.runs.results.result_files import find_last_defined
+from fedlocal.runs.results.model_privacy import get_dp_guarantee
+from fedlocal.runs.results.personalized_models import copy_model_with_params, fine_tune_model_copy
+from fedlocal.runs.results.result_files import find_latest_metric_value
 from fedlocal.runs.results.result_folder import (
     prepare_result_folder,
+    save_ledger_and_client_scores,
     save_metrics_and_summary,
-    save_tables,
 )
 from fedlocal.runs.results.save_warnings import (
     warn_of_stale_scores,
     warn_of_unsaved_broadcast_model,
     warn_of_unsaved_personal_parts,
 )
-from fedlocal.runs.results.shared_model import SharedModel, unshare_frozen_parameters, unshare_model
+from fedlocal.runs.results.shared_model import (
+    DeferredModelCopy,
+    resolve_deferred_model_copy,
+    unshare_frozen_parameters,
+)
 from fedlocal.runs.results.summary_metrics import (
-    find_declared_directions,
+    find_higher_is_better_flags,
     format_last_metrics,
     summarize_best_round,
-    summarize_scoring,
+    summarize_latest_evaluation,
 )
 from fedlocal.runs.results.trained_models import Separate, TrainedModels
 from fedlocal.slots import Companion
@@ -131,7 +135,7 @@ class Result:
     def _models(self) -> TrainedModels:
         """A view of the models. It copies no tensor, and is not cached, so pickles omit it."""
         return TrainedModels(
-            model=_get_module(self),
+            model=_get_model_without_copy(self),
             layout=self.layout,
             params=self.params,
             client_params=vars(self)["client_params"],
@@ -147,7 +151,7 @@ class Result:
 
     def _get_checked_models(self) -> TrainedModels:
         """Return `_models`, after a check that their frozen parameters are those of the run."""
-        if isinstance(model := vars(self)["model"], SharedModel):
+        if isinstance(model := vars(self)["model"], DeferredModelCopy):
             model.check_frozen_unchanged()
         return self._models
 
@@ -215,7 +219,7 @@ class Result:
                 " strategies.local_sgd(lr, steps), 1)"
             )
         model = self._get_checked_models().model if client is None else self.client_model(client)
-        adapted = adapt_model(
+        adapted = fine_tune_model_copy(
             model, self.sim, (x, y), steps, lr, run_length=self._models.rounds_and_steps
         )
         return unshare_frozen_parameters(adapted)
@@ -236,8 +240,8 @@ class Result:
 
     def summary(self) -> dict[str, Any]:
         """Return the last defined value of each metric, and metadata of the run."""
-        summary = {key: find_last_defined(self.history, key) for key in self.history[-1]}
-        summary |= summarize_scoring(vars(self).get("scoring_record"), self.history)
+        summary = {key: find_latest_metric_value(self.history, key) for key in self.history[-1]}
+        summary |= summarize_latest_evaluation(vars(self).get("scoring_record"), self.history)
         summary |= vars(self).get("exchanged", {})
         summary |= self.to_target
         summary |= vars(self).get("budget", {})
@@ -252,7 +256,7 @@ class Result:
             summary["device_name"] = gpu_name
         summary["executor"] = self.executor
         summary["divergence"] = self.divergence
-        if directions := find_declared_directions(self.sim, self.history):
+        if directions := find_higher_is_better_flags(self.sim, self.history):
             summary[DIRECTIONS_KEY] = directions
         if self.privacy:
             summary["privacy"] = self.privacy
@@ -270,10 +274,10 @@ class Result:
                     result._get_checked_models(),
                     folder,
                     suffix=suffix,
-                    guarantee=get_guarantee(self.privacy),
+                    guarantee=get_dp_guarantee(self.privacy),
                     adapter_only=adapter_only,
                 )
-        save_tables(self.ledger, self.client_scores, folder)
+        save_ledger_and_client_scores(self.ledger, self.client_scores, folder)
         warn_of_stale_scores(self.history)
         if self.companion is not None and self._models.has_personal_parts:
             warn_of_unsaved_personal_parts()
@@ -296,7 +300,7 @@ class Result:
                 one such model.
         """
         return export_pretrained(
-            self._get_checked_models(), Path(folder), get_guarantee(self.privacy)
+            self._get_checked_models(), Path(folder), get_dp_guarantee(self.privacy)
         )
 
     def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
@@ -313,7 +317,7 @@ class Result:
         """
         folder = Path(folder)
         adapter_only = bool(settings.pop("adapter_only", False))
-        prepare_result_folder(folder, _get_module(self))
+        prepare_result_folder(folder, _get_model_without_copy(self))
         with collect_warnings(WarningLog(vars(self).get("stored_warnings"))) as collected:
             self.save_files(folder, adapter_only)
         write_warnings(folder, collected.messages, owner_only=bool(self.privacy))
@@ -345,7 +349,7 @@ class Result:
         if self.sim is None:
             return table.everyone()
         stored = table.everyone()
-        states = fill_optimizer_states(stored, self.sim.strategy, self.sim.start, len(table))
+        states = zero_fill_optimizer_states(stored, self.sim.strategy, self.sim.start, len(table))
         if is_present(states.inner) and is_absent(stored.inner):
             log.warning(
                 "client_states.inner is zero: buffers that rounds reset are not stored if the"
@@ -366,10 +370,10 @@ def attach_warnings(result: Result) -> None:
     vars(result)["stored_warnings"] = get_warning_log().messages
 
 
-def _get_module(result: Result) -> nn.Module:
+def _get_model_without_copy(result: Result) -> nn.Module:
     """Return the result's model without copying its frozen parameters."""
     model = vars(result)["model"]
-    return model.module if isinstance(model, SharedModel) else model
+    return model.module if isinstance(model, DeferredModelCopy) else model
 
 
 def get_averaged_buffers(result: Result) -> Tree:
@@ -381,6 +385,6 @@ def get_averaged_buffers(result: Result) -> Tree:
 
 
 # Inside the class body, the dataclass would treat these descriptors as defaults of the fields.
-Result.model = LazyAttribute("model", unshare_model)  # type: ignore[assignment]
+Result.model = LazyAttribute("model", resolve_deferred_model_copy)  # type: ignore[assignment]
 Result.client_params = LazyAttribute("client_params", materialize_rows)  # type: ignore[assignment]
 Result.server_state = LazyAttribute("server_state", materialize_shared_rows)  # type: ignore[assignment]

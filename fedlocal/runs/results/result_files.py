@@ -14,11 +14,11 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from fedlocal.rounds.metrics import EPSILON, Row
-from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
+from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.checksums import check_unchanged, write_checksums
+from fedlocal.utils.checksums import verify_checksum, write_checksums
 from fedlocal.utils.escaping import escape_csv_cell
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import (
     CHECKSUMS,
     CLIENT_SCORES,
@@ -27,10 +27,10 @@ from fedlocal.utils.run_layout import (
     PERSONAL,
     RECORD,
     SUMMARY,
-    insert_suffix,
+    insert_before_extension,
 )
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.secret_files import OWNER_ONLY_MODE, inherit_file_mode
+from fedlocal.utils.secret_files import OWNER_ONLY_MODE, choose_inherited_file_mode
 
 log = get_logger(__name__)
 
@@ -38,9 +38,9 @@ log = get_logger(__name__)
 OPTIONAL_FILES = (
     RECORD,
     CLIENT_SCORES,
-    insert_suffix(MODEL, ".best"),
+    insert_before_extension(MODEL, ".best"),
     PERSONAL,
-    insert_suffix(PERSONAL, ".best"),
+    insert_before_extension(PERSONAL, ".best"),
 )
 
 
@@ -50,7 +50,7 @@ def refuse_cli_run_folder(folder: Path) -> None:
         raise ValueError(f"{folder} holds a run of the command fedlocal; give another folder")
 
 
-def replace_non_finite(summary: dict[str, Any]) -> dict[str, Any]:
+def sanitize_and_flag_divergence(summary: dict[str, Any]) -> dict[str, Any]:
     """Return a run's summary with None in place of NaN and infinity, and with a flag `diverged`.
 
     The flag is True if a value was replaced or the run was stopped for divergence. An infinite
@@ -65,7 +65,7 @@ def replace_non_finite(summary: dict[str, Any]) -> dict[str, Any]:
     return summary | dict.fromkeys(non_finite) | {"diverged": diverged}
 
 
-def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
+def write_checksums_and_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Write the checksums of a run's files, then the summary file that marks the run finished."""
     text = _format_summary(summary)
     write_checksums(folder, {SUMMARY: text.encode()})
@@ -77,7 +77,7 @@ def replace_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     # Reports accept a folder without checksums, but not one with outdated checksums.
     (folder / CHECKSUMS).unlink(missing_ok=True)
     write_atomically(
-        folder / SUMMARY, _format_summary(summary), inherit_file_mode(folder / SUMMARY)
+        folder / SUMMARY, _format_summary(summary), choose_inherited_file_mode(folder / SUMMARY)
     )
     write_checksums(folder, {})
 
@@ -88,7 +88,7 @@ def _format_summary(summary: Mapping[str, Any]) -> str:
     return re.sub(r"\bInfinity(?=,?$)", "1e999", json.dumps(summary, indent=2), flags=re.M) + "\n"
 
 
-def read_divergence(folder: Path) -> str:
+def read_divergence_reason(folder: Path) -> str:
     """Read from a run's summary file why it was stopped for divergence.
 
     Returns "" if the run did not diverge, or has no summary yet.
@@ -99,12 +99,12 @@ def read_divergence(folder: Path) -> str:
     path = folder / SUMMARY
     if not path.exists():
         return ""
-    check_unchanged(path)
-    with explain_parse_errors(path, "the summary of a run"):
+    verify_checksum(path)
+    with wrap_parse_errors(path, "the summary of a run"):
         return read_json(path).get("divergence", "")
 
 
-def find_last_defined(history: Sequence[Row], key: str) -> Any:
+def find_latest_metric_value(history: Sequence[Row], key: str) -> Any:
     """Return the latest value of the metric `key` that is not None; None if there is none."""
     return next((row[key] for row in reversed(history) if row[key] is not None), None)
 
@@ -114,7 +114,7 @@ def get_final_value_if_finite(history: Sequence[Row], key: str) -> float | None:
 
     Optuna stops at a trial with NaN, but continues after a trial without a value.
     """
-    value = find_last_defined(history, key)
+    value = find_latest_metric_value(history, key)
     return value if value is not None and isfinite(value) else None
 
 
@@ -141,7 +141,7 @@ def save_tensors(
 
     def write(draft: Path) -> None:
         save_file(prepare_for_safetensors(tensors, path), draft)
-        write_guarantee(draft, guarantee)
+        write_dp_guarantee(draft, guarantee)
 
     write_atomically(path, write)
 

@@ -10,13 +10,13 @@ from torch import nn
 
 from fedlocal.rounds.ledger import Ledger, save_ledger
 from fedlocal.rounds.metrics import Row
-from fedlocal.runs.results.pretrained import has_stored_base
+from fedlocal.runs.results.pretrained import has_reloadable_base_model
 from fedlocal.runs.results.result_files import (
     OPTIONAL_FILES,
     format_csv,
     refuse_cli_run_folder,
-    replace_non_finite,
-    write_summary,
+    sanitize_and_flag_divergence,
+    write_checksums_and_summary,
 )
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.run_layout import (
@@ -27,7 +27,7 @@ from fedlocal.utils.run_layout import (
     METRICS_CSV,
     MODEL,
     SUMMARY,
-    insert_suffix,
+    insert_before_extension,
 )
 
 
@@ -48,14 +48,16 @@ def prepare_result_folder(folder: Path, model: nn.Module) -> None:
     for name in OPTIONAL_FILES:
         (folder / name).unlink(missing_ok=True)
     for suffix in ("", ".best"):
-        shutil.rmtree(folder / insert_suffix(CLIENT_MODELS, suffix), ignore_errors=True)
+        shutil.rmtree(folder / insert_before_extension(CLIENT_MODELS, suffix), ignore_errors=True)
         if had_adapter_only:
             shutil.rmtree(folder / f"{ADAPTER}{suffix}", ignore_errors=True)
-    if has_stored_base(model):
+    if has_reloadable_base_model(model):
         shutil.rmtree(folder / f"{ADAPTER}.best", ignore_errors=True)
 
 
-def save_tables(ledger: Ledger, client_scores: Sequence[Row], folder: Path) -> None:
+def save_ledger_and_client_scores(
+    ledger: Ledger, client_scores: Sequence[Row], folder: Path
+) -> None:
     """Write per-round bytes and steps to `ledger.npz`, and any client scores to `clients.csv`."""
     write_atomically(folder / LEDGER, partial(save_ledger, ledger))
     if client_scores:
@@ -78,4 +80,4 @@ def save_metrics_and_summary(
         "config": run_labels,
         "clock_decided": "it was saved from Python, without the settings of its clock",
     }
-    write_summary(folder, replace_non_finite(summary) | metadata)
+    write_checksums_and_summary(folder, sanitize_and_flag_divergence(summary) | metadata)

@@ -13,12 +13,12 @@ from typing import BinaryIO
 from safetensors.torch import save
 from torch import Tensor
 
-from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
+from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
 from fedlocal.runs.results.result_files import prepare_for_safetensors
 from fedlocal.utils.atomic import write_atomically
 
 
-def save_rows(
+def save_tensors_in_row_blocks(
     blocks: Iterable[Mapping[str, Tensor]],
     total_rows: int,
     path: Path,
@@ -46,7 +46,7 @@ def save_rows(
                     total_rows=total_rows,
                 )
                 rows_written += rows
-        write_guarantee(draft, guarantee)
+        write_dp_guarantee(draft, guarantee)
 
     write_atomically(path, write)
 

@@ -22,13 +22,13 @@ from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import EPSILON_OF_RUN
-from fedlocal.runs.results.personalized_models import strip_simulation
-from fedlocal.runs.results.pretrained import compute_merged_deltas
+from fedlocal.runs.results.personalized_models import drop_unneeded_datasets
+from fedlocal.runs.results.pretrained import compute_merged_lora_deltas
 from fedlocal.runs.results.result import Result, attach_warnings
-from fedlocal.runs.results.shared_model import SharedModel
-from fedlocal.runs.results.sites import defer_client_models, get_client_sites
+from fedlocal.runs.results.shared_model import DeferredModelCopy
+from fedlocal.runs.results.sites import get_client_sites, get_lazy_client_params
 from fedlocal.runs.results.trained_models import Separate
-from fedlocal.runs.results.training_protocol import attach_protocol
+from fedlocal.runs.results.training_protocol import attach_optimization_settings
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.trees import is_present, load_flat_vector
@@ -45,11 +45,11 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
     state = progress.state
     history = progress.history
     best = progress.best
-    models = defer_client_models(sim, state)
+    models = get_lazy_client_params(sim, state)
     params = compute_consensus_model(sim, state)
     result = Result(
         history=history,
-        model=SharedModel(build_consensus_model(sim, state)),  # type: ignore[arg-type]
+        model=DeferredModelCopy(build_global_or_mean_model(sim, state)),  # type: ignore[arg-type]
         params=params,
         client_params=models,  # type: ignore[arg-type]
         server_state=state.server,
@@ -61,14 +61,14 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
         to_target=sim.goal.summary(history),
         is_finished=is_finished(sim, progress),
         divergence=state.divergence,
-        best=None if best is None else _build_earlier_result(sim, progress, best.state),
+        best=None if best is None else _build_result_at_past_round(sim, progress, best.state),
         client_scores=_list_client_scores(sim, state, models, evaluate),
         seconds=state.seconds,
         privacy={} if sim.account is None else sim.account.report(state.round_index),
         companion=sim.strategy.companion,
-        sim=strip_simulation(sim),
-        separate=_classify_separate_models(sim, state),
-        merged=compute_merged_deltas(sim.objective.spec, sim.start, params),
+        sim=drop_unneeded_datasets(sim),
+        separate=_classify_model_sharing(sim, state),
+        merged=compute_merged_lora_deltas(sim.objective.spec, sim.start, params),
     )
     vars(result)["exchanged"] = summarize_exchanged_bytes(state)
     if has_exchanged_bytes(state) and result.is_finished:
@@ -76,7 +76,7 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
         vars(result)["workload"] = summarize_workload(sim)
     vars(result)["budget"] = summarize_budget(sim.goal)
     attach_warnings(result)
-    return attach_protocol(result, sim)
+    return attach_optimization_settings(result, sim)
 
 
 def _build_ledger(sim: Simulation, progress: Progress) -> Ledger:
@@ -100,7 +100,7 @@ def copy_initial_model(sim: Simulation) -> nn.Module:
     return model
 
 
-def build_consensus_model(sim: Simulation, state: RunState) -> nn.Module:
+def build_global_or_mean_model(sim: Simulation, state: RunState) -> nn.Module:
     """Return the global model, or the mean of the clients' models, as a module in eval mode.
 
     The module shares the run's frozen parameters.
@@ -114,7 +114,7 @@ def build_consensus_model(sim: Simulation, state: RunState) -> nn.Module:
     return model
 
 
-def _classify_separate_models(sim: Simulation, state: RunState) -> Separate:
+def _classify_model_sharing(sim: Simulation, state: RunState) -> Separate:
     """Return how the clients' models relate to the global model, for `Result.separate`.
 
     Returns:
@@ -126,7 +126,7 @@ def _classify_separate_models(sim: Simulation, state: RunState) -> Separate:
     return "instead" if sim.hooks.suits_clients else "beside"
 
 
-def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) -> Result:
+def _build_result_at_past_round(sim: Simulation, progress: Progress, state: RunState) -> Result:
     """Return the result as of the earlier round that ended in `state`, such as the best round."""
     rounds = state.round_index
     earlier_progress = progress._replace(

@@ -52,7 +52,7 @@ def warn_of_unsaved_personal_parts() -> None:
     )
 
 
-def warn_of_lost_buffers(
+def warn_of_unsaved_buffers(
     changed_buffer_names: Sequence[str], saved_names: Collection[str], path: Path
 ) -> None:
     """Warn if the model file at `path` lacks non-persistent buffers that training has changed.

@@ -9,11 +9,11 @@ from copy import deepcopy
 from torch import nn
 
 from fedlocal.objective.network.frozen import (
-    compute_checksums,
+    compute_frozen_checksums,
     copy_sharing_frozen,
     count_frozen_bytes,
-    find_changed_parameter,
-    find_frozen,
+    find_changed_frozen_parameter,
+    find_shareable_frozen_parameters,
     has_memory_to_copy,
 )
 from fedlocal.utils.run_warnings import get_logger
@@ -21,7 +21,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-class SharedModel:
+class DeferredModelCopy:
     """A trained model that shares the memory of its frozen parameters with the initial model.
 
     A `Result` holds this wrapper, and copies those parameters only when `result.model` is read.
@@ -32,11 +32,11 @@ class SharedModel:
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
-        self._checksums = compute_checksums(module)
+        self._checksums = compute_frozen_checksums(module)
 
     def check_frozen_unchanged(self) -> None:
         """Raise RuntimeError if a frozen parameter has changed since the run."""
-        if name := find_changed_parameter(self.module, self._checksums):
+        if name := find_changed_frozen_parameter(self.module, self._checksums):
             raise RuntimeError(
                 f"the frozen parameter {name}, which this result shares with the initial model, has"
                 " changed since the run; read result.model before you change the initial model, or"
@@ -44,9 +44,9 @@ class SharedModel:
             )
 
 
-def unshare_model(model: nn.Module | SharedModel) -> nn.Module:
+def resolve_deferred_model_copy(model: nn.Module | DeferredModelCopy) -> nn.Module:
     """Return a result's model as a plain module, with copies of any shared frozen parameters."""
-    if not isinstance(model, SharedModel):
+    if not isinstance(model, DeferredModelCopy):
         return model
     model.check_frozen_unchanged()
     return unshare_frozen_parameters(model.module)
@@ -58,7 +58,7 @@ def unshare_frozen_parameters(model: nn.Module) -> nn.Module:
     A model without frozen parameters is returned as it is. If memory is short, the copy still
     shares them, and a warning says so.
     """
-    if not (frozen := find_frozen(model)):
+    if not (frozen := find_shareable_frozen_parameters(model)):
         return model
     if has_memory_to_copy(frozen.values()):
         return deepcopy(model)

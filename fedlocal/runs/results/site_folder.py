@@ -14,8 +14,8 @@ from fedlocal.runs.results.pretrained import save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import write_checksums
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import ADAPTER, MODEL, SITE_MODEL
 
 
@@ -94,7 +94,7 @@ def read_site_model_info(folder: Path) -> SiteModelInfo | None:
     path = folder / SITE_MODEL
     if not path.is_file():
         return None
-    with explain_parse_errors(path, "the description of a site's model"):
+    with wrap_parse_errors(path, "the description of a site's model"):
         content = read_json(path)
-        check_format(path, content.pop("format"))
+        check_format_version(path, content.pop("format"))
         return SiteModelInfo(**content)

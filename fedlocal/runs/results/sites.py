@@ -38,7 +38,7 @@ class _RemoteClientParams(LazyRows):
     """The parameters of remote clients, [K, P]; all are fetched when the first row is read."""
 
 
-def defer_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
+def get_lazy_client_params(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     """Return each client's parameters, [K, P]; remote ones are fetched only when they are read."""
     if not (isinstance(sim.population, SitePopulation) and has_per_client_models(sim)):
         return compute_client_models_lazily(sim, state)
@@ -46,7 +46,7 @@ def defer_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     return _RemoteClientParams(np.arange(len(sim.clients)), lambda ids: fetch()[ids])
 
 
-def fetch_client_models(result: Result) -> Result:
+def fetch_remote_client_params(result: Result) -> Result:
     """Download a result's lazily loaded remote client parameters now, and return the result.
 
     A result that is built during a run needs this, because remote clients keep no earlier state.

@@ -5,8 +5,8 @@ from typing import Any
 from fedlocal.rounds.directions import select_direction_overrides
 from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.state_scores import list_evaluation_columns
-from fedlocal.runs.results.result_files import find_last_defined
+from fedlocal.rounds.state_scores import get_evaluation_column_directions
+from fedlocal.runs.results.result_files import find_latest_metric_value
 
 # Metrics of the last row that a result prints.
 REPR_METRICS = (
@@ -16,7 +16,7 @@ REPR_METRICS = (
 _SCORE_PREFIXES = ("test_", "validation_", "client_", "global_client_")
 
 
-def find_declared_directions(sim: Simulation | None, history: list[Row]) -> dict[str, bool]:
+def find_higher_is_better_flags(sim: Simulation | None, history: list[Row]) -> dict[str, bool]:
     """Return whether higher is better, by metric column, as the run's metrics declare it.
 
     Columns are omitted if their direction can be inferred from their name, as for "test_loss".
@@ -29,7 +29,7 @@ def find_declared_directions(sim: Simulation | None, history: list[Row]) -> dict
     )
     directions = {column: sim.metrics.find_direction(column) for column in score_columns}
     # The metric's direction does not apply to its count or its standard deviation over clients.
-    columns = (directions | list_evaluation_columns(sim)).items()
+    columns = (directions | get_evaluation_column_directions(sim)).items()
     return select_direction_overrides(
         {name: is_maximized for name, is_maximized in columns if not name.endswith(("_n", "_std"))}
     )
@@ -43,7 +43,7 @@ def summarize_best_round(row: Row) -> dict[str, Any]:
     return {"best_round": row["round"]} | {f"best_{key}": row[key] for key in columns}
 
 
-def summarize_scoring(
+def summarize_latest_evaluation(
     scoring_settings: dict[str, Any] | None, history: list[Row]
 ) -> dict[str, Any]:
     """Return the run summary's latest evaluation metrics, and their settings under "scoring".
@@ -56,7 +56,9 @@ def summarize_scoring(
         return {}
     rows = history[scoring_settings["first_round"] - 1 :] or history
     columns = [key for key in rows[-1] if key.startswith(_SCORE_PREFIXES)]
-    return {key: find_last_defined(rows, key) for key in columns} | {"scoring": scoring_settings}
+    return {key: find_latest_metric_value(rows, key) for key in columns} | {
+        "scoring": scoring_settings
+    }
 
 
 def format_last_metrics(history: list[Row]) -> str:

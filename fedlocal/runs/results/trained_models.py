@@ -12,13 +12,13 @@ from fedlocal.objective import Layout
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.population import build_local_parts
+from fedlocal.rounds.population import build_personal_params_and_buffers
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.personalized_models import (
     compute_personalized_models,
     copy_model_for_loading,
+    iter_specs_and_flat_vectors,
     load_model_params,
-    zip_parts_with_specs,
 )
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
@@ -99,7 +99,7 @@ class TrainedModels:
         """Return these clients' personal parameters and buffers by name, each [S, ...]."""
         models, personal = self._gather_unshared(clients)
         named = {}
-        for spec, rows in zip_parts_with_specs(self.layout, models, personal):
+        for spec, rows in iter_specs_and_flat_vectors(self.layout, models, personal):
             named |= spec.named(rows)
         return named
 
@@ -139,7 +139,9 @@ class TrainedModels:
         states = self.clients.take(clients)
         if self.companion is None:
             return separate, states.personal.parts
-        parts = build_local_parts(states.personal, self.averaged_buffers, len(clients))
+        parts = build_personal_params_and_buffers(
+            states.personal, self.averaged_buffers, len(clients)
+        )
         return compute_personalized_models(
             self.companion,
             self.sim,

@@ -10,43 +10,43 @@ from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.results.result import Result
 from fedlocal.slots import Guarantee, InnerOptimiser, Mixing
 from fedlocal.slots.correction import Chain, decay_of
-from fedlocal.slots.custom import is_builtin
+from fedlocal.slots.custom import is_shipped_with_fedlocal
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.inner.around import OptimizerWrapper
 
 
-def attach_protocol(result: Result, sim: AnySimulation) -> Result:
+def attach_optimization_settings(result: Result, sim: AnySimulation) -> Result:
     """Attach the run's optimizer, clipping and aggregation settings to a result, and return it.
 
     `Result.save` writes them to the summary as "protocol".
     """
-    vars(result)["training_protocol"] = describe_protocol(sim)
+    vars(result)["training_protocol"] = describe_optimization_settings(sim)
     return result
 
 
-def get_protocol(result: Result) -> dict[str, Any]:
+def get_optimization_settings(result: Result) -> dict[str, Any]:
     """Return a result's training protocol: its optimizer, clipping and aggregation settings."""
     return vars(result)["training_protocol"]
 
 
-def describe_protocol(sim: AnySimulation) -> dict[str, Any]:
+def describe_optimization_settings(sim: AnySimulation) -> dict[str, Any]:
     """Return a run's training protocol: client optimizer, clipping and aggregation weights.
 
     Reports compare these settings between runs. Values that only user code knows are left out.
     """
     if isinstance(sim, MethodSimulation):
-        return _describe_method(sim)
+        return _describe_method_optimization(sim)
     protocol = _describe_optimizer(sim.strategy.inner)
     for part in Chain(sim.strategy.correction).parts:
-        if is_builtin(type(part)) and (decay := decay_of(part)):
+        if is_shipped_with_fedlocal(type(part)) and (decay := decay_of(part)):
             protocol["weight_decay"] = protocol.get("weight_decay", 0) + decay
     clipping = {"clip_norm": float(sim.objective.clip_norm or 0)}
-    weights = _describe_weights(sim.strategy.mixing, Hooks(sim.strategy).reads_losses)
+    weights = _describe_client_weighting(sim.strategy.mixing, Hooks(sim.strategy).reads_losses)
     return protocol | clipping | weights
 
 
-def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
+def _describe_method_optimization(sim: MethodSimulation) -> dict[str, Any]:
     """Return the optimizer, clipping and weighting settings that a `Method` is known to use.
 
     If `train` is overridden, the optimizer and clipping are included only if a setting requires the
@@ -67,7 +67,7 @@ def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
 
 def _describe_optimizer(client_optimizer: InnerOptimiser) -> dict[str, Any]:
     """Return a client optimizer's name and, if it is built in, hyperparameters such as momentum."""
-    if not is_builtin(type(client_optimizer)):
+    if not is_shipped_with_fedlocal(type(client_optimizer)):
         return {"optimizer": type(client_optimizer).__name__}
     if isinstance(client_optimizer, OptimizerWrapper):
         return _describe_optimizer(client_optimizer.inner)
@@ -90,13 +90,13 @@ def _describe_optimizer(client_optimizer: InnerOptimiser) -> dict[str, Any]:
     }
 
 
-def _describe_weights(mixing: Mixing, reads_losses: bool) -> dict[str, str]:
+def _describe_client_weighting(mixing: Mixing, reads_losses: bool) -> dict[str, str]:
     """Return how the aggregation rule `mixing` weights clients, as {"weights": name}.
 
     The name is "examples", "batch_size" or "uniform"; any other or unknown weighting gives {}.
     `reads_losses` says that the strategy uses the clients' losses, which rules out "uniform".
     """
-    if not is_builtin(type(mixing)):
+    if not is_shipped_with_fedlocal(type(mixing)):
         return {}
     if (weights := getattr(mixing, "weights", "")) in ("examples", "batch_size"):
         return {"weights": weights}

@@ -8,13 +8,13 @@ import numpy as np
 
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.clock.workload import WORKLOAD_KEY, Workload
-from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.quorum import QuorumCutoff
 from fedlocal.rounds.extensions.regions import RegionLinks
-from fedlocal.rounds.memory_needs import list_single_update_readers
-from fedlocal.rounds.ranks.exchange import choose_exchange, count_sum_bytes
-from fedlocal.rounds.ranks.message_sizes import measure_message
+from fedlocal.rounds.memory_needs import list_individual_update_readers
+from fedlocal.rounds.ranks.exchange import choose_rank_exchange, count_summed_update_bytes
+from fedlocal.rounds.ranks.message_sizes import measure_rank_message_size
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Compressor
 from fedlocal.slots.compress import Contractive, ErrorFeedback, Identity, PerLayer
@@ -33,7 +33,7 @@ def summarize_workload(sim: AnySimulation) -> dict[str, Any]:
     """
     if not isinstance(sim, Simulation):
         obstacle = "a fedlocal.Method"
-    elif not has_cohorts(sim):
+    elif not has_synchronous_rounds(sim):
         obstacle = "asynchronous runs"
     elif get_deadline(sim).seconds is not None or sim.find(QuorumCutoff):
         obstacle = "rounds with a deadline or a quorum"
@@ -52,10 +52,10 @@ def _describe_workload(sim: Simulation) -> Workload:
     """Return the model, step and message sizes that determine how long a run's rounds take."""
     strategy = sim.strategy
     formats = sim.messages
-    exchange = choose_exchange(sim)
+    exchange = choose_rank_exchange(sim)
     message, reports = formats.upload.sample
     state_bytes = _count_bytes(sim.init_client_state())
-    size = sim.once(measure_message)
+    size = sim.once(measure_rank_message_size)
     message_ranges = {
         "sums": [0, 0],
         "messages": [size.shortest, size.longest],
@@ -64,10 +64,10 @@ def _describe_workload(sim: Simulation) -> Workload:
     links = strategy.mixing.links(0, len(sim.clients))
     models = max(formats.num_shared_models, 1)
     return Workload(
-        model=_describe_model(sim),
+        model=_describe_model_size(sim),
         batch_size=",".join(map(str, np.unique(sim.batch_size or 0))),
         clients=len(sim.clients),
-        step="+".join(_list_step_components(sim)),
+        step="+".join(_iter_local_step_components(sim)),
         uplink="+".join(_list_costly_compressors(strategy.uplink)),
         downlink="+".join(_list_costly_compressors(strategy.downlink)),
         has_states=state_bytes > 0,
@@ -80,9 +80,9 @@ def _describe_workload(sim: Simulation) -> Workload:
         shares_broadcast=formats.num_shared_models > 0,
         gradient_bytes=formats.model.nbytes if strategy.correction.needs_gradient_exchange else 0,
         message_range=[*map(int, message_ranges[exchange.form])],
-        sum_bytes=models * count_sum_bytes(sim) if exchange.form == "sums" else 0,
+        sum_bytes=models * count_summed_update_bytes(sim) if exchange.form == "sums" else 0,
         report_bytes=_count_bytes(reports),
-        sums_reports=exchange.form != "states" and not list_single_update_readers(sim),
+        sums_reports=exchange.form != "states" and not list_individual_update_readers(sim),
         overlaps=exchange.overlaps,
     )
 
@@ -92,7 +92,7 @@ def _count_bytes(tree: Tree) -> int:
     return sum(tensor.nbytes for tensor in leaves(tree))
 
 
-def _describe_model(sim: Simulation) -> str:
+def _describe_model_size(sim: Simulation) -> str:
     """Return a text with the trained parameters' count and dtype, and a digest of all shapes."""
     trained = len(sim.start) + sim.objective.layout.personal.size
     dtype = str(sim.start.dtype).removeprefix("torch.")
@@ -101,7 +101,7 @@ def _describe_model(sim: Simulation) -> str:
     return f"{trained} trained {dtype} parameters (shapes {digest})"
 
 
-def _list_step_components(sim: Simulation) -> Iterator[str]:
+def _iter_local_step_components(sim: Simulation) -> Iterator[str]:
     """Yield the names of the components that determine the cost of a local training step.
 
     These are the class names of the optimizer, the gradient corrections and the personalization

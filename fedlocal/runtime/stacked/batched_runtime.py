@@ -10,13 +10,16 @@ from torch import Tensor
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client import Client
-from fedlocal.rounds.component_watch import get_component_watch
+from fedlocal.rounds.component_watch import get_mutation_monitor
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import CohortWork, Runner, RunSize
-from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_status
+from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_trace_status
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.scheduling import submit_and_wait
-from fedlocal.runtime.stacked.varying_numbers import ClientFields, split_client_fields
+from fedlocal.runtime.stacked.varying_numbers import (
+    VaryingAndFixedSettings,
+    split_varying_and_fixed_settings,
+)
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_warning_log
 
@@ -69,7 +72,7 @@ class BatchedRunner(TracingRunner):
 
     def set_trace_status(self, status: TraceStatus) -> None:
         self.status = status
-        attach_status(self.fallback, status)
+        attach_trace_status(self.fallback, status)
 
     @property
     def about(self) -> str:
@@ -79,9 +82,9 @@ class BatchedRunner(TracingRunner):
         return "; ".join(filter(None, [*notes, self.fallback.about]))
 
     @cached_property
-    def fields(self) -> ClientFields:
+    def fields(self) -> VaryingAndFixedSettings:
         """The strategy's client fields, split into varying and fixed ones."""
-        return split_client_fields(self.client.strategy)
+        return split_varying_and_fixed_settings(self.client.strategy)
 
     @cached_property
     def group_key(self) -> dict[str, Hashable]:
@@ -97,7 +100,7 @@ class BatchedRunner(TracingRunner):
         self, states: ClientState, broadcast: Broadcast, plan: CohortWork
     ) -> tuple[ClientState, Upload]:
         """See `Runner.run`. In a stack this waits until the clients of all runs can train."""
-        if (watch := get_component_watch(self.client)) is not None and watch.reason:
+        if (watch := get_mutation_monitor(self.client)) is not None and watch.reason:
             # A batch calls the components of only one of its runs.
             return self.fallback.run(states, broadcast, plan)
         stacked_result = submit_and_wait(CohortTrainingRequest(self, states, broadcast, plan))

@@ -34,7 +34,7 @@ _UNSTACKED = "run one by one, slower but with the same results"
 
 
 @dataclass(frozen=True, eq=False)
-class StackedClient:
+class MultiRunClient:
     """Wraps a `Client` so that clients of runs with different hyperparameters share a vmap batch.
 
     Each client's state is a pair: its run's hyperparameter values, and its ordinary state.
@@ -121,7 +121,7 @@ class SweepBatcher:
         groups: dict[GroupKey, list[int]] = {}
         for index, training in enumerate(trainings):
             key = (
-                *build_group_key(training),
+                *build_run_compatibility_key(training),
                 (DATA_SETTING_NAME, self._find_dataset_index(training)),
             )
             groups.setdefault(key, []).append(index)
@@ -153,7 +153,7 @@ class SweepBatcher:
         common = tuple((path, value) for path, value in per_run[0].items() if path not in paths)
         runner_key = key, paths, common
         if runner_key not in self.runners:
-            self.runners[runner_key] = _create_stacked_runner(members, paths)
+            self.runners[runner_key] = _create_multi_run_runner(members, paths)
         runner = self.runners[runner_key]
         if runner is None:
             return unstacked
@@ -186,7 +186,9 @@ class SweepBatcher:
         objective = training.runner.runtime.objective
         if runner not in self.dataset_indices:
             equal = (
-                index for index, one in enumerate(self.objectives) if _has_same_data(one, objective)
+                index
+                for index, one in enumerate(self.objectives)
+                if _has_same_data_and_frozen_params(one, objective)
             )
             self.dataset_indices[runner] = next(equal, len(self.objectives))
             if self.dataset_indices[runner] == len(self.objectives):
@@ -225,7 +227,7 @@ class SweepBatcher:
                 member.warning_log.extend({f"{_UNSTACKED}: {reason}": LOG_CATEGORY})
 
 
-def _create_stacked_runner(
+def _create_multi_run_runner(
     run_runners: Sequence[BatchedRunner], hyperparameter_paths: tuple[FieldPath, ...]
 ) -> VmappedRunner:
     """Create a runner that trains the clients of several runs in one vmap batch.
@@ -236,13 +238,13 @@ def _create_stacked_runner(
     longest = max((member.run_size for member in run_runners), key=lambda ahead: ahead.steps)
     ahead = longest._replace(clients=sum(member.run_size.clients for member in run_runners))
     runner = run_runners[0].runtime.alone.runner(
-        StackedClient(run_runners[0].client, hyperparameter_paths), ahead
+        MultiRunClient(run_runners[0].client, hyperparameter_paths), ahead
     )
     runner.set_trace_status(TraceStatus(run_runners[0].runtime.objective))
     return runner
 
 
-def build_group_key(request: CohortTrainingRequest) -> GroupKey:
+def build_run_compatibility_key(request: CohortTrainingRequest) -> GroupKey:
     """Return the (name, value) pairs that must match for runs of a sweep to train in one batch."""
     one = take((request.states, request.broadcast, request.work.noise), 0)
     return (
@@ -261,7 +263,7 @@ def _list_differing_keys(one: Mapping[str, Any], other: Mapping[str, Any]) -> li
     return [name for name in differ if not any(name.startswith(f"{o}.") for o in differ)]
 
 
-def _has_same_data(a: Objective, b: Objective) -> bool:
+def _has_same_data_and_frozen_params(a: Objective, b: Objective) -> bool:
     """Return whether two objectives have equal examples and equal frozen model tensors.
 
     Frozen parameters of a random initialization differ between seeds.
@@ -285,7 +287,9 @@ def _train_stacked_cohorts(
     rows = rows.repeat_interleave(torch.tensor(counts, device=like.device), 0)
     states: Tree = (tuple(rows.unbind(1)), concatenate([each.states for each in requests]))
     broadcast = concatenate([each.broadcast for each in requests])
-    outcome = runner.run(states, broadcast, _concatenate_work([each.work for each in requests]))
+    outcome = runner.run(
+        states, broadcast, _concatenate_round_inputs([each.work for each in requests])
+    )
     ends = np.cumsum(counts)
     return [
         take(outcome, slice(int(end) - count, int(end)))
@@ -293,7 +297,7 @@ def _train_stacked_cohorts(
     ]
 
 
-def _concatenate_work(work_per_run: list[CohortWork]) -> CohortWork:
+def _concatenate_round_inputs(work_per_run: list[CohortWork]) -> CohortWork:
     """Concatenate several runs' round inputs, such as mini-batches, along the client axis."""
     longest = max(plan.rates.shape[1] for plan in work_per_run)
     return CohortWork(

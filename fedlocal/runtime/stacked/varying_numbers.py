@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.runtime.changed_values import read_module_settings
+from fedlocal.runtime.changed_values import read_scalar_module_attributes
 from fedlocal.slots.component import Component
-from fedlocal.slots.custom import is_core
+from fedlocal.slots.custom import is_in_fedlocal_package
 from fedlocal.slots.strategy import Strategy
 
 # Names of fields from the strategy down to one of them.
@@ -22,7 +22,7 @@ FieldPath = tuple[str, ...]
 CLIENT_SLOTS = ("inner", "correction", "uplink", "mixing", "companion")
 
 
-class ClientFields(NamedTuple):
+class VaryingAndFixedSettings(NamedTuple):
     """A strategy's client-side settings, split by whether runs that train together may differ.
 
     A sweep can train the clients of several runs in one vmap batch. The keys are attribute paths in
@@ -37,16 +37,16 @@ class ClientFields(NamedTuple):
     fixed: dict[FieldPath, Hashable]
 
 
-def split_client_fields(strategy: Strategy) -> ClientFields:
+def split_varying_and_fixed_settings(strategy: Strategy) -> VaryingAndFixedSettings:
     """Split a strategy's client-side settings into varying hyperparameters and fixed values.
 
     Runs of a sweep can train their clients in one vmap batch only if their fixed values are equal.
 
     >>> from strategies import fedprox
-    >>> split_client_fields(fedprox(lr=0.1, mu=0.5)).varying
+    >>> split_varying_and_fixed_settings(fedprox(lr=0.1, mu=0.5)).varying
     {('inner', 'lr'): 0.1, ('correction', 'mu'): 0.5}
     """
-    client_fields = ClientFields({}, {})
+    client_fields = VaryingAndFixedSettings({}, {})
     for slot in CLIENT_SLOTS:
         for path, value, may_vary in _iter_nested_fields(getattr(strategy, slot), (slot,)):
             if may_vary and isinstance(value, int | float):
@@ -78,7 +78,7 @@ def _iter_nested_fields(owner: Any, path: FieldPath) -> Iterator[tuple[FieldPath
     if owner is None:
         return
     varying_names = owner.batched_fields if isinstance(owner, Component) else ()
-    for name in _list_attributes(owner):
+    for name in _list_attribute_names(owner):
         value = getattr(owner, name)
         field_path = (*path, name)
         if is_dataclass(value) and not isinstance(value, type):
@@ -87,10 +87,10 @@ def _iter_nested_fields(owner: Any, path: FieldPath) -> Iterator[tuple[FieldPath
             yield field_path, value, name in varying_names
 
 
-def _list_attributes(owner: Any) -> list[str]:
+def _list_attribute_names(owner: Any) -> list[str]:
     """Return the names of a dataclass's fields, and of attributes set by a custom `__init__`."""
     names = [field.name for field in fields(owner)]
-    if is_core(type(owner)):
+    if is_in_fedlocal_package(type(owner)):
         return names
     others = (name for name in getattr(owner, "__dict__", ()) if name not in names)
     return names + [
@@ -111,7 +111,7 @@ def _fingerprint_value(value: Any) -> Hashable:
     if isinstance(value, nn.Module):
         return (
             repr(value),
-            _fingerprint_value(read_module_settings(value)),
+            _fingerprint_value(read_scalar_module_attributes(value)),
             _fingerprint_value(value.state_dict()),
         )
     if isinstance(value, list | tuple | dict):

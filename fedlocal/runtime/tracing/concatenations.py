@@ -20,11 +20,11 @@ def hoist_ops_before_concats(graph: GraphModule) -> None:
     if has_in_place_ops(graph):
         return
     for node in list(graph.graph.nodes):
-        sizes = _find_part_sizes(node)
+        sizes = _find_concat_operand_widths(node)
         if sizes is None:
             continue
         with graph.graph.inserting_before(node):
-            arguments = [_split_argument(arg, sizes) for arg in node.args]
+            arguments = [_split_operand_by_columns(arg, sizes) for arg in node.args]
             part_args = zip(*arguments, strict=True)
             parts = [
                 graph.graph.call_function(node.target, args, node.kwargs) for args in part_args
@@ -37,7 +37,7 @@ def hoist_ops_before_concats(graph: GraphModule) -> None:
     remove_dead_code(graph)
 
 
-def _find_part_sizes(node: Node) -> list[int] | None:
+def _find_concat_operand_widths(node: Node) -> list[int] | None:
     """For an elementwise operation on `cat(parts, 1)`, return each part's number of columns.
 
     Returns None for any other node, and if the operands cannot be split in the same way.
@@ -68,7 +68,7 @@ def _get_concat_inputs(node: Node) -> list[Node]:
     return list(node.args[0])  # type: ignore[call-overload]
 
 
-def _split_argument(argument: Any, sizes: list[int]) -> list[Any]:
+def _split_operand_by_columns(argument: Any, sizes: list[int]) -> list[Any]:
     """Split an elementwise operation's operand into column blocks of these sizes.
 
     Slice nodes are added to the graph as needed. A scalar or broadcast operand is repeated for each

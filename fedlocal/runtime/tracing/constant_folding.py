@@ -47,7 +47,11 @@ def fold_constants(graph: GraphModule) -> None:
     values: dict[Node, Tensor] = {}
     statistics = find_running_stat_nodes(graph)
     for node in graph.graph.nodes:
-        if node.op == "call_function" and node not in statistics and _is_constant(node, values):
+        if (
+            node.op == "call_function"
+            and node not in statistics
+            and _is_foldable_constant(node, values)
+        ):
             # Constants depend on the shapes of other nodes, and not on their values.
             args, kwargs = map_arg(
                 (node.args, node.kwargs),
@@ -60,7 +64,7 @@ def fold_constants(graph: GraphModule) -> None:
     remove_dead_code(graph)
 
 
-def _is_constant(node: Node, folded_values: dict[Node, Tensor]) -> bool:
+def _is_foldable_constant(node: Node, folded_values: dict[Node, Tensor]) -> bool:
     """Return whether a graph node's result is a small tensor that can be precomputed.
 
     The node must be a factory such as `zeros`, or a deterministic view or elementwise operation on

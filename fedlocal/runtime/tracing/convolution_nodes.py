@@ -20,7 +20,7 @@ Pair = tuple[int, ...]
 ConvolutionGradients = tuple[Tensor | None, Tensor | None, Tensor | None]
 
 
-class Geometry(NamedTuple):
+class ConvolutionGeometry(NamedTuple):
     """The shapes and options of a 2D convolution.
 
     Attributes:
@@ -38,7 +38,7 @@ class Geometry(NamedTuple):
 
 def replace_convolutions(
     graph: GraphModule,
-    is_faster: Callable[[Geometry], bool],
+    is_faster: Callable[[ConvolutionGeometry], bool],
     forward_fn: Callable[..., Tensor],
     backward_fn: Callable[..., ConvolutionGradients],
 ) -> None:
@@ -63,21 +63,32 @@ def replace_convolutions(
         arguments: Any = node.args
         if node.target is aten.convolution.default:
             x, weight, bias, *options = arguments
-            if (geometry := _read_geometry(node, weight, *options[:4])) and is_faster(geometry):
+            if (geometry := _read_convolution_geometry(node, weight, *options[:4])) and is_faster(
+                geometry
+            ):
                 node.target = forward_fn
-                node.args = x, weight, bias, _choose_layout(x, node), *options[:2]
+                node.args = x, weight, bias, _choose_output_memory_format(x, node), *options[:2]
         else:
             grad, x, weight, _, *options, wanted = arguments
-            if (geometry := _read_geometry(grad, weight, *options[:4])) and is_faster(geometry):
+            if (geometry := _read_convolution_geometry(grad, weight, *options[:4])) and is_faster(
+                geometry
+            ):
                 grad_x = next((user for user in node.users if user.args[1] == 0), x)
                 node.target = backward_fn
-                node.args = grad, x, weight, wanted, _choose_layout(x, grad_x), *options[:2]
+                node.args = (
+                    grad,
+                    x,
+                    weight,
+                    wanted,
+                    _choose_output_memory_format(x, grad_x),
+                    *options[:2],
+                )
     graph.recompile()
 
 
-def _read_geometry(
+def _read_convolution_geometry(
     output: Node, weight: Node, stride: Pair, padding: Pair, dilation: Pair, transposed: bool
-) -> Geometry | None:
+) -> ConvolutionGeometry | None:
     """Return the shapes, stride and padding of a convolution in a traced graph.
 
     Returns None unless the convolution is 2D, float32 or float64, undilated and not transposed.
@@ -93,10 +104,10 @@ def _read_geometry(
     weight_shape = weight.meta["val"].shape
     if not is_ordinary:
         return None
-    return Geometry(images.shape, weight_shape, tuple(stride), tuple(padding))
+    return ConvolutionGeometry(images.shape, weight_shape, tuple(stride), tuple(padding))
 
 
-def _choose_layout(x: Node, result: Node) -> torch.memory_format:
+def _choose_output_memory_format(x: Node, result: Node) -> torch.memory_format:
     """Return the memory format, channels-last or contiguous, for a replaced convolution's result.
 
     It is the format that torch would give the `result` for the input `x`, on which a following

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.runtime.tracing.device_step import DeviceStep
+from fedlocal.runtime.tracing.device_step import TracedGpuStep
 from fedlocal.runtime.tracing.trace import shorten_error
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.utils.run_warnings import get_logger
@@ -29,7 +29,7 @@ MAX_GRAPHS = 32
 _REPLAY_TOLERANCE = 0.01
 
 
-def has_cuda_graphs(device: torch.device) -> bool:
+def supports_cuda_graphs(device: torch.device) -> bool:
     """Return whether steps on a device can be captured as CUDA graphs."""
     return hasattr(torch.get_device_module(device), "CUDAGraph")
 
@@ -46,7 +46,7 @@ class _CapturedStep(NamedTuple):
     buffers: list[Tensor]
 
 
-class CapturedScan:
+class CudaGraphStepLoop:
     """Callable that runs a sequence of local training steps by replaying a CUDA graph per step.
 
     If the step cannot be captured, it falls back to the ordinary loop, `TracedFunction.scan`.
@@ -82,7 +82,7 @@ class CapturedScan:
         step, is_due = self._step.prepare_step(trees)
         # Work on another GPU than the current one would not be captured.
         with self._lock, torch.accelerator.device_index(self._device.index):
-            if isinstance(step, DeviceStep) and (
+            if isinstance(step, TracedGpuStep) and (
                 graph := self._get_or_capture_graph(step, [*leaves(trees)])
             ):
                 # `TracedFunction.scan` takes the step that it checks.
@@ -96,7 +96,7 @@ class CapturedScan:
         return self._step.scan(state, per_step, shared)
 
     def _get_or_capture_graph(
-        self, step: DeviceStep, arguments: list[Tensor]
+        self, step: TracedGpuStep, arguments: list[Tensor]
     ) -> _CapturedStep | None:
         """Return the graph of a step, which is captured at the first call; None if it has none."""
         if step.obstacle or self._has_failed:
@@ -112,7 +112,7 @@ class CapturedScan:
                 self._disable_capture(shorten_error(error))
         return self._graphs.get(key)
 
-    def _capture_graph(self, step: DeviceStep, arguments: list[Tensor]) -> _CapturedStep:
+    def _capture_graph(self, step: TracedGpuStep, arguments: list[Tensor]) -> _CapturedStep:
         """Capture a step as a CUDA graph; raise RuntimeError if a replay gives other results."""
         cuda = self._cuda
         if self._stream is None:

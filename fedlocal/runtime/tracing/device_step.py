@@ -18,7 +18,7 @@ from fedlocal.runtime.tracing.graph_passes import (
     has_in_place_ops,
     remove_convolution_copies,
 )
-from fedlocal.runtime.tracing.kernel_needs import pin_layouts
+from fedlocal.runtime.tracing.kernel_needs import enforce_kernel_input_strides
 from fedlocal.runtime.tracing.large_updates import OUT_VARIANTS
 from fedlocal.runtime.tracing.layer_updates import use_per_layer_updates
 from fedlocal.runtime.tracing.split_parts import hoist_ops_before_splits
@@ -33,7 +33,7 @@ _PLAIN_LINALG = (aten.linalg_vector_norm.default, aten.linalg_cross.default)
 
 
 @dataclass(frozen=True, eq=False)
-class DeviceStep(InPlaceStep):
+class TracedGpuStep(InPlaceStep):
     """A traced local training step on a GPU, in an out-of-place and an in-place form.
 
     Both take a flat list of tensors, of which the first `result_count` are the training state.
@@ -65,24 +65,24 @@ class DeviceStep(InPlaceStep):
         return tensors[: self.result_count]
 
 
-def build_device_step(graph: GraphModule, compiled: FlatFunction | None) -> DeviceStep:
+def build_traced_gpu_step(graph: GraphModule, compiled: FlatFunction | None) -> TracedGpuStep:
     """Build a GPU step from a traced graph, using its `compiled` version if there is one."""
-    obstacle = _find_capture_obstacle(graph)
+    obstacle = _find_cuda_graph_obstacle(graph)
     reads = [bool(node.users) for node in graph.graph.find_nodes(op="placeholder")]
     constants = [getattr(graph, str(node.target)) for node in graph.graph.find_nodes(op="get_attr")]
-    forward, in_place = (compiled, compiled) if compiled else _build_step_variants(graph)
-    results = len(_list_state_updates(graph))
-    return DeviceStep(
+    forward, in_place = (compiled, compiled) if compiled else _build_pure_and_in_place_steps(graph)
+    results = len(_pair_state_inputs_and_outputs(graph))
+    return TracedGpuStep(
         forward, partial(_step_in_place, in_place), results, reads, constants, obstacle
     )
 
 
-def _build_step_variants(graph: GraphModule) -> tuple[FlatFunction, FlatFunction]:
+def _build_pure_and_in_place_steps(graph: GraphModule) -> tuple[FlatFunction, FlatFunction]:
     """Optimize a traced training step for a GPU, and return two functions that run it.
 
     The first leaves its inputs unchanged. The second overwrites its state inputs where it can.
     """
-    pin_layouts(graph)
+    enforce_kernel_input_strides(graph)
     remove_convolution_copies(graph)
     hoist_ops_before_splits(graph)
     fold_constants(graph)
@@ -117,7 +117,7 @@ def _rewrite_updates_in_place(graph: GraphModule) -> None:
         return
     order = {node: place for place, node in enumerate(graph.graph.nodes)}
     updates: dict[Node, Node] = {}
-    for old, new in _list_state_updates(graph):
+    for old, new in _pair_state_inputs_and_outputs(graph):
         while new.target in VIEW_OPS and _has_same_flat_layout(new, old):
             new = new.all_input_nodes[0]
         if new.target in OUT_VARIANTS and _can_overwrite(new, old, order):
@@ -155,22 +155,22 @@ def _has_same_flat_layout(node: Node, other: Node) -> bool:
     return is_dense and a.numel() == b.numel() and a.dtype == b.dtype
 
 
-def _list_state_updates(graph: GraphModule) -> list[tuple[Node, Node]]:
+def _pair_state_inputs_and_outputs(graph: GraphModule) -> list[tuple[Node, Node]]:
     """Return the (input node, output node) pair of each state tensor of a step's graph."""
     results: Any = graph.graph.output_node().args[0]
     return [*zip(graph.graph.find_nodes(op="placeholder"), results, strict=False)]
 
 
-def _find_capture_obstacle(graph: GraphModule) -> str:
+def _find_cuda_graph_obstacle(graph: GraphModule) -> str:
     """Return why a step cannot be captured as a CUDA graph; "" if no reason is known."""
     for node in graph.graph.nodes:
         if node.target in HOST_READS:
             return "batches are read on the host"
-        if _uses_host(node):
+        if _has_uncapturable_cpu_access(node):
             return "the step uses a tensor on the CPU"
         if "linalg" in str(node.target) and node.target not in _PLAIN_LINALG:
             return f"{node.target} waits for the GPU"
-    for old, new in _list_state_updates(graph):
+    for old, new in _pair_state_inputs_and_outputs(graph):
         before = old.meta["val"]
         after = new.meta["val"]
         if (before.shape, before.dtype) != (after.shape, after.dtype):
@@ -178,7 +178,7 @@ def _find_capture_obstacle(graph: GraphModule) -> str:
     return ""
 
 
-def _uses_host(node: Node) -> bool:
+def _has_uncapturable_cpu_access(node: Node) -> bool:
     """Return whether a node involves CPU memory in a way that prevents CUDA graph capture.
 
     This holds for copies between CPU and GPU, for non-scalar CPU operands of GPU operations, and

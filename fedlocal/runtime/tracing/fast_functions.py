@@ -52,7 +52,7 @@ def substitute_fast_functions(graph: GraphModule) -> None:
         if node.target in (aten.view.default, UNSAFE_VIEW) and node not in written:
             node.target = torch.reshape
         node.target = FAST_FUNCTIONS.get(node.target, node.target)
-        _substitute_special_cases(node)
+        _speed_up_index_or_log_softmax(node)
     # A module looks for its buffers in Python, at every call.
     for node in graph.graph.find_nodes(op="get_attr"):
         if "." not in (name := str(node.target)):
@@ -60,7 +60,7 @@ def substitute_fast_functions(graph: GraphModule) -> None:
     graph.recompile()
 
 
-def _substitute_special_cases(node: Node) -> None:
+def _speed_up_index_or_log_softmax(node: Node) -> None:
     """Change an ATen index or log-softmax node to call a faster torch equivalent, if one exists.
 
     An equivalent exists for a single, non-scalar index tensor on the first axis, and for a

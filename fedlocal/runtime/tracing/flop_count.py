@@ -7,7 +7,7 @@ import torch
 from torch.fx import GraphModule, Node
 from torch.utils.flop_counter import FlopCounterMode
 
-from fedlocal.runtime.tracing.graph_passes import infer_result
+from fedlocal.runtime.tracing.graph_passes import run_on_fake_tensors
 from fedlocal.utils.torch_private import is_allocating_operation
 
 
@@ -20,11 +20,11 @@ def count_flops(function: Callable[[], Any]) -> int:
 
 def count_graph_flops(graph: GraphModule) -> int:
     """Return the FLOPs of a traced graph from its shapes, without computing any value."""
-    nodes: list[Any] = [node for node in graph.graph.nodes if _can_have_flops(node)]
-    return count_flops(lambda: [infer_result(node.target, node) for node in nodes])
+    nodes: list[Any] = [node for node in graph.graph.nodes if _may_be_matmul_or_convolution(node)]
+    return count_flops(lambda: [run_on_fake_tensors(node.target, node) for node in nodes])
 
 
-def _can_have_flops(node: Node) -> bool:
+def _may_be_matmul_or_convolution(node: Node) -> bool:
     """Return whether a node may be a matrix product or a convolution, whose FLOPs are counted."""
     is_pointwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
     # Normalizations have no products, and torch takes long to find their shapes.

@@ -31,14 +31,14 @@ def enable_in_place_updates(graph: GraphModule) -> bool:
     with graph.graph.inserting_after(inputs[-1]):
         in_place = graph.graph.placeholder("in_place")
     # All are found first: as an argument of one call, an input would count as read by it.
-    reusable_by_call = [_find_reusable_inputs(graph, call, inputs) for call in calls]
+    reusable_by_call = [_find_overwritable_inputs(graph, call, inputs) for call in calls]
     for call, reusable in zip(calls, reusable_by_call, strict=True):
         call.args = (*call.args, reusable, in_place)
     graph.recompile()
     return True
 
 
-def _find_reusable_inputs(
+def _find_overwritable_inputs(
     graph: GraphModule, update_node: Node, inputs: list[Node]
 ) -> list[Node | None]:
     """Return, for each result of an optimizer update, a graph input to overwrite, or None.

@@ -27,7 +27,7 @@ _DENSE_ROW_KERNELS = ("scaled_dot_product", "view_as_complex")
 _DETERMINANTS = ("linalg_det", "linalg_slogdet")
 
 
-def pin_layouts(graph: GraphModule) -> None:
+def enforce_kernel_input_strides(graph: GraphModule) -> None:
     """Insert nodes that restore the traced strides of the inputs of layout-sensitive kernels.
 
     This pass must precede the passes that change the memory layout of images.
@@ -91,12 +91,12 @@ def keep_lstm_workspaces(graph: GraphModule) -> None:
     layers = graph.graph.find_nodes(op="call_function", target=aten.mkldnn_rnn_layer.default)
     for node in layers:
         if any(user.args[1] == 3 for user in node.users):
-            node.target = _run_rnn_layer
+            node.target = _run_lstm_with_workspace
     if layers:
         graph.recompile()
 
 
-def _run_rnn_layer(*arguments: Any) -> tuple[Tensor, ...]:
+def _run_lstm_with_workspace(*arguments: Any) -> tuple[Tensor, ...]:
     """Call oneDNN's LSTM layer in grad mode, so that it also returns its backward workspace."""
     with torch.enable_grad():
         return aten.mkldnn_rnn_layer.default(*arguments)

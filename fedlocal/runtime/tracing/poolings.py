@@ -27,19 +27,19 @@ def merge_client_poolings(graph: GraphModule, layout: torch.memory_format) -> No
     """
     for node in list(graph.graph.nodes):
         positions = POOLINGS.get(node.target, ())
-        by_client = [_find_per_client_images(node.args[position]) for position in positions]
+        by_client = [_find_source_with_client_axis(node.args[position]) for position in positions]
         sources = [source for source in by_client if source is not None]
         leading_shapes = {source.meta["val"].shape[:2] for source in sources}
         if len(leading_shapes) != 1 or len(sources) < len(positions):
             continue
         with graph.graph.inserting_before(node):
             for position, source in zip(positions, sources, strict=True):
-                node.update_arg(position, _merge_clients(source, layout))
+                node.update_arg(position, _fold_clients_into_channels(source, layout))
         for pooled in [node] if "val" in node.meta else list(node.users):
-            _unmerge_clients(pooled, *leading_shapes)
+            _move_clients_to_batch_axis(pooled, *leading_shapes)
 
 
-def _find_per_client_images(node: Any) -> Node | None:
+def _find_source_with_client_axis(node: Any) -> Node | None:
     """Follow reshapes back from a node of images to the node that has a separate client axis.
 
     For K clients, `node` is [K * B, C, H, W] and the result is [K, B, C, H, W], or None if there is
@@ -53,7 +53,7 @@ def _find_per_client_images(node: Any) -> Node | None:
     return None
 
 
-def _merge_clients(images: Node, layout: torch.memory_format) -> Node:
+def _fold_clients_into_channels(images: Node, layout: torch.memory_format) -> Node:
     """Add nodes that fold the client axis of images into the channel axis; return the last node.
 
     Images [K, B, C, H, W] of K clients become [B, K * C, H, W], in the memory format `layout`.
@@ -64,7 +64,7 @@ def _merge_clients(images: Node, layout: torch.memory_format) -> Node:
     return _add_node(aten.contiguous.default, merged, memory_format=layout)
 
 
-def _unmerge_clients(pooled: Node, leading_shape: torch.Size) -> None:
+def _move_clients_to_batch_axis(pooled: Node, leading_shape: torch.Size) -> None:
     """Insert nodes after a pooling that move the clients from the channel to the batch axis.
 
     Nodes that read `pooled` [B, K * C, H, W] then get [K * B, C, H, W]. `leading_shape` is (K, B),

@@ -16,7 +16,7 @@ from torch.fx.node import map_aggregate
 from fedlocal.runtime.tracing.shape_inference import ShapeInference, empty_like
 from fedlocal.utils.torch_private import (
     TO_COPY,
-    OperationMode,
+    LightweightDispatchMode,
     is_fake_tensor,
     is_mutating_operation,
     use_fake_tensors,
@@ -29,7 +29,7 @@ COPYING_VARIANTS: dict[Any, Any] = {aten.lift_fresh.default: aten.lift_fresh_cop
 _MemoryKey = tuple[torch.UntypedStorage, torch.dtype, torch.Size, tuple[int, ...], int]
 
 
-class Recorder(OperationMode):
+class FxGraphRecorder(LightweightDispatchMode):
     """Dispatch mode that records every tensor operation in an FX graph.
 
     Operations run on fake tensors, which have shapes but no data. A real tensor that the traced
@@ -126,7 +126,7 @@ def _get_memory_key(tensor: Tensor) -> _MemoryKey:
     return tensor.untyped_storage(), tensor.dtype, *layout
 
 
-class _LazyModule(GraphModule):
+class _LazyCodeGraphModule(GraphModule):
     """A GraphModule that generates its code when `forward` is read, instead of after each pass."""
 
     def recompile(self) -> Any:
@@ -148,8 +148,8 @@ def record_graph(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]
     """
     with use_fake_tensors():
         fake_inputs = [empty_like(tensor) for tensor in inputs]
-        with Recorder(fake_inputs) as recorder:
+        with FxGraphRecorder(fake_inputs) as recorder:
             outputs = function(*fake_inputs)
         recorder.graph.output([recorder.find_node(tensor) for tensor in outputs])
         recorder.restore_layouts()
-    return _LazyModule(recorder.constants, recorder.graph)
+    return _LazyCodeGraphModule(recorder.constants, recorder.graph)

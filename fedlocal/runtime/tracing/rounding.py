@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedlocal.objective.layout import Layout
 from fedlocal.vectors.trees import ParamSpec, Tree, unflatten_like
-from fedlocal.vectors.trial_noise import draw_noise
+from fedlocal.vectors.trial_noise import draw_probe_noise
 
 # Relative perturbations of the parameters, in units of their dtype's epsilon. Each is applied with
 # both signs, of which one moves a value near a threshold across it.
@@ -27,7 +27,7 @@ _BLOCK = 1 << 18
 
 
 @dataclass(frozen=True)
-class EagerCall:
+class EagerReferenceCall:
     """An untraced function and its arguments: the reference against which a trace is checked.
 
     Attributes:
@@ -132,7 +132,7 @@ class EagerCall:
             if tensor.is_cpu and not tensor.count_nonzero():
                 return tensor
             scale = sign * max(size * torch.finfo(tensor.dtype).eps, epsilon / 2)
-            noise = draw_noise(tensor, torch.Generator().manual_seed(size), is_uniform=True)
+            noise = draw_probe_noise(tensor, torch.Generator().manual_seed(size), is_uniform=True)
             return noise.mul_(scale).add_(1).mul_(tensor)
 
         targets = self.trees[:1] if self.is_step else self.trees

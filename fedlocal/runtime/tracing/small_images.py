@@ -13,8 +13,8 @@ from torch.fx import GraphModule
 from torch.nn import functional as F
 
 from fedlocal.runtime.tracing.convolution_nodes import (
+    ConvolutionGeometry,
     ConvolutionGradients,
-    Geometry,
     Pair,
     replace_convolutions,
 )
@@ -26,16 +26,16 @@ WEIGHTS_PER_PIXEL = 1 << 16
 
 def use_matmul_convolutions(graph: GraphModule) -> None:
     """Replace convolutions of many channels on tiny images, and their gradients, by matmuls."""
-    replace_convolutions(graph, _is_matmul_faster, _convolve, _compute_gradients)
+    replace_convolutions(graph, _is_matmul_faster, _convolve_by_matmul, _conv_backward_by_matmul)
 
 
-def _is_matmul_faster(geometry: Geometry) -> bool:
+def _is_matmul_faster(geometry: ConvolutionGeometry) -> bool:
     """Return whether a convolution has few enough output pixels for matmuls to be faster."""
     pixels = geometry.output[2:].numel()
     return pixels <= MAX_OUTPUT_PIXELS and geometry.weight.numel() > WEIGHTS_PER_PIXEL * pixels
 
 
-def _convolve(
+def _convolve_by_matmul(
     x: Tensor,
     weight: Tensor,
     bias: Tensor | None,
@@ -47,13 +47,13 @@ def _convolve(
 
     The result has the memory format `layout`.
     """
-    kernel, padding = _crop_kernel(x, weight, padding)
+    kernel, padding = _crop_kernel_for_1x1_input(x, weight, padding)
     patches = _extract_patches(x, kernel, stride, padding)
     output = F.linear(patches.flatten(3).contiguous(), kernel.flatten(1), bias)
     return output.permute(0, 3, 1, 2).contiguous(memory_format=layout)
 
 
-def _compute_gradients(
+def _conv_backward_by_matmul(
     grad: Tensor,
     x: Tensor,
     weight: Tensor,
@@ -67,7 +67,7 @@ def _compute_gradients(
     `grad` is the gradient of the convolution's output. A result is None if its entry of
     `needs_grad` is false. The gradient for x has the memory format `layout`.
     """
-    kernel, remaining = _crop_kernel(x, weight, padding)
+    kernel, remaining = _crop_kernel_for_1x1_input(x, weight, padding)
     rows = grad.permute(0, 2, 3, 1).flatten(0, 2)
     grad_x = grad_weight = None
     if needs_grad[0]:
@@ -81,7 +81,7 @@ def _compute_gradients(
     return grad_x, grad_weight, rows.sum(0) if needs_grad[2] else None
 
 
-def _crop_kernel(x: Tensor, weight: Tensor, padding: Pair) -> tuple[Tensor, Pair]:
+def _crop_kernel_for_1x1_input(x: Tensor, weight: Tensor, padding: Pair) -> tuple[Tensor, Pair]:
     """Return the (kernel, padding) to convolve x with, reduced to the center for 1x1 images.
 
     With "same" padding around a single pixel, all other weights only multiply zeros, so a 1x1

@@ -14,9 +14,9 @@ from torch.fx import GraphModule, Node
 
 from fedlocal.runtime.tracing.graph_passes import (
     has_in_place_ops,
-    infer_result,
     is_random_op,
     remove_dead_code,
+    run_on_fake_tensors,
 )
 from fedlocal.utils.torch_private import TO_COPY
 
@@ -42,14 +42,14 @@ def hoist_ops_before_splits(graph: GraphModule) -> None:
         vector = split.all_input_nodes[0].meta["val"]
         if vector.dim() == 1 and len(vector) <= MAX_VECTOR_LENGTH:
             waiting += [
-                _hoist_operation(split, readers)
-                for readers in _group_parts_by_operation(split)
+                _hoist_op_before_split(split, readers)
+                for readers in _group_split_outputs_by_op(split)
                 if len(readers) > 1
             ]
     remove_dead_code(graph)
 
 
-def _group_parts_by_operation(split: Node) -> list[dict[Node, Node]]:
+def _group_split_outputs_by_op(split: Node) -> list[dict[Node, Node]]:
     """Group the outputs of a split node by the unary elementwise operation applied to them.
 
     Each group maps output nodes to the nodes that apply the operation, possibly after reshapes.
@@ -72,7 +72,7 @@ def _group_parts_by_operation(split: Node) -> list[dict[Node, Node]]:
     return [*groups.values()]
 
 
-def _hoist_operation(split: Node, op_by_split_output: dict[Node, Node]) -> Node:
+def _hoist_op_before_split(split: Node, op_by_split_output: dict[Node, Node]) -> Node:
     """Rewrite `op(split(v)[i])` as `split(op(v))[i]`, and return the new split node.
 
     `op_by_split_output` maps outputs of `split` to the nodes that apply the same elementwise `op`
@@ -81,7 +81,7 @@ def _hoist_operation(split: Node, op_by_split_output: dict[Node, Node]) -> Node:
 
     def call(target: Any, *args: Any, **kwargs: Any) -> Node:
         node = split.graph.call_function(target, args, kwargs)
-        node.meta["val"] = infer_result(target, node)
+        node.meta["val"] = run_on_fake_tensors(target, node)
         return node
 
     first = next(iter(op_by_split_output.values()))

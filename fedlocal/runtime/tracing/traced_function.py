@@ -10,20 +10,20 @@ from torch import Tensor
 from fedlocal.objective.checks.tolerances import QUANTIZED_EPSILON, is_quantized_operation
 from fedlocal.objective.checks.trial_memory import retry_with_smaller_batches
 from fedlocal.objective.precision import use_full_precision
-from fedlocal.objective.randomness.seeded_random import seed_generators
-from fedlocal.rounds.trace_status import TraceStatus, find_checked_round
+from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
+from fedlocal.rounds.trace_status import TraceStatus, find_last_trace_check_round
 from fedlocal.runtime.tracing import trace
-from fedlocal.runtime.tracing.rounding import EagerCall
+from fedlocal.runtime.tracing.rounding import EagerReferenceCall
 from fedlocal.runtime.tracing.trace import (
     USER_CODE_LOCK,
     FlatFunction,
     GraphBackend,
+    InPlaceCpuStep,
     InPlaceStep,
     NotTraceable,
-    OverwritingStep,
     Recordings,
     build_shape_key,
-    flatten_tree,
+    collect_leaves_and_build_key,
 )
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.threads import raise_if_canceled
@@ -44,7 +44,7 @@ class TraceMismatch(Exception):
         self.first_affected = first_affected
 
 
-class _Program(NamedTuple):
+class _RunnableTrace(NamedTuple):
     """A runnable trace for one shape of the arguments.
 
     Attributes:
@@ -91,7 +91,7 @@ class TracedFunction:
         self._recordings = dict(recordings or {})
         self.untraceable_reason = ""
         # None is ever dropped: a captured CUDA graph may read a recorded one's constants.
-        self._programs: dict[Hashable, _Program] = {}
+        self._programs: dict[Hashable, _RunnableTrace] = {}
 
     def __call__(self, *trees: Tree) -> Tree:
         """Return the function's result for these trees."""
@@ -136,7 +136,7 @@ class TracedFunction:
                     step, is_due = self.prepare_step(
                         (unflatten_like(state, state_leaves), unflatten_like(each, row), rest)
                     )
-                    next_step = step.in_place if isinstance(step, OverwritingStep) else step
+                    next_step = step.in_place if isinstance(step, InPlaceCpuStep) else step
                 if is_due and row is steps[0 if self._status.is_huge else -1]:
                     trees = unflatten_like(state, state_leaves), unflatten_like(each, row), rest
                     self._find_program(trees, [], is_step=True, rechecks=True)
@@ -145,7 +145,7 @@ class TracedFunction:
 
     def _find_program(
         self, trees: Tree, tensors: list[Tensor], is_step: bool, rechecks: bool
-    ) -> _Program:
+    ) -> _RunnableTrace:
         """Return the program for these arguments' shapes; trace and check it if it is new.
 
         Args:
@@ -154,23 +154,25 @@ class TracedFunction:
             is_step: Whether the result is the next value of the first argument.
             rechecks: Whether a cached program is checked again if that is due.
         """
-        program = self._programs.get(key := flatten_tree(trees, tensors))
+        program = self._programs.get(key := collect_leaves_and_build_key(trees, tensors))
         if program is None or (rechecks and self._is_check_due(program)):
             with USER_CODE_LOCK:
                 # Another thread may have checked it meanwhile.
                 if self._programs.get(key) is program:
-                    eager = EagerCall(
+                    eager = EagerReferenceCall(
                         self._call_with_fixed_seed, trees, is_step, self._status.layout
                     )
                     self._programs[key] = self._check_within_memory(program, eager)
                 return self._programs[key]
         return program
 
-    def _is_check_due(self, program: _Program) -> bool:
+    def _is_check_due(self, program: _RunnableTrace) -> bool:
         """Return whether a program must be compared with the eager function again."""
         return program.checked_round not in (None, self._status.last_check_round)
 
-    def _check_within_memory(self, program: _Program | None, eager: EagerCall) -> _Program:
+    def _check_within_memory(
+        self, program: _RunnableTrace | None, eager: EagerReferenceCall
+    ) -> _RunnableTrace:
         """Check a program against the eager call; raise NotTraceable if memory runs out.
 
         A smaller batch is not an option, because a trace's shapes are fixed.
@@ -180,11 +182,13 @@ class TracedFunction:
         except MemoryError:
             raise NotTraceable("there is not enough memory to check a trace") from None
 
-    def _check_program(self, program: _Program | None, eager: EagerCall) -> _Program:
+    def _check_program(
+        self, program: _RunnableTrace | None, eager: EagerReferenceCall
+    ) -> _RunnableTrace:
         """Check a program against the eager call and return it; build it first if it is None."""
         status = self._status
         # After a resume, a new graph has been in use since the last scheduled check.
-        first_affected = (program and program.checked_round) or find_checked_round(
+        first_affected = (program and program.checked_round) or find_last_trace_check_round(
             status.round_number - 1
         )
         # A step that is new in the last round has no later round for its second check.
@@ -217,7 +221,7 @@ class TracedFunction:
                 return program._replace(checked_round=checked)
         raise TraceMismatch(differing_name, first_affected)
 
-    def _build_program(self, trees: Tree) -> _Program:
+    def _build_program(self, trees: Tree) -> _RunnableTrace:
         """Trace the function for these arguments, or reuse a recording, and apply the backend."""
         graph, result = self._recordings.pop(build_shape_key(trees), None) or trace.trace_function(
             self._function, trees
@@ -227,14 +231,16 @@ class TracedFunction:
         epsilon = max((torch.finfo(dtype).eps for dtype in coarse if dtype), default=0.0)
         if any(is_quantized_operation(node.target) for node in graph.graph.nodes):
             epsilon = max(epsilon, QUANTIZED_EPSILON)
-        return _Program(self._backend(graph, [t.detach() for t in leaves(trees)]), result, epsilon)
+        return _RunnableTrace(
+            self._backend(graph, [t.detach() for t in leaves(trees)]), result, epsilon
+        )
 
     def _call_with_fixed_seed(self, *trees: Tree) -> Tree:
         """Call the function eagerly with a fixed random seed."""
-        with _fix_random_seed(trees):
+        with _fixed_seed_context(trees):
             return self._function(*trees)
 
-    def _wrap_function(self, trees: Tree, result: Tree) -> _Program:
+    def _wrap_function(self, trees: Tree, result: Tree) -> _RunnableTrace:
         """Return a fallback program that calls the untraced function on flat tensors."""
         arguments, result = tree_map(lambda _: None, (trees, result))
 
@@ -242,10 +248,10 @@ class TracedFunction:
             with USER_CODE_LOCK:
                 return list(leaves(self._function(*unflatten_like(arguments, tensors))))
 
-        return _Program(call, result)
+        return _RunnableTrace(call, result)
 
 
-def _run_with_fixed_seed(runnable_trace: _Program, arguments: Tree) -> Tree:
+def _run_with_fixed_seed(runnable_trace: _RunnableTrace, arguments: Tree) -> Tree:
     """Run a trace on the arguments `arguments` with a fixed seed, for comparison with the eager result.
 
     If the trace has an in-place variant, that variant runs on a copy of the state, so that the
@@ -255,13 +261,15 @@ def _run_with_fixed_seed(runnable_trace: _Program, arguments: Tree) -> Tree:
     if isinstance(call, InPlaceStep):
         call = call.in_place
         arguments = (tree_map(Tensor.clone, arguments[0]), arguments[1:])
-    with _fix_random_seed(arguments):
+    with _fixed_seed_context(arguments):
         return unflatten_like(runnable_trace.result_structure, call(*leaves(arguments)))
 
 
-def _fix_random_seed(device_source: Tree) -> AbstractContextManager[None]:
+def _fixed_seed_context(device_source: Tree) -> AbstractContextManager[None]:
     """Return a context that seeds the random generators with 0; `device_source` only supplies the device.
 
     User code then draws the same random numbers in a traced and in an eager call.
     """
-    return seed_generators(next(leaves(device_source)).new_zeros((), dtype=torch.int64))
+    return use_seeded_global_generators(
+        next(leaves(device_source)).new_zeros((), dtype=torch.int64)
+    )

@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.fx import GraphModule
 
 from fedlocal.runtime.tracing.convolution_nodes import (
+    ConvolutionGeometry,
     ConvolutionGradients,
-    Geometry,
     Pair,
     replace_convolutions,
 )
@@ -38,10 +38,12 @@ def use_winograd_convolutions(graph: GraphModule) -> None:
 
     This applies only with many channels, stride and padding 1, and an even image height and width.
     """
-    replace_convolutions(graph, _is_winograd_faster, _convolve, _compute_gradients)
+    replace_convolutions(
+        graph, _is_winograd_faster, _convolve_by_winograd, _conv_backward_by_winograd
+    )
 
 
-def _is_winograd_faster(geometry: Geometry) -> bool:
+def _is_winograd_faster(geometry: ConvolutionGeometry) -> bool:
     """Return whether Winograd's algorithm applies to a convolution and is expected to be faster."""
     batch, _, height, width = geometry.output
     return (
@@ -53,7 +55,7 @@ def _is_winograd_faster(geometry: Geometry) -> bool:
     )
 
 
-def _convolve(
+def _convolve_by_winograd(
     x: Tensor, weight: Tensor, bias: Tensor | None, layout: torch.memory_format, *_: Pair
 ) -> Tensor:
     """Convolve images x [B, C, H, W] with a weight [O, C, 3, 3] by Winograd's algorithm.
@@ -62,14 +64,14 @@ def _convolve(
     """
     kernels = _transform_kernels(weight, _build_2d_transform(_KERNEL_TRANSFORM, x)).mT
     output = _allocate_images(x, len(weight))
-    for block in _divide_batch(x):
-        _write_tiles(output[block], torch.bmm(_transform_patches(x[block]), kernels))
+    for block in _slice_batch_to_fit_cache(x):
+        _write_output_transform(output[block], torch.bmm(_apply_input_transform(x[block]), kernels))
     if bias is not None:
         output += bias[:, None, None]
     return output.contiguous(memory_format=layout)
 
 
-def _compute_gradients(
+def _conv_backward_by_winograd(
     grad: Tensor,
     x: Tensor,
     weight: Tensor,
@@ -90,10 +92,10 @@ def _compute_gradients(
     kernels = _transform_kernels(weight, mirroring) if needs_grad[0] else None
     grad_x = _allocate_images(x, x.shape[1]) if needs_grad[0] else None
     sums = x.new_empty(16, *weight.shape[:2]) if needs_grad[1] else None
-    for block in _divide_batch(x):
-        patches = _transform_patches(grad[block])
+    for block in _slice_batch_to_fit_cache(x):
+        patches = _apply_input_transform(grad[block])
         if grad_x is not None and kernels is not None:
-            _write_tiles(grad_x[block], torch.bmm(patches, kernels))
+            _write_output_transform(grad_x[block], torch.bmm(patches, kernels))
         if sums is not None:
             # With beta=0, the undefined values of `sums` are not read.
             sums.baddbmm_(patches.mT, _transform_tiles(x[block]), beta=min(block.start, 1))
@@ -121,7 +123,7 @@ def _allocate_images(like: Tensor, channels: int) -> Tensor:
     return like.new_empty(len(like), *like.shape[2:], channels).permute(0, 3, 1, 2)
 
 
-def _divide_batch(images: Tensor) -> list[slice]:
+def _slice_batch_to_fit_cache(images: Tensor) -> list[slice]:
     """Return slices of the batch axis that divide images [B, C, H, W] into cache-sized blocks.
 
     A block has about `TILES_PER_BLOCK` tiles of 2x2 pixels, and at least one image.
@@ -138,7 +140,7 @@ def _transform_kernels(weight: Tensor, transform: Tensor) -> Tensor:
     return (transform @ weight.reshape(-1, 9).T).view(16, *weight.shape[:2])
 
 
-def _transform_patches(images: Tensor) -> Tensor:
+def _apply_input_transform(images: Tensor) -> Tensor:
     """Apply Winograd's input transform to images [B, C, H, W], and return [16, T, C].
 
     T is the number of 2x2 tiles in the batch. The 4x4 patch around each tile, zero-padded at the
@@ -147,10 +149,12 @@ def _transform_patches(images: Tensor) -> Tensor:
     batch, channels, height, width = images.shape
     padded = images.new_zeros(batch, height + 2, width + 2, channels)
     padded[:, 1:-1, 1:-1] = images.permute(0, 2, 3, 1)
-    return _transform_axis(_transform_axis(padded, -2), -3).view(16, -1, channels)
+    return _apply_1d_input_transform(_apply_1d_input_transform(padded, -2), -3).view(
+        16, -1, channels
+    )
 
 
-def _transform_axis(images: Tensor, axis: int) -> Tensor:
+def _apply_1d_input_transform(images: Tensor, axis: int) -> Tensor:
     """Apply Winograd's 1D input transform (B^T in Lavin and Gray) along one axis of the images.
 
     Each window of 4 pixels, taken at stride 2, gives 4 values, which lie along a new first axis.
@@ -178,7 +182,7 @@ def _transform_tiles(images: Tensor) -> Tensor:
     return (_build_2d_transform(_TILE_TRANSFORM, images) @ tiles).view(16, -1, images.shape[1])
 
 
-def _write_tiles(out_images: Tensor, products: Tensor) -> None:
+def _write_output_transform(out_images: Tensor, products: Tensor) -> None:
     """Apply Winograd's output transform to `products`, and write the pixels into `out_images`.
 
     `products` [16, T, C] are the products of transformed patches and kernels, for each of the T 2x2

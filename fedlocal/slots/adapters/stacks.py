@@ -17,7 +17,7 @@ from fedlocal.slots.compress.base import Compressor, Field, OptionalField
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.stable_repr import stored_as
+from fedlocal.utils.stable_repr import keep_legacy_repr_name
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 
@@ -79,12 +79,14 @@ class OwnFactors(FactorLink):
     @cached_property
     def _parts(self) -> list[IntArray]:
         """Flat indices of the factors between each pair of consecutive client ranks."""
-        return [_locate_rank_slice(self.spec, *ends) for ends in pairwise(sorted({0, *self.ranks}))]
+        return [
+            _find_lora_rank_indices(self.spec, *ends) for ends in pairwise(sorted({0, *self.ranks}))
+        ]
 
     @property
     def has_unused_ranks(self) -> bool:
         """Whether some client's rank is below that of the model."""
-        return len(_locate_rank_slice(self.spec, min(self.ranks), self.spec.size)) > 0
+        return len(_find_lora_rank_indices(self.spec, min(self.ranks), self.spec.size)) > 0
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Factors, Tree]:
         parts = (_gather_values(v, part) for part in self._parts)
@@ -112,7 +114,9 @@ class Stacks(FactorLink, ForwardsUpdates):
     @cached_property
     def _parts(self) -> list[IntArray]:
         """Flat indices of the factors that each client trains."""
-        indices_by_rank = {rank: _locate_rank_slice(self.spec, 0, rank) for rank in set(self.ranks)}
+        indices_by_rank = {
+            rank: _find_lora_rank_indices(self.spec, 0, rank) for rank in set(self.ranks)
+        }
         return [indices_by_rank[rank] for rank in self.ranks]
 
     @property
@@ -159,7 +163,7 @@ class Stacks(FactorLink, ForwardsUpdates):
     def _unpack_factors(self, part: Tensor, rank: int) -> list[tuple[Tensor, Tensor]]:
         """Unpack one client's flat `part` into the LoRA factors (A, B) of each adapter.
 
-        The values are in the order of `_locate_rank_slice`.
+        The values are in the order of `_find_lora_rank_indices`.
         """
         shapes = dict(zip(self.spec.names, self.spec.shapes, strict=True))
         factors = []
@@ -172,7 +176,7 @@ class Stacks(FactorLink, ForwardsUpdates):
         return factors
 
 
-@stored_as("BesideMerged")
+@keep_legacy_repr_name("BesideMerged")
 @dataclass(frozen=True)
 class AdapterOnlyOptimizer(OptimizerWrapper):
     """A client optimizer wrapper that skips the base weights under LoRA adapters.
@@ -215,7 +219,7 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
         return [(part, name in self.spec.held) for name, part in parts]
 
 
-def _locate_rank_slice(spec: ParamSpec, start_rank: int, end_rank: int) -> IntArray:
+def _find_lora_rank_indices(spec: ParamSpec, start_rank: int, end_rank: int) -> IntArray:
     """Return the indices, in the flat parameter vector, of a range of ranks of all LoRA adapters.
 
     For each adapter in turn, these are the entries of the rows of A, then of the columns of B,

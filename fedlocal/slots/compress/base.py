@@ -8,7 +8,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from fedlocal.slots.component import Component
-from fedlocal.slots.custom import is_builtin
+from fedlocal.slots.custom import is_shipped_with_fedlocal
 from fedlocal.vectors.trees import Tree, map_rows
 
 
@@ -52,7 +52,11 @@ class Compressor(Component):
     def __init_subclass__(cls) -> None:
         """Make a user's own `decode` take precedence over an inherited `decode_rows`."""
         super().__init_subclass__()
-        if "decode" in vars(cls) and "decode_rows" not in vars(cls) and not is_builtin(cls):
+        if (
+            "decode" in vars(cls)
+            and "decode_rows" not in vars(cls)
+            and not is_shipped_with_fedlocal(cls)
+        ):
             cls.decode_rows = Compressor.decode_rows
 
     @property

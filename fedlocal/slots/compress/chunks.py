@@ -10,10 +10,10 @@ from torch import Tensor
 from fedlocal.slots.compress.base import Compressor, Field, Identity
 from fedlocal.slots.compress.feedback import has_error_feedback
 from fedlocal.slots.compress.quantized_topk import QuantisedTopK
-from fedlocal.slots.compress.sparse import Sparse, TopK, break_ties
+from fedlocal.slots.compress.sparse import Sparse, TopK, compute_tie_broken_scores
 from fedlocal.slots.compress.wrappers import CompressorWrapper
 from fedlocal.utils.checks import check_integer
-from fedlocal.utils.spelling import accept_field_aliases
+from fedlocal.utils.spelling import accept_american_field_names
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 Shapes = tuple[tuple[int, ...], ...]
@@ -103,7 +103,9 @@ class _TopKOfEach(TopK):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Sparse, Tree]:
         chunks = self.tiling.split_matrix(v).flatten(1)
-        indices = torch.topk(break_ties(chunks, self.k).abs(), self.k, sorted=False).indices
+        indices = torch.topk(
+            compute_tie_broken_scores(chunks, self.k).abs(), self.k, sorted=False
+        ).indices
         return Sparse(chunks.gather(1, indices).flatten(), indices.flatten()), state
 
     def decode(self, message: Sparse, noise: Tensor, size: int) -> Tensor:
@@ -117,7 +119,7 @@ class _TopKOfEach(TopK):
         return Sparse(Field(kept), Field(kept, bits, self._chunk_size))  # type: ignore[arg-type]
 
 
-@accept_field_aliases
+@accept_american_field_names
 @dataclass(frozen=True)
 class ChunkedTopK(Compressor):
     """Top-k sparsification within each rectangular chunk of each layer's matrix.
@@ -249,7 +251,7 @@ class DCT(CompressorWrapper):
         ]
 
 
-def recover_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
+def recover_dct_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
     """Transform a vector [P] that `dct` has decoded back into the DCT coefficients that were sent.
 
     Coefficients within rounding error of 0 become exactly 0, which identifies those not sent.

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.compress.per_layer import PerLayer
-from fedlocal.slots.compress.wrappers import decode_scaled
+from fedlocal.slots.compress.wrappers import decode_with_contractive_scaling
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import ParamSpec, Tree
@@ -83,7 +83,7 @@ class ErrorFeedback(Compressor):
         return message, FeedbackState(compensated - sent, inner)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        return decode_scaled(self.compressor, message, noise, size)
+        return decode_with_contractive_scaling(self.compressor, message, noise, size)
 
     def layout(self, size: int) -> Tree:
         return self.compressor.layout(size)

@@ -172,7 +172,7 @@ class ScaledSign(Compressor):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[QuantizedMessage, Tree]:
         if self.toss:
-            codes = apply_in_blocks(_encode_signs_with_random_ties, v, noise)
+            codes = apply_in_blocks(_encode_signs_randomizing_zeros, v, noise)
         else:
             codes = apply_in_blocks(_encode_signs, v)
         return QuantizedMessage(v.abs().mean().unsqueeze(0), codes), state
@@ -205,7 +205,7 @@ def _encode_signs(v: Tensor) -> Tensor:
     return (v < 0).to(choose_integer_dtype(1))
 
 
-def _encode_signs_with_random_ties(v: Tensor, noise: Tensor) -> Tensor:
+def _encode_signs_randomizing_zeros(v: Tensor, noise: Tensor) -> Tensor:
     """Encode negative values as 1, positive values as 0, and zeros as a random bit.
 
     `noise` holds one uniform random number in [0, 1) per entry, which decides that bit.
@@ -291,17 +291,17 @@ class Natural(Compressor):
         return 1 / 8
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Exponents, Tree]:
-        return Exponents(apply_in_blocks(_encode_powers, v, noise)), state
+        return Exponents(apply_in_blocks(_encode_as_powers_of_two, v, noise)), state
 
     def decode(self, message: Exponents, noise: Tensor, size: int) -> Tensor:
         # The uniforms only give the dtype.
-        return apply_in_blocks(_decode_powers, message.codes, noise[:1])
+        return apply_in_blocks(_decode_powers_of_two, message.codes, noise[:1])
 
     def layout(self, size: int) -> Exponents:
         return Exponents(Field(size, 9, 510))  # type: ignore[arg-type]
 
 
-def _encode_powers(v: Tensor, noise: Tensor) -> Tensor:
+def _encode_as_powers_of_two(v: Tensor, noise: Tensor) -> Tensor:
     """Round each value at random to a neighboring power of two, and return 9-bit integer codes.
 
     A code's lowest bit is the sign; the others hold the exponent plus 127, or 0 for zero. `noise`
@@ -316,7 +316,7 @@ def _encode_powers(v: Tensor, noise: Tensor) -> Tensor:
     return (2 * torch.clamp(code, max=254) + (v < 0)).to(choose_integer_dtype(9))
 
 
-def _decode_powers(codes: Tensor, like: Tensor) -> Tensor:
+def _decode_powers_of_two(codes: Tensor, like: Tensor) -> Tensor:
     """Decode 9-bit integer codes to signed powers of two in the dtype of `like`.
 
     A code's lowest bit is the sign; the others hold the exponent plus 127, or 0 for zero.

@@ -6,8 +6,8 @@ from typing import NamedTuple
 from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor
-from fedlocal.slots.compress.sparse import Sparse, TopK, keep_largest_in_order
-from fedlocal.utils.spelling import accept_field_aliases
+from fedlocal.slots.compress.sparse import Sparse, TopK, select_top_k_reproducibly
+from fedlocal.utils.spelling import accept_american_field_names
 from fedlocal.vectors.trees import Tree
 
 
@@ -23,7 +23,7 @@ class SparseCodes(NamedTuple):
     indices: Tensor
 
 
-@accept_field_aliases
+@accept_american_field_names
 @dataclass(frozen=True)
 class QuantisedTopK(Compressor):
     """Top-k sparsification, then quantization of the kept values: QTop_k of Qsparse-local-SGD.
@@ -52,7 +52,7 @@ class QuantisedTopK(Compressor):
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[SparseCodes, Tree]:
         if type(self.sparsifier) is TopK and self.noise_size(len(v)):
             # The order of the kept values decides which noise each of them gets.
-            sparse = keep_largest_in_order(v, self.sparsifier.kept(len(v)))
+            sparse = select_top_k_reproducibly(v, self.sparsifier.kept(len(v)))
         else:
             sparse, _ = self.sparsifier.encode(v, (), noise)
         codes, _ = self.quantiser.encode(sparse.values, (), noise)

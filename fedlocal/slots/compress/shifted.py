@@ -146,7 +146,9 @@ class ShiftedBroadcast(Shifted, TracksDirection):
         return state.step_sum.unsqueeze(1) * state.shift
 
 
-def build_receiver_copy(downlink: Compressor, global_model: Tensor, sender_state: Tree) -> Tree:
+def build_client_downlink_state(
+    downlink: Compressor, global_model: Tensor, sender_state: Tree
+) -> Tree:
     """Return the state that a client needs before it can apply compressed broadcasts.
 
     This is usually just `global_model` [..., P]. For a `ShiftedBroadcast` downlink, it also has the
@@ -157,7 +159,7 @@ def build_receiver_copy(downlink: Compressor, global_model: Tensor, sender_state
     return global_model
 
 
-def build_receiver_layout(downlink: Compressor, size: int) -> Tree:
+def build_full_model_wire_format(downlink: Compressor, size: int) -> Tree:
     """Return the wire format in which a global model of `size` scalars is sent uncompressed.
 
     For a `ShiftedBroadcast` downlink, the format also has an optional vector for the running
@@ -168,7 +170,7 @@ def build_receiver_layout(downlink: Compressor, size: int) -> Tree:
     return ReceiverState(Field(size), OptionalField(Field(1, bits=1), Field(size)))
 
 
-def update_receiver_copy(
+def apply_compressed_broadcast(
     downlink: Compressor, downlink_state: Tree, message: Tree, noise: Tensor
 ) -> Tree:
     """Apply a compressed broadcast to a client's copy of the global model; return the new copy.
@@ -179,7 +181,7 @@ def update_receiver_copy(
         message: The encoded change.
         noise: The uniform random numbers with which the message was encoded.
     """
-    size = len(get_receiver_model(downlink_state))
+    size = len(get_model_from_downlink_state(downlink_state))
     decoded = downlink.decode(message, noise, size)
     if not isinstance(downlink, ShiftedBroadcast):
         return downlink_state + decoded
@@ -187,7 +189,7 @@ def update_receiver_copy(
     return _pack_model_and_shift(downlink_state.model + message.step_sum * shift, shift)
 
 
-def get_receiver_model(downlink_state: Tree) -> Tensor:
+def get_model_from_downlink_state(downlink_state: Tree) -> Tensor:
     """Return the global model that a client holds, either as a tensor or in a `ReceiverState`."""
     return downlink_state.model if isinstance(downlink_state, ReceiverState) else downlink_state
 
@@ -210,7 +212,7 @@ def strip_error_feedback(compressor: Compressor) -> Compressor:
     return compressor.compressor if type(compressor) is ErrorFeedback else compressor
 
 
-def unwrap_unbiased_compressor(strategy_name: str, compressor: Compressor) -> Compressor:
+def unwrap_and_require_unbiased(strategy_name: str, compressor: Compressor) -> Compressor:
     """Check that a compressor is unbiased, and return it without an outer `ErrorFeedback`.
 
     Raises:

@@ -81,7 +81,7 @@ class TopK(Sparsifier):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Sparse, Tree]:
         k = self.kept(v.shape[0])
-        return keep_largest(v, break_ties(v, k), k), state
+        return select_top_k_by_scores(v, compute_tie_broken_scores(v, k), k), state
 
     def decode(self, message: Sparse, noise: Tensor, size: int) -> Tensor:
         zeros = message.values.new_zeros(size)
@@ -149,7 +149,7 @@ class RandomK(Sparsifier):
         return torch.argsort(noise, stable=True)[: self.kept(size)]
 
 
-def keep_largest(v: Tensor, scores: Tensor, k: int) -> Sparse:
+def select_top_k_by_scores(v: Tensor, scores: Tensor, k: int) -> Sparse:
     """Return the values and indices of the k entries of v [P] whose `abs(scores)` is largest."""
     # For k << P, torch returns descending order; `find_top_indices` does too, and is much faster.
     # They differ only in the order of ties, which torch does not specify.
@@ -162,21 +162,21 @@ def keep_largest(v: Tensor, scores: Tensor, k: int) -> Sparse:
     return Sparse(v.gather(0, indices), indices)
 
 
-def keep_largest_in_order(v: Tensor, k: int) -> Sparse:
+def select_top_k_reproducibly(v: Tensor, k: int) -> Sparse:
     """Return the k largest-magnitude entries of v with their indices, breaking ties reproducibly.
 
     The entries are in the order of `torch.topk(sorted=False)`, which depends on the device. For
     float64, the selection runs on the CPU, so that all devices give the same result. Other dtypes
     are selected on their own device, since their rounding errors change the order anyway.
     """
-    ranked = break_ties(v, k, stabilize_order=True)
+    ranked = compute_tie_broken_scores(v, k, stabilize_order=True)
     if v.is_cpu or v.dtype != torch.float64:
-        return keep_largest(v, ranked, k)
+        return select_top_k_by_scores(v, ranked, k)
     indices = ranked.abs().cpu().topk(k, sorted=False).indices.to(v.device)
     return Sparse(v.gather(0, indices), indices)
 
 
-def break_ties(v: Tensor, k: int, stabilize_order: bool = False) -> Tensor:
+def compute_tie_broken_scores(v: Tensor, k: int, stabilize_order: bool = False) -> Tensor:
     """Return scores for top-k by magnitude: v, with near-ties adjusted to favor the lower index.
 
     Entries that are mathematically equal, such as the updates of weights with equal inputs, differ
@@ -187,7 +187,7 @@ def break_ties(v: Tensor, k: int, stabilize_order: bool = False) -> Tensor:
     `stabilize_order` also breaks the ties that decide the order of `topk`, which takes longer.
 
     >>> v = torch.tensor([0.3, 5.0, -0.1 - 0.2], dtype=torch.float64)
-    >>> v.abs().topk(2).indices.tolist(), break_ties(v, 2).abs().topk(2).indices.tolist()
+    >>> v.abs().topk(2).indices.tolist(), compute_tie_broken_scores(v, 2).abs().topk(2).indices.tolist()
     ([1, 2], [1, 0])
     """
     if v.dtype != torch.float64:

@@ -58,10 +58,12 @@ class Contractive(CompressorWrapper):
         return self.compressor.encode(v, state, noise)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        return decode_scaled(self.compressor, message, noise, size)
+        return decode_with_contractive_scaling(self.compressor, message, noise, size)
 
 
-def decode_scaled(compressor: Compressor, message: Tree, noise: Tensor, size: int) -> Tensor:
+def decode_with_contractive_scaling(
+    compressor: Compressor, message: Tree, noise: Tensor, size: int
+) -> Tensor:
     """Decode a message to a vector [size], and divide it by 1 + the compressor's relative variance.
 
     This makes an unbiased compressor contractive. Other compressors report a variance of 0, and

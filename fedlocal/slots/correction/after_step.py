@@ -40,7 +40,9 @@ def apply_post_step_corrections(
     return x
 
 
-def compute_step_lengths(optimizer: InnerOptimiser, correction: Correction, lrs: Tensor) -> Tensor:
+def compute_effective_correction_lrs(
+    optimizer: InnerOptimiser, correction: Correction, lrs: Tensor
+) -> Tensor:
     """Return the effective learning rate with which a correction acts in each of a round's steps.
 
     This is the distance by which a constant correction term of 1 moves the model. It equals the

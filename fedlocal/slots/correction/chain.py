@@ -138,13 +138,13 @@ class Chain(Correction, Delegates):
         return Chain(*(part.bind(spec) for part in self.parts))
 
     def init(self, x: Tensor) -> Tree:
-        return _join_trees(part.init(x) for part in self.parts)
+        return _pack_trees_unless_all_empty(part.init(x) for part in self.parts)
 
     def control(self, x: Tensor) -> Tree:
-        return _join_trees(part.control(x) for part in self.parts)
+        return _pack_trees_unless_all_empty(part.control(x) for part in self.parts)
 
     def begin(self, state: Tree, start: Tensor, control: Tree, full_gradient: Tree) -> Tree:
-        return _join_trees(
+        return _pack_trees_unless_all_empty(
             part.begin(
                 part_state, start, part_control, full_gradient if part.reads_all_data else ()
             )
@@ -161,7 +161,7 @@ class Chain(Correction, Delegates):
             grad, next_state = _apply_correction(part, grad, x, part_state, part_view)
             gradient = partial(_compute_corrected_gradient, part, part_state, part_view)
             next_states.append(next_state)
-        return (grad, _join_trees(next_states)) if self.updates_state else grad
+        return (grad, _pack_trees_unless_all_empty(next_states)) if self.updates_state else grad
 
     def personal_direction(self, grad: Tensor, x: Tensor) -> Tensor:
         for part in self._resolved_parts:
@@ -175,12 +175,12 @@ class Chain(Correction, Delegates):
             part.end(part_state, start, public_copy, step_sum, part_control)
             for part, part_state, part_control in self._zip_parts(state, control)
         ]
-        states = _join_trees(part_state for part_state, _ in results)
-        reports = _join_trees(report for _, report in results)
+        states = _pack_trees_unless_all_empty(part_state for part_state, _ in results)
+        reports = _pack_trees_unless_all_empty(report for _, report in results)
         return states, reports
 
     def combine_gradients(self, control: Tree, gradients: Tensor, weights: Tensor) -> Tree:
-        return _join_trees(
+        return _pack_trees_unless_all_empty(
             part.combine_gradients(part_control, gradients, weights)
             if part.needs_gradient_exchange
             else part_control
@@ -188,13 +188,13 @@ class Chain(Correction, Delegates):
         )
 
     def combine(self, control: Tree, reports: Tree, received: Tensor, info: Round) -> Tree:
-        return _join_trees(
+        return _pack_trees_unless_all_empty(
             part.combine(part_control, report, received, info)
             for part, part_control, report in self._zip_parts(control, reports)
         )
 
     def _zip_parts(self, *trees: Tree) -> Iterator[tuple[Any, ...]]:
-        """Yield (correction, its entry of each tree); the trees come from `_join_trees`."""
+        """Yield (correction, its entry of each tree); the trees come from `_pack_trees_unless_all_empty`."""
         nothing = ((),) * len(self.parts)
         return zip(self.parts, *(tree or nothing for tree in trees), strict=True)
 
@@ -216,7 +216,7 @@ def _get_correction_family(correction: Correction) -> type[Correction]:
     return SharpnessAware if isinstance(correction, SharpnessAware) else type(correction)
 
 
-def _join_trees(trees: Any) -> Tree:
+def _pack_trees_unless_all_empty(trees: Any) -> Tree:
     """Return a tuple of the chained corrections' states or messages; () if none has a tensor."""
     joined = tuple(trees)
     return joined if next(leaves(joined), None) is not None else ()

@@ -1,6 +1,6 @@
 """Corrections whose server keeps a mean over all clients that is weighted by their examples."""
 
-from fedlocal._compat.member_clashes import resolve_member
+from fedlocal._compat.member_clashes import resolve_override_or_base_member
 from fedlocal.slots.capabilities import WeighsExamples
 from fedlocal.slots.correction.base import Correction
 from fedlocal.slots.correction.chain import Chain
@@ -14,7 +14,9 @@ def is_example_weighted(correction: Correction) -> bool:
     return any(isinstance(part, WeighsExamples) for part in parts)
 
 
-def check_example_weights(correction: Correction, mixing: Mixing, sampling: Sampling) -> None:
+def check_client_weightings_match(
+    correction: Correction, mixing: Mixing, sampling: Sampling
+) -> None:
     """Raise ValueError if the correction weights clients by example count, but the server does not.
 
     Such a correction needs `mixing` to be a plain mean weighted by examples or batch size, and a
@@ -22,7 +24,7 @@ def check_example_weights(correction: Correction, mixing: Mixing, sampling: Samp
     """
     if not is_example_weighted(correction):
         return
-    reweighs = resolve_member(type(sampling), "chances") is not Sampling.chances
+    reweighs = resolve_override_or_base_member(type(sampling), "chances") is not Sampling.chances
     if reweighs or mixing not in (WeightedMean("examples"), WeightedMean("batch_size")):
         other = f"sampling={sampling}" if reweighs else f"mixing={mixing}"
         raise ValueError(

@@ -32,7 +32,7 @@ class SharpnessAware(Correction):
 
     def __post_init__(self) -> None:
         """Raise ValueError if rho is negative."""
-        check_rho(self.rho)
+        check_sam_radius(self.rho)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -87,7 +87,7 @@ class AdaptivelySharpnessAware(SharpnessAware):
         )
 
 
-def check_rho(rho: float) -> None:
+def check_sam_radius(rho: float) -> None:
     """Raise ValueError if rho, the radius of SAM's perturbation, is negative."""
     check_number("rho", rho, "; 0.05 is usual, 0 is plain SGD", least=0)
 

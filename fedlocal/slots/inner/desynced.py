@@ -101,14 +101,18 @@ class Desynced(OptimizerWrapper, ReadsSums):
         )
 
 
-def get_sync_periods(optimizer: InnerOptimiser) -> tuple[int, ...]:
+def get_optimizer_sync_intervals(optimizer: InnerOptimiser) -> tuple[int, ...]:
     """Return, for each optimizer state tensor, the rounds between its averagings across clients.
 
     The result is () unless the optimizer is or wraps a `Desynced`, which sets such intervals.
     """
     if isinstance(optimizer, Desynced):
         return optimizer.every
-    return get_sync_periods(optimizer.inner) if isinstance(optimizer, OptimizerWrapper) else ()
+    return (
+        get_optimizer_sync_intervals(optimizer.inner)
+        if isinstance(optimizer, OptimizerWrapper)
+        else ()
+    )
 
 
 def _pack_if_due(due: Tensor, tensor: Tensor) -> OptionalField:

@@ -109,7 +109,7 @@ class CosineRate(Rate):
         _check_decay_schedule(self, "cosine")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        progress = _measure_progress(self, round_index, first_step, steps)
+        progress = _compute_lr_decay_fractions(self, round_index, first_step, steps)
         return self.last + (self.lr - self.last) * (1 + np.cos(np.pi * progress)) / 2
 
 
@@ -140,11 +140,11 @@ class LinearRate(Rate):
         _check_decay_schedule(self, "linear decay")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        progress = _measure_progress(self, round_index, first_step, steps)
+        progress = _compute_lr_decay_fractions(self, round_index, first_step, steps)
         return self.last + (self.lr - self.last) * (1 - progress)
 
 
-def find_decay_end(optimizer: InnerOptimiser) -> float:
+def find_lr_decay_end_round(optimizer: InnerOptimiser) -> float:
     """Return the round in which an optimizer's cosine or linear learning rate decay ends.
 
     The result is infinity if the optimizer has no such schedule.
@@ -163,7 +163,7 @@ def _check_decay_schedule(schedule: CosineRate | LinearRate, name: str) -> None:
     check_integer("after", schedule.after, 0, f"; it counts the local steps before the {name}")
 
 
-def _measure_progress(
+def _compute_lr_decay_fractions(
     schedule: CosineRate | LinearRate, round_index: int, steps_before_round: int, num_steps: int
 ) -> NDArray[np.float64]:
     """Return the completed fraction of a learning rate decay, in [0, 1), at each step of a round.
@@ -172,7 +172,7 @@ def _measure_progress(
     it.
     """
     rounds_per_step = 1 if schedule.by_round else 1 / num_steps
-    step_indices = _list_step_indices(num_steps, schedule.by_round)
+    step_indices = _list_schedule_step_offsets(num_steps, schedule.by_round)
     elapsed_rounds = round_index + rounds_per_step * step_indices
     # Estimate the rounds of the first `after` steps from the mean period; exact when they end.
     delay_rounds = (
@@ -207,7 +207,7 @@ class InverseTimeRate(Rate):
         check_number("shift", self.shift, above=0)
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        elapsed_steps = first_step + _list_step_indices(steps, self.by_round)
+        elapsed_steps = first_step + _list_schedule_step_offsets(steps, self.by_round)
         return self.lr * self.shift / (self.shift + elapsed_steps)
 
 
@@ -261,13 +261,13 @@ class WarmupRate(Rate):
             raise ValueError(f"first must be a factor in [0, 1], got {self.first}")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        elapsed_steps = first_step + _list_step_indices(steps, self.by_round)
+        elapsed_steps = first_step + _list_schedule_step_offsets(steps, self.by_round)
         progress = np.minimum(1.0, (elapsed_steps + 1) / self.steps)
         factor = self.first + (1 - self.first) * progress
         return factor * self.rate.at(round_index, first_step, steps)
 
 
-def _list_step_indices(num_steps: int, constant_within_round: bool) -> NDArray[np.float64]:
+def _list_schedule_step_offsets(num_steps: int, constant_within_round: bool) -> NDArray[np.float64]:
     """Return the step offsets 0, ..., steps - 1 at which a schedule is evaluated within a round.
 
     With `constant_within_round` all offsets are 0, which keeps the learning rate constant during

@@ -22,7 +22,7 @@ from fedlocal.slots.mixing.graph import (
     check_graph,
     compute_gossip_update,
     describe,
-    get_sparse_matrix,
+    get_sparse_mixing_matrix,
 )
 from fedlocal.slots.mixing.graph_kinds import Graph
 from fedlocal.utils.checks import check_integer
@@ -101,7 +101,7 @@ class Cooperative(OwnModels):
     def init(self, x: Tensor, num_clients: int) -> AuxiliaryModels:
         nodes = num_clients + self.auxiliary
         check_graph(self.graph, nodes, columns=not self.auxiliary)
-        _check_equal_influence(self.graph, nodes, num_clients)
+        _check_equal_stationary_weights(self.graph, nodes, num_clients)
         return AuxiliaryModels(x.repeat(self.auxiliary, 1))
 
     def consensus(self, state: AuxiliaryModels, anchor: Tensor) -> Tensor | None:
@@ -126,7 +126,7 @@ def _stack_node_models(client_models: Tensor, state: AuxiliaryModels) -> Tensor:
     return torch.cat([client_models, state.models]) if len(state.models) else client_models
 
 
-def _check_equal_influence(graph: Graph, num_nodes: int, num_clients: int) -> None:
+def _check_equal_stationary_weights(graph: Graph, num_nodes: int, num_clients: int) -> None:
     """Raise ValueError unless repeated averaging over the graph weights all clients equally.
 
     The first `num_clients` nodes are clients, and the others are auxiliary models. The nodes'
@@ -135,7 +135,8 @@ def _check_equal_influence(graph: Graph, num_nodes: int, num_clients: int) -> No
     """
     turns = range(graph.rounds(num_nodes))
     if all(
-        np.allclose(get_sparse_matrix(graph, t, num_nodes).sum(0), 1, 0, TOLERANCE) for t in turns
+        np.allclose(get_sparse_mixing_matrix(graph, t, num_nodes).sum(0), 1, 0, TOLERANCE)
+        for t in turns
     ):
         return
     matrices = graph.cycle(num_nodes)

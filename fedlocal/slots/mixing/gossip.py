@@ -154,7 +154,7 @@ class CompressedGossip(OwnModels, SendsStartModel):
         return self.step
 
 
-def resolve_gossip_step(
+def resolve_gossip_step_size(
     step_size: GossipStep, formula_class: type[SafeStep], compressor: Compressor
 ) -> float | SafeStep:
     """Turn the setting `gossip_step` into a step size, or into an object that computes one.

@@ -33,8 +33,8 @@ from fedlocal.slots.mixing.topology import (
     build_links,
     compute_mixing_weights,
     find_unreachable_pair,
-    read_matrix,
-    read_networkx_links,
+    networkx_to_adjacency,
+    read_mixing_matrix,
 )
 from fedlocal.utils.checks import did_you_mean
 
@@ -99,10 +99,10 @@ def as_graph(graph: GraphLike) -> Graph:
     if isinstance(graph, str | Path):
         path = Path(graph)
         if path.suffix in MATRIX_SUFFIXES:
-            return _build_graph_from_matrix(read_matrix(path))
+            return _build_graph_from_matrix(read_mixing_matrix(path))
         return _parse_graph_name(str(graph))
     if hasattr(graph, "is_directed"):
-        return Given.of(compute_mixing_weights(read_networkx_links(graph)).toarray())
+        return Given.of(compute_mixing_weights(networkx_to_adjacency(graph)).toarray())
     return _build_graph_from_matrix(graph)
 
 
@@ -122,7 +122,7 @@ def _build_graph_from_matrix(matrix: Any) -> Given:
     return Given.of(compute_mixing_weights(build_links(len(links), senders, receivers)).toarray())
 
 
-def get_sparse_matrix(graph: Graph, round_index: int, num_clients: int) -> "csr_array":
+def get_sparse_mixing_matrix(graph: Graph, round_index: int, num_clients: int) -> "csr_array":
     """Return a round's mixing matrix [K, K] as a sparse array.
 
     This calls `Graph.sparse_matrix`, even if a user's graph has an unrelated member of that name.
@@ -149,7 +149,7 @@ def compute_gossip_update(
     """
     from scipy.sparse import eye_array
 
-    matrix = get_sparse_matrix(graph, round_index, len(models))
+    matrix = get_sparse_mixing_matrix(graph, round_index, len(models))
     return apply_mixing_matrix(step * (matrix - eye_array(len(models))), models)
 
 
@@ -170,7 +170,7 @@ def build_adjacency(graph: Graph, round_index: int, num_clients: int) -> "Links"
     """Return a round's adjacency matrix [K, K], sender by receiver; sparse for a large graph."""
     if num_clients <= MAX_DENSE_NODES:
         return graph.links(round_index, num_clients)
-    receivers, senders = get_sparse_matrix(graph, round_index, num_clients).nonzero()
+    receivers, senders = get_sparse_mixing_matrix(graph, round_index, num_clients).nonzero()
     return build_links(num_clients, senders, receivers)
 
 
@@ -227,7 +227,7 @@ def _compute_grid_eigenvalues(graph: Graph, num_clients: int) -> NDArray[np.comp
     if grid is None:
         return None
     rows = [
-        get_sparse_matrix(graph, t, num_clients)[[0]].toarray().reshape(grid)
+        get_sparse_mixing_matrix(graph, t, num_clients)[[0]].toarray().reshape(grid)
         for t in range(graph.rounds(num_clients))
     ]
     return np.stack([np.fft.fftn(row).ravel() for row in rows])
@@ -277,8 +277,10 @@ def check_graph(
     Raises:
         ValueError: The graph fails one of these checks, or is not connected.
     """
-    matrices = [get_sparse_matrix(graph, t, num_clients) for t in range(graph.rounds(num_clients))]
-    _check_stochastic(graph, matrices, rows, columns)
+    matrices = [
+        get_sparse_mixing_matrix(graph, t, num_clients) for t in range(graph.rounds(num_clients))
+    ]
+    _check_row_and_column_sums(graph, matrices, rows, columns)
     if symmetric and max(abs(matrix - matrix.T).max() for matrix in matrices) > TOLERANCE:
         raise ValueError(
             f"graph={graph}: W must be symmetric here; every link must go in both directions"
@@ -304,7 +306,7 @@ def check_graph(
         )
 
 
-def _check_stochastic(
+def _check_row_and_column_sums(
     graph: Graph, matrices: "list[csr_array]", check_rows: bool, check_columns: bool
 ) -> None:
     """Raise ValueError unless the rows (if `check_rows`) and columns (if `check_columns`) sum to 1."""

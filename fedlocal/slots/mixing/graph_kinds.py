@@ -142,7 +142,7 @@ class Named(Linked):
         if self.name == "torus":
             return topology.choose_torus_shape(num_clients)
         if self.name == "hypercube":
-            return (2,) * len(topology.list_powers_of_two(num_clients))
+            return (2,) * len(topology.list_powers_of_two_below(num_clients))
         return None if self.name in ("star", "chain", "binary_tree") else (num_clients,)
 
 
@@ -160,7 +160,7 @@ class OnePeerExponential(Linked):
         return "one_peer_exponential"
 
     def rounds(self, num_clients: int) -> int:
-        return max(1, len(topology.list_powers_of_two(num_clients)))
+        return max(1, len(topology.list_powers_of_two_below(num_clients)))
 
     def weighed(self, turn: int, num_clients: int) -> "csr_array":
         return compute_mixing_weights(topology.build_circulant(num_clients, [2**turn]))
@@ -201,7 +201,7 @@ class ErdosRenyi(Linked):
         return f"erdos_renyi:{self.p:g}:{self.seed}" + ":directed" * self.directed
 
     def weighed(self, turn: int, num_clients: int) -> "csr_array":
-        links = topology.draw_random_links(num_clients, self.p, self.seed, self.directed)
+        links = topology.draw_connected_random_graph(num_clients, self.p, self.seed, self.directed)
         return compute_mixing_weights(links, self.weights)
 
 

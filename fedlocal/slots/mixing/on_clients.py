@@ -72,7 +72,7 @@ class OnClients(OwnModels, RunsOnClients):
         return memory.model + incoming, incoming
 
 
-def place_gossip_rule(
+def maybe_move_gossip_to_clients(
     strategy: Strategy, client_class: type[OnClients], on_clients: bool
 ) -> Strategy:
     """Return a strategy whose gossip algorithm runs on the clients or on the server, as asked.

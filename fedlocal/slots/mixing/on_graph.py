@@ -96,7 +96,7 @@ def check_static_graph(graph: Graph, num_clients: int, strategy_name: str) -> No
         )
 
 
-def recover_gradient(update: Tensor, lr: Tensor) -> Tensor:
+def infer_gradient_from_update(update: Tensor, lr: Tensor) -> Tensor:
     """Return -`update` / `lr`, the gradient for which an SGD step moves the model by `update`.
 
     `lr` is the learning rate, a scalar tensor. If it is 0, the result is all zeros.

@@ -22,17 +22,17 @@ class PerClient(NamedTuple):
     value: Tensor
 
 
-def has_per_client_part(control: Tree) -> bool:
+def has_per_client_control(control: Tree) -> bool:
     """Return whether any control variate is marked `PerClient`, as differing between clients.
 
     `control` is the tree of tensors that the server sends for the clients' gradient correction.
     """
     if isinstance(control, PerClient):
         return True
-    return isinstance(control, tuple) and any(map(has_per_client_part, control))
+    return isinstance(control, tuple) and any(map(has_per_client_control, control))
 
 
-def map_per_client_parts(
+def map_control_variates(
     per_client_fn: Callable[..., Tensor],
     control: Tree,
     *rest: Tree,
@@ -55,13 +55,13 @@ def map_per_client_parts(
     if not isinstance(control, tuple):
         return shared_fn(control)
     parts = [
-        map_per_client_parts(per_client_fn, *subtrees, shared_fn=shared_fn)
+        map_control_variates(per_client_fn, *subtrees, shared_fn=shared_fn)
         for subtrees in zip(control, *rest, strict=True)
     ]
     return type(control)(*parts) if hasattr(control, "_fields") else tuple(parts)
 
 
-def expand_per_client_parts(control: Tree, server_models: Tensor, num_clients: int) -> Tree:
+def expand_per_client_controls(control: Tree, server_models: Tensor, num_clients: int) -> Tree:
     """Return the control variates with each `PerClient` tensor repeated once for every client.
 
     Args:
@@ -72,9 +72,9 @@ def expand_per_client_parts(control: Tree, server_models: Tensor, num_clients: i
     Raises:
         ValueError: There are `PerClient` tensors, but the server has no separate model per client.
     """
-    if has_per_client_part(control) and len(server_models) != num_clients:
+    if has_per_client_control(control) and len(server_models) != num_clients:
         raise ValueError(
             "the correction sends each client its own control variate, but all clients share one"
             " model; use a mixing on a graph, such as Cooperative"
         )
-    return map_per_client_parts(lambda value: repeat(value, num_clients), control)
+    return map_control_variates(lambda value: repeat(value, num_clients), control)

@@ -215,18 +215,18 @@ class TreeMean(PrivateMean, ReadsClippedSum):
                 )
             return total
 
-        before = find_covering_nodes(round_in_epoch)
-        after = find_covering_nodes(round_in_epoch + 1)
+        before = find_covering_tree_nodes(round_in_epoch)
+        after = find_covering_tree_nodes(round_in_epoch + 1)
         return sum_noise(after - before) - sum_noise(before - after)
 
 
-def find_covering_nodes(num_rounds: int) -> frozenset[tuple[int, int]]:
+def find_covering_tree_nodes(num_rounds: int) -> frozenset[tuple[int, int]]:
     """Return the nodes of DP-FTRL's binary tree whose ranges make up rounds 0 to `num_rounds` - 1.
 
     A node (level, first round) stands for 2**level consecutive rounds. The noise of a running sum
     over the rounds is the sum of these nodes' noise.
 
-    >>> sorted(find_covering_nodes(6))
+    >>> sorted(find_covering_tree_nodes(6))
     [(1, 4), (2, 0)]
     """
     levels = [level for level in range(num_rounds.bit_length()) if num_rounds >> level & 1]

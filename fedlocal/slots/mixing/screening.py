@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.guarantees import Guarantee, Round, Updates
-from fedlocal.slots.mixing.base import Mixing, Weights, check_weights
+from fedlocal.slots.mixing.base import Mixing, Weights, check_client_weighting_name
 from fedlocal.vectors.trees import Tree, tree_map
 
 
@@ -32,7 +32,7 @@ class Screening(Mixing):
 
     def __post_init__(self) -> None:
         """Raise ValueError for unknown weights."""
-        check_weights(self.weights)
+        check_client_weighting_name(self.weights)
 
     @property
     def requires(self) -> frozenset[Guarantee]:

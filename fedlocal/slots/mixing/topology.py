@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import read_npy, read_numbers
+from fedlocal.utils.reading import read_npy, read_numeric_table
 from fedlocal.vectors.rng import Purpose, create_generator
 
 if TYPE_CHECKING:
@@ -111,10 +111,10 @@ def build_binary_tree(nodes: int) -> "csr_array":
     return build_links(nodes, (others - 1) // 2, others, both_ways=True)
 
 
-def list_powers_of_two(num_nodes: int) -> list[int]:
+def list_powers_of_two_below(num_nodes: int) -> list[int]:
     """Return the powers of two below the number of nodes.
 
-    >>> list_powers_of_two(9)
+    >>> list_powers_of_two_below(9)
     [1, 2, 4, 8]
     """
     return [2**k for k in range((num_nodes - 1).bit_length())]
@@ -125,7 +125,7 @@ def build_exponential_graph(nodes: int) -> "csr_array":
 
     The offsets are the powers of two below the number of nodes, and node indices wrap around.
     """
-    return build_circulant(nodes, list_powers_of_two(nodes))
+    return build_circulant(nodes, list_powers_of_two_below(nodes))
 
 
 def build_hypercube(nodes: int) -> "csr_array":
@@ -139,12 +139,12 @@ def build_hypercube(nodes: int) -> "csr_array":
             f"a hypercube needs a power of two of nodes, got {nodes}; use another number of"
             " clients, or graph=exponential"
         )
-    bits = np.array(list_powers_of_two(nodes), dtype=np.int64)
+    bits = np.array(list_powers_of_two_below(nodes), dtype=np.int64)
     senders = np.repeat(np.arange(nodes), len(bits))
     return build_links(nodes, senders, senders ^ np.tile(bits, nodes))
 
 
-def draw_random_links(num_nodes: int, p: float, seed: int, directed: bool) -> "csr_array":
+def draw_connected_random_graph(num_nodes: int, p: float, seed: int, directed: bool) -> "csr_array":
     """Return the adjacency matrix of a connected Erdos-Renyi graph with edge probability `p`.
 
     A graph that is not connected is redrawn; after `MAX_DRAWS` attempts, ValueError is raised. With
@@ -215,7 +215,7 @@ def compute_mixing_weights(
     return csr_array((np.concatenate([link_weights, self_weights]), indices), shape=adjacency.shape)
 
 
-def read_networkx_links(graph: Any) -> "csr_array":
+def networkx_to_adjacency(graph: Any) -> "csr_array":
     """Convert a networkx graph to a boolean adjacency matrix, in the order of `graph.nodes`.
 
     Edge weights and self-loops are ignored.
@@ -226,8 +226,8 @@ def read_networkx_links(graph: Any) -> "csr_array":
     return build_links(len(index), senders, receivers, both_ways=not graph.is_directed())
 
 
-def read_matrix(path: Path) -> Matrix:
+def read_mixing_matrix(path: Path) -> Matrix:
     """Read a user's matrix of gossip weights from a .npy file or a text file such as a CSV."""
     if path.suffix == ".npy":
         return read_npy(path)
-    return np.array(read_numbers(path), ndmin=2)
+    return np.array(read_numeric_table(path), ndmin=2)

@@ -1,6 +1,6 @@
 """Wrappers of a period whose steps or end depend on the simulated clock.
 
-A period does not see the clock. The round finds these wrappers with `find_period`, and applies
+A period does not see the clock. The round finds these wrappers with `find_period_of_type`, and applies
 their rules.
 """
 
@@ -39,7 +39,7 @@ class PeriodWrapper(Period):
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid number of steps, or a wrapper that is applied twice."""
         object.__setattr__(self, "period", period_of(self.period))
-        if (nested := find_period(self.within, type(self))) is not None:
+        if (nested := find_period_of_type(self.within, type(self))) is not None:
             raise ValueError(
                 f"period={nested} would be nested in a second {type(self).__name__}; if the method"
                 " already has one, leave period= out"
@@ -182,17 +182,19 @@ class Quorum(PeriodWrapper, EndsAtQuorum):
         return float(np.sort(finishes)[:needed][-1] + self.grace)
 
 
-def walk_periods(period: Period) -> Iterator[Period]:
+def iter_nested_periods(period: Period) -> Iterator[Period]:
     """Yield a schedule of local steps and each schedule that it wraps, the outermost first."""
     yield period
     if isinstance(period, PeriodWrapper):
-        yield from walk_periods(period.within)
+        yield from iter_nested_periods(period.within)
 
 
-def find_period(period: Period, period_class: type[Kind]) -> Kind | None:
+def find_period_of_type(period: Period, period_class: type[Kind]) -> Kind | None:
     """Return the outermost schedule of local steps that is an instance of `period_class`, or None.
 
     Schedules can be nested, as in `Quorum(BySpeed(10))`. The search covers `period` itself and
     every schedule that it wraps.
     """
-    return next((each for each in walk_periods(period) if isinstance(each, period_class)), None)
+    return next(
+        (each for each in iter_nested_periods(period) if isinstance(each, period_class)), None
+    )

@@ -14,7 +14,7 @@ from fedlocal.slots.period.base import ConstantPeriod, Period, check_period
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.stable_repr import stable_repr
-from fedlocal.vectors.rng import Purpose, derive_client_keys, map_to_unit_interval
+from fedlocal.vectors.rng import Purpose, derive_client_rng_keys, map_to_unit_interval
 from fedlocal.vectors.trees import Tree
 
 
@@ -88,7 +88,7 @@ class Epochs(Period, DrawsEpochs):
     def drawn_shares(self, seed: int, round_index: int, clients: IntArray) -> FloatArray:
         if self.max_epochs is None:
             return np.ones(len(clients))
-        keys = derive_client_keys(seed, Purpose.EPOCHS, clients, round_index)
+        keys = derive_client_rng_keys(seed, Purpose.EPOCHS, clients, round_index)
         uniforms = map_to_unit_interval(keys)
         extra = np.floor(uniforms * (self.max_epochs - self.epochs + 1))
         return (self.epochs + extra) / self.max_epochs

@@ -10,14 +10,14 @@ from numpy.typing import NDArray
 
 from fedlocal._compat.member_clashes import (
     has_direct_override,
-    is_override,
-    resolve_member,
+    is_intended_override,
+    resolve_override_or_base_member,
     view_as_base,
 )
 from fedlocal.slots.component import Component
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.vectors.rng import Purpose, derive_client_keys, map_to_unit_interval
+from fedlocal.vectors.rng import Purpose, derive_client_rng_keys, map_to_unit_interval
 from fedlocal.vectors.trees import Tree
 
 NO_CLIENTS = np.zeros(0, dtype=np.int64)
@@ -90,7 +90,7 @@ class Sampling(Component):
     @property
     def requires(self) -> frozenset[Guarantee]:
         """`HONEST_REPORTS` if the rule observes rounds; override if it reads no losses or times."""
-        observes = resolve_member(type(self), "observe") is not Sampling.observe
+        observes = resolve_override_or_base_member(type(self), "observe") is not Sampling.observe
         return frozenset({Guarantee.HONEST_REPORTS}) if observes else frozenset()
 
     @property
@@ -102,7 +102,11 @@ class Sampling(Component):
         """Make a subclass's own `cohort` take precedence over an inherited `choose`."""
         super().__init_subclass__()
         selects = "cohort" in vars(cls) or has_direct_override(cls, "select", Sampling.select)
-        if selects and "choose" not in vars(cls) and is_override(cls.choose, Sampling.choose):
+        if (
+            selects
+            and "choose" not in vars(cls)
+            and is_intended_override(cls.choose, Sampling.choose)
+        ):
             cls.choose = Sampling.choose
 
     def init(self, num_clients: int) -> Tree:
@@ -204,7 +208,9 @@ class UniformSampling(Sampling):
         return _sample_uniformly(clients, wanted, seed, round_index)
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
-        overrides_choose = resolve_member(type(self), "choose") is not UniformSampling.choose
+        overrides_choose = (
+            resolve_override_or_base_member(type(self), "choose") is not UniformSampling.choose
+        )
         if type(self).cohort is not UniformSampling.cohort and not overrides_choose:
             # This subclass's `choose` is a helper of its `cohort`, not an override of the hook.
             return super().choose(state, candidates)
@@ -217,7 +223,7 @@ def _sample_uniformly(clients: IntArray, count: int, seed: int, round_index: int
     """Return `count` of the sorted client ids, drawn uniformly without replacement."""
     if count == len(clients):
         return clients
-    keys = derive_client_keys(seed, Purpose.SAMPLING, clients, round_index)
+    keys = derive_client_rng_keys(seed, Purpose.SAMPLING, clients, round_index)
     # No two keys are equal, since they are a bijection of the ids.
     return np.sort(clients[np.argpartition(keys, count)[:count]])
 
@@ -274,5 +280,7 @@ def draw_client_uniforms(clients: IntArray, candidates: Candidates) -> FloatArra
 
     A number depends only on the client's id and on the seed and round index in `candidates`.
     """
-    keys = derive_client_keys(candidates.seed, Purpose.SAMPLING, clients, candidates.round_index)
+    keys = derive_client_rng_keys(
+        candidates.seed, Purpose.SAMPLING, clients, candidates.round_index
+    )
     return map_to_unit_interval(keys)

@@ -53,7 +53,7 @@ class Importance(Choice, IgnoresSeconds):
         norms = state[clients]
         known = ~np.isnan(norms)
         norms = np.where(known, norms, norms[known].mean() if known.any() else 1.0)
-        best = optimize_probabilities(candidates.weigh(clients) * norms, wanted)
+        best = compute_sampling_probabilities(candidates.weigh(clients) * norms, wanted)
         return self.floor * wanted / len(clients) + (1 - self.floor) * best
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
@@ -69,7 +69,7 @@ class Importance(Choice, IgnoresSeconds):
         return norms
 
 
-def optimize_probabilities(weighted_norms: FloatArray, cohort_size: int) -> FloatArray:
+def compute_sampling_probabilities(weighted_norms: FloatArray, cohort_size: int) -> FloatArray:
     """Return the client selection probabilities [K] that minimize the aggregate's variance.
 
     They are proportional to `weighted_norms`, but capped at 1.
@@ -78,7 +78,7 @@ def optimize_probabilities(weighted_norms: FloatArray, cohort_size: int) -> Floa
         weighted_norms: Aggregation weight times update norm of each client, [K].
         cohort_size: Expected cohort size, which is the sum of the probabilities.
 
-    >>> optimize_probabilities(np.array([10.0, 1.0, 2.0, 3.0]), 2).round(3)
+    >>> compute_sampling_probabilities(np.array([10.0, 1.0, 2.0, 3.0]), 2).round(3)
     array([1.   , 0.167, 0.333, 0.5  ])
     """
     nonzero = np.count_nonzero(weighted_norms)

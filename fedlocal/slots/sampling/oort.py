@@ -115,7 +115,7 @@ class Oort(Choice):
         if state.percentile >= 100:
             return scores
         preferred = float(np.percentile(seconds, state.percentile))
-        return scores * compute_speed_factor(seconds, preferred, self.penalty)
+        return scores * compute_straggler_penalty(seconds, preferred, self.penalty)
 
     def observe(self, state: OortState, attendance: Attendance) -> OortState:
         clients = attendance.clients
@@ -147,7 +147,7 @@ def compute_statistical_utility(example_counts: IntArray, mean_losses: FloatArra
     return example_counts * mean_losses
 
 
-def compute_speed_factor(
+def compute_straggler_penalty(
     durations: FloatArray, preferred_duration: float, exponent: float
 ) -> FloatArray:
     """Return the factor by which Oort lowers each client's selection score for being slow.
@@ -156,7 +156,7 @@ def compute_speed_factor(
     `durations` holds each client's round duration in seconds.
     `preferred_duration` is the longest duration that is not penalized.
 
-    >>> compute_speed_factor(np.array([5.0, 20.0]), 10.0, 2.0)
+    >>> compute_straggler_penalty(np.array([5.0, 20.0]), 10.0, 2.0)
     array([1.  , 0.25])
     """
     return np.minimum(preferred_duration / np.maximum(durations, 1e-12), 1.0) ** exponent

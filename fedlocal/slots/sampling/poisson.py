@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from fedlocal.slots.sampling.base import Sampling
 from fedlocal.utils.checks import check_integer
-from fedlocal.vectors.rng import Purpose, derive_client_keys
+from fedlocal.vectors.rng import Purpose, derive_client_rng_keys
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class PoissonSampling(Sampling):
         self, num_clients: int, participation: float, seed: int, round_index: int
     ) -> NDArray[np.int64]:
         clients = np.arange(num_clients, dtype=np.int64)
-        keys = derive_client_keys(seed, Purpose.SAMPLING, clients, round_index)
+        keys = derive_client_rng_keys(seed, Purpose.SAMPLING, clients, round_index)
         joined = clients if participation == 1 else clients[keys < np.uint64(participation * 2**64)]
         if self.bound is None or len(joined) <= self.bound:
             return joined

@@ -16,7 +16,7 @@ from fedlocal.slots.sampling.base import (
 )
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer
-from fedlocal.vectors.rng import Purpose, derive_step_keys
+from fedlocal.vectors.rng import Purpose, derive_step_seeds
 from fedlocal.vectors.trees import Tree
 
 Losses = Literal["fresh", "last"]
@@ -82,7 +82,9 @@ class PowerOfChoice(Choice, IgnoresSeconds):
             losses = state[asked]
         # Break ties with new random numbers: the numbers that selected the candidates are biased,
         # being smaller for candidates with fewer examples.
-        keys = derive_step_keys(candidates.seed, Purpose.SAMPLING, asked, candidates.round_index, 1)
+        keys = derive_step_seeds(
+            candidates.seed, Purpose.SAMPLING, asked, candidates.round_index, 1
+        )
         order = np.lexsort((keys[:, 0], -losses))
         return np.sort(asked[order[: candidates.wanted]])
 

@@ -83,13 +83,13 @@ LEGACY_SETTING_NAMES = frozenset(
 ) | {LEGACY_CLIENT_TESTS_KEY}
 
 
-def check_format(path: Path, format_version: int) -> None:
+def check_format_version(path: Path, format_version: int) -> None:
     """Check that this version of fedlocal can read a file of format version `format_version`.
 
     Raises:
         FileRefused: Its format is newer than this program.
 
-    >>> check_format(Path("origin.json"), FORMAT + 1)
+    >>> check_format_version(Path("origin.json"), FORMAT + 1)
     Traceback (most recent call last):
     fedlocal.utils.reading.FileRefused: origin.json was written by a later version of ...
     """
@@ -100,10 +100,10 @@ def check_format(path: Path, format_version: int) -> None:
         )
 
 
-def parse_release(version: str) -> tuple[int, ...]:
+def parse_major_minor(version: str) -> tuple[int, ...]:
     """Return the major and minor number of a version.
 
-    >>> parse_release("0.6.0.dev0+3f2a9c41d07e")
+    >>> parse_major_minor("0.6.0.dev0+3f2a9c41d07e")
     (0, 6)
     """
     return tuple(map(int, version.split(".")[:2]))
@@ -123,7 +123,7 @@ def infer_writer_version(stated_version: str, format_version: int) -> str:
     """
     return (
         f"0.{format_version}.0"
-        if format_version < 5 and parse_release(stated_version) >= (0, 5)
+        if format_version < 5 and parse_major_minor(stated_version) >= (0, 5)
         else stated_version
     )
 
@@ -152,14 +152,14 @@ def apply_legacy_settings(config: Any, version: str) -> Any:
     >>> apply_legacy_settings({"dataset": {"_target_": "fedlocal.data.npz"}}, "0.2.0")
     {'dataset': {'_target_': 'fedlocal.data.npz', 'reading': 1}}
     """
-    run_release = parse_release(version)
+    run_release = parse_major_minor(version)
     later = [settings for release, settings in LEGACY_SETTINGS.items() if run_release < release]
-    if has_legacy_client_tests(config, version):
+    if uses_legacy_client_test_sets(config, version):
         config = config | {"partition": config["partition"] | {LEGACY_CLIENT_TESTS_KEY: True}}
     return _add_legacy_settings(config, later) if later else config
 
 
-def has_legacy_client_tests(config: Any, version: str) -> bool:
+def uses_legacy_client_test_sets(config: Any, version: str) -> bool:
     """Return whether an old run may have given its clients other test sets than current code would.
 
     This concerns runs before 0.8 that evaluate each client on a dataset with client ids. There,
@@ -170,7 +170,7 @@ def has_legacy_client_tests(config: Any, version: str) -> bool:
         config: The run's saved configuration.
         version: The fedlocal version that began the run.
     """
-    if parse_release(version) >= (0, 8) or not isinstance(config, dict):
+    if parse_major_minor(version) >= (0, 8) or not isinstance(config, dict):
         return False
     settings = flatten(config)
     scheme = settings.get("partition._target_")

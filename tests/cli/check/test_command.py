@@ -11,10 +11,10 @@ import pytest
 import torch
 
 from fedlocal.cli.check import cases, comparison, report, speed
-from fedlocal.cli.check.cases import Case, list_all_cases, list_quick_cases
+from fedlocal.cli.check.cases import DeviceTestCase, list_all_cases, list_quick_cases
 from fedlocal.cli.check.command import main
 from fedlocal.cli.check.comparison import compare_with_cpu
-from fedlocal.cli.check.inputs import write_inputs, write_language_model
+from fedlocal.cli.check.inputs import write_language_model, write_synthetic_data_files
 from fedlocal.cli.check.peak_memory import track_peak_memory
 from fedlocal.runtime.tracing import backends
 from tests.support import fake_cuda
@@ -45,7 +45,7 @@ def marked(name, float64):
     ("name", "float64"), [marked(n, f) for n in IN_PROCESS for f in (True, False)]
 )
 def test_a_case_has_the_numbers_of_the_cpu(here, name, float64):
-    write_inputs(here)
+    write_synthetic_data_files(here)
     if "causal_lm" in name:
         write_language_model(here)
     with fake_cuda.present(float64=float64, reordered=True, atomic=True):
@@ -57,7 +57,7 @@ def test_a_case_has_the_numbers_of_the_cpu(here, name, float64):
 
 @pytest.mark.parametrize("name", ["precision=bf16", "precision=tf32"])
 def test_mixed_precision_is_compared_with_float32(here, monkeypatch, name):
-    write_inputs(here)
+    write_synthetic_data_files(here)
     cpu, run = torch.device("cpu"), comparison._run_in_process
     outcome = compare_with_cpu(CASES[name], cpu)
     assert outcome.status == "passed" and (outcome.difference > 0.001 or "tf32" in name)
@@ -95,7 +95,7 @@ def test_a_step_that_runs_uncompiled_does_not_pass(check, gpu, monkeypatch, comp
 
 
 def test_flowers_nodes_must_train_on_the_device(here, gpu, engine_in_process, monkeypatch):
-    write_inputs(here)
+    write_synthetic_data_files(here)
     outcome = compare_with_cpu(FLOWER, torch.device("gpu:0"))
     assert outcome.status == "passed" and engine_in_process[0].gpus == 0.5, outcome.detail
     monkeypatch.setattr("fedlocal.flower.client.handlers.describe_device", lambda device: "cpu")
@@ -107,7 +107,7 @@ def test_flowers_nodes_must_train_on_the_device(here, gpu, engine_in_process, mo
 @pytest.mark.slow
 @pytest.mark.parametrize("case", [COMPILED, FLOWER], ids=["compiled", "flower"])
 def test_the_real_compiler_and_engine_on_the_cpu(here, case):
-    write_inputs(here)
+    write_synthetic_data_files(here)
     outcome = compare_with_cpu(case, torch.device("cpu"))
     assert outcome.status == "passed", outcome.detail
 
@@ -177,14 +177,14 @@ def test_runs_with_other_bits_are_reported(check, gpu, monkeypatch):
 
 
 def test_tf32_is_off_in_comparisons(here):
-    write_inputs(here)
+    write_synthetic_data_files(here)
     with fake_cuda.present(float64=False, tf32=True):
         assert compare_with_cpu(CASES["model=lenet5"], torch.device("gpu:0")).difference < 0.003
 
 
 def test_a_refusal_is_a_failure_and_a_missing_extra_a_skip(check, monkeypatch):
     monkeypatch.setattr(cases, "find_spec", lambda name: None)
-    code, text = check("cpu", Case("lr=-1"), CASES["privacy=client"])
+    code, text = check("cpu", DeviceTestCase("lr=-1"), CASES["privacy=client"])
     assert code == 1 and "0 passed, 1 failed, 1 skipped" in text
     assert "| lr=-1 | failed | ConfigError at config/build.py:" in text
     assert "| privacy=client | skipped | needs the extra fedlocal[privacy] |" in text

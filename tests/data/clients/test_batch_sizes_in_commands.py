@@ -10,8 +10,8 @@ from safetensors.torch import load_file
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.user_app.strategy_checks import check_loop_strategy
-from fedlocal.report.analysis.protocols import read_protocol
+from fedlocal.flower.user_app.strategy_checks import check_supports_user_loop
+from fedlocal.report.analysis.protocols import describe_training_setup
 from fedlocal.report.runs import read_runs
 from tests.support.flower.lab import Lab
 from tests.support.problems.batch_sizes import BY_BATCH, assert_close, train_plainly
@@ -44,7 +44,7 @@ def test_a_report_compares_the_weights_of_equally_large_clients(summary, weights
     given = *RUN.split(), "partition=iid", "batch_size=[4,8]"
     summary(*given, "strategy=fedavg", name="s/0")
     summary(*given, f"strategy.weights={weights}", name="s/1")
-    found = [read_protocol(run)["client weights"] for run in read_runs([Path("s")])]
+    found = [describe_training_setup(run)["client weights"] for run in read_runs([Path("s")])]
     assert found == ["uniform", weights]
 
 
@@ -79,4 +79,4 @@ def test_masks_need_one_size(tmp_path):
 
 def test_a_users_own_loop_cannot_weight_by_batches():
     with pytest.raises(ValueError, match="weights=batch_size needs the batch sizes"):
-        check_loop_strategy(BY_BATCH)
+        check_supports_user_loop(BY_BATCH)

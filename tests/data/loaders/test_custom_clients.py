@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.data.lazy.attributes import read_example_attribute
+from fedlocal.data.lazy.attributes import read_per_example_attribute
 from fedlocal.data.lazy.sources import Source
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.utils.run_warnings import collect_warnings
@@ -275,7 +275,7 @@ def test_ids_that_a_wrapper_forwards_get_a_warning():
             return {"client_ids": ["a", "b"]}[name]
 
     with collect_warnings() as collected:
-        read_example_attribute({"train": Forwarding(torch.eye(2))}, torch.eye(2), "client_ids")
+        read_per_example_attribute({"train": Forwarding(torch.eye(2))}, torch.eye(2), "client_ids")
     assert "only through __getattr__" in "".join(collected.messages)
 
 

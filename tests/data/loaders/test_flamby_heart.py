@@ -7,7 +7,7 @@ from sklearn.model_selection import train_test_split
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.config.privacy_leaks import find_preprocessing_costs
+from fedlocal.config.privacy_leaks import find_preprocessing_privacy_costs
 from fedlocal.data import flamby_heart
 from tests.support.paths import ROOT
 
@@ -61,7 +61,7 @@ def assert_as_flamby(folder):
 
 
 def test_made_up_hospitals(made_up):
-    (cost,) = find_preprocessing_costs(assert_as_flamby(made_up))
+    (cost,) = find_preprocessing_privacy_costs(assert_as_flamby(made_up))
     assert cost.epsilon == np.inf and cost.instead.startswith("dataset=heart_disease")
 
 

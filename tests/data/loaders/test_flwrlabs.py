@@ -11,7 +11,7 @@ import torch
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import femnist, shakespeare
-from fedlocal.data.loaders.vision.scaling import get_image_scaling
+from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from tests.support.data.hub import (
     hub,  # noqa: F401 - a fixture
     speech,
@@ -73,7 +73,7 @@ def test_femnist_holds_out_a_part_of_each_writer(hub, writers):  # noqa: F811
 
 def test_femnist_is_normalized(writers):
     for normalize, expected in ((None, (0, 1)), ("symmetric", (0.5, 0.5))):
-        pixels = get_image_scaling(femnist(writers, normalize=normalize))
+        pixels = get_image_normalization(femnist(writers, normalize=normalize))
         assert (*pixels.mean, *pixels.std) == expected
     data = femnist(writers, normalize="standard")
     trained = IMAGES[data.y_train.numpy() // 2] / 255

@@ -14,7 +14,7 @@ from fedlocal import Clients
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import huggingface
-from fedlocal.data.examples import convert_examples
+from fedlocal.data.examples import examples_to_tensors
 from fedlocal.data.loaders.custom import as_dataset
 from strategies.local_sgd import local_sgd
 from tests.support.data.huggingface import (
@@ -54,7 +54,7 @@ def test_pictures_are_those_of_to_tensor(mode):
     given = table(
         "kind", img=[each.convert(mode) for each in GREY], kind=[0, 2, 1, 0], user=[7] * 4
     )
-    x, y = convert_examples(given, "client 0")
+    x, y = examples_to_tensors(given, "client 0")
     rgb = [each.convert("L" if mode == "L" else "RGB") for each in GREY]
     assert torch.equal(x, torch.stack([*map(to_tensor, rgb)])) and y.tolist() == [0, 2, 1, 0]
 
@@ -64,22 +64,22 @@ def test_a_transform_is_applied():
         return {**batch, "img": [torch.ones(6) * len(each.mode) for each in batch["img"]]}
 
     given = table(img=GREY, label=[0, 1, 1, 0])
-    x, y = convert_examples(given.with_transform(flat), "client 0")
+    x, y = examples_to_tensors(given.with_transform(flat), "client 0")
     assert torch.equal(x, torch.ones(4, 6)) and y.tolist() == [0, 1, 1, 0]
     lost = given.with_transform(lambda batch: {"x": batch["img"]})
     with pytest.raises(ValueError, match=r"^client 0: the transform returns x without img, label;"):
-        convert_examples(lost, "client 0")
+        examples_to_tensors(lost, "client 0")
 
 
 def test_numbers_keep_their_precision_and_order():
     exact = 1 + 2.0**-40
     given = table(age=[61, 40, 3], dose=[exact, 2, 3], id=[5, 6, 7], target=[0.5, 1, 2])
-    x, y = convert_examples(given.select([2, 0]), "client 0")
+    x, y = examples_to_tensors(given.select([2, 0]), "client 0")
     assert x.tolist() == [[3, 3], [61, exact]] and y.tolist() == [2, 0.5]
     nested = table(x=[[[1.5, exact]], [[3, 4]]], label=[1, 0])
-    assert convert_examples(nested, "client 0")[0].tolist() == [[[1.5, exact]], [[3, 4]]]
+    assert examples_to_tensors(nested, "client 0")[0].tolist() == [[[1.5, exact]], [[3, 4]]]
     tokens = table(text=["a b", "b a"], input_ids=[[1, 2], [2, 1]], label=[1, 0])
-    assert convert_examples(tokens, "client 0")[0].dtype == torch.int64
+    assert examples_to_tensors(tokens, "client 0")[0].dtype == torch.int64
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_numbers_keep_their_precision_and_order():
 )
 def test_what_is_asked_or_refused(classes, values, message):
     with pytest.raises(ValueError, match=f"^client 0: {message}"):
-        convert_examples(table(classes, **values), "client 0")
+        examples_to_tensors(table(classes, **values), "client 0")
 
 
 def test_a_function_may_return_them():
@@ -148,7 +148,7 @@ def test_a_saved_set_with_splits_and_writers(tmp_path):
     hidden = table(image=GREY[:1], writer=["a"], character=[-1]).cast(whole.features)
     path = saved(tmp_path / "d", train=whole, test=hidden, validation=whole.select([3, 1]))
     data = huggingface(path, client="writer")
-    x, y = convert_examples(whole, "client 0")
+    x, y = examples_to_tensors(whole, "client 0")
     assert torch.equal(data.x_train, x) and torch.equal(data.y_train, y)
     assert torch.equal(data.x_test, x[[3, 1]]) and data.y_test.tolist() == [0, 2]
     assert data.client_ids.tolist() == [1, 0, 1, 2] and data.test_client_ids.tolist() == [2, 0]
@@ -216,7 +216,9 @@ def pictures(picture, mode=None):
 
 @pytest.mark.parametrize("mode", [None, "RGB"])
 def test_cmyk_becomes_rgb_with_a_line(caplog, mode):
-    x, _ = convert_examples(pictures(Image.new("CMYK", (1, 1), (0, 255, 255, 0)), mode), "client 0")
+    x, _ = examples_to_tensors(
+        pictures(Image.new("CMYK", (1, 1), (0, 255, 255, 0)), mode), "client 0"
+    )
     assert x.flatten().tolist() == [1, 0, 0] and "img: 1 images are CMYK" in caplog.text
 
 
@@ -225,7 +227,7 @@ def test_grey_of_16_bits_is_not_cut_off_at_white():
     with pytest.raises(
         ValueError, match=r"row 0 is of mode I;16; .* scale other images to 0\.\.255"
     ):
-        convert_examples(pictures(deep, "RGB"), "client 0")
+        examples_to_tensors(pictures(deep, "RGB"), "client 0")
 
 
 def test_colours_of_16_bits_lose_their_low_byte_with_a_line(caplog):
@@ -236,5 +238,5 @@ def test_colours_of_16_bits_lose_their_low_byte_with_a_line(caplog):
         struct.pack(">I", len(each) - 4) + each + struct.pack(">I", zlib.crc32(each))
         for each in chunks
     )
-    x, _ = convert_examples(pictures({"bytes": png, "path": None}), "client 0")
+    x, _ = examples_to_tensors(pictures({"bytes": png, "path": None}), "client 0")
     assert x.flatten().tolist() == [1, 0, 0] and "1 images have 16 bits" in caplog.text

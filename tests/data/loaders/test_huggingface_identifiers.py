@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedlocal.data import huggingface
-from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
+from fedlocal.data.loaders.huggingface_identifiers import warn_of_misjudged_id_columns
 from fedlocal.utils.formats import apply_legacy_settings
 from tests.support.data.huggingface import table
 
@@ -53,20 +53,22 @@ def test_identifiers(tmp_path, caplog, name, values, width, former_width, warns)
         assert huggingface(tmp_path, keep=[name]).x_train.shape == (20, 2)
     caplog.clear()
     *clients, test = (whole.select(ORDER[k::3]) for k in range(3))
-    warn_of_identifiers(clients, [test, None])
+    warn_of_misjudged_id_columns(clients, [test, None])
     remedy = f".remove_columns({name!r})" if former_width == 2 else f".rename_column({name!r}"
     assert [remedy in line for line in caplog.messages] == [True] * (warns or width != former_width)
 
 
 def test_counter_of_clients_is_found_beside_an_overlapping_test_set(caplog):
     whole = table(**BASE, row=ROWS)
-    warn_of_identifiers([whole.select(ORDER[k::2]) for k in range(2)], [whole.select([7, 3])])
+    warn_of_misjudged_id_columns(
+        [whole.select(ORDER[k::2]) for k in range(2)], [whole.select([7, 3])]
+    )
     assert "the input row is a row counter" in caplog.text
 
 
 def test_other_sets_get_no_warning(caplog):
     for given in ((ROWS, ROWS), table(a=ROWS, b=ROWS), table(x=ROWS, label=ROWS % 3)):
-        warn_of_identifiers([given])
+        warn_of_misjudged_id_columns([given])
     assert not caplog.messages
 
 

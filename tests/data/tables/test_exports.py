@@ -7,7 +7,7 @@ import pytest
 from fedlocal.data import csv, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.tables.machines.description import describe_table
-from fedlocal.data.tables.machines.joining import join_descriptions
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 
 RNG = np.random.default_rng(0)
 BASE = pd.DataFrame({"age": RNG.normal(50, 9, 60).round(1), "outcome": ["ill", "well"] * 30})
@@ -56,7 +56,7 @@ def test_a_column_more_is_dropped(saved):
     assert (table.feature_names, table.class_names) == (["age"], ("ill", "well"))
     assert len(csv(first, test=str(first.parent)).x_test) == 120
     told = {"a": describe_table(first), "b": describe_table(other, "outcome")}
-    assert join_descriptions(told, drop=["ward"]).feature_names == ["age"]
+    assert build_shared_preprocessing(told, drop=["ward"]).feature_names == ["age"]
 
 
 def test_names_in_other_letter_case_are_matched(saved, tmp_path, caplog):
@@ -69,7 +69,9 @@ def test_names_in_other_letter_case_are_matched(saved, tmp_path, caplog):
     )
     assert csv(first, test=str(other)).x_test.tolist() == table.x[60:].tolist()
     (tmp_path / "c.json").write_text(
-        join_descriptions({"a": describe_table(first), "b": describe_table(other)}).to_json()
+        build_shared_preprocessing(
+            {"a": describe_table(first), "b": describe_table(other)}
+        ).to_json()
     )
     assert read_local_dataset(other, columns=tmp_path / "c.json").x_train.numpy() == pytest.approx(
         table.x[60:]
@@ -95,7 +97,7 @@ def test_values_of_some_clients_are_named(saved, caplog, values, named):
     read_table(files[0].parent, target="outcome")
     assert f"are they spelled the same way? {named}" in caplog.text
     caplog.clear()
-    join_descriptions({file.stem: describe_table(file, "outcome") for file in files})
+    build_shared_preprocessing({file.stem: describe_table(file, "outcome") for file in files})
     assert named in caplog.text or values[0] == [0, 1]
 
 
@@ -131,7 +133,7 @@ def test_descriptions_tell_rare_categories_from_spellings(saved, caplog, first, 
     for site, values in columns.items():
         table = BASE.assign(country=values + values[:1] * (len(BASE) - len(values)))
         descriptions[site] = describe_table(saved(table, f"{site}.csv"), "outcome")
-    join_descriptions(descriptions)
+    build_shared_preprocessing(descriptions)
     assert (f"country = {named} (b)" in caplog.text) == bool(named)
     assert len(caplog.messages) == bool(named)
 
@@ -155,7 +157,9 @@ def test_the_positive_class_is_the_second(saved, cells, positive, classes):
     table = read_table(path, positive=positive)
     assert (table.class_names, table.y[:2].tolist()) == (classes, [1, 0])
     assert (
-        join_descriptions({"a": describe_table(path, positive=str(positive))}).target.classes
+        build_shared_preprocessing(
+            {"a": describe_table(path, positive=str(positive))}
+        ).target.classes
         == classes
     )
 

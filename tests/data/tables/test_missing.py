@@ -7,7 +7,7 @@ import pytest
 from fedlocal.data import csv, on_nodes, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.tables.machines.description import describe_table
-from fedlocal.data.tables.machines.joining import join_descriptions
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 
 RNG = np.random.default_rng(0)
 CHOL = RNG.normal(240, 40, 200).round()
@@ -93,7 +93,7 @@ def test_test_files_and_machines_have_the_codes(saved, tmp_path, caplog):
     median = (np.median(CHOL) - CHOL.mean()) / CHOL.std()
     assert csv(path, test=str(other), missing=[-999]).x_test[0, 0] == pytest.approx(median)
     (tmp_path / "columns.json").write_text(
-        join_descriptions({"a": describe_table(path, missing=["-999"])}).to_json()
+        build_shared_preprocessing({"a": describe_table(path, missing=["-999"])}).to_json()
     )
     assert read_local_dataset(other).x_train[0, 0] == pytest.approx(median)
     assert "9999 to 9999 in" in caplog.text
@@ -118,7 +118,7 @@ def test_a_setting_of_a_run_acts_as_in_describe_or_is_refused(saved, tmp_path, s
 
     def load(described, given):
         (tmp_path / "columns.json").write_text(
-            join_descriptions({"a": describe_table(path, **described)}).to_json()
+            build_shared_preprocessing({"a": describe_table(path, **described)}).to_json()
         )
         data = on_nodes(1, own=str(path), **given)
         return data.x_train.tolist(), data.y_train.tolist()
@@ -138,9 +138,9 @@ def test_indicators_mark_missing_numbers(saved):
     assert table.x[:, -1].tolist() == [0, 1, 0, 1]
     assert table.x[:, :-1].tolist() == read_table(path, missing=-9).x.tolist()
     assert table.preparation.inputs(pd.read_csv(path)).tolist() == table.x.tolist()
-    assert join_descriptions({"a": describe_table(path, least=1)}, indicators=True).marked == (
-        "chol",
-    )
+    assert build_shared_preprocessing(
+        {"a": describe_table(path, least=1)}, indicators=True
+    ).marked == ("chol",)
 
 
 def test_no_row_decides_on_the_indicators_of_public_knowledge(saved):

@@ -11,7 +11,7 @@ from fedlocal.config.compose import compose
 from fedlocal.data import csv, heart_disease, leaf, read_table, text, text_csv
 from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.tables.public_file import read_public_file
+from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.slot_trainer import run_to_completion
 from tests.support.data.frames import read_frame
@@ -209,14 +209,16 @@ def test_a_bad_file_is_named_with_key_and_fix(tmp_path, columns, target, reason)
 
 def test_more_bad_files(tmp_path):
     with pytest.raises(ValueError, match=r"no key colums \(did you mean columns\?\)"):
-        read_public_file({"colums": {}, "columns": {"a": [0, 1]}})
+        read_public_column_metadata({"colums": {}, "columns": {"a": [0, 1]}})
     (tmp_path / "a.json").write_text('{"columns": {"age": [0, 9], "age": [1, 2]}}')
     with pytest.raises(ValueError, match=r"a\.json .*age appears twice"):
-        read_public_file(tmp_path / "a.json")
-    known = read_public_file({"columns": {"a": [0, 1]}, "target": {"y": [0, 5]}}, "numbers")
+        read_public_column_metadata(tmp_path / "a.json")
+    known = read_public_column_metadata(
+        {"columns": {"a": [0, 1]}, "target": {"y": [0, 5]}}, "numbers"
+    )
     assert (known.target.mean, known.target.scale) == (2.5, 2.5)
     with pytest.raises(ValueError, match=r"target\.y: .*, but you set task=classes"):
-        read_public_file(
+        read_public_column_metadata(
             {"columns": {"a": [0, 1]}, "target": {"y": {"low": 0, "high": 5}}}, "classes"
         )
 
@@ -252,7 +254,7 @@ def test_the_preparation_of_other_rows(tmp_path, caplog):
     assert again.learnt == theirs.preparation.learnt != ()
     assert "p.json was derived from theirs.csv, so it is not public knowledge" in caplog.text
     machine = read_local_dataset(
-        tmp_path / "theirs.csv", columns=read_public_file(tmp_path / "p.json")
+        tmp_path / "theirs.csv", columns=read_public_column_metadata(tmp_path / "p.json")
     )
     assert machine.learnt == again.learnt
 

@@ -5,7 +5,7 @@ from collections import Counter
 from pathlib import Path
 
 from fedlocal.data.tables import public
-from fedlocal.data.tables.public_file import read_public_file
+from fedlocal.data.tables.public_file import read_public_column_metadata
 
 
 def operations(count: int, folder: Path, monkeypatch) -> int:
@@ -33,7 +33,7 @@ def operations(count: int, folder: Path, monkeypatch) -> int:
     with monkeypatch.context() as patch:
         patch.setattr(json, "loads", loads)
         patch.setattr(public, "fnmatchcase", lambda *_: calls.update(["matched"]))
-        made = read_public_file(folder / "public.json").build_preparation(
+        made = read_public_column_metadata(folder / "public.json").build_preparation(
             Path("a.csv"), names, names
         )
     assert len(made.columns) == count

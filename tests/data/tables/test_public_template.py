@@ -9,8 +9,8 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv, digits
 from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
-from fedlocal.data.tables.public_file import read_public_file
-from fedlocal.data.tables.public_template import build_public_template
+from fedlocal.data.tables.public_file import read_public_column_metadata
+from fedlocal.data.tables.public_template import build_column_metadata_template
 
 
 def test_a_table_has_its_header(tmp_path):
@@ -19,14 +19,16 @@ def test_a_table_has_its_header(tmp_path):
         columns = {"id": range(40), "site": [*"ab"] * 20, 'a "b"': 7, "age": rng.normal(size=40)}
         frame = pd.DataFrame(columns).assign(ill=rng.choice(["no", "yes"], 40))
         frame.to_csv(tmp_path / "t.csv", index=False)
-        stored.append(build_public_template(csv(tmp_path / "t.csv", client="site", drop=["id"])))
+        stored.append(
+            build_column_metadata_template(csv(tmp_path / "t.csv", client="site", drop=["id"]))
+        )
     assert stored[0] == stored[1]
     found = json.loads(stored[0])
     assert found["columns"] == {"id": [], 'a "b"': [], "age": []}
     assert found["target"] == {"ill": []}
     assert len(stored[0].splitlines()) == 9
     filled = stored[0].replace('"age": []', '"age": [0, 9]').replace('"ill": []', '"ill": [0, 1]')
-    known = read_public_file(json.loads(filled))
+    known = read_public_column_metadata(json.loads(filled))
     assert ([each.name for each in known.columns], known.target.classes) == (["age"], ("0", "1"))
 
 
@@ -43,4 +45,4 @@ def test_runs_with_privacy_have_one(tmp_path):
     known = f"{line} privacy=client privacy.delta=0.01 dataset.preparation={tmp_path}/p.json"
     job = build(compose(known).cfg)
     assert (job.public_template, job.simulation.clients.learnt) == ("", ())
-    assert build_public_template(digits()) == ""
+    assert build_column_metadata_template(digits()) == ""

@@ -8,12 +8,12 @@ import pytest
 
 from fedlocal.data import csv, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.tables.differences import describe_client_differences
-from fedlocal.data.tables.machines.agreement import build_data_outline, check_machines_agree
+from fedlocal.data.tables.differences import list_client_column_warnings
+from fedlocal.data.tables.machines.agreement import build_data_format_json, check_data_formats_match
 from fedlocal.data.tables.machines.description import describe_table
-from fedlocal.data.tables.machines.joining import join_descriptions
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.tables.public_file import read_public_file
+from fedlocal.data.tables.public_file import read_public_column_metadata
 
 RNG = np.random.default_rng(0)
 VALUES = RNG.normal(70, 5, 40).round()
@@ -60,13 +60,13 @@ def test_a_test_file(case):
 def test_machines(case, tmp_path):
     first, other, equation = case
     with pytest.raises(ValueError, match=r"size .* in b, and is in .* in a"):
-        join_descriptions({"a": describe_table(first), "b": describe_table(other)})
+        build_shared_preprocessing({"a": describe_table(first), "b": describe_table(other)})
     columns = tmp_path / "columns.json"
-    columns.write_text(join_descriptions({"a": describe_table(first)}).to_json())
+    columns.write_text(build_shared_preprocessing({"a": describe_table(first)}).to_json())
     with pytest.raises(ValueError, match=r"size .*b\.csv, and is in"):
         read_local_dataset(other, columns=columns)
     columns.write_text(
-        join_descriptions(
+        build_shared_preprocessing(
             {"a": describe_table(first), "b": describe_table(other, units=[equation])}
         ).to_json()
     )
@@ -76,16 +76,16 @@ def test_machines(case, tmp_path):
 
 @pytest.mark.parametrize("columns", [None, {"size": [0, 200]}])
 def test_machines_without_descriptions_compare_their_units(saved, columns):
-    public = columns and read_public_file(
+    public = columns and read_public_column_metadata(
         {"columns": columns, "target": {"label": ["ill", "well"]}}
     )
     files = {unit: saved(people(VALUES, unit), f"{unit}.csv") for unit in ("kg", "lb")}
     told = {
-        unit: build_data_outline(read_local_dataset(f, columns=public).preparation)
+        unit: build_data_format_json(read_local_dataset(f, columns=public).preparation)
         for unit, f in files.items()
     }
     with pytest.raises(ValueError, match="size is in lb in two, and is in kg in one"):
-        check_machines_agree({"one": told["kg"], "two": told["lb"]})
+        check_data_formats_match({"one": told["kg"], "two": told["lb"]})
 
 
 def test_public_knowledge_may_state_the_unit(saved):
@@ -165,7 +165,7 @@ LOADS = 15 - np.random.default_rng(0).exponential(8, 2000)
 def test_only_a_difference_that_units_explain_is_named(first, second, warns):
     frame = pd.DataFrame({"x": np.r_[first, second]})
     assert (
-        bool(describe_client_differences(frame, ["x"], np.arange(4000) // 2000, ["a", "b"]))
+        bool(list_client_column_warnings(frame, ["x"], np.arange(4000) // 2000, ["a", "b"]))
         == warns
     )
 
@@ -176,7 +176,9 @@ def test_ranges_that_do_not_overlap_are_named(saved, caplog):
     for read in (
         lambda: read_table(first.parent),
         lambda: csv(first, test=str(other)),
-        lambda: join_descriptions({"a": describe_table(first), "b": describe_table(other)}),
+        lambda: build_shared_preprocessing(
+            {"a": describe_table(first), "b": describe_table(other)}
+        ),
     ):
         caplog.clear()
         read()

@@ -19,12 +19,12 @@ from fedlocal.data.windows import (
     window_source,
     window_table,
 )
-from fedlocal.data.windows.lazy_windows import fingerprint_windows, select_subset
+from fedlocal.data.windows.lazy_windows import fingerprint_windows, select_rows_keeping_lazy
 from fedlocal.data.windows.token_stream import TokenStream
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.objective.checks.padding_check import is_mean_over_examples
 from fedlocal.objective.losses import CrossEntropy
-from fedlocal.runs.checkpoints.fingerprint import digest_examples
+from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
 from fedlocal.runtime.tracing.trace import trace_function
 from fedlocal.runtime.tracing.window_reads import insert_index_after_file_reads
 from tests.support import fake_cuda
@@ -179,12 +179,12 @@ WRITES = {
 @pytest.mark.parametrize("name", WRITES)
 def test_a_write_reaches_all_views_the_digest_and_a_trace_but_not_the_file(name):
     (x, y), (expected_x, expected_y) = lazy(), in_memory()
-    earlier, digest = x[3:6], digest_examples(x, y)
+    earlier, digest = x[3:6], digest_array_contents(x, y)
     graph, _ = trace_function(lambda rows: (y[rows],), (ROWS,))
     WRITES[name](x), WRITES[name](expected_x)
     assert y.tolist() == expected_y.tolist() and earlier.tolist() == expected_x[3:6].tolist()
     assert x.amax() == expected_x.amax() and graph(ROWS + 0)[0].equal(expected_y[ROWS])
-    assert digest != digest_examples(x, y) == digest_examples(expected_x, expected_y)
+    assert digest != digest_array_contents(x, y) == digest_array_contents(expected_x, expected_y)
     assert lazy()[0].tolist() == in_memory()[0].tolist()
 
 
@@ -198,7 +198,7 @@ def test_loading_keeps_the_fingerprint_and_other_windows_have_another():
     before = fingerprint_windows(x)
     x.sum()
     others = y, lazy()[0][1:], lazy(context=3)[0], lazy(max_tokens=30)[0]
-    subsets = (select_subset(lazy()[0], np.array(rows)) for rows in ([1, 2], [1, 3]))
+    subsets = (select_rows_keeping_lazy(lazy()[0], np.array(rows)) for rows in ([1, 2], [1, 3]))
     assert fingerprint_windows(x) == before
     assert len({None, before, *map(fingerprint_windows, (*others, *subsets))}) == 8
 
@@ -214,7 +214,7 @@ def test_a_subset_is_lazy_and_contiguous(read):
     rows, y = np.array([1, 4, 9, 12]), lazy()[1]
     read.clear()
     part, expected = (
-        select_subset(select_subset(y, rows), np.array([0, 2, 3])),
+        select_rows_keeping_lazy(select_rows_keeping_lazy(y, rows), np.array([0, 2, 3])),
         in_memory()[1][[1, 9, 12]],
     )
     assert not read
@@ -301,11 +301,11 @@ def test_a_file_is_scanned_again_when_its_size_or_time_of_change_differs(scans):
 
 
 def test_the_digest_of_all_windows_is_that_in_memory_and_is_computed_once(read):
-    expected = digest_examples(*in_memory(), ROWS)
-    assert digest_examples(*lazy(), ROWS) == expected
+    expected = digest_array_contents(*in_memory(), ROWS)
+    assert digest_array_contents(*lazy(), ROWS) == expected
     forget(), read.clear()
-    assert digest_examples(*lazy(), ROWS) == expected and not sum(read)
-    assert digest_examples(*lazy(), ROWS + 1) == digest_examples(*in_memory(), ROWS + 1)
+    assert digest_array_contents(*lazy(), ROWS) == expected and not sum(read)
+    assert digest_array_contents(*lazy(), ROWS + 1) == digest_array_contents(*in_memory(), ROWS + 1)
 
 
 @pytest.mark.parametrize("damage", [lambda text: text[:30], lambda t: t.replace("47", "99"), len])

@@ -32,7 +32,9 @@ def test_a_request_needs_a_position_for_each_member(positions):
 
 
 def test_a_node_with_masks_does_not_rely_on_the_servers_check(lab, monkeypatch):
-    monkeypatch.setattr("fedlocal.flower.server.run_start.check_maskable", lambda sim: None)
+    monkeypatch.setattr(
+        "fedlocal.flower.server.run_start.check_supports_secure_aggregation", lambda sim: None
+    )
     with pytest.raises(NodesMissing, match="batch_order=replacement, two masked sums"):
         run(lab, "batch_order=replacement runtime.patience_seconds=0")
     assert not masked_payloads(lab)

@@ -179,7 +179,7 @@ def test_a_damaged_record_is_rebuilt_only_if_the_data_have_never_changed(create_
 def begin_without_record(lab, monkeypatch, settings="", after=1, has_history=True):
     """Begin a run as version 0.7 did; without a history, as version 0.4 did."""
     with monkeypatch.context() as patch:
-        patch.setattr(node_build, "build_with_split", lambda build, *_: (build(), None))
+        patch.setattr(node_build, "build_job_with_stored_split", lambda build, *_: (build(), None))
         if not has_history:
             patch.setattr(DataHistory, "_save", lambda self: None)
         interrupt(lab, settings, after)
@@ -222,7 +222,9 @@ def test_the_record_changes_no_run_on_unchanged_data(create_lab, monkeypatch, fo
     lab.run(f"{method} rounds=2")
     recorded = lab.weights(), read_scores(lab)
     lab.folder = lab.home / "second"
-    monkeypatch.setattr(node_build, "build_with_split", lambda build, *_: (build(), None))
+    monkeypatch.setattr(
+        node_build, "build_job_with_stored_split", lambda build, *_: (build(), None)
+    )
     lab.run(f"{method} rounds=2")
     assert (lab.weights(), read_scores(lab)) == recorded
 

@@ -3,7 +3,7 @@
 import pytest
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.server_app import app as server_app
@@ -44,7 +44,7 @@ def settings(request):
 def simulated(settings, tmp_path_factory):
     folder = tmp_path_factory.mktemp("simulated")
     composed = compose(f"{POOLED} {settings} runtime=loop")
-    run_job(build(composed.cfg), folder, describe_run(composed), None)
+    run_job(build(composed.cfg), folder, build_run_metadata(composed), None)
     return folder
 
 

@@ -21,7 +21,7 @@ import pytest
 from fedlocal.flower.client.worker import (
     NODE_PROGRAMS,
     PROC,
-    Process,
+    ProcessIdentity,
     WorkerError,
     call_in_worker,
     echo_worker_log,
@@ -80,7 +80,7 @@ class Node:
     folder: Path
     handles: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
-    def start(self) -> Process:
+    def start(self) -> ProcessIdentity:
         self.handles.append(subprocess.Popen(["sleep", "600"]))
         found = find_process(self.handles[-1].pid)
         assert found is not None
@@ -203,7 +203,9 @@ def test_worker_can_be_left_out():
     assert call_in_worker(None, "os:getpid") == os.getpid()
 
 
-def callers(node: Node, of: Process, *more: str, count: int = 1) -> list[subprocess.Popen[str]]:
+def callers(
+    node: Node, of: ProcessIdentity, *more: str, count: int = 1
+) -> list[subprocess.Popen[str]]:
     return [
         subprocess.Popen(
             [sys.executable, "-c", CALLER, str(node.folder), str(of.pid), *more],

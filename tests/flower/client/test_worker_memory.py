@@ -19,10 +19,10 @@ from fedlocal.flower.client.worker import PROC, call_in_worker
 from fedlocal.flower.client_app import HANDLER_ENTRY_POINT
 from fedlocal.flower.handshake import encode_handshake
 from fedlocal.flower.node import Delivery
-from fedlocal.flower.node_models import encode_closing_records, encode_global_model
+from fedlocal.flower.node_models import encode_global_model, encode_run_end_notice
 from fedlocal.flower.records import RunSpec, TrainRequest, encode_train_request
 from fedlocal.flower.refusals import decode_refusal
-from fedlocal.flower.run_comparison import digest_shared_run
+from fedlocal.flower.run_comparison import digest_run_setup
 from fedlocal.rounds.messages.payload import pack_broadcast
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import init_run_state
@@ -34,7 +34,7 @@ def serve_run(folder: Path, width: int) -> None:
     """Send a run's handshake, rounds and closing message to the worker of this folder."""
     overrides = f"strategy=fedavg K=3 rounds={ROUNDS} H=2 model.hidden=[{width},{width}] device=cpu"
     sim = build(compose(overrides).cfg).simulation
-    spec, ids = RunSpec(overrides, digest_shared_run(sim)), np.array([0])
+    spec, ids = RunSpec(overrides, digest_run_setup(sim)), np.array([0])
 
     def send(kind: str, content: RecordDict) -> None:
         request = NodeRequest(kind, content, RecordDict(), 0, 3)
@@ -55,7 +55,7 @@ def serve_run(folder: Path, width: int) -> None:
     for index in range(ROUNDS):
         send("train", write_request(index))
     closing = {
-        **encode_closing_records("run", True),
+        **encode_run_end_notice("run", True),
         **encode_global_model(sim, sim.start, (), ROUNDS),
     }
     send("evaluate", RecordDict({**write_request(ROUNDS), **closing}))

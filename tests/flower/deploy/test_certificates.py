@@ -12,7 +12,7 @@ import pytest
 from fedlocal.flower.deploy import certificates
 from fedlocal.flower.deploy.certificates import (
     certificate_to_pem,
-    create_authority,
+    create_certificate_authority,
     derive_public_key,
     generate_node_key_pair,
     is_signed_by,
@@ -25,7 +25,7 @@ from fedlocal.flower.deploy.certificates import (
 
 @pytest.fixture(scope="module")
 def authority():
-    return create_authority()
+    return create_certificate_authority()
 
 
 def handshake(server, authority, name, tmp_path):
@@ -65,9 +65,9 @@ def test_other_names_and_authorities_are_not(authority, tmp_path):
     with pytest.raises(ssl.SSLCertVerificationError, match="not valid for"):
         handshake(server, authority, "other.example.org", tmp_path)
     with pytest.raises(ssl.SSLCertVerificationError, match="verify failed"):
-        handshake(server, create_authority(), "link.example.org", tmp_path)
+        handshake(server, create_certificate_authority(), "link.example.org", tmp_path)
     assert is_signed_by(server.certificate, authority.certificate)
-    assert not is_signed_by(server.certificate, create_authority().certificate)
+    assert not is_signed_by(server.certificate, create_certificate_authority().certificate)
 
 
 def test_an_expired_certificate_is_not(authority, tmp_path, monkeypatch):

@@ -31,7 +31,7 @@ def test_a_stream_is_sampled_for_a_limited_time(tmp_path, monkeypatch, seconds, 
 
 def test_a_large_tensor_is_sampled():
     x = torch.tensor([1.0, 3.0]).expand(10**11, 2)
-    assert "from 1 to 3 with mean 2 (sample of" in input_summary.summarize_inputs(x)
+    assert "from 1 to 3 with mean 2 (sample of" in input_summary.format_input_statistics(x)
 
 
 def test_each_tensor_of_a_structured_batch_is_shown(tmp_path):

@@ -23,7 +23,7 @@ from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.doctor import diagnose_folder
 from fedlocal.flower.deploy.folders import create_deployment, renew_certificate
 from fedlocal.flower.deploy.machine_settings import load_node_settings
-from fedlocal.flower.deploy.processes import MARKER_VARIABLE, find_marked_processes
+from fedlocal.flower.deploy.processes import MARKER_VARIABLE, find_processes_by_env_tag
 from fedlocal.flower.isolation import find_free_port
 from tests.support.deploy.loopback import LocalDeployment
 from tests.support.flower import parity
@@ -133,10 +133,10 @@ def test_a_run_with_tls_and_authentication(tmp_path, place):
         assert f"run folder: {elsewhere}" in lines
         expected = parity.here(tmp_path, "vmapped", parity.FEW)
         parity.assert_same(parity.there(elsewhere, parity.FEW), expected, parity.FEW)
-        assert find_marked_processes(mark)
+        assert find_processes_by_env_tag(mark)
         if PROC.is_dir():
             a_node_ends_gracefully_with_its_worker(deployment, config["worker"])
-    assert find_marked_processes(mark) == []
+    assert find_processes_by_env_tag(mark) == []
 
 
 # Runs programs of one environment, which import Flower once for all; prints their exit codes.
@@ -249,8 +249,8 @@ def test_an_insecure_run_only_if_asked_for_and_a_failure_is_told(tmp_path, app):
         run = deployment.run(app)
         next(run)
         run.close()
-        assert find_marked_processes(mark)
-    assert find_marked_processes(mark) == []
+        assert find_processes_by_env_tag(mark)
+    assert find_processes_by_env_tag(mark) == []
 
 
 @pytest.mark.slow  # the programs run above; test_command.py and test_watchdog.py have the commands

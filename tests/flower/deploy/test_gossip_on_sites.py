@@ -5,7 +5,7 @@ import torch
 from safetensors.torch import load_file
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.jobs.run import run_job
 from tests.support.deploy.hosts import LINK, deployed_hosts
 
@@ -26,7 +26,7 @@ def test_the_sites_reach_the_weights_of_the_simulation(place):
     for name, overrides in RUNS.items():
         composed = compose(f"{overrides} runtime=loop")
         (place / name).mkdir()
-        run_job(build(composed.cfg), place / name, describe_run(composed), None)
+        run_job(build(composed.cfg), place / name, build_run_metadata(composed), None)
         simulated = load_file(place / name / "model.safetensors")
         deployed = load_file(place / LINK / name / "model.safetensors")
         torch.testing.assert_close(deployed, simulated, rtol=0, atol=1e-12)

@@ -11,8 +11,8 @@ import torch
 from safetensors.torch import load_file
 
 from fedlocal.flower.deploy.allow.app_hash import compute_app_hash
-from fedlocal.flower.deploy.machine_settings import choose_node_folders
-from fedlocal.flower.deploy.manager import manage_runs
+from fedlocal.flower.deploy.machine_settings import get_default_node_folders
+from fedlocal.flower.deploy.manager import manage_runs_in_background
 from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import load_submission
 from tests.support.deploy.commands import called
@@ -49,10 +49,10 @@ def test_a_run_resumes_by_itself_after_the_superlink_and_its_node_are_killed(pla
     overrides = "strategy=vrl_sgd dataset=synthetic model=logistic K=2 H=3 rounds=4 device=cpu"
     superlink, folder = place / "d/superlink", place / "run"
     deployment = LocalDeployment(
-        place / "d", node_configs=[choose_node_folders(place / "d/nodes/0")]
+        place / "d", node_configs=[get_default_node_folders(place / "d/nodes/0")]
     )
     with deployment:
-        with manage_runs(superlink):
+        with manage_runs_in_background(superlink):
             submit_run(capsys, superlink, folder, overrides)
             submission = await_run(deployment, folder, rounds=2)
         deployment.stop_superlink()
@@ -61,7 +61,7 @@ def test_a_run_resumes_by_itself_after_the_superlink_and_its_node_are_killed(pla
     # With its wall time, which would differ if the run started again from the beginning.
     first_row = (folder / "metrics.csv").read_text().splitlines()[1]
 
-    with deployment, manage_runs(superlink):
+    with deployment, manage_runs_in_background(superlink):
         resumed = await_run(deployment, folder)
     assert resumed.state == "finished" and resumed.run_id != submission.run_id, resumed
     assert (folder / "metrics.csv").read_text().splitlines()[1] == first_row
@@ -74,7 +74,7 @@ def test_sites_that_require_masks_refuse_a_plain_run_and_train_in_a_secure_run(p
     for site in sites:
         with (site / "node.toml").open("a") as file:
             file.write(f'[allow]\napps = ["{compute_app_hash(None)}"]\nsecure_aggregation = true\n')
-    configs = [lab.configs[site.name] | choose_node_folders(site) for site in sites]
+    configs = [lab.configs[site.name] | get_default_node_folders(site) for site in sites]
     deployment = LocalDeployment(place / "deployment", node_configs=configs, node_folders=sites)
     superlink = deployment.folder / "superlink"
     plain = "strategy=scaffold H=2 rounds=2 batch_size=8 dtype=float32 device=cpu"
@@ -84,7 +84,7 @@ def test_sites_that_require_masks_refuse_a_plain_run_and_train_in_a_secure_run(p
         submit_run(capsys, superlink, place / name, f"{lab.data} {lab.model} {overrides}")
         return await_run(deployment, place / name)
 
-    with deployment, manage_runs(superlink):
+    with deployment, manage_runs_in_background(superlink):
         masked = run("masked", secure)
         assert masked.state == "finished", masked
         refused = run("plain", plain)

@@ -165,7 +165,7 @@ def test_a_superlink_that_restarts_itself_registers_the_present_sites(command, m
 
     monkeypatch.setattr("fedlocal.flower.deploy.command.supervise", supervise)
     monkeypatch.setattr("fedlocal.flower.deploy.command._STARTING_SECONDS", 0)
-    monkeypatch.setattr("fedlocal.flower.deploy.manager.manage_runs", nullcontext)
+    monkeypatch.setattr("fedlocal.flower.deploy.manager.manage_runs_in_background", nullcontext)
     assert "starts again" in command(f"superlink {LINK}")
     assert [*map(set, registered)] == [{*NAMES}, {"north", "south"}]
 

@@ -45,7 +45,7 @@ def test_later_runs_get_their_replies(deployment, tmp_path, monkeypatch, has_rul
     program = superlink_and_supernode.build_supernode_program(
         folder, load_node_settings(folder), find_free_port()
     )
-    node = processes.start_program(program, processes.create_marker(), cwd=tmp_path)
+    node = processes.start_program(program, processes.create_process_env_tag(), cwd=tmp_path)
     try:
         assert node.process.wait(180) == 0
     finally:

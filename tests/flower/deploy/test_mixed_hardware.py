@@ -5,7 +5,7 @@ import torch
 from safetensors.torch import load_file
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.jobs.run import run_job
 from tests.support.deploy.hosts import LINK, deployed_hosts
 
@@ -25,6 +25,6 @@ def test_a_site_with_portable_kernels_ends_close_to_the_simulation(place, monkey
     assert code == 0 and "every site took part in all 3 rounds" in output
     composed, here = compose(f"{RUN} runtime=loop"), place / "simulated"
     here.mkdir()
-    run_job(build(composed.cfg), here, describe_run(composed), None)
+    run_job(build(composed.cfg), here, build_run_metadata(composed), None)
     models = (load_file(folder / "model.safetensors") for folder in (here, place / LINK / "1"))
     torch.testing.assert_close(*models, rtol=0, atol=1e-5)

@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 
-from fedlocal.flower.deploy.allow.admission import CLIENT_TASK, Task, check_task
+from fedlocal.flower.deploy.allow.admission import CLIENT_TASK, Task, check_task_allowed
 from fedlocal.flower.deploy.allow.app_hash import build_bundle, compute_app_hash
 from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.literals import parse_settings
+from fedlocal.flower.deploy.allow.literals import parse_literal_overrides
 from fedlocal.flower.deploy.allow.overrides import check_overrides
-from fedlocal.flower.deploy.allow.reply import reply_to
-from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules
+from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
+from fedlocal.flower.deploy.allow.rules import NotAllowed, SiteAllowlist
 from fedlocal.flower.deploy.folders import create_deployment
-from fedlocal.flower.deploy.machine_settings import choose_node_folders
-from fedlocal.flower.deploy.manager import manage_runs
+from fedlocal.flower.deploy.machine_settings import get_default_node_folders
+from fedlocal.flower.deploy.manager import manage_runs_in_background
 from fedlocal.flower.flower_internals import use_server_identity
 from fedlocal.flower.refusals import decode_refusal
 from fedlocal.report.runs import read_rows
@@ -37,7 +37,7 @@ KEEPING = f"{RUN} model=own model._target_=mine.create_own_net strategy=mine.Kee
 
 def is_accepted(line, *further):
     try:
-        check_overrides(parse_settings(line), further, FILES)
+        check_overrides(parse_literal_overrides(line), further, FILES)
     except NotAllowed:
         return False
     return True
@@ -115,7 +115,7 @@ def test_a_node_refuses_an_installed_class_without_importing_it(app, tmp_path, m
         pact = ConfigRecord({"overrides": "strategy=installed.Mine"})
         message = Message(RecordDict({"pact": pact}), 9, "query")
     context = Context(1, 9, {}, RecordDict(), {})
-    reply = reply_to(tmp_path, CLIENT_TASK, build_bundle(app), message, context)
+    reply = run_client_app_if_allowed(tmp_path, CLIENT_TASK, build_bundle(app), message, context)
     assert "allow.settings: strategy=installed.Mine is not a" in str(decode_refusal(reply.content))
     assert not (tmp_path / "allowed-apps").exists()
 
@@ -124,7 +124,7 @@ def test_a_site_that_requires_masks_refuses_it(app):
     bundle = Bundle(build_bundle(app))
     task = Task(CLIENT_TASK, 1, bundle, {}, "runtime=flower strategy=mine.Stateful")
     with pytest.raises(NotAllowed, match=r"allow\.secure_aggregation: the run needs"):
-        check_task(task, Rules(frozenset({bundle.hash}), secure_aggregation=True))
+        check_task_allowed(task, SiteAllowlist(frozenset({bundle.hash}), secure_aggregation=True))
 
 
 def run_command(folder, *words):
@@ -181,8 +181,8 @@ def test_a_deployment_with_rules_gives_the_bits_of_the_local_run(app, place, mon
         return run_command(place, DEPLOY, "run", str(superlink), *words)
 
     with (
-        LocalDeployment(place / "d", node_configs=[*map(choose_node_folders, nodes)]),
-        manage_runs(superlink),
+        LocalDeployment(place / "d", node_configs=[*map(get_default_node_folders, nodes)]),
+        manage_runs_in_background(superlink),
     ):
         code, output = submit("global", f"{STATEFUL} rounds=2")
         assert code == 0, output

@@ -13,9 +13,9 @@ import pytest
 from fedlocal.flower.deploy import processes
 from fedlocal.flower.deploy.processes import (
     Program,
-    create_marker,
-    find_marked_processes,
-    kill_marked_processes,
+    create_process_env_tag,
+    find_processes_by_env_tag,
+    kill_processes_by_env_tag,
     kill_program,
     start_program,
 )
@@ -50,18 +50,18 @@ def supervising(mark, command, beside=None):
     finally:
         supervisor.kill()
         supervisor.wait()
-        leftover = find_marked_processes(mark)
-        kill_marked_processes(mark)
+        leftover = find_processes_by_env_tag(mark)
+        kill_processes_by_env_tag(mark)
     assert leftover == []
 
 
 def test_kill_reaches_the_whole_family():
-    mark = create_marker()
-    running = start_program(Program(["sh", "-c", FAMILY], {}), create_marker(mark))
-    other = start_program(Program(["sleep", "600"], {}), create_marker())
-    until(lambda: len(find_marked_processes(mark)) == 4)
+    mark = create_process_env_tag()
+    running = start_program(Program(["sh", "-c", FAMILY], {}), create_process_env_tag(mark))
+    other = start_program(Program(["sleep", "600"], {}), create_process_env_tag())
+    until(lambda: len(find_processes_by_env_tag(mark)) == 4)
     kill_program(running)
-    assert find_marked_processes(mark) == []
+    assert find_processes_by_env_tag(mark) == []
     assert other.process.poll() is None
     kill_program(other)
     kill_program(other)
@@ -69,7 +69,7 @@ def test_kill_reaches_the_whole_family():
 
 def test_a_program_ends_with_the_command_that_was_killed(tmp_path):
     """It is told to stop first, and so are the programs that it started."""
-    mark, program, told = create_marker(), tmp_path / "server", tmp_path / "told"
+    mark, program, told = create_process_env_tag(), tmp_path / "server", tmp_path / "told"
     program.write_text(
         "import signal, subprocess, sys, time\n"
         "from pathlib import Path\n"
@@ -79,23 +79,25 @@ def test_a_program_ends_with_the_command_that_was_killed(tmp_path):
     )
     watchdog = Path(processes.__file__).with_name("watchdog.py")
     with supervising(mark, f"exec {sys.executable} -P {watchdog} {program}") as supervisor:
-        until(lambda: len(find_marked_processes(mark)) == 2)
+        until(lambda: len(find_processes_by_env_tag(mark)) == 2)
         supervisor.kill()
-        until(lambda: not find_marked_processes(mark))
+        until(lambda: not find_processes_by_env_tag(mark))
     assert told.exists()
 
 
 def test_the_environment_is_set():
-    running = start_program(Program(["sh", "-c", 'test "$A" = b'], {"A": "b"}), create_marker())
+    running = start_program(
+        Program(["sh", "-c", 'test "$A" = b'], {"A": "b"}), create_process_env_tag()
+    )
     assert running.process.wait() == 0
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_signals_are_passed_on(tmp_path, number):
-    mark, file = create_marker(), tmp_path / "told"
+    mark, file = create_process_env_tag(), tmp_path / "told"
     trap = f"trap 'echo {number.name} > {file}; exit 7' {number.name[3:]}; {FAMILY} & wait"
     with supervising(mark, trap) as supervisor:
-        until(lambda: len(find_marked_processes(mark)) >= 4)
+        until(lambda: len(find_processes_by_env_tag(mark)) >= 4)
         supervisor.send_signal(number)
         # It ended because it was told to.
         assert supervisor.wait() == 0
@@ -105,19 +107,19 @@ def test_signals_are_passed_on(tmp_path, number):
 @pytest.mark.parametrize(("command", "code"), [("exit 3", 3), ("kill -9 $$", 137), ("exit 0", 1)])
 def test_exit_codes_are_passed_on(command, code):
     # A server that ends by itself has failed, also where it does not say so.
-    mark = create_marker()
+    mark = create_process_env_tag()
     with supervising(mark, f"sleep 600 & {command}") as supervisor:
         assert supervisor.wait() == code
 
 
 def test_a_helper_that_fails_ends_the_program():
-    mark = create_marker()
+    mark = create_process_env_tag()
     with supervising(mark, FAMILY, beside="sleep 600 & exit 2") as supervisor:
         assert supervisor.wait() == 1
 
 
 def test_a_helper_may_end_well_and_does_not_outlive_the_program(tmp_path):
-    mark, file = create_marker(), tmp_path / "helped"
+    mark, file = create_process_env_tag(), tmp_path / "helped"
     wait = f"while ! test -e {file}; do sleep 0.01; done; exit 5"
     with supervising(mark, wait, beside=f"touch {file}") as supervisor:
         assert supervisor.wait() == 5

@@ -7,7 +7,7 @@ from urllib.parse import unquote
 
 import pytest
 
-from fedlocal.flower.deploy.proxy import get_software_versions, proxy
+from fedlocal.flower.deploy.proxy import get_software_versions, restrict_remote_api_access
 
 HERE = ("127.0.0.1", 5000)
 
@@ -24,7 +24,7 @@ def ask(path, client=HERE, server=("127.0.0.1", 8000), kind="http", is_open=Fals
 
     scope = {"type": kind, "path": unquote(path), "raw_path": path.encode()}
     scope |= {"client": client, "server": server}
-    asyncio.run(proxy(app, is_open)(scope, None, send))
+    asyncio.run(restrict_remote_api_access(app, is_open)(scope, None, send))
     return sent
 
 

@@ -9,11 +9,11 @@ import psutil
 import pytest
 
 from fedlocal.flower.deploy import running_service
-from fedlocal.flower.deploy.running_service import advise_restart, find_supernode
+from fedlocal.flower.deploy.running_service import find_supernode, format_restart_advice
 from fedlocal.flower.deploy.status import format_superlink_status, read_superlink_status
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.run_layout import LOCK
-from fedlocal.utils.source_code import identify_code
+from fedlocal.utils.source_code import get_version_with_source_hash
 from fedlocal.utils.version import __version__
 from tests.support.deploy.commands import called, findings, served
 
@@ -35,7 +35,7 @@ def test_a_service_with_other_code_needs_a_restart(
     folder = deployment / machine
     (folder / lock).mkdir(exist_ok=True)
     owner = f"process 1 on host (fedlocal {version})"
-    advice = f"still runs fedlocal {version}, and fedlocal {identify_code()} is installed; restart"
+    advice = f"still runs fedlocal {version}, and fedlocal {get_version_with_source_hash()} is installed; restart"
     with served(deployment, superlink_like):
         # A killed service leaves its file behind.
         (folder / lock / LOCK).write_text(owner)
@@ -61,7 +61,7 @@ def test_a_node_without_a_lock_is_found_by_its_process(deployment, tmp_path, cap
         started = psutil.Process(process.pid).create_time()
         assert find_supernode(deployment / "nodes/1") is None
         os.utime(source, (0, started - 9))
-        assert not advise_restart(find_supernode(node))
+        assert not format_restart_advice(find_supernode(node))
         os.utime(source, (0, started + 9))
         output = called(capsys, "status", node)[1]
         assert "SuperNode is running" in output and "still runs an earlier installation" in output

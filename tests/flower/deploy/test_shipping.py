@@ -13,7 +13,7 @@ from packaging.requirements import Requirement
 
 from fedlocal import __version__
 from fedlocal.flower.deploy import command, constraints, doctor
-from fedlocal.flower.deploy.membership import create_site
+from fedlocal.flower.deploy.membership import create_site_with_join_request
 from tests.support.deploy.commands import called, findings, served
 from tests.support.paths import ROOT
 
@@ -22,7 +22,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 def test_direct_dependencies_are_pinned_without_local_suffixes(monkeypatch):
     monkeypatch.setattr(constraints, "version", lambda _: "1.2+cpu")
-    lines = {one for one in constraints.format_constraints().splitlines() if one[0] != "#"}
+    lines = {one for one in constraints.format_pip_constraints().splitlines() if one[0] != "#"}
     project = PROJECT["project"]
     direct = sum(project["optional-dependencies"].values(), project["dependencies"])
     assert lines == {f"fedlocal=={__version__}", *(f"{Requirement(r).name}==1.2" for r in direct)}
@@ -30,7 +30,11 @@ def test_direct_dependencies_are_pinned_without_local_suffixes(monkeypatch):
 
 def test_a_clone_without_metadata_is_pinned(monkeypatch):
     monkeypatch.setattr(constraints, "requires", Mock(side_effect=PackageNotFoundError))
-    assert re.findall("(.*)==", constraints.format_constraints()) == ["fedlocal", "flwr", "torch"]
+    assert re.findall("(.*)==", constraints.format_pip_constraints()) == [
+        "fedlocal",
+        "flwr",
+        "torch",
+    ]
 
 
 def test_freeze_prints_the_file_of_init(deployment, capsys):
@@ -81,10 +85,10 @@ def test_only_extras_may_be_absent(deployment, monkeypatch):
 def test_git_ignores_keys_but_not_the_users_files(deployment, tmp_path):
     for machine in ("superlink", "nodes/0"):
         shutil.copytree(deployment / machine, tmp_path / machine)
-    create_site(tmp_path / "north", "north")
+    create_site_with_join_request(tmp_path / "north", "north")
     for name in (".gitignore", "mine.py", "private.csv"):
         (tmp_path / name).write_text("private.csv")
-    create_site(tmp_path, "south")
+    create_site_with_join_request(tmp_path, "south")
     subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
     seen = subprocess.check_output(["git", "ls-files", "-o", "--exclude-standard"], cwd=tmp_path)
     assert seen.decode().split() == [".gitignore", "mine.py", "node.toml", "request.json"]

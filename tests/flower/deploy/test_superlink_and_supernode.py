@@ -17,7 +17,7 @@ from fedlocal.flower.deploy.processes import Program
 from fedlocal.flower.deploy.superlink_and_supernode import (
     format_flower_config,
     format_program,
-    write_connection,
+    write_flower_connection_config,
 )
 
 
@@ -110,7 +110,7 @@ def test_the_user_has_the_last_word_on_telemetry(deployment, monkeypatch):
 )
 def test_connection(deployment, listen, address):
     folder = deployment / "superlink"
-    write_connection(folder, 8, listen)
+    write_flower_connection_config(folder, 8, listen)
     found = tomllib.loads((folder / "flwr/config.toml").read_text())["superlink"]
     root = f"{folder}/ca.crt"
     assert found == {
@@ -124,7 +124,7 @@ def test_other_connections_are_kept(deployment):
     file.parent.mkdir()
     other = '[superlink]\ndefault = "o"\n[superlink.o]\naddress = "a:1"\n'
     file.write_text(other + '[superlink.fedlocal]\naddress = "b:1"\nroot-certificates = "c"\n')
-    write_connection(deployment / "superlink", 8, "0.0.0.0", insecure=True)
+    write_flower_connection_config(deployment / "superlink", 8, "0.0.0.0", insecure=True)
     found = tomllib.loads(file.read_text())["superlink"]
     assert found == {
         "default": "o",
@@ -133,7 +133,7 @@ def test_other_connections_are_kept(deployment):
     }
     file.write_text("[")
     with pytest.raises(ValueError, match=r"config\.toml"):
-        write_connection(deployment / "superlink", 8, "0.0.0.0")
+        write_flower_connection_config(deployment / "superlink", 8, "0.0.0.0")
 
 
 keys = st.from_regex(r"[a-z][a-z0-9_-]{0,8}", fullmatch=True)

@@ -10,16 +10,16 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from fedlocal.api.scoring_trial import ScoringTrial
+from fedlocal.api.scoring_trial import ScoringDryRun
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy import command, doctor
 from fedlocal.flower.deploy.allow.app_hash import build_bundle
 from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.rules import load_rules
+from fedlocal.flower.deploy.allow.rules import load_site_allowlist
 from fedlocal.flower.limits.budget import (
-    charge_budget,
+    charge_privacy_budget,
     choose_renyi_order,
-    describe_budget,
+    describe_spent_privacy_budget,
     read_remaining_budget,
 )
 from fedlocal.flower.limits.settings import Limits
@@ -28,7 +28,7 @@ from fedlocal.flower.records import compute_checksum
 from fedlocal.flower.refusals import BudgetSpent, Declined
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.objective import Objective
-from fedlocal.runs.results.model_privacy import read_guarantee
+from fedlocal.runs.results.model_privacy import read_dp_guarantee
 from tests.support.flower.ruled_lab import PRIVATE, PUBLIC, compute_filter_epsilon, write_budget
 from tests.support.flower.traffic import SECURE, site_of
 from tests.support.paths import ROOT
@@ -91,7 +91,7 @@ def test_the_run_ends_with_the_last_model_that_the_budget_allows(lab, masks, cap
     assert f", west {summary['epsilon']:.3g}\n" in capsys.readouterr().out
     assert "so the run will end early" in caplog.text
     assert "allow.epsilon=8" in (lab.home / "west/audit.jsonl").read_text()
-    assert read_guarantee(lab.model_at("west") / "model.safetensors")[0] == summary["epsilon"]
+    assert read_dp_guarantee(lab.model_at("west") / "model.safetensors")[0] == summary["epsilon"]
     assert len(fedlocal.predict(lab.model_at("west"), lab.table("west"))) == 20
     lab.run(settings)
     assert lab.summary() == summary
@@ -163,7 +163,9 @@ def test_the_node_judges_the_request_that_it_receives(lab, change, charged):
     lab.carry = carry
     with suppress(ConfigError):
         lab.run(f"{PRIVATE} rounds=1")
-    assert f"steps: {charged}," in describe_budget(load_rules(lab.home / "west").limits)
+    assert f"steps: {charged}," in describe_spent_privacy_budget(
+        load_site_allowlist(lab.home / "west").limits
+    )
     replies = (one for one in lab.list_replies() if one.metadata.message_type == "train")
     sent = ["uploads" in one.content for one in replies if site_of(lab, one) == "west"]
     assert sent and any(sent) == bool(charged)
@@ -234,7 +236,7 @@ def test_statistics_of_rows_cannot_be_pinned(lab, monkeypatch):
 def test_an_unusable_record_refuses_until_it_is_restored(limits, tmp_path, damage):
     path, copies = tmp_path / "budget.json", []
     for _ in range(2):
-        charge_budget(limits, "run", 2, 0.1, 5)
+        charge_privacy_budget(limits, "run", 2, 0.1, 5)
         copies.append(path.read_text())
     texts = {
         "cut": copies[1][:50],
@@ -243,29 +245,29 @@ def test_an_unusable_record_refuses_until_it_is_restored(limits, tmp_path, damag
     }
     path.unlink() if damage == "missing" else path.write_text(texts[damage])
     with pytest.raises(Declined, match="damaged, missing or cannot be written"):
-        charge_budget(limits, "run", 2, 0.1, 5)
+        charge_privacy_budget(limits, "run", 2, 0.1, 5)
     with pytest.raises(ValueError, match=r"budget\.json"):
-        describe_budget(limits)
+        describe_spent_privacy_budget(limits)
     path.write_text(copies[1])
-    assert "steps: 10," in describe_budget(limits)
+    assert "steps: 10," in describe_spent_privacy_budget(limits)
 
 
 def test_parallel_requests_cannot_overspend(limits):
     def is_charged(run):
         with suppress(BudgetSpent):
-            charge_budget(limits, str(run), 2, 0.4, 1)
+            charge_privacy_budget(limits, str(run), 2, 0.4, 1)
             return True
         return False
 
     left = read_remaining_budget(limits).count_steps(2, 0.4)
     with ThreadPoolExecutor(8) as pool:
         assert sum(pool.map(is_charged, range(2 * left))) == left > 10
-    assert f"steps: {left}," in describe_budget(limits)
+    assert f"steps: {left}," in describe_spent_privacy_budget(limits)
 
 
 def test_another_budget_keeps_the_order_and_the_charges(limits):
-    charge_budget(limits, "run", 2, 0.4, 10)
-    found = describe_budget(Limits(limits.folder, 1, 1e-5))
+    charge_privacy_budget(limits, "run", 2, 0.4, 10)
+    found = describe_spent_privacy_budget(Limits(limits.folder, 1, 1e-5))
     assert found.startswith(
         f"100.0 % used; epsilon {compute_filter_epsilon(4, (2, 0.4, 10)):.4g} of 1 "
     )
@@ -300,7 +302,7 @@ def test_the_manuals_rules_are_valid_and_its_figures_are_dp_accountings(tmp_path
     assert (len(sections), len(rows)) == (3, 6)
     for section in sections:
         (tmp_path / "node.toml").write_text(section.replace("HASH", "a" * 64))
-        assert load_rules(tmp_path).limits.list_active_keys()
+        assert load_site_allowlist(tmp_path).limits.list_active_keys()
     for row in rows:
         budget, count, steps, noise, own = map(float, row.replace(",", "").split("|"))
         order, rest = choose_renyi_order(budget, 1e-5), (32 / count, int(steps))
@@ -310,7 +312,7 @@ def test_the_manuals_rules_are_valid_and_its_figures_are_dp_accountings(tmp_path
 
 
 def test_no_row_decides_the_scoring(lab, monkeypatch):
-    decide = ScoringTrial.decide
+    decide = ScoringDryRun.decide
     sites_with_rows = set()
 
     def record_rows(trial, stated):
@@ -318,7 +320,7 @@ def test_no_row_decides_the_scoring(lab, monkeypatch):
             sites_with_rows.update(trial.data.clients.here)
         return decide(trial, stated)
 
-    monkeypatch.setattr(ScoringTrial, "decide", record_rows)
+    monkeypatch.setattr(ScoringDryRun, "decide", record_rows)
     lab.run(f"{PRIVATE} rounds=1")
     assert sites_with_rows == {0, 1}
     assert json.loads((lab.model_at("west") / "scoring.json").read_text())["outputs"] == "logits"

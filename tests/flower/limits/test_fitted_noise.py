@@ -7,7 +7,11 @@ import pytest
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.client.node_build import clear_node_caches
-from fedlocal.flower.limits.budget import charge_budget, describe_budget, read_remaining_budget
+from fedlocal.flower.limits.budget import (
+    charge_privacy_budget,
+    describe_spent_privacy_budget,
+    read_remaining_budget,
+)
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node
 from fedlocal.flower.server import step_record
@@ -79,10 +83,12 @@ def test_more_than_twice_the_noise_is_refused_before_any_charge(lab):
 def test_the_used_share_and_the_price_of_a_changed_budget(tmp_path):
     limits, rate = Limits(str(tmp_path), 8, 1e-5), 32 / 300
     assert read_remaining_budget(limits).count_steps(1.07, rate) == 101
-    charge_budget(limits, "run", 2, 0.1, read_remaining_budget(limits).count_steps(2, 0.1) // 2)
-    assert describe_budget(limits).startswith("50.0 % used")
-    assert describe_budget(replace(limits, epsilon=3)).startswith("100.0 % used")
+    charge_privacy_budget(
+        limits, "run", 2, 0.1, read_remaining_budget(limits).count_steps(2, 0.1) // 2
+    )
+    assert describe_spent_privacy_budget(limits).startswith("50.0 % used")
+    assert describe_spent_privacy_budget(replace(limits, epsilon=3)).startswith("100.0 % used")
     (tmp_path / "raised").mkdir()
-    charge_budget(small := Limits(str(tmp_path / "raised"), 1, 1e-5), "pilot", 100, rate, 1)
+    charge_privacy_budget(small := Limits(str(tmp_path / "raised"), 1, 1e-5), "pilot", 100, rate, 1)
     raised = read_remaining_budget(replace(small, epsilon=8))
     assert (raised.count_steps(1.07, rate), raised.find_min_noise(rate, 100)) == (1, 2)

@@ -7,7 +7,7 @@ import pytest
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.allow.app_hash import build_bundle
 from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.rules import load_rules
+from fedlocal.flower.deploy.allow.rules import load_site_allowlist
 from fedlocal.flower.records import compute_checksum
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.ruled_lab import PRIVATE, write_budget
@@ -144,10 +144,10 @@ def test_another_client_app_cannot_ignore_the_limits(lab, tmp_path):
 def test_invalid_limits_are_named(tmp_path, rules, message):
     (tmp_path / "node.toml").write_text(f"[allow]\napps = []\n{rules}")
     with pytest.raises(ValueError, match=message):
-        load_rules(tmp_path)
+        load_site_allowlist(tmp_path)
 
 
 def test_a_node_setting_with_the_name_of_a_limit_warns(tmp_path, capsys):
     (tmp_path / "node.toml").write_text("[allow]\napps = []\n[node-config]\nleast_rows = 20")
-    assert not load_rules(tmp_path).limits.list_active_keys()
+    assert not load_site_allowlist(tmp_path).limits.list_active_keys()
     assert "node-config.least_rows has no effect as a rule" in capsys.readouterr().err

@@ -16,7 +16,7 @@ from fedlocal.flower.transport import NodesMissing
 from fedlocal.objective.randomness import secret_random
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.runs.results.model_privacy import read_guarantee
+from fedlocal.runs.results.model_privacy import read_dp_guarantee
 from tests.support.flower.lab import NAMES, ROWS
 from tests.support.flower.ruled_lab import PRIVATE, write_budget
 from tests.support.flower.traffic import SECURE, site_of
@@ -170,7 +170,7 @@ def stop_in_round_3(lab):
 def test_a_stop_costs_nothing_and_its_models_state_their_epsilon(lab):
     stop_in_round_3(lab)
     for folder in (lab.folder, lab.model_at("west")):
-        assert read_guarantee(folder / "model.safetensors") == (is_epsilon_of(2, 6, 0.4), 1e-5)
+        assert read_dp_guarantee(folder / "model.safetensors") == (is_epsilon_of(2, 6, 0.4), 1e-5)
     lab.run(PRIVATE)
     assert lab.summary()["epsilon"] == is_epsilon_of(2, 12, 0.4)
 

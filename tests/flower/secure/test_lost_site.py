@@ -8,8 +8,8 @@ import pandas as pd
 import pytest
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.deploy.membership import pin_roster, revoke_sites
-from fedlocal.flower.deploy.run_sites import advise_on_roster, list_run_sites
+from fedlocal.flower.deploy.membership import install_trusted_roster, revoke_sites
+from fedlocal.flower.deploy.run_sites import describe_roster_needed_to_resume, list_run_sites
 from fedlocal.flower.deploy.submissions import Submission
 from fedlocal.flower.server import masked_rounds, server_run
 from fedlocal.flower.transport import NodesMissing
@@ -41,12 +41,12 @@ def lose(lab, name, settings="", after=2):
     revoke_sites(link, [name])
     lab.down.add(name)
     lab.assigned = list_run_sites(link, submission)
-    assert "can resume without site" in advise_on_roster(link, submission)
+    assert "can resume without site" in describe_roster_needed_to_resume(link, submission)
 
 
 def pin(lab, *names):
     for name in names or lab.assigned:
-        pin_roster(lab.home / name, lab.home / "deployment/superlink/roster.json")
+        install_trusted_roster(lab.home / name, lab.home / "deployment/superlink/roster.json")
 
 
 def flatten(lab):
@@ -146,7 +146,7 @@ def test_full_batches_are_refused_by_the_server_and_by_the_nodes(lab, monkeypatc
     with pytest.raises(ConfigError, match="the run has lost site east: a run with full gradients"):
         lab.run(f"{RUN} {settings}")
     assert np.isfinite(flatten(lab)).all()
-    monkeypatch.setattr(server_run, "check_continuation", lambda *_: None)
+    monkeypatch.setattr(server_run, "check_resume_without_lost_sites", lambda *_: None)
     with pytest.raises(ConfigError, match="refuses the round: a run with full gradients"):
         lab.run(f"{RUN} {settings}")
 

@@ -8,7 +8,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower import FedLocal
-from fedlocal.flower.secure.maskable import check_maskable
+from fedlocal.flower.secure.maskable import check_supports_secure_aggregation
 from fedlocal.report.runs import read_rows
 from tests.support.flower.lab import ADAPTED
 from tests.support.flower.maskable_methods import (
@@ -99,7 +99,7 @@ def test_flowers_engine_masks_with_throwaway_keys(cli, here):
 def test_the_other_methods_are_refused(name):
     sim = build(compose(f"strategy={name} K=4 dataset=synthetic").cfg).simulation
     with pytest.raises(ConfigError, match=r"is refused: .*(each client|compresses updates)"):
-        check_maskable(sim)
+        check_supports_secure_aggregation(sim)
 
 
 @pytest.mark.parametrize(

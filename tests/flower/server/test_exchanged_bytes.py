@@ -12,9 +12,9 @@ from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inline_payloads import bytes_to_array, inline_payloads
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.sites import load_payload_count
+from fedlocal.flower.sites import load_payload_byte_counts
 from fedlocal.flower.transport import NodesMissing, count_payload_bytes
-from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_layout import STOP
 from tests.support.flower.ruled_lab import PRIVATE
@@ -71,7 +71,7 @@ def test_all_messages_are_counted_across_a_stop(lab, capsys, caplog, overrides):
     )
     assert (lab.folder / "SHA256SUMS").exists()
     for name in ("summary.json", "sites.json"):
-        check_unchanged(lab.folder / name)
+        verify_checksum(lab.folder / name)
     if PRIVATE in overrides:
         assert S_IMODE((lab.folder / "summary.json").stat().st_mode) == 0o600
 
@@ -113,7 +113,7 @@ def test_a_run_of_an_earlier_version_says_from_which_round_it_counts(lab, capsys
 def test_a_damaged_count_is_refused(tmp_path, stored):
     (tmp_path / "sites.json").write_text(json.dumps({"exchanged": stored}))
     with pytest.raises(FileRefused, match=r"sites\.json"):
-        load_payload_count(tmp_path, 1)
+        load_payload_byte_counts(tmp_path, 1)
 
 
 @pytest.mark.slow

@@ -9,7 +9,12 @@ from flwr.app import RecordDict
 from fedlocal.flower.client import node_build
 from fedlocal.flower.handshake import encode_handshake_reply
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.refusals import REQUEST_FAILED, RUN_MISMATCH, add_sender, encode_refusal
+from fedlocal.flower.refusals import (
+    REQUEST_FAILED,
+    RUN_MISMATCH,
+    add_site_name_and_version,
+    encode_refusal,
+)
 from fedlocal.flower.server import site_registry
 from fedlocal.flower.sites import Stopped, load_sites
 from fedlocal.flower.transport import Machine, NodesMissing
@@ -20,13 +25,13 @@ OUTDATED = r"site south cannot take part: it has fedlocal 0\.6\.0, .* runtime\.m
 
 
 def refuse(name, cause=RUN_MISMATCH):
-    refusal = add_sender(encode_refusal(cause, "another digest"), name)
+    refusal = add_site_name_and_version(encode_refusal(cause, "another digest"), name)
     refusal["sender"]["version"] = "0.6.0"
     return refusal
 
 
 def greet(name, partition, count=2):
-    return add_sender(
+    return add_site_name_and_version(
         encode_handshake_reply(Machine(0, partition, count, 0, ""), "cpu", 0, True), name
     )
 
@@ -163,7 +168,7 @@ def test_a_second_node_of_a_site_takes_over(registry, nodes):
 
 
 def test_an_unreadable_greeting_does_not_stop_the_run(registry, nodes):
-    nodes[2] = add_sender(RecordDict(), "south")
+    nodes[2] = add_site_name_and_version(RecordDict(), "south")
     registry.wait_for_quorum(lambda _: 1)
     assert registry.poll_connected() == {0}
 

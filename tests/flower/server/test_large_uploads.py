@@ -88,7 +88,7 @@ def test_a_full_disk_changes_nothing(tmp_path, monkeypatch):
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(large_uploads, "spill_rows", fail)
+    monkeypatch.setattr(large_uploads, "concatenate_on_disk", fail)
     sim = simulation(STATEFUL, rounds=2)
     assert_same(run_in_folder(Rig(sim, 3), tmp_path), in_process(sim))
 

@@ -12,7 +12,7 @@ import fedlocal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.runs.results.model_privacy import UNPROTECTED, read_guarantee
+from fedlocal.runs.results.model_privacy import UNPROTECTED, read_dp_guarantee
 from fedlocal.utils.run_layout import STOP
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
 from tests.support.flower.lab import NAMES
@@ -175,8 +175,8 @@ def test_the_models_of_a_stopped_private_run_state_their_privacy(lab, strategy):
     lab.events[2] = (lab.folder / STOP).touch
     lab.run(f"strategy={strategy} privacy=client privacy.noise=2 evaluate.clients=false")
     spent = pytest.approx((pd.read_csv(lab.folder / "metrics.csv")["epsilon"].iloc[-1], 1e-5))
-    assert read_guarantee(lab.folder / "model.safetensors") == spent
-    at_site = read_guarantee(lab.model_at("west") / "model.safetensors")
+    assert read_dp_guarantee(lab.folder / "model.safetensors") == spent
+    at_site = read_dp_guarantee(lab.model_at("west") / "model.safetensors")
     assert at_site == (spent if strategy == "fedavg" else UNPROTECTED)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.client import handlers, slot_responder
-from fedlocal.flower.refusals import RUN_MISMATCH, add_sender, encode_refusal
+from fedlocal.flower.refusals import RUN_MISMATCH, add_site_name_and_version, encode_refusal
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.version import __version__
@@ -183,7 +183,9 @@ def test_a_site_that_returns_with_another_version_is_named(lab, caplog, monkeypa
     def of_other_version(request, site, limits):
         if site.name != "south":
             return answer(request, site, limits)
-        refusal = add_sender(encode_refusal(RUN_MISMATCH, "another digest"), site.name)
+        refusal = add_site_name_and_version(
+            encode_refusal(RUN_MISMATCH, "another digest"), site.name
+        )
         refusal["sender"]["version"] = "9.9.0"
         return refusal, request.kept
 

@@ -12,7 +12,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower import transport
 from fedlocal.flower.client import handlers, slot_responder
 from fedlocal.flower.inprocess import InProcessGrid
-from fedlocal.flower.limits.required_settings import check_required_settings
+from fedlocal.flower.limits.required_settings import check_config_meets_site_rules
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.refusals import Declined
 from fedlocal.flower.server.asynchrony.event_file import EventFile
@@ -20,7 +20,7 @@ from fedlocal.flower.transport import NodesMissing
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import checkpoints
-from fedlocal.runs.results.run_result import build_consensus_model
+from fedlocal.runs.results.run_result import build_global_or_mean_model
 from fedlocal.runs.slot_trainer import run_to_completion
 from tests.support.flower.delays import (
     Killed,
@@ -52,7 +52,7 @@ def check_simulation(lab, overrides):
     line = f"{common} {overrides} clock=arrivals clock.path={lab.folder}"
     sim = build(compose(line).cfg).simulation
     progress = run_to_completion(sim, initial_progress(sim))
-    weights = build_consensus_model(sim, progress.state).state_dict()
+    weights = build_global_or_mean_model(sim, progress.state).state_dict()
     assert lab.weights() == {name: weights[name].tolist() for name in lab.weights()}
     rows = read_rows(lab.folder)
     for column in ("staleness", "lr", "uplink_bytes", "sim_seconds"):
@@ -333,9 +333,9 @@ def test_a_stop_ends_the_wait_for_open_requests(shared, monkeypatch, caplog, sco
 
 def test_a_rule_on_rounds_bounds_the_updates_of_a_site():
     composed = compose(f"{PLAIN} {REAL} K=3 rounds=6")
-    check_required_settings(composed, Limits(require=("rounds<=18",)))
+    check_config_meets_site_rules(composed, Limits(require=("rounds<=18",)))
     with pytest.raises(Declined, match="one site may send all K updates"):
-        check_required_settings(composed, Limits(require=("rounds<=17",)))
+        check_config_meets_site_rules(composed, Limits(require=("rounds<=17",)))
 
 
 @pytest.mark.parametrize(

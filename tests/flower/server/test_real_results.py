@@ -1,14 +1,14 @@
 """The report and the log of a run with real arrivals."""
 
-from fedlocal.flower.runtime import _print_relevant_line
+from fedlocal.flower.runtime import _print_log_line_if_relevant
 from fedlocal.report.analysis.measured_seconds import has_measured_seconds
-from fedlocal.report.analysis.update_shares import note_update_shares
+from fedlocal.report.analysis.update_shares import list_site_update_share_notes
 from fedlocal.report.figures import curves
 from fedlocal.report.figures.panels import build_metric_plot
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_run
 from fedlocal.report.tabular.for_paper import build_paper_tables
-from fedlocal.report.webpage.page import write_page
+from fedlocal.report.webpage.page import write_html_report
 from tests.support.flower.delays import is_update, name_site
 from tests.support.report.folders import amended, run_folder
 
@@ -21,7 +21,7 @@ def test_a_report_has_measured_seconds_and_the_shares(lab, monkeypatch):
     lab.carry = lambda one: () if is_update(one) and name_site(lab, one) == "west" else (one,)
     lab.run(JOB, REAL)
     report = build_report([read_run(lab.folder, "6")], ReportOptions())
-    write_page(report, lab.home / "page.html")
+    write_html_report(report, lab.home / "page.html")
     page = (lab.home / "page.html").read_text(encoding="utf-8")
     for text in (page, build_paper_tables(report).results.to_markdown()):
         assert text.count("measured seconds") and not text.count("simulated seconds")
@@ -36,7 +36,7 @@ def test_a_report_has_measured_seconds_and_the_shares(lab, monkeypatch):
 def test_the_log_of_the_engine_shows_the_shares(lab, capsys):
     lab.run(JOB, REAL)
     for line in capsys.readouterr().out.splitlines():
-        _print_relevant_line("", line)
+        _print_log_line_if_relevant("", line)
     assert capsys.readouterr().out.count("sent 2 of 6 updates (33%)") == 3
 
 
@@ -44,4 +44,4 @@ def test_sites_that_follow_a_stored_order_have_no_shares(tmp_path):
     folder = run_folder(tmp_path / "0", choices={"clock": "arrivals"})
     run = read_run(amended(folder, sites=[{"name": "north"}]), "0")
     assert has_measured_seconds(run)
-    assert note_update_shares([run]) == []
+    assert list_site_update_share_notes([run]) == []

@@ -6,7 +6,7 @@ import pytest
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.flower.server.simulated_savings import describe_simulated_savings
+from fedlocal.flower.server.simulated_savings import describe_simulation_only_savings
 
 SAVINGS = {
     "double_compression": "",
@@ -29,7 +29,7 @@ SAVINGS = {
 @pytest.mark.parametrize("strategy", SAVINGS)
 def test_each_kind_of_saving_is_named(strategy):
     sim = build(compose(f"dataset=synthetic strategy={strategy}").cfg).strategy_simulation
-    savings = describe_simulated_savings(sim).partition(": ")[2]
+    savings = describe_simulation_only_savings(sim).partition(": ")[2]
     assert re.fullmatch(SAVINGS[strategy], re.sub(r" \(.*?\)", "", savings))
 
 

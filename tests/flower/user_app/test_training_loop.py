@@ -21,7 +21,7 @@ import fedlocal
 import strategies
 from fedlocal.flower import local_round, run_in_process, strategy_of
 from fedlocal.flower.inprocess import faultless
-from fedlocal.flower.user_app.corrected_steps import StepLog
+from fedlocal.flower.user_app.corrected_steps import StepSizeLog
 from fedlocal.slots.compress import Natural
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import FLTrust, Median
@@ -324,7 +324,7 @@ def test_step_size_and_momentum_may_change_within_a_round():
 def test_lengths_are_what_a_constant_gradient_makes(options):
     ends = []
     for mu in (0.0, 0.7):
-        log, w = StepLog(0.7), torch.zeros((), dtype=torch.float64, requires_grad=True)
+        log, w = StepSizeLog(0.7), torch.zeros((), dtype=torch.float64, requires_grad=True)
         optimiser = torch.optim.SGD([w], lr=0.1, momentum=0.9, **options)
         for rate, momentum in ((0.1, 0.9), (0.3, 0.5), (0.2, 0.8)):
             optimiser.param_groups[0].update(lr=rate, momentum=momentum)

@@ -8,7 +8,7 @@ import torch
 
 from fedlocal.cli.check.cases import AUTOCAST, list_all_cases
 from fedlocal.cli.check.comparison import compare_with_cpu
-from fedlocal.cli.check.inputs import write_inputs, write_language_model
+from fedlocal.cli.check.inputs import write_language_model, write_synthetic_data_files
 
 CASES = {case.name: case for case in list_all_cases()}
 # CI runs these cases, most of which need a part of CUDA that `fake_cuda.py` lacks.
@@ -22,7 +22,7 @@ SAMPLE_WITH_GRAPHS = (
 SAMPLE = (*SAMPLE_WITH_GRAPHS, AUTOCAST, "model._target_=fedlocal.cli.check.models.WithLSTM")
 OTHERS = [pytest.param(name, marks=pytest.mark.slow) for name in CASES if name not in SAMPLE]
 
-write_inputs_once = cache(write_inputs)
+write_inputs_once = cache(write_synthetic_data_files)
 
 
 def run_case(case):

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.data.lazy.structures import place_batch
+from fedlocal.data.lazy.structures import move_and_cast_batch
 from fedlocal.objective import construction
 from fedlocal.objective.checks.alignment import find_parameters_to_align
 from fedlocal.objective.checks.dry_run import DryRun
@@ -61,7 +61,7 @@ def test_a_dataclass_is_moved_as_a_copy_with_its_dtypes(slots):
 
     batch = Batch(X.double(), [Batch(Y, ["text"])])
     with fake_cuda.present():
-        moved = place_batch(batch, torch.empty(0, device="gpu"))
+        moved = move_and_cast_batch(batch, torch.empty(0, device="gpu"))
         assert moved.x.device.type == moved.rest[0].x.device.type == "gpu"
         assert moved.x.dtype == torch.float64 and moved.rest[0].rest == ["text"]
     assert batch.x.is_cpu and batch.rest[0].x.is_cpu

@@ -8,8 +8,8 @@ from torch import nn
 from torch.backends import cudnn
 
 import fedlocal
-from fedlocal.objective.checks.rowwise_check import is_rowwise
-from fedlocal.objective.checks.tolerances import observe_precision
+from fedlocal.objective.checks.rowwise_check import is_output_batch_independent
+from fedlocal.objective.checks.tolerances import record_numeric_precision
 from fedlocal.objective.checks.varying_sums import has_only_rounding_noise
 from fedlocal.objective.network.upcasting import enable_upcasting
 from strategies import fedavg
@@ -90,7 +90,9 @@ def test_rounding_that_depends_on_the_batch_size_keeps_evaluations_in_batches(ki
 
 
 def test_a_coarse_dtype_hides_no_weak_dependence_on_the_batch():
-    assert not is_rowwise(Layer(lambda x: COARSE["frozen"](x) + 0.02 * x.mean(0)), X)
+    assert not is_output_batch_independent(
+        Layer(lambda x: COARSE["frozen"](x) + 0.02 * x.mean(0)), X
+    )
 
 
 def test_a_quantizer_may_take_its_scale_from_the_batch():
@@ -98,13 +100,13 @@ def test_a_quantizer_may_take_its_scale_from_the_batch():
         scale = x.abs().max() / 127
         return (x / scale).round() * scale
 
-    assert is_rowwise(Layer(quantize), X)
+    assert is_output_batch_independent(Layer(quantize), X)
 
 
 def test_storage_in_16_bits_is_no_computation():
     model = nn.Sequential(nn.Embedding(4, 4), nn.Linear(4, 4)).bfloat16().requires_grad_(False)
     enable_upcasting(model, torch.bfloat16)
-    assert observe_precision(lambda: model(Y)).epsilon == torch.finfo(torch.float32).eps
+    assert record_numeric_precision(lambda: model(Y)).epsilon == torch.finfo(torch.float32).eps
 
 
 def test_a_model_may_set_cudnns_flags():

@@ -10,9 +10,12 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
 from fedlocal.objective.checks import batch_checks, gradient_check
-from fedlocal.objective.checks.trial_memory import retry_with_smaller_batches, run_check
+from fedlocal.objective.checks.trial_memory import (
+    retry_with_smaller_batches,
+    run_check_or_skip_on_oom,
+)
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.tracing.rounding import EagerCall
+from fedlocal.runtime.tracing.rounding import EagerReferenceCall
 from strategies import fedavg
 
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
@@ -110,8 +113,8 @@ def test_a_loaders_batch_that_only_hooks_can_split_is_tried_in_parts():
     ("owner", "name", "message"),
     [
         (batch_checks, "inspect_model", "skipped the check of the model's state"),
-        (gradient_check, "deep_copy", "skipped the check that all parameters get"),
-        (EagerCall, "find_difference", "not enough memory to check a trace"),
+        (gradient_check, "copy_model_sharing_frozen", "skipped the check that all parameters get"),
+        (EagerReferenceCall, "find_difference", "not enough memory to check a trace"),
     ],
 )
 def test_a_check_that_never_fits_is_skipped(owner, name, message, monkeypatch, caplog):
@@ -186,6 +189,8 @@ def test_a_retry_keeps_a_verdict_but_not_a_failure_on_its_small_batch(caplog):
         raise exhaust() if size > 2 else error
 
     with pytest.raises(ValueError, match="wrong"):
-        run_check("of it", lambda size: fail(size, ValueError("wrong")), 4)
-    assert run_check("of it", lambda size: fail(size, IndexError()), 4, fallback=7) == 7
+        run_check_or_skip_on_oom("of it", lambda size: fail(size, ValueError("wrong")), 4)
+    assert (
+        run_check_or_skip_on_oom("of it", lambda size: fail(size, IndexError()), 4, fallback=7) == 7
+    )
     assert caplog.messages == ["not enough memory: skipped the check of it"]

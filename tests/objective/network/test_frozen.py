@@ -99,7 +99,7 @@ def test_trials_clients_and_evaluations_read_the_callers_frozen_tensors(tmp_path
     result = train(model, frozen=["0"], personal=["2.bias"], frozen_dtype="float32")
     result.save(tmp_path)
     assert addresses == {model[1][0].weight.data_ptr()}
-    assert isinstance(vars(result)["model"], shared_model.SharedModel)
+    assert isinstance(vars(result)["model"], shared_model.DeferredModelCopy)
     assert model[0].weight.requires_grad
 
 

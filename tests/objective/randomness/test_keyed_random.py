@@ -16,7 +16,7 @@ from fedlocal import simulate
 from fedlocal.objective.randomness.keyed_random import KeyedRandomMode
 from fedlocal.objective.randomness.random_stream import KeyedStream
 from fedlocal.runtime import Vmapped
-from fedlocal.vectors.rng import Purpose, derive_step_keys
+from fedlocal.vectors.rng import Purpose, derive_step_seeds
 from strategies import local_sgd, mime
 from tests.support.choices import sample
 from tests.support.usercode import plain
@@ -193,7 +193,7 @@ def test_a_gradient_is_that_of_a_plain_loop_with_its_seed(name):
     ours = simulate(plain.seeded(make), [(x, y)], local_sgd(0.05, 1), rounds=1, **options)
     model = plain.seeded(make)
     with torch.random.fork_rng():
-        torch.manual_seed(int(derive_step_keys(3, Purpose.FORWARD, np.array([0]), 0, 1)[0, 0]))
+        torch.manual_seed(int(derive_step_seeds(3, Purpose.FORWARD, np.array([0]), 0, 1)[0, 0]))
         F.cross_entropy(model(x), y).backward()
     moved = torch.cat([(p - 0.05 * p.grad).flatten() for p in model.parameters()])
     assert torch.allclose(ours.params, moved, rtol=0, atol=1e-15)

@@ -13,7 +13,7 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import CausalLM
 from fedlocal.objective import construction
-from fedlocal.objective.checks.trimming_check import BUCKET_LENGTHS, detect_trimming
+from fedlocal.objective.checks.trimming_check import BUCKET_LENGTHS, find_safe_padding_trimming
 from fedlocal.objective.gradients import NO_PARTS, Batch
 from fedlocal.objective.losses import CrossEntropy, cross_entropy
 from fedlocal.rounds.evaluations import batching
@@ -94,7 +94,7 @@ def prepared(lengths, runtime, strategy=None, rounds=2):
 
 
 def lengths_of(model, loss=LOSS):
-    trimming = detect_trimming(model, loss, *padded((5,)))
+    trimming = find_safe_padding_trimming(model, loss, *padded((5,)))
     return trimming and trimming.lengths
 
 
@@ -104,7 +104,7 @@ def untrimmed(monkeypatch):
 
     def without(*given, **options):
         with monkeypatch.context() as patch:
-            patch.setattr(construction, "detect_trimming", lambda *_: None)
+            patch.setattr(construction, "find_safe_padding_trimming", lambda *_: None)
             return run(*given, **options)
 
     return without
@@ -429,7 +429,7 @@ def test_a_model_that_counts_the_padding_token_of_the_data_keeps_its_bits(counte
         return simulate(model, [padded_with(40_123)], fedavg(0.1, 1), 1, **options)
 
     ours = result()
-    monkeypatch.setattr(construction, "detect_trimming", lambda *_: None)
+    monkeypatch.setattr(construction, "find_safe_padding_trimming", lambda *_: None)
     theirs = result()
     assert torch.equal(ours.params, theirs.params)
     assert_close(ours, theirs)

@@ -11,7 +11,7 @@ from fedlocal.report.figures import heat_maps as drawing
 from fedlocal.report.figures.heat_maps import build_heat_maps
 from fedlocal.report.figures.panels import build_metric_plot
 from fedlocal.report.webpage.page_curves import build_line_styles
-from fedlocal.report.webpage.page_tables import render_heat_tables, render_target_tables
+from fedlocal.report.webpage.page_tables import render_cost_to_target_tables, render_heat_map_tables
 from tests.support.report.folders import method_folder, run_folder
 from tests.support.report.html_tables import bold, cells, report
 
@@ -38,7 +38,7 @@ def maps(found):
 
 def cheapest(found):
     """Return the methods that reach the target in a bold number of rounds."""
-    table = render_target_tables(found).costs["rounds"]
+    table = render_cost_to_target_tables(found).costs["rounds"]
     head, *rows = cells(table)
     return {rows[row][0].split(",")[0] for row, column in bold(table) if head[column] == "0.8"}
 
@@ -110,7 +110,7 @@ def test_the_best_cell_of_a_heat_map_is_the_brightest(tmp_path, monkeypatch, met
         given = {"accuracies": (0.5,), "columns": {metric: (value,)}}
         run_folder(tmp_path / str(value), f"K={clients}", f"H={period}", **given)
     found, figures = report(tmp_path, metric=metric), []
-    ((_, table),) = render_heat_tables(found)[found.figure_options.names.metric(metric)]
+    ((_, table),) = render_heat_map_tables(found)[found.figure_options.names.metric(metric)]
     row, column = re.search(rf"row(\d)_col(\d) {{\s*background-color: {BRIGHTEST}", table).groups()
     assert float(cells(table)[int(row) + 1][int(column)]) == best
 

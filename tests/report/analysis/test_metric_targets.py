@@ -5,7 +5,7 @@ import pytest
 from fedlocal.report.command import main
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.webpage.page_tables import render_target_tables
+from fedlocal.report.webpage.page_tables import render_cost_to_target_tables
 from tests.support.report.folders import run_folder
 
 # By accuracy the second method is ahead, and by perplexity the first.
@@ -35,7 +35,7 @@ def test_the_goal_of_the_runs_is_the_target(tmp_path, mode, rounds):
     report = build_report(sweep(tmp_path, f"goal.mode={mode}"), ReportOptions())
     assert report.target == 8 and rounds_of(report) == rounds
     assert {*report.target_table["target metric"]} == {"test_perplexity"}
-    assert "perplexity" in render_target_tables(report).accuracy
+    assert "perplexity" in render_cost_to_target_tables(report).accuracy
 
 
 def test_a_given_target_is_an_accuracy(tmp_path):

@@ -2,8 +2,8 @@ import pytest
 
 from fedlocal.report.analysis.series import (
     AXES,
-    collect_metric_names,
-    compute_series,
+    collect_metric_display_names,
+    compute_learning_curve,
     summarize_last_values,
 )
 from fedlocal.report.command import main
@@ -25,7 +25,7 @@ def test_mean_and_sample_deviation_where_all_seeds_have_a_value(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.1, None, 0.5, 0.9))
     run_folder(tmp_path / "1", "seed=1", accuracies=(0.3, 0.4, None, 0.5))
     (group,) = groups(tmp_path)
-    one = compute_series(group, "test_accuracy", BY_KEY["rounds"])
+    one = compute_learning_curve(group, "test_accuracy", BY_KEY["rounds"])
     assert one.x == [1, 4]
     assert one.mean == pytest.approx([0.2, 0.7])
     assert one.deviation == pytest.approx([0.2 / 2**0.5, 0.4 / 2**0.5])
@@ -42,7 +42,7 @@ def test_mean_and_sample_deviation_where_all_seeds_have_a_value(tmp_path):
 )
 def test_the_four_axes(tmp_path, axis, places):
     run_folder(tmp_path / "0")
-    one = compute_series(groups(tmp_path)[0], "train_loss", BY_KEY[axis])
+    one = compute_learning_curve(groups(tmp_path)[0], "train_loss", BY_KEY[axis])
     assert one.x == pytest.approx(places)
     assert one.mean == pytest.approx([0.5, 0.2, 0.1])
     assert one.deviation == []
@@ -54,7 +54,7 @@ def test_positions_are_averaged_too(tmp_path):
     metrics = tmp_path / "1/metrics.csv"
     # As if a trigger had sent less.
     metrics.write_text(metrics.read_text().replace(",4000,4000,", ",2000,4000,"))
-    one = compute_series(groups(tmp_path)[0], "test_accuracy", BY_KEY["bytes"])
+    one = compute_learning_curve(groups(tmp_path)[0], "test_accuracy", BY_KEY["bytes"])
     assert one.x == pytest.approx([0.007, 0.016, 0.024])
 
 
@@ -62,20 +62,24 @@ def test_a_mean_ends_where_a_seed_diverges(tmp_path):
     nan = float("nan")
     run_folder(tmp_path / "0", accuracies=(0.1, nan))
     run_folder(tmp_path / "1", "seed=1")
-    one = compute_series(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"])
+    one = compute_learning_curve(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"])
     assert one.mean[0] == pytest.approx(0.3) and one.mean[1] != one.mean[1]
 
 
 def test_seeds_without_a_common_round_have_no_curve(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.1, None))
     run_folder(tmp_path / "1", "seed=1", accuracies=(None, 0.2))
-    assert compute_series(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"]) == ([], [], [])
+    assert compute_learning_curve(groups(tmp_path)[0], "test_accuracy", BY_KEY["rounds"]) == (
+        [],
+        [],
+        [],
+    )
     draw_training_curves(groups(tmp_path), tmp_path / "curves.png")
 
 
 def test_usual_metrics_come_first_and_axes_are_none(tmp_path):
     run_folder(tmp_path / "0")
-    assert list(collect_metric_names(groups(tmp_path))) == [
+    assert list(collect_metric_display_names(groups(tmp_path))) == [
         "test_accuracy",
         "train_loss",
         "test_loss",
@@ -138,7 +142,7 @@ def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch, caps
     run_folder(tmp_path / "1", "seed=1", accuracies=(0.4, 0.6))
     run_folder(tmp_path / "2", "seed=2", accuracies=(0.3, None, 0.3))
     (group,) = groups(tmp_path)
-    one = compute_series(group, "test_accuracy", BY_KEY["rounds"])
+    one = compute_learning_curve(group, "test_accuracy", BY_KEY["rounds"])
     assert one.x == [1, 3, 4, 5]
     assert one.mean == pytest.approx([0.3, 0.5, 1.6 / 3, 0.6])
     # The curve ends at the means of the tables.
@@ -149,7 +153,7 @@ def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch, caps
         (one.mean[-1], one.deviation[-1])
     )
     # A longer run sends 0.008 MB a round.
-    sent = compute_series(group, "test_accuracy", BY_KEY["bytes"]).x
+    sent = compute_learning_curve(group, "test_accuracy", BY_KEY["bytes"]).x
     assert sent == pytest.approx([0.008, 0.024, 0.032, 0.04])
     drawn, note = [], "a run that ended early keeps its last value"
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
@@ -167,5 +171,5 @@ def test_positions_move_on_as_those_of_the_longer_runs_do(tmp_path):
     metrics.write_text(metrics.read_text().replace("1,10,", "1,4,").replace("2,20,", "2,8,"))
     summary = tmp_path / "1/summary.json"
     summary.write_text(summary.read_text().replace('"local_steps": 20', '"local_steps": 8'))
-    one = compute_series(groups(tmp_path)[0], "test_accuracy", BY_KEY["local_steps"])
+    one = compute_learning_curve(groups(tmp_path)[0], "test_accuracy", BY_KEY["local_steps"])
     assert one.x == pytest.approx([7, 14, 24, 34])

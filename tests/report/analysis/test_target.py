@@ -4,13 +4,13 @@ import pytest
 
 from fedlocal.report.analysis.target import (
     choose_target_accuracy,
-    find_shared_target,
+    find_common_metric_target,
     tabulate_target_costs,
 )
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.report.webpage.page_tables import render_target_tables
+from fedlocal.report.webpage.page_tables import render_cost_to_target_tables
 from tests.support.report.folders import run_folder
 
 
@@ -81,15 +81,15 @@ def test_the_goal_that_all_runs_share_is_the_target(tmp_path):
     for name, config in (("2", goal(0.5)), ("3", goal(0.6, "test_loss")), ("4", goal(None))):
         run_folder(tmp_path / name, f"H={name}", accuracies=(0.6,), config=config)
         other = read_runs([tmp_path / name])
-        assert find_shared_target(group_runs([*found.runs, *other])) is None
-    assert find_shared_target(group_runs(other)) is None
+        assert find_common_metric_target(group_runs([*found.runs, *other])) is None
+    assert find_common_metric_target(group_runs(other)) is None
 
 
 def test_an_accuracy_that_was_not_measured_is_not_one_that_was_not_reached(tmp_path):
     for number, accuracy in enumerate((0.9, 0.5, None)):
         run_folder(tmp_path / f"{number}", f"H={number + 1}", accuracies=(accuracy,))
     assert [row["reached"] for row in rows(tmp_path, 0.9)] == [1, 0, None]
-    costs = render_target_tables(
+    costs = render_cost_to_target_tables(
         build_report(read_runs([tmp_path]), ReportOptions(target=0.9))
     ).costs
     assert re.findall("<td[^>]*>([^<]*)</td>", costs["rounds"])[2::3] == ["1", "-", ""]

@@ -12,12 +12,12 @@ import fedlocal
 import strategies
 from fedlocal.config.components import build_configured_strategy
 from fedlocal.report import write
-from fedlocal.report.analysis.protocols import UNKNOWN, read_protocol
+from fedlocal.report.analysis.protocols import UNKNOWN, describe_training_setup
 from fedlocal.report.command import main
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import FinishedRun, read_runs
 from fedlocal.report.tabular.for_paper import build_paper_tables
-from fedlocal.runs.results.training_protocol import describe_protocol
+from fedlocal.runs.results.training_protocol import describe_optimization_settings
 from tests.support.problems import ragged
 from tests.support.report.folders import amended, method_folder
 from tests.support.strategies_in_conf import NAMES, with_strategy
@@ -157,7 +157,7 @@ def test_an_unknown_protocol_is_no_certain_difference(tmp_path):
 def test_a_setting_that_an_own_train_had_to_use_is_known(tmp_path):
     given = ragged.small_model(), ragged.ragged_clients(), Own(0.1, 2), 1
     fedlocal.simulate(*given, clip_norm=2, progress=False).save(tmp_path)
-    protocol = read_protocol(*read_runs([tmp_path]))
+    protocol = describe_training_setup(*read_runs([tmp_path]))
     assert (protocol["clipping"], protocol["client weights"]) == ("2", UNKNOWN)
 
 
@@ -176,8 +176,8 @@ def test_the_settings_of_an_earlier_run_give_the_stored_protocol(name):
     sim = SimpleNamespace(strategy=strategy, objective=SimpleNamespace(clip_norm=None))
     summary = {"config": {"strategy": OmegaConf.to_container(cfg.strategy, resolve=True)}}
     earlier, stored = (
-        read_protocol(FinishedRun(Path(), "", [], summary | more))
-        for more in ({}, {"protocol": describe_protocol(sim)})
+        describe_training_setup(FinishedRun(Path(), "", [], summary | more))
+        for more in ({}, {"protocol": describe_optimization_settings(sim)})
     )
     known = {key: value for key, value in earlier.items() if value not in ("", UNKNOWN)}
     assert "client optimizer" in known and known == {key: stored[key] for key in known}
@@ -213,7 +213,7 @@ def test_unknown_groups_are_named_only_beside_known_groups(tmp_path, other, is_n
         given = ragged.small_model(), ragged.ragged_clients(), kind(0.1, 2), 1
         result = fedlocal.simulate(*given, clip_norm=2, progress=False, resume=tmp_path / name)
         result.save(tmp_path / "runs" / name, strategy=name)
-    assert read_protocol(*read_runs([tmp_path / "runs/b"]))["parameter groups"] == UNKNOWN
+    assert describe_training_setup(*read_runs([tmp_path / "runs/b"]))["parameter groups"] == UNKNOWN
     notes = str(build_tables(tmp_path / "runs").results.notes)
     assert ("parameter groups" in notes) == is_noted
     assert "also differ" not in notes

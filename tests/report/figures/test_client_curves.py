@@ -5,7 +5,7 @@ import pandas as pd
 
 from fedlocal.report.figures.client_curves import (
     compute_ecdf,
-    draw_client_distribution,
+    draw_client_metric_cdf,
     has_client_scores,
 )
 from fedlocal.report.runs import FinishedRun, Group
@@ -30,6 +30,6 @@ def test_a_picture_of_accuracies_or_of_losses(tmp_path):
     for runs in ((one, tuned), (numbers,)):
         groups = [Group(r.label, {}, (r,)) for r in runs]
         assert has_client_scores(groups)
-        draw_client_distribution(groups, tmp_path / "clients.png")
+        draw_client_metric_cdf(groups, tmp_path / "clients.png")
         assert (tmp_path / "clients.png").read_bytes().startswith(b"\x89PNG")
     assert not has_client_scores([Group("none", {}, (FinishedRun(tmp_path, "", [], {}),))])

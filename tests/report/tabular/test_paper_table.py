@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.printing import DEFAULT_NAMES, read_strategy_spellings
+from fedlocal.report.printing import DEFAULT_NAMES, read_strategy_display_names
 from fedlocal.report.tabular.paper_table import build_setting_columns, build_table_from_means
 from tests.support.report.folders import amended, cells, method_folder, run_folder
 from tests.support.strategies_in_conf import FILES
@@ -107,7 +107,7 @@ def test_a_label_of_nothing_is_refused(sweep, capsys, label, words):
 
 
 def test_every_method_has_its_spelling():
-    assert {*read_strategy_spellings()} == {*FILES} - {"own"}
+    assert {*read_strategy_display_names()} == {*FILES} - {"own"}
 
 
 def test_the_best_values_of_a_run_are_in_its_summary(sweep):

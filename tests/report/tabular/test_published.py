@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.report.command import main as report
 from fedlocal.report.runs import FinishedRun, read_rows
@@ -52,7 +52,7 @@ def recipe(here):
 
 
 def record(recipe, typed=""):
-    return describe_run(compose(f"{' '.join(recipe)} {typed}"))["published"]
+    return build_run_metadata(compose(f"{' '.join(recipe)} {typed}"))["published"]
 
 
 def state_shape(here, shape):

@@ -8,7 +8,7 @@ from fedlocal.report.command import main as report
 from fedlocal.report.figures.heat_maps import choose_default_heat_map_metric
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
-from fedlocal.report.show import print_rows, show_rounds
+from fedlocal.report.show import print_metrics_table, show_rounds
 from fedlocal.report.tabular.tables import (
     compute_column_statistics,
     format_table,
@@ -115,7 +115,7 @@ def test_a_narrow_terminal_shows_all_columns_in_several_tables(tmp_path, monkeyp
         | {"downlink_bytes": 234567, "sim_seconds": 0.3456, "wall_seconds": 0.789}
         for number in (1, 2)
     ]
-    print_rows(rows, ["run", "H", "strategy"])
+    print_metrics_table(rows, ["run", "H", "strategy"])
     text = re.sub("\x1b\\[[0-9]*m", "", capsys.readouterr().out)
     tables = text.splitlines()
     assert max(map(len, tables)) <= 80 and "…" not in text

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 from partitions import Partition
 from tests.support.report.folders import run_folder
 from tests.support.report.texts import TEXTS
@@ -221,7 +221,9 @@ def test_texts_are_shown_as_they_were_typed(drawn):
     for part in (*map(html.unescape, parts), found["names"]):
         shown = "".join(part.split())
         assert [
-            one for one in map(escape_controls, MARKUP) if "".join(one.split()) not in shown
+            one
+            for one in map(escape_control_characters, MARKUP)
+            if "".join(one.split()) not in shown
         ] == []
 
 

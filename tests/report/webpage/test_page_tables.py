@@ -1,9 +1,9 @@
 """Tables of the page, read back from their HTML."""
 
 from fedlocal.report.webpage.page_tables import (
-    render_heat_tables,
+    render_cost_to_target_tables,
+    render_heat_map_tables,
     render_result_table,
-    render_target_tables,
 )
 from tests.support.report.folders import run_folder
 from tests.support.report.html_tables import (
@@ -19,7 +19,7 @@ def test_the_cheapest_setting_comes_first_and_lower_targets_have_a_column(tmp_pa
         run_folder(tmp_path / str(steps), f"H={steps}", "rounds=3", accuracies=accuracies)
     # One of two seeds of H=4 reaches 0.9.
     run_folder(tmp_path / "5", "H=4", "rounds=3", "seed=1", accuracies=(0.9, 0.9, 0.9))
-    found = render_target_tables(report(tmp_path))
+    found = render_cost_to_target_tables(report(tmp_path))
     assert (found.accuracy, found.main) == ("test accuracy", "0.9")
     # A constant setting of the same name does not hide the rounds.
     assert list(found.costs)[:2] == ["megabytes (up + down)", "rounds"]
@@ -34,7 +34,7 @@ def test_the_cheapest_setting_comes_first_and_lower_targets_have_a_column(tmp_pa
     # Not the mean over some of the seeds.
     assert bold(megabytes) == bold(rounds) == {(0, 1), (2, 1), (0, 2)}
     assert cells(rounds)[4] == ["H = 4", "1.5 ± 0.7", "1 of 2"]
-    given = render_target_tables(report(tmp_path, target=0.95))
+    given = render_cost_to_target_tables(report(tmp_path, target=0.95))
     assert [row[-1] for row in cells(given.costs["rounds"])] == ["0.95", "-", "-", "-", "-"]
 
 
@@ -42,7 +42,7 @@ def test_personal_models_are_named_by_their_own_accuracy(tmp_path):
     for number, config in enumerate(({}, {"model": {"personal": ["head"]}})):
         columns = {"client_accuracy_mean": (0.5, 0.6, 0.7)}
         run_folder(tmp_path / str(number), f"H={number + 1}", columns=columns, config=config)
-    assert render_target_tables(report(tmp_path)).accuracy == "accuracy of the clients"
+    assert render_cost_to_target_tables(report(tmp_path)).accuracy == "accuracy of the clients"
 
 
 def test_results_have_megabytes_and_a_heat_map_its_colours(tmp_path):
@@ -55,6 +55,6 @@ def test_results_have_megabytes_and_a_heat_map_its_colours(tmp_path):
     heads, first, *_ = cells(render_result_table(found.group_table, ["H"], "groups"))
     row = dict(zip(heads, first, strict=True))
     assert "H" not in row and (row["K"], row["MB up"], row["MB down"]) == ("2", "0.006", "0.006")
-    ((title, table),) = render_heat_tables(found)["test accuracy"]
+    ((title, table),) = render_heat_map_tables(found)["test accuracy"]
     assert title == "" and "#000000;\n  color: #f1f1f1;\n}" not in table
     assert cells(table) == [["K ↓  H →", "5", "6"], ["2", "0.700", ""], ["3", "0.900", "diverged"]]

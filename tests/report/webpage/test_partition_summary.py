@@ -1,6 +1,6 @@
 import numpy as np
 
-from fedlocal.report.figures.graphs import rebuild_graphs
+from fedlocal.report.figures.graphs import rebuild_communication_graphs
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.webpage.partition_summary import MAX_CLIENTS, summarize_partitions
@@ -13,7 +13,7 @@ def strategy(name, graph, **more):
 
 
 def graphs(folder):
-    return rebuild_graphs(group_runs(read_runs([folder])))
+    return rebuild_communication_graphs(group_runs(read_runs([folder])))
 
 
 def test_counts_of_classes_and_shares_of_examples(tmp_path):

@@ -11,7 +11,7 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal.flower.node import map_clients_to_partitions
-from fedlocal.rounds.clock.workload import _find_sites, count_round_load, read_workload
+from fedlocal.rounds.clock.workload import _map_clients_to_sites, count_round_load, read_workload
 from fedlocal.slots.compress import QSGD, TopK
 from tests.support.fitted_clocks import write_clock_for
 from tests.support.ranks import on_ranks
@@ -86,7 +86,8 @@ def test_the_busiest_process_counts_and_only_ranks_overlap(file, runtime, strate
 def test_clients_are_at_the_sites_of_a_deployment():
     for count, sites in [(5, 2), (7, 3), (4, 4), (2, 3)]:
         assert np.array_equal(
-            _find_sites(np.arange(count), count, sites), map_clients_to_partitions(count, sites)
+            _map_clients_to_sites(np.arange(count), count, sites),
+            map_clients_to_partitions(count, sites),
         )
 
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from fedlocal import Clock
-from fedlocal.rounds.clock.overlap import resolve_timing
+from fedlocal.rounds.clock.overlap import disable_unsupported_overlap
 from fedlocal.slots import Timing
 from fedlocal.slots.mixing import Median, WeightedMean
 from strategies import choco_sgd, d_psgd, diloco, local_sgd
@@ -49,7 +49,9 @@ def test_a_mixing_of_a_user_keeps_its_clock(caplog):
 @pytest.mark.parametrize("name", NAMES)
 def test_every_method_says_whether_it_waits(name):
     hidden = overlapped(strategy_of(name))
-    assert resolve_timing(hidden).timing is (Timing.OVERLAPPED if name in LATE else Timing.BARRIER)
+    assert disable_unsupported_overlap(hidden).timing is (
+        Timing.OVERLAPPED if name in LATE else Timing.BARRIER
+    )
 
 
 def test_an_order_or_a_rule_may_decide_it():
@@ -60,4 +62,4 @@ def test_an_order_or_a_rule_may_decide_it():
         (choco_sgd(order="compress_first"), True),
         (replace(local_sgd(), mixing=Median()), True),
     ]:
-        assert (resolve_timing(overlapped(strategy)).timing is Timing.BARRIER) == waits
+        assert (disable_unsupported_overlap(overlapped(strategy)).timing is Timing.BARRIER) == waits

@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy
 import strategies
 from fedlocal import Checkpointing, Evaluate, Goal, Method
 from fedlocal.report.analysis.final_metrics import get_metric_direction
-from fedlocal.rounds.empty_columns import check_columns_measured
+from fedlocal.rounds.empty_columns import check_needed_metrics_measurable
 from fedlocal.rounds.evaluations.l2_term import sum_squares
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.slots.inner import LARS, SGD, Adam, AdamW
@@ -118,7 +118,7 @@ def test_a_goal_needs_an_l2_term():
 def test_a_goal_needs_the_training_examples():
     sim = replace(simulation(replace(PLAIN, inner=DECAYED)), train=None, goal=Goal(COLUMN, 1))
     with pytest.raises(ValueError, match="train_objective is empty in every row"):
-        check_columns_measured(sim, has_remote_clients=True)
+        check_needed_metrics_measurable(sim, has_remote_clients=True)
 
 
 class Reward(Extension):

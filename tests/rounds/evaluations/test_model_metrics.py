@@ -16,7 +16,7 @@ import fedlocal
 import strategies
 from fedlocal import ModelMetric
 from fedlocal.objective.network import frozen
-from fedlocal.rounds.directions import find_metric_direction, infer_direction
+from fedlocal.rounds.directions import find_metric_direction, infer_higher_is_better
 from fedlocal.rounds.evaluations import batching
 from tests.support.model_metrics import count_hits
 
@@ -196,10 +196,12 @@ def test_mistakes_name_the_right_form():
 def test_usual_names_have_a_direction():
     larger = "rouge rouge1 rougeL rougeLsum rouge2_fmeasure bleu bleu_4 mAP map_50 ndcg_at_10"
     for name in (*larger.split(), "exact_match"):
-        assert infer_direction(f"test_{name}") and infer_direction(f"client_{name}_mean"), name
+        assert infer_higher_is_better(f"test_{name}") and infer_higher_is_better(
+            f"client_{name}_mean"
+        ), name
     for name in ("feature_map_norm", "bleu_drop", "neg_bleu", "mape", "heatmap"):
-        assert infer_direction(name) is None, name
-    assert infer_direction("map_latency") is False
+        assert infer_higher_is_better(name) is None, name
+    assert infer_higher_is_better("map_latency") is False
     assert find_metric_direction("test_f1_wer", {"f1": count_hits}) is False
 
 

@@ -15,7 +15,7 @@ from fedlocal.rounds.extensions.availability_trace import read_trace
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.sampling import Oort, PowerOfChoice, RoundRobin, Sampling, UniformSampling
@@ -141,7 +141,8 @@ def test_the_same_in_every_runtime_on_nodes_and_after_a_resume(availability, tmp
     assert largest_difference(loop, whole.state) < 1e-12
     half = replace(sim, rounds=4)
     save_checkpoint(
-        tmp_path, Checkpoint(identify_run(sim), run_to_completion(half, initial_progress(half)))
+        tmp_path,
+        Checkpoint(compute_run_identity(sim), run_to_completion(half, initial_progress(half))),
     )
     again = run_to_completion(sim, load_checkpoint(tmp_path, torch.device("cpu")).progress)
     assert largest_difference(again.state, whole.state) == 0

@@ -9,7 +9,7 @@ import torch
 
 import fedlocal
 from fedlocal import DropOut, Evaluate
-from fedlocal.rounds.extensions.guard import Guard, find_bad_updates, is_finite
+from fedlocal.rounds.extensions.guard import Guard, find_bad_updates, has_finite_norms
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.slot_trainer import run_to_completion
@@ -188,9 +188,9 @@ def test_a_diverging_run_names_the_step_size(capsys):
 
 def test_a_model_whose_norm_overflows_is_not_finite():
     """Its next gradients would not be finite, and those of the client that caused it are known."""
-    assert is_finite((torch.full((4,), 1e18), (torch.ones(2),)))
-    assert not is_finite((torch.ones(2), torch.full((4,), 3e38)))
-    assert not is_finite((torch.ones(2), torch.tensor([1.0, np.inf])))
+    assert has_finite_norms((torch.full((4,), 1e18), (torch.ones(2),)))
+    assert not has_finite_norms((torch.ones(2), torch.full((4,), 3e38)))
+    assert not has_finite_norms((torch.ones(2), torch.tensor([1.0, np.inf])))
 
 
 @pytest.mark.parametrize("make", [local_sgd, mime, minibatch_sgd, sparq_sgd])

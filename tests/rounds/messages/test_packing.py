@@ -64,9 +64,9 @@ def test_rows_of_messages_keep_their_values_and_dtypes(compressor):
     messages = [compressor.encode(vector, state, noise)[0] for vector in vectors]
     rows = stack(messages)
     layout = compressor.layout(SIZE)
-    data = packing.pack_rows(rows, layout, dtype, 3)
+    data = packing.pack_stacked_messages(rows, layout, dtype, 3)
     assert len(data) <= (count_bytes_per_message(rows, layout, dtype, 3) - packing.OVERHEAD).sum()
-    arrived = packing.unpack_rows(memoryview(data), layout, messages[0], dtype, 3)
+    arrived = packing.unpack_stacked_messages(memoryview(data), layout, messages[0], dtype, 3)
     torch.testing.assert_close(arrived, rows, rtol=0, atol=0)
 
 

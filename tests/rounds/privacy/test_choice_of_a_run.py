@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.selection.groups import note_selection_privacy_cost
+from fedlocal.report.selection.groups import list_tuning_privacy_cost_notes
 from fedlocal.report.write import write_report
 
 CLIENT, EXAMPLE = "a client's whole data are added or removed", "an example of a client is added"
@@ -23,23 +23,23 @@ def run(epsilon: float | None, seed: int = 0, data: str = "digits", who: str = C
 
 
 def test_the_choice_costs_the_sum_of_all():
-    (line,) = note_selection_privacy_cost([run(2.5, 0), run(3.25, 1), run(1.0, 2)])
+    (line,) = list_tuning_privacy_cost_notes([run(2.5, 0), run(3.25, 1), run(1.0, 2)])
     assert "of these 3 private runs" in line
     assert line.endswith("an epsilon of 6.75 with delta=3e-05")
-    (line,) = note_selection_privacy_cost([run(2.5, 0), run(inf, 1)])
+    (line,) = list_tuning_privacy_cost_notes([run(2.5, 0), run(inf, 1)])
     assert "an epsilon of inf" in line
 
 
 def test_runs_of_one_seed_share_their_noise():
-    (line,) = note_selection_privacy_cost([run(2.5), run(3.25)])
+    (line,) = list_tuning_privacy_cost_notes([run(2.5), run(3.25)])
     assert "an epsilon of 5.75" in line and "give each run a different seed" in line
 
 
 def test_what_does_not_compare_does_not_add_up():
-    assert not note_selection_privacy_cost(
+    assert not list_tuning_privacy_cost_notes(
         [run(2.5), run(3.25, data="mnist"), run(1.0, who=EXAMPLE), run(None)]
     )
-    assert not note_selection_privacy_cost([run(2.5), FinishedRun(Path("nowhere"), "", [], {})])
+    assert not list_tuning_privacy_cost_notes([run(2.5), FinishedRun(Path("nowhere"), "", [], {})])
 
 
 def test_the_line_stands_under_the_table(tmp_path):

@@ -13,14 +13,14 @@ from torch.nn import functional
 
 import fedlocal
 from fedlocal import Checkpointing, Evaluate, Goal
-from fedlocal.data.clients.poisson import draw_poisson
+from fedlocal.data.clients.poisson import draw_poisson_batches
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.randomness.random_stream import KeyedStream
 from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.privacy import ExamplePrivacy
-from fedlocal.rounds.privacy.checks import find_resume_obstacle
+from fedlocal.rounds.privacy.checks import find_dp_resume_obstacle
 from fedlocal.rounds.privacy.example import LocalBatches
 from fedlocal.rounds.privacy.tally import ReleaseCounter
 from fedlocal.runtime import Loop, Vmapped
@@ -201,14 +201,14 @@ def test_the_noise_has_the_deviation_of_the_formula_in_an_empty_batch_too():
 
 
 def test_each_example_joins_a_batch_independently():
-    indices, sizes = draw_poisson(np.arange(100, 150), 4000, 10, np.random.default_rng(0))
+    indices, sizes = draw_poisson_batches(np.arange(100, 150), 4000, 10, np.random.default_rng(0))
     assert sizes[:, 0].mean() == pytest.approx(10, abs=0.2) and set(sizes[:, 1]) == {10}
     assert sizes[:, 0].var() == pytest.approx(8, rel=0.1)
     joined = [row[:size] for row, size in zip(indices, sizes[:, 0], strict=True)]
     assert all(len(set(row)) == len(row) for row in indices)
     shares = np.bincount(np.concatenate(joined) - 100, minlength=50) / 4000
     assert len(shares) == 50 and abs(shares - 0.2).max() < 0.03
-    whole, sizes = draw_poisson(np.arange(5), 2, 10, np.random.default_rng(0))
+    whole, sizes = draw_poisson_batches(np.arange(5), 2, 10, np.random.default_rng(0))
     assert whole.tolist() == [[0, 1, 2, 3, 4]] * 2 and sizes.tolist() == [[5, 5]] * 2
 
 
@@ -259,12 +259,12 @@ def test_a_run_goes_on_after_an_interruption(tmp_path):
 
 def test_a_round_is_not_repeated_with_another_result():
     run = cast(Any, SimpleNamespace(account=object(), population=InProcessPopulation()))
-    assert find_resume_obstacle(run, "1.0", "1.0") == ""
-    assert "fedlocal 1.1 may compute it differently" in find_resume_obstacle(run, "1.0", "1.1")
+    assert find_dp_resume_obstacle(run, "1.0", "1.0") == ""
+    assert "fedlocal 1.1 may compute it differently" in find_dp_resume_obstacle(run, "1.0", "1.1")
     run.population = object()
-    assert "other nodes may answer" in find_resume_obstacle(run, "1.0", "1.0")
+    assert "other nodes may answer" in find_dp_resume_obstacle(run, "1.0", "1.0")
     run.account = None
-    assert find_resume_obstacle(run, "1.0", "1.1") == ""
+    assert find_dp_resume_obstacle(run, "1.0", "1.1") == ""
 
 
 def test_goal_and_calibration():

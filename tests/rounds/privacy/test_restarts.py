@@ -19,8 +19,12 @@ from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohort import build_cohort_work
 from fedlocal.rounds.extensions.server_training import build_server_simulation
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.rounds.privacy.checks import find_resume_obstacle
-from fedlocal.rounds.privacy.restarts import Restart, apply_restarts, can_restart
+from fedlocal.rounds.privacy.checks import find_dp_resume_obstacle
+from fedlocal.rounds.privacy.restarts import (
+    Restart,
+    apply_privacy_restarts,
+    can_resume_with_new_noise,
+)
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import plan_round
@@ -264,7 +268,7 @@ def test_a_stored_epsilon_above_the_account_is_refused(resume, cli):
 def test_a_budget_that_allows_no_round_is_refused(tmp_path):
     sim = simulation(PRIVATE_RUNS["client"])
     with pytest.raises(ValueError, match="16 rounds that it may have computed spend its privacy"):
-        private_resume.restart_private_run(sim, initial_progress(sim), 16, tmp_path)
+        private_resume.resume_dp_run_with_new_noise(sim, initial_progress(sim), 16, tmp_path)
 
 
 def test_a_mechanism_of_the_user_is_refused():
@@ -273,15 +277,15 @@ def test_a_mechanism_of_the_user_is_refused():
 
     sim = simulation(PRIVATE_RUNS["client"])
     own = replace(sim, strategy=replace(sim.strategy, mixing=Mine()))
-    assert can_restart(sim) and not can_restart(own)
-    assert "a custom mechanism" in find_resume_obstacle(own, "0.4.0", "0.5.0", False)
+    assert can_resume_with_new_noise(sim) and not can_resume_with_new_noise(own)
+    assert "a custom mechanism" in find_dp_resume_obstacle(own, "0.4.0", "0.5.0", False)
 
 
 def test_cohorts_batches_and_the_noise_of_steps_are_drawn_anew():
     server = "mixing=fltrust mixing.root_examples=20 dataset.validation_fraction=0.2"
     sim = simulation(f"{PRIVATE_RUNS['example']} {server}")
     again, states = (
-        apply_restarts(sim, AT_4),
+        apply_privacy_restarts(sim, AT_4),
         [init_run_state(sim)._replace(round_index=t) for t in range(4, 8)],
     )
     old, new = ([plan_round(each, state) for state in states] for each in (sim, again))
@@ -303,14 +307,14 @@ def test_no_noise_of_the_server_has_the_first_seed(settings, monkeypatch):
         seeds.append(seed)
         return generator(seed, *stream)
 
-    sim = apply_restarts(simulation(f"privacy=client {settings}"), [Restart(0, 4, "0.5.0")])
+    sim = apply_privacy_restarts(simulation(f"privacy=client {settings}"), [Restart(0, 4, "0.5.0")])
     monkeypatch.setattr(private, "create_generator", recorded)
     run_to_completion(replace(sim, rounds=2), initial_progress(sim))
     assert len(seeds) >= 2 and sim.seed not in seeds
 
 
 def test_cohorts_of_one_size_compose_the_rounds_of_both_attempts():
-    sim = apply_restarts(
+    sim = apply_privacy_restarts(
         simulation("privacy=client privacy.noise=8 participation=0.17 sampling=uniform"), AT_4
     )
     assert sim.account is not None

@@ -7,7 +7,7 @@ import pytest
 import strategies as s
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS
-from fedlocal.rounds.ranks.exchange import choose_exchange
+from fedlocal.rounds.ranks.exchange import choose_rank_exchange
 from fedlocal.rounds.ranks.notice import describe_simulated_savings
 from fedlocal.slots.compress import TopK
 from tests.support.problems import ragged
@@ -44,7 +44,7 @@ def build_simulation(strategy, attack=None, participation=1.0, diagnostics=()):
 @pytest.mark.parametrize(("strategy", "options", "expected", "saving"), CASES)
 def test_the_exchange_and_its_notice(strategy, options, expected, saving):
     sim = build_simulation(strategy, **options)
-    exchange = choose_exchange(sim)
+    exchange = choose_rank_exchange(sim)
     assert exchange == expected
     line = describe_simulated_savings(sim, exchange, [])
     assert saving in line and bool(line) == bool(saving)

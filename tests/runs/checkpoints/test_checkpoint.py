@@ -13,7 +13,7 @@ from fedlocal.runs.checkpoints.checkpoint import (
     save_checkpoint,
     to_plain,
 )
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.utils.run_layout import STATE
 from tests.support.choices import FUZZ, sample
@@ -36,7 +36,9 @@ def equal(a, b) -> bool:
 
 def saved(folder, name: str) -> Checkpoint:
     sim = simulation(strategy_of(name), rounds=2)
-    checkpoint = Checkpoint(identify_run(sim), run_to_completion(sim, initial_progress(sim)))
+    checkpoint = Checkpoint(
+        compute_run_identity(sim), run_to_completion(sim, initial_progress(sim))
+    )
     save_checkpoint(folder, checkpoint)
     return checkpoint
 

@@ -9,7 +9,10 @@ import pytest
 import fedlocal
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.rounds.privacy import ClientPrivacy
-from fedlocal.runs.checkpoints.lost_rounds import bound_next_checkpoint, find_next_checkpoint
+from fedlocal.runs.checkpoints.lost_rounds import (
+    bound_next_checkpoint_round,
+    find_next_checkpoint_round,
+)
 from fedlocal.tracking import TensorBoardTracker
 from fedlocal.utils import folder_lock
 from fedlocal.utils.run_layout import LOCK
@@ -57,8 +60,12 @@ def keep_rows(name: str, count: int) -> None:
 
 def test_no_schedule_that_saves_a_round_passes_the_bound():
     for done in range(1, 30):
-        due = [find_next_checkpoint(done, every, 40) for every in range(1, 41) if done % every == 0]
-        assert bound_next_checkpoint(done, 40) == max(due)
+        due = [
+            find_next_checkpoint_round(done, every, 40)
+            for every in range(1, 41)
+            if done % every == 0
+        ]
+        assert bound_next_checkpoint_round(done, 40) == max(due)
 
 
 @pytest.mark.parametrize(("every", "until"), [(3, 8), (5, 8), (10, 10)])

@@ -18,10 +18,10 @@ from torch import nn
 import fedlocal
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.runs.record.code import digest_code
-from fedlocal.runs.record.layers import describe_network
+from fedlocal.runs.record.code import digest_user_code
+from fedlocal.runs.record.layers import describe_model_layers
 from fedlocal.runs.record.record import load_record, save_record
-from fedlocal.runs.record.syntax import digest_trees
+from fedlocal.runs.record.syntax import digest_syntax_trees
 from fedlocal.utils.reading import FileRefused
 from strategies import fedavg, vrl_sgd
 
@@ -54,7 +54,7 @@ class Configured(nn.Module):
 
 
 def test_a_layer_has_the_plain_settings_that_it_uses():
-    network = describe_network(Configured(Namespace(rate=0.5, rounds=10)))
+    network = describe_model_layers(Configured(Namespace(rate=0.5, rounds=10)))
     expected = {"class": "Configured", "args.rate": "0.5", "activation": "relu"}
     assert network.layers == {"model": expected}
     assert network.private_attributes == {"model._calls": "0"}
@@ -125,7 +125,7 @@ def digest_cell(monkeypatch, source, name):
     space = {"__name__": "__main__", "torch": torch, "Namespace": Namespace}
     space["create"] = OmegaConf.create
     exec(compile(source, name, "exec"), space)
-    return digest_code([space["loss"]], [], ())
+    return digest_user_code([space["loss"]], [], ())
 
 
 @pytest.mark.parametrize(
@@ -171,22 +171,22 @@ def test_edits_in_a_notebook(monkeypatch, source, counts):
 
 def test_source_that_cannot_be_read_is_unknown():
     loss = eval("lambda x: x", {"__name__": "__main__"})
-    assert digest_code([loss], [], ()) == {"<lambda> in the script": "unknown"}
+    assert digest_user_code([loss], [], ()) == {"<lambda> in the script": "unknown"}
 
 
 def test_the_digest_of_source_is_the_same_in_every_version_of_python():
     source = "class A(B):\n def f(x, /, *y, z=1): return f'{x!r:>{z}} {y=}' 'é', {**y}, x[1:]"
-    assert digest_trees([ast.parse(source)]) == "41ab49a73dc89876"
+    assert digest_syntax_trees([ast.parse(source)]) == "41ab49a73dc89876"
 
 
 def test_a_file_that_is_edited_after_its_import_matches_neither_version(here, monkeypatch):
     monkeypatch.syspath_prepend(here)
     (here / "edited.py").write_text("A = 1\n")
     module = importlib.import_module("edited")
-    digests = [digest_code([module], [], ())]
+    digests = [digest_user_code([module], [], ())]
     (here / "edited.py").write_text("A = 22\n")
-    digests.append(digest_code([module], [], ()))
-    digests.append(digest_code([importlib.reload(module)], [], ()))
+    digests.append(digest_user_code([module], [], ()))
+    digests.append(digest_user_code([importlib.reload(module)], [], ()))
     assert len({one["edited.py"] for one in digests}) == 3
 
 
@@ -195,7 +195,7 @@ def test_a_package_that_computes_its_imports_counts_as_a_whole(here, monkeypatch
     (here / "rules").mkdir()
     (here / "rules/__init__.py").write_text("load = lambda name: import_module(f'rules.{name}')")
     (here / "rules/median.py").touch()
-    assert [*digest_code([], ["rules.load"], ())] == ["rules/__init__.py", "rules/median.py"]
+    assert [*digest_user_code([], ["rules.load"], ())] == ["rules/__init__.py", "rules/median.py"]
 
 
 INSTALLED = """

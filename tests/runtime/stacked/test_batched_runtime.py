@@ -14,7 +14,10 @@ from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batcher import SweepBatcher
 from fedlocal.runtime.stacked.scheduling import run_in_lockstep
-from fedlocal.runtime.stacked.varying_numbers import replace_hyperparameters, split_client_fields
+from fedlocal.runtime.stacked.varying_numbers import (
+    replace_hyperparameters,
+    split_varying_and_fixed_settings,
+)
 from fedlocal.runtime.vmapped import VmappedRunner
 from fedlocal.slots import Correction, Timing
 from fedlocal.slots.component import Component
@@ -249,7 +252,7 @@ def cases():
     }
     seen = set()
     for name, strategy in {**ours, **others}.items():
-        for path in split_client_fields(strategy).varying:
+        for path in split_varying_and_fixed_settings(strategy).varying:
             owner = strategy
             for field in path[:-1]:
                 owner = getattr(owner, field)
@@ -262,7 +265,7 @@ def cases():
 
 @pytest.mark.parametrize(("strategy", "path"), sample(cases(), 4))
 def test_every_declared_number_may_differ_in_a_batch(strategy, path):
-    value = split_client_fields(strategy).varying[path]
+    value = split_varying_and_fixed_settings(strategy).varying[path]
     other = replace_hyperparameters(strategy, [path], [value / 2 if value else 0.125])
     batcher = assert_same([simulation(strategy), simulation(other)])
     assert len(batcher.runners) == 1 and None not in batcher.runners.values()
@@ -277,10 +280,11 @@ def test_declared_fields_exist():
 
 def test_numbers_of_a_strategy():
     strategy = fedprox(0.1, 3, mu=0.5)
-    found = split_client_fields(strategy)
+    found = split_varying_and_fixed_settings(strategy)
     assert found.varying == {("inner", "lr"): 0.1, ("correction", "mu"): 0.5}
     fixed = [
-        split_client_fields(s).fixed for s in (strategy, fedprox(1, 3, mu=0.1), local_sgd(0.1, 3))
+        split_varying_and_fixed_settings(s).fixed
+        for s in (strategy, fedprox(1, 3, mu=0.1), local_sgd(0.1, 3))
     ]
     assert fixed[0] == fixed[1] != fixed[2]
     two = torch.tensor(2.0)
@@ -291,4 +295,7 @@ def test_numbers_of_a_strategy():
 def test_numbers_inside_of_wrapped_pieces():
     link = replace(local_sgd(0.1, 3), uplink=ErrorFeedback(QSGD(4)))
     other = replace(link, uplink=ErrorFeedback(QSGD(8)))
-    assert split_client_fields(link).fixed != split_client_fields(other).fixed
+    assert (
+        split_varying_and_fixed_settings(link).fixed
+        != split_varying_and_fixed_settings(other).fixed
+    )

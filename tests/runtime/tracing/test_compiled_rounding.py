@@ -10,7 +10,7 @@ from fedlocal import models, simulate
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import backends, large_updates
 from fedlocal.runtime.tracing.backends import compile_graph
-from fedlocal.runtime.tracing.rounding import EagerCall
+from fedlocal.runtime.tracing.rounding import EagerReferenceCall
 from fedlocal.runtime.tracing.traced_function import TracedFunction, TraceMismatch
 from strategies import diloco
 from tests.support.usercode import plain
@@ -50,7 +50,7 @@ def train_compiled(monkeypatch, replacements):
 def is_accepted(step, arguments, found):
     """Return whether the result of a step on vectors passes for that of one client."""
     arguments = tuple(vector[None] for vector in arguments)
-    eager = EagerCall(step, arguments, is_step=True, layout=None)
+    eager = EagerReferenceCall(step, arguments, is_step=True, layout=None)
     return not eager.find_difference(step(*arguments), found[None])
 
 

@@ -17,10 +17,10 @@ from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.rounds.trace_status import get_eager_reason
+from fedlocal.rounds.trace_status import get_eager_fallback_reason
 from fedlocal.runtime import Distributed, Vmapped, execution_plan, group_size, round_parts
 from fedlocal.runtime.tracing import backends, large_updates
-from fedlocal.runtime.tracing.trace import OverwritingStep
+from fedlocal.runtime.tracing.trace import InPlaceCpuStep
 from fedlocal.slots import Correction
 from fedlocal.utils import torch_private
 from strategies import fedavg
@@ -118,7 +118,7 @@ def test_the_graph_of_a_later_group_is_checked(monkeypatch, request, cohort, thr
 
 def test_the_form_in_place_is_checked(monkeypatch):
     monkeypatch.setattr(large_updates, "LARGE_MODEL_SIZE", 1)
-    monkeypatch.setattr(OverwritingStep, "in_place", lambda self, x, *rest: self(2 * x, *rest))
+    monkeypatch.setattr(InPlaceCpuStep, "in_place", lambda self, x, *rest: self(2 * x, *rest))
     assert_equal(train(Vmapped(1, program="recorded")), train(Vmapped(1, program="direct")))
 
 
@@ -287,7 +287,7 @@ def test_all_runs_of_a_stack_store_the_fallback(caplog):
         states, _ = stack([batched(ragged.simulation(one, RECORDED)) for one in strategies])
     assert len(list_warnings(caplog)) == 1
     for state, strategy in zip(states, strategies, strict=True):
-        assert "differ in round 1" in get_eager_reason(state)
+        assert "differ in round 1" in get_eager_fallback_reason(state)
         assert largest_difference(state, final(ragged.simulation(strategy, DIRECT))) < 1e-14
 
 

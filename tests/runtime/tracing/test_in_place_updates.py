@@ -10,7 +10,7 @@ from fedlocal import simulate
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing import large_updates, traced_function
 from fedlocal.runtime.tracing.backends import BackendSelector
-from fedlocal.runtime.tracing.trace import OverwritingStep
+from fedlocal.runtime.tracing.trace import InPlaceCpuStep
 from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.slots import Correction
 from fedlocal.slots.period import Epochs
@@ -225,7 +225,7 @@ def test_every_kind_of_step_gives_the_bits_of_new_memory(monkeypatch, overwritte
         return final(ragged.simulation(strategy_of(name), runtime, rounds=2))
 
     in_place = run()
-    monkeypatch.setattr(OverwritingStep, "in_place", OverwritingStep.__call__)
+    monkeypatch.setattr(InPlaceCpuStep, "in_place", InPlaceCpuStep.__call__)
     assert largest_difference(in_place, run()) == 0
 
 

@@ -6,7 +6,7 @@ from torch import nn
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.objective.checks.trial_examples import choose_num_trial_examples
+from fedlocal.objective.checks.trial_examples import choose_num_dry_run_examples
 from fedlocal.runs.local_run import run_to_result
 from fedlocal.runtime.tracing.recorder import record_graph
 
@@ -42,7 +42,7 @@ def test_repeated_normalizations_get_their_own_results():
 
 def test_only_the_trials_of_a_large_model_follow_its_batch_size():
     large = nn.Linear(2048, 2048, device="meta")
-    assert [choose_num_trial_examples(1, large, batch) for batch in (1, 2, 4, 32)] == [3, 3, 5, 8]
-    assert choose_num_trial_examples(1, nn.Linear(2, 2), 1) == 8
+    assert [choose_num_dry_run_examples(1, large, batch) for batch in (1, 2, 4, 32)] == [3, 3, 5, 8]
+    assert choose_num_dry_run_examples(1, nn.Linear(2, 2), 1) == 8
     large.register_forward_hook(lambda *_: None)
-    assert choose_num_trial_examples(1, large, 1) == 8
+    assert choose_num_dry_run_examples(1, large, 1) == 8

@@ -23,7 +23,9 @@ from tests.support.runtime.convolutions import (
 def optimized(function, tensors):
     """Return the traced function, and its numbers of replaced convolutions and gradients."""
     step, nodes = optimize(function, tensors)
-    return step, count_calls(nodes, small_images._convolve, small_images._compute_gradients)
+    return step, count_calls(
+        nodes, small_images._convolve_by_matmul, small_images._conv_backward_by_matmul
+    )
 
 
 def pairs(least, most):

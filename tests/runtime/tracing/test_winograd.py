@@ -24,7 +24,9 @@ LAYOUTS = [torch.contiguous_format, torch.channels_last]
 def optimized(function, tensors):
     """Return the traced function, and its numbers of replaced convolutions and gradients."""
     step, nodes = optimize(function, tensors)
-    return step, count_calls(nodes, winograd._convolve, winograd._compute_gradients)
+    return step, count_calls(
+        nodes, winograd._convolve_by_winograd, winograd._conv_backward_by_winograd
+    )
 
 
 def allow_any_size(patch):

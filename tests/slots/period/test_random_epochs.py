@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 from fedlocal.rounds.cohort import plan_local_steps
-from fedlocal.rounds.privacy.example import build_dp_sgd_sampling
+from fedlocal.rounds.privacy.example import build_dp_sgd_accounting_inputs
 from fedlocal.slots.period import Epochs, Quorum
 from strategies import fedavg
 from tests.support.problems.least_squares import distance, repeated_rows, simulate
@@ -55,7 +55,7 @@ def test_a_run_takes_the_drawn_steps():
 def test_privacy_accounting_assumes_the_most_epochs():
     sim = replace(simulation(fedavg(0.1, RANDOM)), batch_size=1)
     np.testing.assert_array_equal(
-        build_dp_sgd_sampling(sim).taken.count_after(3), 3 * 4 * np.array(SIZES)
+        build_dp_sgd_accounting_inputs(sim).taken.count_after(3), 3 * 4 * np.array(SIZES)
     )
 
 

@@ -13,11 +13,11 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.messages.payload import check_flower_messages
+from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.identity import identify_run
+from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.slot_trainer import SlotTrainer, run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Median
@@ -31,8 +31,8 @@ from fedlocal.slots.sampling import (
     RoundRobin,
     UniformSampling,
 )
-from fedlocal.slots.sampling.importance import optimize_probabilities
-from fedlocal.slots.sampling.oort import compute_speed_factor, compute_statistical_utility
+from fedlocal.slots.sampling.importance import compute_sampling_probabilities
+from fedlocal.slots.sampling.oort import compute_statistical_utility, compute_straggler_penalty
 from fedlocal.vectors.trees import leaves
 from strategies import async_local_sgd, fedavg, local_sgd, slowmo, vrl_sgd
 from tests.support.problems import ragged
@@ -172,14 +172,14 @@ def test_the_utility_of_oort():
     root_mean_square = np.sqrt(np.mean(np.square([1, 2, 0.5])))
     utility = compute_statistical_utility(np.array([3]), root_mean_square)
     assert utility == pytest.approx(3.9686, abs=5e-5)
-    assert utility * compute_speed_factor(np.array([20.0]), 10, 2) == pytest.approx(
+    assert utility * compute_straggler_penalty(np.array([20.0]), 10, 2) == pytest.approx(
         0.9922, abs=5e-5
     )
 
 
 def test_the_best_chances_and_their_variance():
     norms = np.array([1.0, 2, 3, 10])
-    chances = optimize_probabilities(norms, 2)
+    chances = compute_sampling_probabilities(norms, 2)
     assert chances == pytest.approx([1 / 6, 1 / 3, 1 / 2, 1])
     for pi, variance in ((chances, 1.375), (np.full(4, 0.5), 7.125)):
         joined = np.array([*product((0, 1), repeat=4)])
@@ -270,7 +270,8 @@ def test_in_every_runtime_and_after_a_resume(sampling, tmp_path):
     sim = ragged.simulation(method, Vmapped(), 6, **options)
     half = replace(sim, rounds=3)
     save_checkpoint(
-        tmp_path, Checkpoint(identify_run(sim), run_to_completion(half, initial_progress(half)))
+        tmp_path,
+        Checkpoint(compute_run_identity(sim), run_to_completion(half, initial_progress(half))),
     )
     again = run_to_completion(sim, load_checkpoint(tmp_path, torch.device("cpu")).progress).state
     assert largest_difference(again, whole) == 0
@@ -315,8 +316,10 @@ def test_settings_that_make_no_sense(make, reason):
 def test_fresh_losses_are_refused_on_flower():
     sim = ragged.simulation(replace(METHOD, sampling=PowerOfChoice()))
     with pytest.raises(ValueError, match=r"use sampling.losses=last, or runtime=vmapped"):
-        check_flower_messages(sim)
-    check_flower_messages(ragged.simulation(replace(METHOD, sampling=PowerOfChoice(losses="last"))))
+        check_flower_supports_strategy(sim)
+    check_flower_supports_strategy(
+        ragged.simulation(replace(METHOD, sampling=PowerOfChoice(losses="last")))
+    )
 
 
 def test_dishonest_candidates_report_the_loss_of_what_they_train_on():
@@ -340,7 +343,7 @@ def test_dishonest_candidates_report_the_loss_of_what_they_train_on():
     [([0, 0, 5], [0.5, 0.5, 1]), ([0, 1, 5], [0, 1, 1]), ([0, 0, 0, 0], [0.5] * 4)],
 )
 def test_clients_with_zero_updates_fill_an_importance_cohort(norms, expected):
-    assert optimize_probabilities(np.array(norms, dtype=float), 2).tolist() == expected
+    assert compute_sampling_probabilities(np.array(norms, dtype=float), 2).tolist() == expected
 
 
 def test_an_earlier_run_with_zero_updates_warns_at_its_resume():

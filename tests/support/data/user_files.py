@@ -15,7 +15,7 @@ from fedlocal import data
 from fedlocal.data.loaders.nodes.local_files import load_local_tensors
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.report.command import main
-from fedlocal.report.figures.graphs import rebuild_graphs
+from fedlocal.report.figures.graphs import rebuild_communication_graphs
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.webpage.partition_summary import summarize_partitions
@@ -108,7 +108,7 @@ def evaluate(folder: Path) -> None:
     runs = read_runs([folder / "run"])
     report = build_report(runs, ReportOptions())
     summarize_partitions(runs)
-    rebuild_graphs(report.groups)
+    rebuild_communication_graphs(report.groups)
 
 
 def mix(name: str, folder: Path) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.data.tables.machines.description import describe_table
-from fedlocal.data.tables.machines.joining import join_descriptions
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from tests.support.flower.lab import NAMES, ROWS, write_table
 
 LINK, ADDRESS = "link", "10.77.0.1"
@@ -86,7 +86,7 @@ class Hosts:
             if has_tables:
                 write_table(self.home / name / "train.csv", ROWS[name], seed)
         if has_tables:
-            columns = join_descriptions(
+            columns = build_shared_preprocessing(
                 {n: describe_table(self.home / n / "train.csv", "outcome") for n in NAMES}
             )
             for host in (LINK, *NAMES):

@@ -3,7 +3,7 @@
 import json
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.jobs.run import run_job
 
 DIGITS = "strategy=vrl_sgd K=3 H=3 partition=label_blocks model.hidden=[8] device=cpu"
@@ -18,5 +18,5 @@ def assert_bits_of_simulation(folder, overrides):
     """Each node trains one client, as `runtime=loop` does."""
     composed, here = compose(f"{overrides} runtime=loop"), folder.with_name("simulated")
     here.mkdir()
-    run_job(build(composed.cfg), here, describe_run(composed), None)
+    run_job(build(composed.cfg), here, build_run_metadata(composed), None)
     assert summary(folder)["params_sha256"] == summary(here)["params_sha256"]

@@ -21,8 +21,8 @@ from fedlocal.flower.deploy.network_checks import query_superlink
 from fedlocal.flower.deploy.processes import (
     Program,
     RunningProgram,
-    create_marker,
-    find_marked_processes,
+    create_process_env_tag,
+    find_processes_by_env_tag,
     kill_program,
 )
 from fedlocal.flower.isolation import find_free_port
@@ -36,9 +36,9 @@ _LET_IN = re.compile(r"SuperNode ID: (\d+)")
 # Ends the deployment when its input is closed, which happens at any end of its parent.
 _WATCHDOG = """
 import sys
-from fedlocal.flower.deploy.processes import kill_marked_processes
+from fedlocal.flower.deploy.processes import kill_processes_by_env_tag
 sys.stdin.read()
-kill_marked_processes(sys.argv[1])
+kill_processes_by_env_tag(sys.argv[1])
 """
 
 
@@ -78,7 +78,7 @@ class LocalDeployment:
         self._node_folders = list(node_folders) or [
             self.folder / folders.NODES / str(index) for index in range(len(self._node_configs))
         ]
-        self.mark = create_marker()
+        self.mark = create_process_env_tag()
         self._port = 0
         self._superlink: RunningProgram | None = None
         self._nodes: dict[int, RunningProgram] = {}
@@ -136,7 +136,9 @@ class LocalDeployment:
         # Another program may take the free port before it is used.
         for _ in range(3):
             self._port = old_port or find_free_port()
-            programs.write_connection(folder, self._port, _HOST, insecure=self._insecure)
+            programs.write_flower_connection_config(
+                folder, self._port, _HOST, insecure=self._insecure
+            )
             program = programs.build_superlink_program(
                 folder, self._port, _HOST, insecure=self._insecure
             )
@@ -231,7 +233,7 @@ class LocalDeployment:
     def find_processes(self, word: str) -> list[psutil.Process]:
         """Return the deployment's running processes that have a word in their command line."""
         found = []
-        for process in find_marked_processes(self.mark):
+        for process in find_processes_by_env_tag(self.mark):
             # The process of a message may end at any moment.
             with suppress(psutil.NoSuchProcess):
                 if word in " ".join(process.cmdline()):
@@ -260,7 +262,7 @@ class LocalDeployment:
         self._node_ids[index] = int(found[1])
 
     def _start(self, program: Program, name: str) -> RunningProgram:
-        return start_logged(self.folder, name, program, create_marker(self.mark))
+        return start_logged(self.folder, name, program, create_process_env_tag(self.mark))
 
     def _end(self) -> None:
         for running in (*self._nodes.values(), self._superlink):

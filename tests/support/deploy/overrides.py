@@ -1,10 +1,10 @@
 """Check overrides as a site with rules does."""
 
-from fedlocal.flower.deploy.allow.literals import parse_settings
+from fedlocal.flower.deploy.allow.literals import parse_literal_overrides
 from fedlocal.flower.deploy.allow.overrides import check_overrides
 
 FILES = {"mine.py": b"import os\nfrom os import getcwd\ndef sharp(): ...\nclass Net: ..."}
 
 
 def check(line, *further):
-    check_overrides(parse_settings(line), further, FILES)
+    check_overrides(parse_literal_overrides(line), further, FILES)

@@ -6,7 +6,12 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from fedlocal.flower.deploy.machine_settings import ConfigValue
-from fedlocal.flower.deploy.processes import Program, create_marker, kill_program, start_program
+from fedlocal.flower.deploy.processes import (
+    Program,
+    create_process_env_tag,
+    kill_program,
+    start_program,
+)
 from fedlocal.flower.deploy.superlink_and_supernode import (
     CONNECTION,
     build_flower_env,
@@ -49,7 +54,7 @@ def follow(
 def _lines(home: Path, mark: str, *arguments: str) -> Iterator[str]:
     variables = build_flower_env(home) | {"PYTHONUNBUFFERED": "1"}
     program = Program([find_flower_program("flwr"), *arguments], variables)
-    running = start_program(program, create_marker(mark), subprocess.PIPE, cwd=home)
+    running = start_program(program, create_process_env_tag(mark), subprocess.PIPE, cwd=home)
     output = running.process.stdout
     assert output is not None
     try:

@@ -8,12 +8,16 @@ import pandas as pd
 from safetensors.torch import load_file
 
 from fedlocal.data.tables.machines.description import describe_table
-from fedlocal.data.tables.machines.joining import join_descriptions
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import load_node_settings
-from fedlocal.flower.deploy.membership import admit_sites, create_site, pin_roster
+from fedlocal.flower.deploy.membership import (
+    admit_sites,
+    create_site_with_join_request,
+    install_trusted_roster,
+)
 from fedlocal.flower.inprocess import InProcessGrid
 from fedlocal.flower.inprocess_node import create_context
 from fedlocal.flower.server_app import app as server_app
@@ -53,7 +57,7 @@ class Lab:
         for seed, (name, rows) in enumerate(sizes.items()):
             (home / name).mkdir(parents=True)
             write_table(self.table(name), rows, seed)
-        columns = join_descriptions(
+        columns = build_shared_preprocessing(
             {name: describe_table(self.table(name), "outcome") for name in self.names}
         )
         (home / "columns.json").write_text(columns.to_json())
@@ -85,10 +89,10 @@ class Lab:
         superlink = self.home / "deployment/superlink"
         create_deployment(superlink.parent, ["127.0.0.1"], None, 8000, 1)
         for name in self.names:
-            create_site(self.home / name, name)
+            create_site_with_join_request(self.home / name, name)
         admit_sites(superlink, [self.home / name / "request.json" for name in self.names])
         for name in self.names:
-            pin_roster(self.home / name, superlink / "roster.json")
+            install_trusted_roster(self.home / name, superlink / "roster.json")
             self.configs[name] |= load_node_settings(self.home / name).node_config
 
     def share_data(self, data: str) -> None:

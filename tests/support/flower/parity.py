@@ -6,7 +6,7 @@ from pathlib import Path
 from safetensors.torch import load_file
 
 from fedlocal.config.build import build
-from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
@@ -54,7 +54,7 @@ def run_here(folder: Path, runtime: str, line: str) -> Path:
     composed = compose(f"{line} runtime={runtime}")
     place = folder / runtime / str(JOBS.index(line))
     place.mkdir(parents=True)
-    run_job(build(composed.cfg), place, describe_run(composed), None)
+    run_job(build(composed.cfg), place, build_run_metadata(composed), None)
     return place
 
 

@@ -14,7 +14,7 @@ from fedlocal.flower.records import RunSpec
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.messages.payload import check_flower_messages
+from fedlocal.rounds.messages.payload import check_flower_supports_strategy
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import run_single_round
@@ -40,7 +40,7 @@ class Rig:
     messages: list[Message] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        check_flower_messages(self.sim)
+        check_flower_supports_strategy(self.sim)
         self.grid = InProcessGrid(self.client_app(), self.num_nodes, carry=self.carried)
 
     def carried(self, message: Message) -> Iterable[Message]:

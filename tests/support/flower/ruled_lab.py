@@ -10,7 +10,7 @@ import numpy as np
 from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
 from fedlocal.flower.deploy.allow.app_hash import build_bundle
 from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.reply import reply_to
+from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
 from fedlocal.flower.refusals import decode_refusal
 from tests.support.flower.lab import Lab
 
@@ -60,4 +60,4 @@ class RuledLab(Lab):
 
     def _answer(self, message, context):
         home = Path(context.node_config["site-folder"])
-        return reply_to(home, CLIENT_TASK, self.bundle.content, message, context)
+        return run_client_app_if_allowed(home, CLIENT_TASK, self.bundle.content, message, context)

@@ -27,9 +27,17 @@ from fedlocal.vectors.trees import leaves
 def try_once() -> None:
     """Keep the outcomes of successful trials of known models."""
     for owner, name, key in (
-        (construction, "inspect_training", _of_traits),
-        (construction, "is_rowwise", lambda model, inputs: (_model(model), inputs.shape[1:])),
-        (construction, "check_gradient", lambda objective, *_: _objective(objective)),
+        (construction, "detect_training_side_effects", _of_traits),
+        (
+            construction,
+            "is_output_batch_independent",
+            lambda model, inputs: (_model(model), inputs.shape[1:]),
+        ),
+        (
+            construction,
+            "check_gradient_matches_backward",
+            lambda objective, *_: _objective(objective),
+        ),
         (cohort_runner, "padding_is_exact", _of_padding),
         (execution_plan, "find_batching_obstacle", _of_vmap),
     ):

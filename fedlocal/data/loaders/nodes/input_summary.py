@@ -13,8 +13,8 @@ from torch import Tensor
 
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.structures import iterate_values
-from fedlocal.data.loaders.nodes.site_function import read_single_example
+from fedlocal.data.lazy.structures import iterate_leaf_values
+from fedlocal.data.loaders.nodes.site_function import read_example_as_batch
 
 # Loaded inputs with up to this many values are summarized exactly, and all others by a sample.
 _MAX_EXACT_VALUES = 1 << 24
@@ -63,7 +63,7 @@ class _TensorSummary:
         return f"from {self.low:.4g} to {self.high:.4g} with mean {self.total / self.count:.4g}"
 
 
-def summarize_inputs(x: Tensor) -> str:
+def format_input_statistics(x: Tensor) -> str:
     """Return one line with the minimum, maximum and mean of a site's inputs, for its operator.
 
     Large or lazily read inputs are sampled. If an example has several tensors, as in a dict, each
@@ -96,7 +96,7 @@ def _iterate_sample_batches(x: Tensor) -> Iterator[tuple[int, Any]]:
     rows = np.random.default_rng(0).choice(len(x), min(len(x), _SAMPLE_SIZE), replace=False)
     for row in rows.tolist():
         if isinstance(x, CollatedInputs):
-            yield 1, read_single_example(x.stream.examples, int(x.rows[row]))
+            yield 1, read_example_as_batch(x.stream.examples, int(x.rows[row]))
         else:
             yield 1, x[row : row + 1]
         if monotonic() > deadline:
@@ -105,6 +105,6 @@ def _iterate_sample_batches(x: Tensor) -> Iterator[tuple[int, Any]]:
 
 def _list_dense_tensors(batch: Any) -> list[Tensor]:
     """Return the first few dense, real-valued tensors in a possibly nested batch."""
-    tensors = (one for one in iterate_values(batch) if isinstance(one, Tensor))
+    tensors = (one for one in iterate_leaf_values(batch) if isinstance(one, Tensor))
     dense = (one for one in tensors if one.layout == torch.strided and not one.is_nested)
     return [one for one in dense if not one.is_complex()][:_MAX_SHOWN_TENSORS]

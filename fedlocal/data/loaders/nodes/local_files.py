@@ -9,13 +9,13 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.arrays import as_float_tensor, to_channels_first
+from fedlocal.data.arrays import to_channels_first, to_float_model_inputs
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import reject_unsupported_compression
 from fedlocal.data.loaders.nodes.local_tables import (
     read_and_preprocess_table,
-    read_raw_table,
     read_shared_preprocessing,
+    read_unscaled_numeric_table,
 )
 from fedlocal.data.loaders.nodes.local_targets import (
     encode_folder_labels,
@@ -27,14 +27,14 @@ from fedlocal.data.loaders.numpy_files import read_npz_arrays
 from fedlocal.data.loaders.vision.image_cache import read_images, stretch
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.imagefolder import (
-    find_shared_subfolders,
+    find_repeated_subfolder_names,
     find_train_test_folders,
     list_class_images,
     list_class_names,
     resolve_split_folders,
 )
-from fedlocal.data.memory_check import check_data_fit
-from fedlocal.data.pixels import IMAGENET, standardize_bytes
+from fedlocal.data.memory_check import check_data_fits_in_memory
+from fedlocal.data.pixels import IMAGENET, standardize_uint8_images
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.sheets import SUFFIXES
@@ -130,7 +130,9 @@ def read_local_dataset(
         listings = [_list_images(folder, names) for folder in splits or [path]]
         labels = np.concatenate([labels for _, labels in listings])
         targets, class_count, found_classes = encode_folder_labels(path, labels, names, num_classes)
-        x, *x_test = (_open_images(*listing, size, stream, workers) for listing in listings)
+        x, *x_test = (
+            _read_normalized_images(*listing, size, stream, workers) for listing in listings
+        )
         return FolderDataset(
             str(path),
             x,
@@ -147,7 +149,7 @@ def read_local_dataset(
     if path.suffix.lower() == ".npz":
         x, y = _read_npz(path)
     elif is_table:
-        x, y, preprocessing = read_raw_table(path)
+        x, y, preprocessing = read_unscaled_numeric_table(path)
         y = y.astype(np.float64) if regression and y.dtype.kind == "i" else y
     else:
         reject_unsupported_compression(require_regular_file(path))
@@ -178,7 +180,7 @@ def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
         raise ValueError(
             f"{path}: x must hold numbers and y numbers or names, got {x.dtype} and {y.dtype}"
         )
-    return as_float_tensor(
+    return to_float_model_inputs(
         to_channels_first(x, f"{path}: x"), f"{path}: x"
     ).float(), squeeze_targets(y)
 
@@ -198,7 +200,7 @@ def _list_images(
             f"{folder}: no images; it should hold one subfolder of images per class, and has the"
             f" subfolders {subfolders}"
         )
-    if class_names is None and (shared_subfolders := find_shared_subfolders(folder, images)):
+    if class_names is None and (shared_subfolders := find_repeated_subfolder_names(folder, images)):
         log.warning(
             "%s: the folders %s are treated as the classes, but share the subfolders %s; if these"
             " subfolders are the classes, give the folder of this machine",
@@ -209,7 +211,7 @@ def _list_images(
     return [file for file, _ in images], np.array([name for _, name in images])
 
 
-def _open_images(
+def _read_normalized_images(
     files: list[Path], labels: NDArray[np.str_], size: int | None, stream: bool, workers: int
 ) -> Tensor:
     """Return image files as a tensor [n, 3, H, W], normalized with ImageNet's mean and std.
@@ -227,5 +229,5 @@ def _open_images(
         on_disk = ImageFiles([*map(str, files)], numbers, size, stretch, scaling=IMAGENET)
         return on_disk.open_stream("on_nodes", workers)
     images = read_images("on_nodes", files, size, stretch).numpy()
-    check_data_fit("dataset on_nodes", len(files), 4 * images[0].size)
-    return standardize_bytes(images, IMAGENET.mean, IMAGENET.std)
+    check_data_fits_in_memory("dataset on_nodes", len(files), 4 * images[0].size)
+    return standardize_uint8_images(images, IMAGENET.mean, IMAGENET.std)

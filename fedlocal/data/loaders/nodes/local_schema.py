@@ -8,23 +8,27 @@ from typing import Any
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.hf_columns import infer_column_selection, is_hugging_face
+from fedlocal.data.hf_columns import infer_column_selection, is_hf_dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.class_lists import SHARED_CLASSES_ADVICE, list_class_numberings
 from fedlocal.data.loaders.custom_arrays import ARRAY_FIELDS
-from fedlocal.data.loaders.custom_clients import is_dataset
+from fedlocal.data.loaders.custom_clients import is_dataset_or_loader
 from fedlocal.data.loaders.nodes.node_dataset import get_schema
 from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
-from fedlocal.data.loaders.vision.scaling import get_image_scaling
+from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.machines.class_numbering import (
     ClassNumbering,
-    find_conflict,
+    describe_numbering_conflict,
     index_class_names,
     is_partial_numbering,
 )
-from fedlocal.data.tables.machines.schema import Schema, are_permuted, digest_columns
+from fedlocal.data.tables.machines.schema import (
+    Schema,
+    differ_only_in_column_order,
+    digest_column_names,
+)
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -38,13 +42,13 @@ def infer_schema(data: Dataset) -> Schema:
     A deployment compares schemas to check that all sites encode their data in the same way.
     """
     return get_schema(data) or Schema(
-        classes=index_class_names(_list_stored_classes(data)),
-        input_columns=digest_columns(list_stored_columns(data)),
-        is_standardized=get_image_scaling(data) == IMAGENET,
+        classes=index_class_names(_list_recorded_class_names(data)),
+        input_columns=digest_column_names(list_input_column_names(data)),
+        is_standardized=get_image_normalization(data) == IMAGENET,
     )
 
 
-def build_function_schema(
+def build_custom_data_schema(
     data: Dataset,
     numberings: Sequence[ClassNumbering],
     columns: tuple[Sequence[str], Sequence[str]],
@@ -66,19 +70,19 @@ def build_function_schema(
         # The order of a dict may be that in which the classes occur in the rows.
         classes=dict(sorted(classes.items(), key=lambda item: item[::-1])),
         is_short=is_partial_numbering(classes, num_classes),
-        input_columns=digest_columns(columns[0]),
-        target_columns=digest_columns(columns[1]),
+        input_columns=digest_column_names(columns[0]),
+        target_columns=digest_column_names(columns[1]),
         is_function=True,
     )
 
 
-def _list_stored_classes(data: Dataset) -> Sequence[str]:
+def _list_recorded_class_names(data: Dataset) -> Sequence[str]:
     """Return the class names recorded in a dataset's preprocessing or vocabulary; () if none."""
     holder = data.preparation.target if data.preparation else get_vocabulary(data)
     return getattr(holder, "classes", None) or ()
 
 
-def list_stored_columns(data: Dataset) -> list[str]:
+def list_input_column_names(data: Dataset) -> list[str]:
     """Return the input column names recorded in a dataset's table preprocessing; [] if none."""
     return [column.name for column in data.preparation.columns] if data.preparation else []
 
@@ -96,7 +100,7 @@ def find_class_numberings(
     Raises:
         ValueError: Two numberings conflict.
     """
-    if names := _list_stored_classes(data):
+    if names := _list_recorded_class_names(data):
         return [ClassNumbering(_SPLIT_DISPLAY_NAMES[0], index_class_names(names), is_strict=True)]
     numberings = list[ClassNumbering]()
     sets = loader_result if isinstance(loader_result, tuple) else (loader_result,)
@@ -110,7 +114,7 @@ def find_class_numberings(
         one._replace(is_short=is_partial_numbering(one.numbers, num_classes)) for one in numberings
     ]
     for one, other in combinations(numberings, 2):
-        if conflict := find_conflict(one, other):
+        if conflict := describe_numbering_conflict(one, other):
             raise ValueError(f"{conflict}; labels are joined by number, so {SHARED_CLASSES_ADVICE}")
     return numberings
 
@@ -140,16 +144,16 @@ def find_column_names(loader_result: Any, data: Dataset) -> tuple[list[str], lis
         ValueError: The test set has the columns of the training set in another order.
     """
     parts = loader_result if isinstance(loader_result, tuple | list) else (loader_result,)
-    names = [one for part in parts for one in _list_column_names(part, data)]
+    names = [one for part in parts for one in _list_column_names_per_table(part, data)]
     # A function may return no test set.
     names += [[] for _ in range(4 - len(names))]
     x_train, y_train, x_test, y_test = names[:4]
     _check_matching_columns(x_train, x_test)
     _check_matching_columns(y_train, y_test)
-    return x_train or x_test or list_stored_columns(data), y_train or y_test
+    return x_train or x_test or list_input_column_names(data), y_train or y_test
 
 
-def _list_column_names(returned_value: Any, data: Dataset) -> list[list[str]]:
+def _list_column_names_per_table(returned_value: Any, data: Dataset) -> list[list[str]]:
     """Return the column names of each table in one value that a site's data function returned.
 
     Args:
@@ -158,17 +162,19 @@ def _list_column_names(returned_value: Any, data: Dataset) -> list[list[str]]:
             four. A list is empty if the columns have no names or their order does not matter.
         data: The function's whole result as a `Dataset`.
     """
-    if is_hugging_face(returned_value):
+    if is_hf_dataset(returned_value):
         is_by_name = (
             isinstance(data.x_train, CollatedInputs) or returned_value.format["type"] == "custom"
         )
         return [
             []
             if is_by_name
-            else _to_column_names(infer_column_selection(returned_value, data.name).inputs),
+            else _to_comparable_column_names(
+                infer_column_selection(returned_value, data.name).inputs
+            ),
             [],
         ]
-    if is_dataset(returned_value):
+    if is_dataset_or_loader(returned_value):
         return [[], []]
     arrays = [returned_value]
     if isinstance(returned_value, tuple) and len(returned_value) == 2:
@@ -177,10 +183,10 @@ def _list_column_names(returned_value: Any, data: Dataset) -> list[list[str]]:
         arrays = [getattr(returned_value, part) for part in ARRAY_FIELDS]
     # The `columns` of an Arrow table are its values.
     columns = (getattr(one, "column_names", getattr(one, "columns", ())) for one in arrays)
-    return [*map(_to_column_names, columns)]
+    return [*map(_to_comparable_column_names, columns)]
 
 
-def _to_column_names(columns: Sequence[Any]) -> list[str]:
+def _to_comparable_column_names(columns: Sequence[Any]) -> list[str]:
     """Convert a table's column labels to strings, so that column orders can be compared.
 
     The result is [] if there is nothing to compare: a single column, or only numeric labels such as
@@ -192,13 +198,13 @@ def _to_column_names(columns: Sequence[Any]) -> list[str]:
 
 def _check_matching_columns(train: Sequence[str], test: Sequence[str]) -> None:
     """Raise ValueError if the test columns are in another order; warn of other differences."""
-    train_digest = digest_columns(train)
-    test_digest = digest_columns(test)
+    train_digest = digest_column_names(train)
+    test_digest = digest_column_names(test)
     difference = (
         f"{_SPLIT_DISPLAY_NAMES[0]} has the columns {format_name_list(train)}, and"
         f" {_SPLIT_DISPLAY_NAMES[1]} has {format_name_list(test)}"
     )
-    if are_permuted(train_digest, test_digest):
+    if differ_only_in_column_order(train_digest, test_digest):
         raise ValueError(f"{difference}; give both the same order, as in test[train.columns]")
     if train and test and train_digest != test_digest:
         log.warning("%s; the columns are matched by position", difference)

@@ -13,7 +13,7 @@ from fedlocal.data.loaders.nodes.node_dataset import NamedTies
 from fedlocal.data.loaders.nodes.setup_checks import SetupError
 from fedlocal.data.tables.columns import Column, Frame, column_to_strings, format_name_list
 from fedlocal.data.tables.files.cells import MISSING_WORDS, is_number
-from fedlocal.data.tables.files.frames import warn_of_non_numeric
+from fedlocal.data.tables.files.frames import warn_of_almost_numeric_columns
 from fedlocal.data.tables.identifiers import (
     UNNAMED_COLUMN_REASON,
     find_identifier_columns,
@@ -21,13 +21,13 @@ from fedlocal.data.tables.identifiers import (
 )
 from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.machines.first_line import read_with_header_hint
-from fedlocal.data.tables.missing import suggest_missing_codes
+from fedlocal.data.tables.missing import describe_possible_missing_codes
 from fedlocal.data.tables.notation import Notation, match_column_case
 from fedlocal.data.tables.overview import build_local_overview
-from fedlocal.data.tables.preparation import COLUMNS_FILE, Preparation, read_preparation
+from fedlocal.data.tables.preparation import COLUMNS_FILE, Preparation, read_table_preprocessing
 from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.schema_check import log_schema_warnings
-from fedlocal.data.tables.sheets import check_columns, locate_cell_errors
+from fedlocal.data.tables.sheets import add_location_to_cell_errors, check_required_columns
 from fedlocal.data.tables.splits import encode_group_column
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.run_warnings import get_logger
@@ -61,11 +61,15 @@ def read_shared_preprocessing(
         default_file = (
             None if table_path is None else Path(table_path).expanduser().parent / COLUMNS_FILE
         )
-        return read_preparation(default_file) if default_file and default_file.is_file() else None
-    return read_preparation(Path(preprocessing_or_file).expanduser())
+        return (
+            read_table_preprocessing(default_file)
+            if default_file and default_file.is_file()
+            else None
+        )
+    return read_table_preprocessing(Path(preprocessing_or_file).expanduser())
 
 
-def apply_table_settings(
+def extend_shared_preprocessing(
     shared_preprocessing: Preparation | PublicKnowledge | None,
     group_column: str | None,
     notation: Notation,
@@ -151,7 +155,7 @@ def _check_settings_match_statistics(
         log.warning("%s", reason)
 
 
-def build_raw_table_preprocessing(
+def build_unscaled_table_metadata(
     test_preprocessing: Preparation | None, num_classes: int | None
 ) -> Preparation | None:
     """Return the column and class names to save for a deployment that reads tables unscaled.
@@ -203,7 +207,7 @@ def read_and_preprocess_table(
     sheet = match_column_case(
         sheet, [target, *filter(None, [group]), *(c.name for c in preprocessing.columns)]
     )
-    check_columns([sheet], [target], "is the target")
+    check_required_columns([sheet], [target], "is the target")
     if isinstance(shared_preprocessing, PublicKnowledge):
         names = sheet.frame.columns.tolist()
         preprocessing = shared_preprocessing.build_preparation(
@@ -217,7 +221,7 @@ def read_and_preprocess_table(
     if not (has_target := sheet.frame[target].notna()).all():
         log.warning("%s: %d rows without %s are left out", path, (~has_target).sum(), target)
     frame = sheet.frame[has_target]
-    with locate_cell_errors([sheet]):
+    with add_location_to_cell_errors([sheet]):
         x = preprocessing.encode_rows(frame)
         y = torch.from_numpy(preprocessing.target.encode(frame[target]))
     log_schema_warnings(sheet._replace(frame=frame), preprocessing)
@@ -241,14 +245,14 @@ def read_and_preprocess_table(
         ),
         learnt=preprocessing.learnt,
         set_aside=(),
-        ties=_encode_named_groups(frame[group]) if group in frame else None,
+        ties=_group_rows_by_column(frame[group]) if group in frame else None,
         overview=build_local_overview(
             frame, preprocessing.target, [c.name for c in preprocessing.columns], group
         ),
     )
 
 
-def _encode_named_groups(column: Column) -> NamedTies:
+def _group_rows_by_column(column: Column) -> NamedTies:
     """Turn a column such as patient ids into groups of rows that a train/test split keeps whole.
 
     The result has each row's group index and its upper-cased group name ("" for an empty cell).
@@ -257,7 +261,7 @@ def _encode_named_groups(column: Column) -> NamedTies:
     return NamedTies(encode_group_column(column), names=names)
 
 
-def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
+def read_unscaled_numeric_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
     """Read a site's all-numeric feature table as it is, for runs without shared preprocessing.
 
     The target is the column named y or label, or else the last column.
@@ -267,13 +271,13 @@ def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
     """
     sheet = read_with_header_hint(path, _TARGET_COLUMN_NAMES)
     frame = sheet.frame
-    warn_of_non_numeric(path, sheet.non_numeric)
+    warn_of_almost_numeric_columns(path, sheet.non_numeric)
     names = [str(name) for name in frame]
     target = _choose_target_column(path, names)
     inputs = [name for name in names if name != target]
     for name in inputs:
         _check_numeric_column(path, frame[name])
-    _check_identifiers(path, frame, inputs)
+    _check_no_id_columns(path, frame, inputs)
     y = frame[target]
     if y.isna().any():
         row = int(y.isna().argmax()) + 1
@@ -285,9 +289,9 @@ def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
     preprocessing = Preparation(
         Target(target), columns, {}, path.name, (), Notation(units=sheet.units)
     )
-    with locate_cell_errors([sheet]):
+    with add_location_to_cell_errors([sheet]):
         x = torch.from_numpy(preprocessing.encode_rows(frame))
-    for line in suggest_missing_codes(frame, names):
+    for line in describe_possible_missing_codes(frame, names):
         log.warning("%s: %s", path, line)
     raw_targets = y.to_numpy() if y.dtype.kind in "fi" else column_to_strings(y).to_numpy(object)
     return x, raw_targets, preprocessing
@@ -332,7 +336,7 @@ def _check_numeric_column(path: Path, column: Column) -> None:
     raise ValueError(f"{path}: the column {column.name} {problem}; {_SHARED_PREPROCESSING_ADVICE}")
 
 
-def _check_identifiers(path: Path, frame: Frame, input_columns: list[str]) -> None:
+def _check_no_id_columns(path: Path, frame: Frame, input_columns: list[str]) -> None:
     """Reject row-index columns, and warn about columns that may be record identifiers."""
     reason_by_column = find_identifier_columns([frame], input_columns)
     for name, reason in reason_by_column.items():

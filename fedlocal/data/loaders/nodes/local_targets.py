@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import as_targets
-from fedlocal.data.loaders.names import unify_names
+from fedlocal.data.loaders.names import map_to_canonical_spellings
 from fedlocal.data.loaders.vision.imagefolder import check_case_collisions
 from fedlocal.utils.reading import read_text
 from fedlocal.utils.run_warnings import get_logger
@@ -77,7 +77,9 @@ def encode_targets(
         else {*local_names} <= {*class_names}
     )
     if not are_expected:
-        canonical = unify_names([*(class_names or ()), *local_names], f"{path}: classes")
+        canonical = map_to_canonical_spellings(
+            [*(class_names or ()), *local_names], f"{path}: classes"
+        )
         listed_spelling = {canonical[name]: name for name in class_names or ()}
         local_names = [
             listed_spelling.get(canonical[name], canonical[name]) for name in local_names

@@ -94,14 +94,14 @@ def get_schema(data: Dataset) -> Schema | None:
     return data.schema if isinstance(data, NodeDataset) else None
 
 
-def has_plain_examples(data: Dataset) -> bool:
+def has_float_x_and_scalar_y(data: Dataset) -> bool:
     """Return whether each example is one float tensor with a scalar target."""
     x = data.x_train
     y = data.y_train
     return x.is_floating_point() and y.numel() == len(y) and not isinstance(x, CollatedInputs)
 
 
-def create_placeholders(
+def create_placeholder_examples(
     count: int, shape: tuple[int, ...], num_classes: int | None
 ) -> tuple[Tensor, Tensor]:
     """Return all-zero inputs and targets that stand in for `count` examples on other machines.
@@ -140,7 +140,7 @@ def pad_with_placeholders(
         nearest = (np.arange(total_rows) - local_rows[0]).clip(0, len(local_rows) - 1)
         if isinstance(values, StreamedInputs):
             return values.select_rows(nearest)
-        if not has_plain_examples(local_data):
+        if not has_float_x_and_scalar_y(local_data):
             # Zeros need not be valid examples.
             return values[torch.from_numpy(nearest)]
         zeros = values.new_zeros(total_rows, *values.shape[1:])

@@ -10,17 +10,17 @@ import numpy as np
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.sources import DataOrigin
-from fedlocal.data.loaders.custom import get_origin
+from fedlocal.data.loaders.custom import get_data_origin
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.nodes.local_schema import infer_schema
 from fedlocal.data.loaders.nodes.local_tables import (
-    apply_table_settings,
-    build_raw_table_preprocessing,
+    build_unscaled_table_metadata,
+    extend_shared_preprocessing,
     read_shared_preprocessing,
 )
 from fedlocal.data.loaders.nodes.node_dataset import (
     NodeDataset,
-    create_placeholders,
+    create_placeholder_examples,
     pad_with_placeholders,
 )
 from fedlocal.data.loaders.nodes.setup_checks import (
@@ -28,16 +28,16 @@ from fedlocal.data.loaders.nodes.setup_checks import (
     OwnTableError,
     SetupError,
     check_class_count,
-    check_examples,
+    check_input_shape_and_task,
 )
 from fedlocal.data.loaders.nodes.site_function import load_from_function, parse_function_path
-from fedlocal.data.loaders.vision.scaling import get_image_scaling
+from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import COLUMNS_FILE
 from fedlocal.data.tables.public import PublicKnowledge
-from fedlocal.data.tables.public_file import read_public_file
+from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.data.tables.sheets import SUFFIXES
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.spelling import accept_aliases
@@ -46,7 +46,7 @@ _local_dataset_cache = ContextVar[list[Dataset]]("own_examples")
 
 
 @contextmanager
-def cache_local_examples() -> Iterator[list[Dataset]]:
+def local_dataset_cache_scope() -> Iterator[list[Dataset]]:
     """Cache a deployment site's local dataset within the `with` block.
 
     Repeated calls of the loader `on_nodes` then read the site's data only once.
@@ -139,10 +139,10 @@ def on_nodes(
             f" 0 to {num_clients - 1}; each machine is a client, so set K to the number of"
             " machines"
         )
-    shared_spec = columns if preparation is None else read_public_file(preparation)
+    shared_spec = columns if preparation is None else read_public_column_metadata(preparation)
     shared_spec = read_shared_preprocessing(own or test, shared_spec)
     if (group, positive, indicators) != (None, None, False) or missing or units:
-        shared_spec = apply_table_settings(
+        shared_spec = extend_shared_preprocessing(
             shared_spec,
             group,
             Notation.from_settings(missing, units),
@@ -215,12 +215,12 @@ def on_nodes(
         )
     counts = list(sizes) if sizes is not None else [1] * num_clients
     if own is not None and site_data is not None:
-        check_examples(own, site_data, None if structured else shape, num_classes)
+        check_input_shape_and_task(own, site_data, None if structured else shape, num_classes)
         counts[own_client] = len(site_data.x_train)
         learnt = [*learnt, *site_data.learnt]
         cache[:] = [site_data]
     client_ids = np.repeat(np.arange(num_clients), counts)
-    x_train, y_train = create_placeholders(len(client_ids), shape, num_classes)
+    x_train, y_train = create_placeholder_examples(len(client_ids), shape, num_classes)
     x_test = None if server_test is None else server_test.x_train
     y_test = None if server_test is None else server_test.y_train
     test_client_ids = None
@@ -236,7 +236,7 @@ def on_nodes(
         )
         preprocessing = site_data.preparation
     elif preprocessing is None and server_test is not None:
-        preprocessing = build_raw_table_preprocessing(server_test.preparation, num_classes)
+        preprocessing = build_unscaled_table_metadata(server_test.preparation, num_classes)
     elif (
         preprocessing is not None
         and server_test is not None
@@ -248,7 +248,7 @@ def on_nodes(
     fitted_statistics = tuple(
         dict.fromkeys([*(preprocessing.learnt if preprocessing else ()), *learnt])
     )
-    origin = DataOrigin() if site_data is None else get_origin(site_data)
+    origin = DataOrigin() if site_data is None else get_data_origin(site_data)
     lazy = {"client_test" if role == "test" else role: one for role, one in origin.lazy.items()}
     local_data = site_data or server_test
     return NodeDataset(
@@ -270,7 +270,7 @@ def on_nodes(
         overview=None if site_data is None else site_data.overview,
         scaling=IMAGENET
         if has_images and site_data is None
-        else scaling_source and get_image_scaling(scaling_source),
+        else scaling_source and get_image_normalization(scaling_source),
         origin=replace(origin, lazy=lazy, is_structured=structured),
         stated_shape=shape if structured else None,
         schema=None if local_data is None else infer_schema(local_data),

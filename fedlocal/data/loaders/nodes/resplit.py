@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.hf_columns import is_hf_dataset
 from fedlocal.data.lazy.examples import LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.own_generators import DatasetGenerators
@@ -20,7 +20,7 @@ from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
 from fedlocal.data.loaders.nodes.row_keys import list_example_files
 from fedlocal.data.loaders.nodes.row_sides import IMMOVABLE, TEST, TRAIN, UnknownSides
 from fedlocal.data.split_constraints import Ties
-from fedlocal.data.windows.lazy_windows import select_subset
+from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.utils.arrays import IntArray
 
 
@@ -63,14 +63,14 @@ def _select_split(data: Dataset, assignment: IntArray, split: int) -> tuple[Tens
             masks.reverse()
     x, y = sets[0]
     if masks[1].any():
-        _check_same_transforms(data)
-        x = _concat_inputs(x, sets[1][0])
+        _check_files_can_change_split(data)
+        x = _concat_train_test_inputs(x, sets[1][0])
         y = torch.cat([y, sets[1][1]])
     rows = np.flatnonzero(np.concatenate(masks))
-    return select_subset(x, rows), select_subset(y, rows)
+    return select_rows_keeping_lazy(x, rows), select_rows_keeping_lazy(y, rows)
 
 
-def _check_same_transforms(data: Dataset) -> None:
+def _check_files_can_change_split(data: Dataset) -> None:
     """Check that example files can move between a site's training set and test set.
 
     A moved file would keep the transforms of its old dataset, such as training augmentation.
@@ -91,7 +91,7 @@ def _unwrap_subsets(dataset: Any) -> Any:
     return _unwrap_subsets(dataset.dataset) if isinstance(dataset, Subset) else dataset
 
 
-def _concat_inputs(x: Tensor, other: Tensor) -> Tensor:
+def _concat_train_test_inputs(x: Tensor, other: Tensor) -> Tensor:
     """Concatenate a site's training and test inputs, so that rows can move between the two sets.
 
     Inputs that are read on demand stay lazy.
@@ -115,7 +115,7 @@ def _concat_streams(stream: Stream, other: Stream) -> Stream:
     """
     sets = [*stream.examples.sets, *other.examples.sets]
     has_weights = sets[0].options is not None and sets[0].options.weights is not None
-    if has_weights or any(is_hugging_face(one.items) for one in sets):
+    if has_weights or any(is_hf_dataset(one.items) for one in sets):
         raise UnknownSides(IMMOVABLE)
     generators = {id(each): each for one in sets for each in one.generators.generators}
     items = ConcatDataset[Any]([one.items for one in sets])

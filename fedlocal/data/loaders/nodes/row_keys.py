@@ -15,9 +15,9 @@ from fedlocal.data.lazy.examples import BatchRequest, LazyExamples, open_lazy_da
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.listings import find_example_file
 from fedlocal.data.lazy.stream import PairBatch
-from fedlocal.data.lazy.structures import digest_values, is_plain_pair
+from fedlocal.data.lazy.structures import hash_nested_values, is_flat_xy_pair
 from fedlocal.data.loaders.nodes.node_dataset import FolderDataset, FunctionDataset, NamedTies
-from fedlocal.data.loaders.nodes.site_function import read_single_example, split_into_blocks
+from fedlocal.data.loaders.nodes.site_function import read_example_as_batch, split_into_blocks
 
 # Digests of a row's inputs, its target, its group's name and its file's path, or 0 for none; and
 # whether the row is in the site's own test set.
@@ -30,7 +30,7 @@ ROW_KEY_FIELDS = [
 ]
 
 
-def compute_row_keys(data: Dataset) -> NDArray[Any]:
+def compute_row_fingerprints(data: Dataset) -> NDArray[Any]:
     """Hash each of a site's examples, so that it can be recognized after the data are edited.
 
     Returns:
@@ -49,7 +49,7 @@ def compute_row_keys(data: Dataset) -> NDArray[Any]:
         keys["inputs"] = [*map(_digest_file, files)]
     else:
         parts = (
-            _digest_inputs(x, _find_randomized_dataset(data, at)) for at, (x, _) in enumerate(sets)
+            _hash_each_input(x, _find_dataset_to_reread(data, at)) for at, (x, _) in enumerate(sets)
         )
         keys["inputs"] = [key for part in parts for key in part]
     if isinstance(data.ties, NamedTies):
@@ -72,7 +72,7 @@ def list_example_files(data: Dataset) -> Sequence[str]:
     return files if len({*files}) == len(files) and all(map(isfile, files)) else ()
 
 
-def _find_randomized_dataset(data: Dataset, split_index: int) -> Any:
+def _find_dataset_to_reread(data: Dataset, split_index: int) -> Any:
     """Return the user's original dataset if random transforms were applied in loading `data`.
 
     The loaded tensors then depend on the order of reading, so examples must be reread from the
@@ -88,7 +88,7 @@ def _find_randomized_dataset(data: Dataset, split_index: int) -> Any:
     return None
 
 
-def _digest_inputs(x: Tensor, dataset_to_reread: Any) -> Iterable[int]:
+def _hash_each_input(x: Tensor, dataset_to_reread: Any) -> Iterable[int]:
     """Return an integer hash of each example in the inputs `x`, independent of its position.
 
     Examples with random transforms are therefore reread with one constant seed. `dataset_to_reread`
@@ -103,7 +103,7 @@ def _digest_inputs(x: Tensor, dataset_to_reread: Any) -> Iterable[int]:
     rows = np.arange(len(x))
     examples = LazyExamples([open_lazy_dataset(dataset_to_reread, "the site's data")])
     with examples.locate_examples(BatchRequest(rows, np.zeros_like(rows))) as places:
-        return [_digest_example(source.read_item(row, seed)) for source, row, seed in places]
+        return [_hash_example_input(source.read_item(row, seed)) for source, row, seed in places]
 
 
 class _InputDigestRequest(BatchRequest):
@@ -113,13 +113,15 @@ class _InputDigestRequest(BatchRequest):
     """
 
     def read_from(self, examples: LazyExamples) -> list[int]:
-        return [_digest_example(read_single_example(examples, row, seed=0)) for row in self.rows]
+        return [
+            _hash_example_input(read_example_as_batch(examples, row, seed=0)) for row in self.rows
+        ]
 
 
-def _digest_example(example: Any) -> int:
+def _hash_example_input(example: Any) -> int:
     """Hash the input of an (x, y) pair, or the whole example if it has another structure."""
     return _hash_to_int(
-        example[0] if isinstance(example, PairBatch) or is_plain_pair(example) else example
+        example[0] if isinstance(example, PairBatch) or is_flat_xy_pair(example) else example
     )
 
 
@@ -142,4 +144,4 @@ def _digest_file(path: str) -> int:
 
 def _hash_to_int(value: Any) -> int:
     """Hash a value to a 60-bit integer."""
-    return int(digest_values(value)[:15], 16)
+    return int(hash_nested_values(value)[:15], 16)

@@ -60,7 +60,7 @@ def create_split_record(row_hashes: NDArray[Any], assignments: IntArray) -> NDAr
     return record
 
 
-def assign_row_splits(
+def carry_over_train_test_split(
     split_record: NDArray[Any],
     row_hashes: NDArray[Any],
     row_groups: Ties | None,
@@ -86,7 +86,7 @@ def assign_row_splits(
     Raises:
         UnknownSides: Too few rows are recognized, or a group has training and held-out rows.
     """
-    entries = _match_rows(split_record, row_hashes)
+    entries = _match_rows_to_record(split_record, row_hashes)
     is_new = entries < 0
     sides = np.where(is_new, TRAIN, split_record["side"][entries]).astype(np.int64)
     has_moved = ~is_new & (sides == np.where(row_hashes["in_test"], TRAIN, TEST))
@@ -119,7 +119,7 @@ def assign_row_splits(
     return sides, np.concatenate([present, removed])
 
 
-def _match_rows(split_record: NDArray[Any], row_hashes: NDArray[Any]) -> IntArray:
+def _match_rows_to_record(split_record: NDArray[Any], row_hashes: NDArray[Any]) -> IntArray:
     """Match a site's current rows to the rows that the run has seen before, by their hashes.
 
     Exact matches come first, then matches on fewer fields, such as only the inputs or the file

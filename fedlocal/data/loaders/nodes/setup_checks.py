@@ -4,7 +4,7 @@ import re
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.loaders.nodes.node_dataset import has_plain_examples
+from fedlocal.data.loaders.nodes.node_dataset import has_float_x_and_scalar_y
 from fedlocal.data.tables.columns import BadCell
 
 # Note on every error in loading a machine's local data.
@@ -44,7 +44,7 @@ def check_class_count(path: str, data: Dataset, num_classes: int | None) -> None
         )
 
 
-def check_examples(
+def check_input_shape_and_task(
     path: str, data: Dataset, input_shape: tuple[int, ...] | None, num_classes: int | None
 ) -> None:
     """Raise `SetupError` if a machine's examples do not fit the run's input shape or task.
@@ -54,7 +54,7 @@ def check_examples(
     """
     x = data.x_train
     y = data.y_train
-    if input_shape is not None and not has_plain_examples(data):
+    if input_shape is not None and not has_float_x_and_scalar_y(data):
         raise SetupError(
             f"{path}: the examples are not read as one tensor of floats with one class or number;"
             " give dataset.structured=true"

@@ -15,24 +15,24 @@ import numpy as np
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.datasets import can_stream
 from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
-from fedlocal.data.lazy.inputs import StreamedInputs, load_inputs
-from fedlocal.data.lazy.stream import PairBatch, Stream, stack_pairs
-from fedlocal.data.lazy.structures import digest_values
-from fedlocal.data.loaders.custom import as_dataset, get_origin
+from fedlocal.data.lazy.inputs import StreamedInputs, materialize_if_streamed
+from fedlocal.data.lazy.stream import PairBatch, Stream, concat_pair_batches
+from fedlocal.data.lazy.structures import hash_nested_values
+from fedlocal.data.loaders.custom import as_dataset, get_data_origin
 from fedlocal.data.loaders.nodes.local_schema import (
-    build_function_schema,
+    build_custom_data_schema,
     find_class_numberings,
     find_column_names,
 )
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
-from fedlocal.data.loaders.vision.scaling import get_image_scaling
-from fedlocal.data.pixels import standardize_bytes
+from fedlocal.data.loaders.vision.scaling import get_image_normalization
+from fedlocal.data.pixels import standardize_uint8_images
 from fedlocal.data.tables.machines.class_numbering import ClassNumbering
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import require_regular_file
-from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.global_rng import use_global_seed
 
 TABLE_REQUIRED_MESSAGE = (
     "a budget and allow.preparation need a table, but this site's data are a function"
@@ -60,7 +60,7 @@ def load_from_function(
     """
     file, name = parse_function_path(data)
     # With the run's seed, the coordinator could vary a split that the function draws.
-    with seed_globals(0):
+    with use_global_seed(0):
         try:
             result = _import_function(file, name)()
         except SystemExit as error:
@@ -71,18 +71,20 @@ def load_from_function(
     field_values = {one.name: getattr(dataset, one.name) for one in fields(Dataset)}
     for key in ("x_train", "x_test"):
         if (x := field_values[key]) is not None and (pixels := dataset.pixels) is not None:
-            field_values[key] = standardize_bytes(load_inputs(x).numpy(), pixels.mean, pixels.std)
+            field_values[key] = standardize_uint8_images(
+                materialize_if_streamed(x).numpy(), pixels.mean, pixels.std
+            )
         elif isinstance(x, StreamedInputs):
-            _digest_all_examples(x.stream)
+            _store_example_digests(x.stream)
     # Keep only the classes of a table's preprocessing: the handshake would send its statistics.
     target = Target("class", _list_class_names(numberings, dataset))
     field_values |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
     return FunctionDataset(
         **field_values,
-        scaling=get_image_scaling(dataset),
-        origin=get_origin(dataset),
+        scaling=get_image_normalization(dataset),
+        origin=get_data_origin(dataset),
         stated_shape=dataset.input_shape,
-        schema=build_function_schema(dataset, numberings, columns, num_classes),
+        schema=build_custom_data_schema(dataset, numberings, columns, num_classes),
         columns=columns,
         sets=_list_source_datasets(result, dataset),
     )
@@ -95,7 +97,7 @@ def _list_source_datasets(loader_result: Any, dataset: Dataset) -> list[Any]:
     form. A `DataLoader` is replaced by the examples that it selects. The list is empty if either
     set is of another kind, such as plain arrays or a `TensorDataset`.
     """
-    lazy = get_origin(dataset).lazy
+    lazy = get_data_origin(dataset).lazy
     elements = loader_result if isinstance(loader_result, tuple) else (loader_result,)
     roles = zip(("clients", "test"), elements, strict=False)
     sets = [lazy[role].sets[0].items if role in lazy else one for role, one in roles]
@@ -131,7 +133,7 @@ def _list_class_names(numberings: list[ClassNumbering], dataset: Dataset) -> tup
     return names if names or dataset.num_classes else None
 
 
-def _digest_all_examples(stream: Stream) -> None:
+def _store_example_digests(stream: Stream) -> None:
     """Read and hash every example of a streamed dataset, so that any later change is detected.
 
     The hashes are stored in `stream.row_digests` and folded into `stream.digest`, which otherwise
@@ -141,7 +143,7 @@ def _digest_all_examples(stream: Stream) -> None:
     stream.row_digests = np.concatenate(
         [*stream.prefetcher.iterate([*map(_RowDigestRequest, blocks)])]
     )
-    stream.digest = digest_values((stream.digest, stream.row_digests))
+    stream.digest = hash_nested_values((stream.digest, stream.row_digests))
 
 
 def split_into_blocks(rows: IntArray) -> list[IntArray]:
@@ -153,14 +155,14 @@ class _RowDigestRequest(BatchRequest):
     """A task for data-loading workers that returns a hash of each whole example, not a batch."""
 
     def read_from(self, examples: LazyExamples) -> list[int]:
-        batches = [read_single_example(examples, row) for row in self.rows]
+        batches = [read_example_as_batch(examples, row) for row in self.rows]
         if isinstance(batches[0], PairBatch):
             # This refuses an example of another shape.
-            stack_pairs([read_single_example(examples, 0), *batches])
-        return [int(digest_values(batch)[:15], 16) for batch in batches]
+            concat_pair_batches([read_example_as_batch(examples, 0), *batches])
+        return [int(hash_nested_values(batch)[:15], 16) for batch in batches]
 
 
-def read_single_example(examples: LazyExamples, row: int, seed: int | None = None) -> Any:
+def read_example_as_batch(examples: LazyExamples, row: int, seed: int | None = None) -> Any:
     """Read the example at `row` as a batch of one, or as a batch of two copies if that fails.
 
     Some collate functions mix examples and need two. `seed` seeds the random transforms; None uses

@@ -42,12 +42,14 @@ def find_answer_spans(
     spans = (
         None
         if _PLACEHOLDER_START in text
-        else _find_all_spans(render, messages, answer_indices, text)
+        else _find_verbatim_answer_spans(render, messages, answer_indices, text)
     )
     if spans is not None:
         return spans
     # The template rewrites the text of an answer, so only its surroundings can be recognized.
-    single_spans = [_find_single_span(render, messages, index, text) for index in answer_indices]
+    single_spans = [
+        _find_one_answer_span(render, messages, index, text) for index in answer_indices
+    ]
     return None if None in single_spans else [span for span in single_spans if span]
 
 
@@ -76,7 +78,7 @@ def _split_think_block(content: str) -> tuple[str, str, str, str]:
     return content[:start], content[start:first], content[first:last], content[last:]
 
 
-def _find_all_spans(
+def _find_verbatim_answer_spans(
     render: Callable[[Messages], str], messages: Messages, answer_indices: Sequence[int], text: str
 ) -> list[Span] | None:
     """Locate all assistant answers in a rendered chat, by re-rendering it with placeholders.
@@ -139,7 +141,7 @@ def _find_all_spans(
         if index in spans:
             start = spans[index][0]
         else:
-            prefix_length = _measure_answer_prefix(
+            prefix_length = _count_answer_prefix_chars(
                 pieces[2 * position], bare_pieces[2 * len(spans)]
             )
             start = ends[2 * position] - prefix_length
@@ -147,7 +149,7 @@ def _find_all_spans(
     return [*spans.values()]
 
 
-def _measure_answer_prefix(text_before_answer: str, text_before_plain_answer: str) -> int:
+def _count_answer_prefix_chars(text_before_answer: str, text_before_plain_answer: str) -> int:
     """Return the length of the whitespace and <think> tag with which a rendered answer begins.
 
     An assistant's answer is located in a chat template's output by substituting a placeholder for
@@ -168,7 +170,7 @@ def _measure_answer_prefix(text_before_answer: str, text_before_plain_answer: st
     return len(text_before_answer) - len(shared)
 
 
-def _find_single_span(
+def _find_one_answer_span(
     render: Callable[[Messages], str], messages: Messages, answer_index: int, text: str
 ) -> Span | None:
     """Return the (start, end) character offsets of `messages[answer_index]` in a rendered chat.

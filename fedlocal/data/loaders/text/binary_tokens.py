@@ -11,7 +11,7 @@ import numpy as np
 
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.windows.token_stream import TokenStream, open_mapped_stream
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, require_regular_file
+from fedlocal.utils.reading import FileRefused, require_regular_file, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -68,17 +68,17 @@ def memmap_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat)
     offset = _LLMC_HEADER_BYTES if header_dtype else 0
     dtype = np.dtype(dtype_name).newbyteorder("<")
     advice = "set dataset.token_dtype to the dtype that the tokens were written with, such as uint8"
-    with explain_parse_errors(
+    with wrap_parse_errors(
         path, f"tokens of {dtype_name}", "download it again" if header_dtype else advice
     ):
         if header_dtype:
-            _warn_of_length_mismatch(
+            _warn_of_token_count_mismatch(
                 path, dtype, header_token_count=int.from_bytes(first_bytes[8:12], "little")
             )
         map_file = partial(_memmap_raw_tokens, path, dtype, offset, max_tokens)
         stream = open_mapped_stream(path, max_tokens, f"{dtype_name} from byte {offset}", map_file)
     if not (header_dtype or file_format.token_dtype):
-        _refuse_wide_tokens(path, first_bytes)
+        _reject_32_or_64_bit_tokens(path, first_bytes)
     return stream
 
 
@@ -131,7 +131,7 @@ def _detect_llmc_dtype(first_bytes: bytes) -> str | None:
     )
 
 
-def _refuse_wide_tokens(path: Path, first_bytes: bytes) -> None:
+def _reject_32_or_64_bit_tokens(path: Path, first_bytes: bytes) -> None:
     """Raise FileRefused if a file that is read as uint16 seems to have 32-bit or 64-bit tokens."""
     values = np.frombuffer(first_bytes, "<u2", min(len(first_bytes) // 2, 4096))
     # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
@@ -168,7 +168,7 @@ def _explain_not_uint16(first_bytes: bytes) -> str:
 
 def _memmap_npy(path: Path) -> np.memmap[Any, Any]:
     """Memory-map a .npy of token ids; raise FileRefused unless it is a 1-D integer array."""
-    with explain_parse_errors(path, "a .npy of tokens", "write it with numpy.save"):
+    with wrap_parse_errors(path, "a .npy of tokens", "write it with numpy.save"):
         stream = np.lib.format.open_memmap(path, mode="r")
     if stream.ndim != 1 or stream.dtype.kind not in "iu":
         raise FileRefused(
@@ -177,7 +177,9 @@ def _memmap_npy(path: Path) -> np.memmap[Any, Any]:
     return stream
 
 
-def _warn_of_length_mismatch(path: Path, dtype: np.dtype[Any], header_token_count: int) -> None:
+def _warn_of_token_count_mismatch(
+    path: Path, dtype: np.dtype[Any], header_token_count: int
+) -> None:
     """Warn if a token file in llm.c format has more or fewer tokens than its header states.
 
     `header_token_count` is the count in the header; 0 skips the check.

@@ -26,9 +26,9 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.names import unify_names
+from fedlocal.data.loaders.names import map_to_canonical_spellings
 from fedlocal.data.loaders.text.corpus import warn_if_not_plain_text
-from fedlocal.data.loaders.text.public_vocabulary import read_public_characters
+from fedlocal.data.loaders.text.public_vocabulary import build_public_alphabet
 from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
     Vocabulary,
@@ -37,7 +37,7 @@ from fedlocal.data.loaders.text.stored_vocabulary import (
 )
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.utils.reading import explain_memory_errors, read_text
+from fedlocal.utils.reading import read_text, wrap_memory_errors
 
 _CHARACTERS_PER_BLOCK = 1 << 20
 _FITTED_STATISTICS = ("the characters of the texts",)
@@ -89,7 +89,7 @@ def text(
         vocabulary = (
             read_vocabulary(preparation, "characters").characters
             if uses_stored_vocabulary
-            else read_public_characters(preparation, "text")
+            else build_public_alphabet(preparation, "text")
         )
     data = _load_character_dataset(
         "text", path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
@@ -169,7 +169,11 @@ def group_text_by_speaker(text: str, path: Path, loader_version: int = 3) -> dic
                 " without speakers needs dataset.speakers=false and, for example, partition=iid"
             )
         paragraphs.append((speaker, rest if heading else paragraph))
-    names = unify_names((name for name, _ in paragraphs), str(path)) if loader_version > 2 else {}
+    names = (
+        map_to_canonical_spellings((name for name, _ in paragraphs), str(path))
+        if loader_version > 2
+        else {}
+    )
     parts_by_speaker: dict[str, list[str]] = {}
     for name, words in paragraphs:
         parts_by_speaker.setdefault(names.get(name, name), []).extend(
@@ -211,7 +215,7 @@ def _load_character_dataset(
             f" {sequence_length} and {stride}"
         )
     advice = "a larger dataset.stride needs less memory" if split_by_speaker else ""
-    with explain_memory_errors(path, advice):
+    with wrap_memory_errors(path, advice):
         return _build_character_dataset(
             dataset_name,
             path,

@@ -152,7 +152,7 @@ class ChatRecordParser:
         if self._reading == 1:
             allows_training = unparsed.pop("weight", None) not in ("0", "0.0", False)
         else:
-            allows_training = _pop_training_flags(unparsed, role)
+            allows_training = _consume_loss_mask_flags(unparsed, role)
             if role == "assistant":
                 message |= _pop_reasoning(unparsed)
         self.ignored_message_keys |= {key for key, value in unparsed.items() if value is not None}
@@ -163,7 +163,9 @@ class ChatRecordParser:
         """Return the JSON key that holds `field`, preferring a non-null value; "" for none."""
         keys = self._keys[field]
         present = [
-            k for k in keys if k in record and (k == keys[0] or _can_hold_field(field, k, record))
+            k
+            for k in keys
+            if k in record and (k == keys[0] or _is_plausible_field_alias(field, k, record))
         ]
         return min(present, key=lambda key: record[key] is None, default="")
 
@@ -187,7 +189,7 @@ class ChatRecordParser:
         return "".join(require_string(location, "text", part["text"]) for part in value)
 
 
-def _can_hold_field(field: str, key: str, record: Mapping[str, Any]) -> bool:
+def _is_plausible_field_alias(field: str, key: str, record: Mapping[str, Any]) -> bool:
     """Return whether `record[key]` plausibly holds the given field of a chat example.
 
     `key` is an alias of `field`, such as "context" for "input", which some files use for unrelated
@@ -224,7 +226,7 @@ def _normalize_role(location: str, raw_role: Any) -> str:
     return role
 
 
-def _pop_training_flags(message: dict[str, Any], role: str) -> bool:
+def _consume_loss_mask_flags(message: dict[str, Any], role: str) -> bool:
     """Remove a chat message's loss-masking flags, and return whether all of them allow training.
 
     Examples of such flags are `"weight": 0` and `"masked": true`. A flag that cannot be honored is

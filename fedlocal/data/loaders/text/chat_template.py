@@ -16,7 +16,7 @@ import numpy as np
 from fedlocal.data.loaders.text.answer_spans import extract_reasoning, find_answer_spans
 from fedlocal.data.loaders.text.conversations import Conversation
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_text
+from fedlocal.utils.reading import FileRefused, read_text, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -64,7 +64,7 @@ class ChatTokenizer:
             ValueError: The template rejects the messages, omits a message, or has no end token
                 after an answer.
         """
-        with explain_parse_errors(Path(example.location), f"messages for {self.template_name}"):
+        with wrap_parse_errors(Path(example.location), f"messages for {self.template_name}"):
             text = self.render(example.messages)
             spans = find_answer_spans(self.render, example.messages, example.answer_indices, text)
             if spans is None:
@@ -159,13 +159,16 @@ def load_chat_tokenizer(name: str, template: str | None) -> ChatTokenizer:
     end_token_ids = frozenset({*tokenizer.all_special_ids, *tokenizer.added_tokens_decoder})
     if template == "plain" or (template is None and not tokenizer.chat_template):
         return ChatTokenizer(
-            tokenizer, _build_plain_template(name, tokenizer), "the plain template", end_token_ids
+            tokenizer,
+            _build_builtin_chat_template(name, tokenizer),
+            "the plain template",
+            end_token_ids,
         )
     custom_template = None if template is None else read_text(Path(template).expanduser())
     chat = ChatTokenizer(
         tokenizer, custom_template, f"the chat template of {template or name}", end_token_ids
     )
-    _check_roles(chat)
+    _check_template_separates_roles(chat)
     return chat
 
 
@@ -178,7 +181,7 @@ def _load_tokenizer(name: str) -> Any:
             "dataset=instructions needs a package: uv pip install 'fedlocal[language]'"
         ) from error
     advice = "give a folder of save_pretrained, or a name on Hugging Face if the Hub is reachable"
-    with explain_parse_errors(Path(name), "a tokenizer", advice), _silence_hub_retries():
+    with wrap_parse_errors(Path(name), "a tokenizer", advice), _silence_hub_retries():
         tokenizer = AutoTokenizer.from_pretrained(
             str(Path(name).expanduser()) if name.startswith("~") else name, trust_remote_code=False
         )
@@ -205,7 +208,7 @@ def _silence_hub_retries() -> Iterator[None]:
         hub.setLevel(before)
 
 
-def _build_plain_template(tokenizer_name: str, tokenizer: Any) -> str:
+def _build_builtin_chat_template(tokenizer_name: str, tokenizer: Any) -> str:
     """Return the Jinja source of the built-in "### User: ... ### Assistant: ..." chat template.
 
     The template starts with a BOS token if the tokenizer adds one to every text. A warning shows
@@ -226,7 +229,7 @@ def _build_plain_template(tokenizer_name: str, tokenizer: Any) -> str:
     return "{{ bos_token }}" * adds_bos + PLAIN
 
 
-def _check_roles(chat_tokenizer: ChatTokenizer) -> None:
+def _check_template_separates_roles(chat_tokenizer: ChatTokenizer) -> None:
     """Raise ValueError if the template renders user and assistant messages identically."""
 
     def render_with_roles(*roles: str) -> str:
@@ -234,7 +237,7 @@ def _check_roles(chat_tokenizer: ChatTokenizer) -> None:
         pairs = zip(roles, ("Question", "Answer"), strict=True)
         return chat_tokenizer.render([{"role": role, "content": text} for role, text in pairs])
 
-    with explain_parse_errors(Path(chat_tokenizer.template_name), "a template", _TEMPLATE_ADVICE):
+    with wrap_parse_errors(Path(chat_tokenizer.template_name), "a template", _TEMPLATE_ADVICE):
         usual = render_with_roles("user", "assistant")
         swapped = None
     # A template that refuses this order knows roles.

@@ -67,7 +67,9 @@ def read_conversations(
             raise FileRefused(f"{location}: no answer; one message needs the role assistant")
         answers = [index for index, turn in enumerate(turns) if turn.is_target]
         client_name = (
-            "" if client_key is None else _read_name(location, record, client_key, requires_client)
+            ""
+            if client_key is None
+            else _read_client_or_category(location, record, client_key, requires_client)
         )
         conversations.append(
             Conversation(location, [turn.message for turn in turns], answers, client_name)
@@ -84,17 +86,20 @@ def read_conversations(
     return conversations
 
 
-def read_labels(path: Path, key: str) -> list[str]:
+def read_category_labels(path: Path, key: str) -> list[str]:
     """Read the category label that each record of a JSON chat file stores under `key`.
 
     Raises:
         ValueError: A record has no such label.
     """
     records = read_records(path, _DECODER)
-    return [_read_name(location, record, key, True, "label") for location, record in records]
+    return [
+        _read_client_or_category(location, record, key, True, "label")
+        for location, record in records
+    ]
 
 
-def _read_name(
+def _read_client_or_category(
     location: str, record: dict[str, Any], key: str, required: bool, option_name: str = "client"
 ) -> str:
     """Return the client name or category label that a JSON record stores under `key`.

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from fedlocal.data.loaders.text.json_records import JSON_SUFFIXES, read_records
 from fedlocal.data.tables.columns import format_name_list
-from fedlocal.utils.reading import check_lfs_pointer
+from fedlocal.utils.reading import reject_lfs_pointer
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -17,7 +17,7 @@ _TABLE_SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
 _SAMPLE_LENGTH = 1024
 
 
-def read_json_texts(path: Path) -> str | None:
+def read_json_corpus(path: Path) -> str | None:
     """Join the text field of a JSON or JSON Lines file's records, separated by blank lines.
 
     The field is "text" or "content", or the records' only key. The choice is logged.
@@ -27,7 +27,7 @@ def read_json_texts(path: Path) -> str | None:
     """
     if not path.name.lower().endswith(JSON_SUFFIXES):
         return None
-    check_lfs_pointer(path)
+    reject_lfs_pointer(path)
     try:
         records = [record for _, record in read_records(path)]
     except ValueError as error:

@@ -16,11 +16,11 @@ from fedlocal.data.loaders.text.labels import (
     is_digits,
     is_missing,
     normalize_integer,
-    warn_of_lines,
+    warn_of_problem_lines,
 )
 from fedlocal.data.tables.files.encoding import check_cp1252_fallback, read_text_sample
 from fedlocal.data.tables.files.excel import convert_sheet_to_csv
-from fedlocal.utils.reading import explain_parse_errors, read_bytes, read_text
+from fedlocal.utils.reading import read_decompressed_bytes, read_text, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -59,7 +59,7 @@ class _CsvLayout(NamedTuple):
     target_name: str = ""
 
 
-def read_rows(
+def read_labeled_texts(
     path: Path,
     label_column: str | None,
     min_class_number: int,
@@ -99,7 +99,7 @@ def read_rows(
 
 def _read_csv_text(path: Path, encoding: str | None) -> str:
     """Return the decoded text of a CSV file, or an Excel sheet converted to CSV."""
-    data = read_bytes(path)
+    data = read_decompressed_bytes(path)
     if data.startswith(b"PK\3\4"):
         data, _, _, note = convert_sheet_to_csv(path, None)
         encoding = "utf-8"
@@ -108,7 +108,7 @@ def _read_csv_text(path: Path, encoding: str | None) -> str:
     for magic, kind in _OTHER_FORMATS_BY_MAGIC.items():
         if data.startswith(magic):
             raise ValueError(f"{path}: not a table of texts but {kind}")
-    with explain_parse_errors(
+    with wrap_parse_errors(
         path, f"text in {encoding or 'UTF-8'}", "set dataset.encoding, such as cp1252"
     ):
         bom_length, encoding, _ = read_text_sample(path, io.BytesIO(data), encoding)
@@ -327,7 +327,7 @@ def _parse_rows(
             ' inside it as ""'
         ) from None
     for warning, lines in lines_by_warning.items():
-        warn_of_lines(path, lines, warning)
+        warn_of_problem_lines(path, lines, warning)
 
 
 def _parse_class_number(cell: str, loader_version: int) -> str:

@@ -10,10 +10,14 @@ from torch import Tensor
 
 from fedlocal.data.dataset import NO_TOKEN, CategorizedDataset, Dataset
 from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.names import factorize_names, unify_names
+from fedlocal.data.loaders.names import factorize_names, map_to_canonical_spellings
 from fedlocal.data.loaders.text.chat_forms import DEFAULT_FIELDS
 from fedlocal.data.loaders.text.chat_template import ChatTokenizer, load_chat_tokenizer
-from fedlocal.data.loaders.text.conversations import Conversation, read_conversations, read_labels
+from fedlocal.data.loaders.text.conversations import (
+    Conversation,
+    read_category_labels,
+    read_conversations,
+)
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
@@ -99,10 +103,10 @@ def instructions(
             " distilbert/distilgpt2, or model=causal_lm model.name=NAME"
         )
     train, tests = _read_train_and_test(path, test, client, fields, reading, label)
-    categories = None if label is None else _read_categories(path, label)
+    categories = None if label is None else _read_category_ids(path, label)
     if reading > 1:
         train, tests = _unify_client_names(f"{path}: clients", train, tests)
-    names = sorted({one.client for one in train}, key=_make_sort_key)
+    names = sorted({one.client for one in train}, key=_client_name_sort_key)
     if test is None:
         parts = split_within_clients(
             _build_client_ids(train, names), len(train), test_fraction, seed
@@ -118,9 +122,9 @@ def instructions(
     rows_with_targets = np.flatnonzero((y != NO_TOKEN).any(1))
     rows = rows_with_targets[rows_with_targets < len(train)]
     test_rows = rows_with_targets[rows_with_targets >= len(train)]
-    _check_examples_remain(path, client_ids[rows], names, context)
+    _check_no_client_is_empty(path, client_ids[rows], names, context)
     if test is not None:
-        _check_examples_remain(test, np.zeros_like(test_rows), [""], context)
+        _check_no_client_is_empty(test, np.zeros_like(test_rows), [""], context)
     test_rows = test_rows[select_evenly_spaced(len(test_rows), test_windows)]
     vocabulary_size = len(chat.tokenizer)
     return _InstructionDataset(
@@ -179,12 +183,14 @@ def _read_train_and_test(
     )
 
 
-def _read_categories(path: str | Path, category_key: str) -> IntArray:
+def _read_category_ids(path: str | Path, category_key: str) -> IntArray:
     """Read each conversation's category from the JSON key `category_key`, as an integer id, [n].
 
     The ids follow the sorted category names, and serve to partition the examples by label.
     """
-    labels = read_labels(require_file(path, "instructions", _EXPECTED_CONTENT), category_key)
+    labels = read_category_labels(
+        require_file(path, "instructions", _EXPECTED_CONTENT), category_key
+    )
     return factorize_names(np.array(labels), f"{path}: {category_key}")[1]
 
 
@@ -196,7 +202,7 @@ def _unify_client_names(
     Names that differ only in whitespace or Unicode form are merged across all lists. `location`
     names the file in warnings.
     """
-    names = unify_names(
+    names = map_to_canonical_spellings(
         (one.client for examples in conversation_lists for one in examples), location
     )
     return [
@@ -205,7 +211,7 @@ def _unify_client_names(
     ]
 
 
-def _make_sort_key(name: str) -> tuple[int, str]:
+def _client_name_sort_key(name: str) -> tuple[int, str]:
     """Return a key that sorts textual client names first, and then numeric names by value."""
     return len(name) if name.isdecimal() else 0, name
 
@@ -293,7 +299,7 @@ def _warn_of_truncation(
     )
 
 
-def _check_examples_remain(
+def _check_no_client_is_empty(
     path: str | Path, client_ids: IntArray, client_names: Sequence[str], context_length: int
 ) -> None:
     """Raise ValueError if a client has no conversation left after truncation.

@@ -57,7 +57,9 @@ def is_missing(cell: str) -> bool:
     return _MISSING_VALUE_PATTERN.fullmatch(cell.strip()) is not None
 
 
-def warn_of_lines(path: Path, line_numbers: Sequence[int], problem: str, column: str = "") -> None:
+def warn_of_problem_lines(
+    path: Path, line_numbers: Sequence[int], problem: str, column: str = ""
+) -> None:
     """Log one warning about a problem in these lines of a file, if there are any."""
     if line_numbers:
         more = f" and {len(line_numbers) - 1} more" * (len(line_numbers) > 1)
@@ -80,10 +82,10 @@ def drop_unlabeled_rows(path: Path, rows: list[LabeledText], column: str) -> lis
         missing &= {""}
     for cell in sorted(missing):
         lines = [row.line for row in rows if row.label == cell]
-        warn_of_lines(path, lines, f"left out, as the class is {cell or 'missing'}", column)
+        warn_of_problem_lines(path, lines, f"left out, as the class is {cell or 'missing'}", column)
     rows = [row for row in rows if row.label not in missing]
     empty = [row.line for row in rows if not row.text.strip()]
-    warn_of_lines(path, empty, "the text is empty; it stays an example, without words")
+    warn_of_problem_lines(path, empty, "the text is empty; it stays an example, without words")
     return rows
 
 
@@ -110,22 +112,24 @@ def warn_of_label_typos(path: Path, rows: list[LabeledText], column: str) -> Non
                 f"{name!r} and {other!r} are two classes; if they are the same class, use one"
                 " spelling"
             )
-            warn_of_lines(path, lines[name], problem, column)
+            warn_of_problem_lines(path, lines[name], problem, column)
         elif is_mostly_numeric and not re.fullmatch(r"[-+]?[\d.]+", name):
             problem = (
                 f"{name[:40]!r} is not a number, unlike the other classes, and becomes a class of"
                 " its own"
             )
-            warn_of_lines(path, lines[name], problem, column)
+            warn_of_problem_lines(path, lines[name], problem, column)
         elif len(lines[name]) == 1 and len(rows) > 2 * len(lines):
             singletons.append(name)
     if len(singletons) > _MAX_SINGLETON_WARNINGS:
         return
     for name in singletons:
-        warn_of_lines(path, lines[name], f"the class {name[:40]!r} has no other example", column)
+        warn_of_problem_lines(
+            path, lines[name], f"the class {name[:40]!r} has no other example", column
+        )
 
 
-def check_labels_repeat(path: Path, rows: list[LabeledText]) -> None:
+def reject_all_distinct_labels(path: Path, rows: list[LabeledText]) -> None:
     """Raise ValueError if every row has a different label, in a file of three or more rows.
 
     The label column then probably holds row numbers instead of classes.

@@ -5,12 +5,12 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.text.scripts import is_unsegmented
+from fedlocal.data.loaders.text.scripts import lacks_spaces_between_words
 from fedlocal.data.loaders.text.vocabulary import TokenizedTexts
 from fedlocal.utils.reading import read_text
 
 
-def read_public_words(
+def build_public_word_vocabulary(
     path: str | Path,
     dataset_name: str,
     max_words: int,
@@ -33,28 +33,28 @@ def read_public_words(
         FileNotFoundError: No file at `path`.
         ValueError: No text, or one without words.
     """
-    path = _require_public_text(path, dataset_name)
+    path = _require_public_text_file(path, dataset_name)
     text = read_text(path, zeros_are_text=True)
     texts = TokenizedTexts(
-        [text], loader_version, split=splits_unspaced_text and is_unsegmented([text])
+        [text], loader_version, split=splits_unspaced_text and lacks_spaces_between_words([text])
     )
     return texts.build_vocabulary(np.arange(1), 1, max_words, path)
 
 
-def read_public_characters(path: str | Path, dataset_name: str) -> str:
+def build_public_alphabet(path: str | Path, dataset_name: str) -> str:
     """Return the distinct characters of a public text file, sorted by code point.
 
     They serve as a vocabulary that reveals nothing about the clients' private texts. `dataset_name`
     is the dataset's name, for error messages.
     """
-    path = _require_public_text(path, dataset_name)
+    path = _require_public_text_file(path, dataset_name)
     characters = "".join(sorted({*read_text(path, zeros_are_text=True)}))
     if not characters:
         raise ValueError(f"{path}: the text is empty")
     return characters
 
 
-def _require_public_text(path: str | Path, dataset_name: str) -> Path:
+def _require_public_text_file(path: str | Path, dataset_name: str) -> Path:
     """Return the expanded path of the non-private text from which a vocabulary is built.
 
     A missing file raises FileNotFoundError. `dataset_name` is the dataset's name, for error

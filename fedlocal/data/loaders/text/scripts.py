@@ -17,54 +17,56 @@ _MIN_UNSPACED_FRACTION = 0.01
 
 
 @cache
-def list_combining_marks() -> str:
+def get_combining_mark_chars() -> str:
     """Return a string of the Unicode combining marks, such as the vowels of Hindi and Thai."""
     characters = map(chr, range(0x300, 0x1F000))
     return "".join(mark for mark in characters if unicodedata.category(mark)[0] == "M")
 
 
 @cache
-def _compile_character_regex() -> re.Pattern[str]:
+def _compile_unspaced_char_regex() -> re.Pattern[str]:
     """Compile a regex for one character, with its combining marks, of the unspaced scripts.
 
     These are the writing systems that put no spaces between words, such as Chinese, Japanese and
     Thai.
     """
-    return re.compile(f"([{_UNSPACED_SCRIPT_RANGES}][\u200c\u200d{list_combining_marks()}]*)")
+    return re.compile(f"([{_UNSPACED_SCRIPT_RANGES}][\u200c\u200d{get_combining_mark_chars()}]*)")
 
 
-def split_characters(word: str) -> list[str]:
+def split_unspaced_characters(word: str) -> list[str]:
     """Split a word so that each Chinese, Japanese, Thai or similar character is its own token.
 
     These writing systems put no spaces between words. A character keeps its combining marks, and
     runs of other letters stay whole.
 
-    >>> split_characters("iphone手机"), split_characters("café")
+    >>> split_unspaced_characters("iphone手机"), split_unspaced_characters("café")
     (['iphone', '手', '机'], ['café'])
     """
     if word.isascii():
         return [word]
-    return [part for piece in _compile_character_regex().split(word) if (part := piece.strip("'"))]
+    return [
+        part for piece in _compile_unspaced_char_regex().split(word) if (part := piece.strip("'"))
+    ]
 
 
-def is_unsegmented(texts: Collection[str]) -> bool:
+def lacks_spaces_between_words(texts: Collection[str]) -> bool:
     """Return whether the texts contain Chinese, Thai or the like without spaces between words.
 
-    >>> is_unsegmented(["今天的米饭很好吃"]), is_unsegmented(["今天 的 米饭 很 好吃"])
+    >>> lacks_spaces_between_words(["今天的米饭很好吃"]), lacks_spaces_between_words(["今天 的 米饭 很 好吃"])
     (True, False)
     """
     characters = spaces = 0
     for text in texts:
         if not text.isascii():
             # The text between the characters is at the even places.
-            pieces = _compile_character_regex().split(text)
+            pieces = _compile_unspaced_char_regex().split(text)
             characters += len(pieces) // 2
             spaces += sum(map(str.isspace, pieces[2:-1:2]))
     is_common = characters >= _MIN_UNSPACED_FRACTION * sum(map(len, texts))
     return is_common and characters > _CHARACTERS_PER_SPACE * spaces
 
 
-def count_unspaced_entries(vocabulary: Collection[str]) -> tuple[int, int]:
+def count_unspaced_chars_and_words(vocabulary: Collection[str]) -> tuple[int, int]:
     """Count the vocabulary entries in scripts without spaces, such as Chinese.
 
     Returns:
@@ -73,9 +75,9 @@ def count_unspaced_entries(vocabulary: Collection[str]) -> tuple[int, int]:
     entries = [
         word
         for word in vocabulary
-        if not word.isascii() and _compile_character_regex().search(word)
+        if not word.isascii() and _compile_unspaced_char_regex().search(word)
     ]
-    single = sum(_compile_character_regex().fullmatch(word) is not None for word in entries)
+    single = sum(_compile_unspaced_char_regex().fullmatch(word) is not None for word in entries)
     return single, len(entries) - single
 
 
@@ -87,6 +89,6 @@ def needs_character_splitting(texts: Collection[str], vocabulary: Collection[str
     systems. `texts` is then ignored, so that private texts cannot influence the tokenization.
     """
     if vocabulary is None:
-        return is_unsegmented(texts)
-    characters, words = count_unspaced_entries(vocabulary)
+        return lacks_spaces_between_words(texts)
+    characters, words = count_unspaced_chars_and_words(vocabulary)
     return characters > 0 and words == 0

@@ -13,15 +13,18 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.flwrlabs import SingleSplit, load_single_split
+from fedlocal.data.loaders.flwrlabs import UnsplitTable, load_flwrlabs_table
 from fedlocal.data.loaders.leaf import SHAKESPEARE_ALPHABET
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.data.windows.lazy_windows import create_lazy_examples, select_subset
+from fedlocal.data.windows.lazy_windows import (
+    create_lazy_next_token_examples,
+    select_rows_keeping_lazy,
+)
 from fedlocal.data.windows.token_stream import TokenStream
 from fedlocal.data.windows.window_source import TokenSpan, WindowSource
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 
 _WINDOW_LENGTH = 80
 # Number of windows that a pass handles at a time.
@@ -59,9 +62,9 @@ def shakespeare(
         ValueError: A copy with other columns or shuffled rows, or a setting out of range.
     """
     check_test_fraction(test_fraction)
-    split = load_single_split("shakespeare", ("character_id", "x", "y"), path, revision, download)
+    split = load_flwrlabs_table("shakespeare", ("character_id", "x", "y"), path, revision, download)
     names, role_ids = split.read_client_ids("character_id")
-    with explain_parse_errors(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
+    with wrap_parse_errors(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
         # A source of windows ends with one more token, which no input contains.
         text = _read_ascii_column(split, "x", _WINDOW_LENGTH, num_trailing_zeros=1)
         targets = _read_ascii_column(split, "y", 1)
@@ -72,13 +75,13 @@ def shakespeare(
     train, test = _split_train_test(role_ids, order, test_fraction)
     alphabet = _tokenize_in_place(text[:-1], targets)
     span = TokenSpan(split.source, TokenStream(text), 0, len(text))
-    x = create_lazy_examples(WindowSource((span,), _WINDOW_LENGTH))[0]
+    x = create_lazy_next_token_examples(WindowSource((span,), _WINDOW_LENGTH))[0]
     y = torch.from_numpy(targets).long()
     return DatasetWithVocabulary(
         "shakespeare",
-        select_subset(x, train),
+        select_rows_keeping_lazy(x, train),
         y[train],
-        select_subset(x, test),
+        select_rows_keeping_lazy(x, test),
         y[test],
         len(alphabet),
         client_ids=role_ids[train],
@@ -92,7 +95,7 @@ def shakespeare(
 
 
 def _read_ascii_column(
-    split: SingleSplit, column: str, string_length: int, num_trailing_zeros: int = 0
+    split: UnsplitTable, column: str, string_length: int, num_trailing_zeros: int = 0
 ) -> NDArray[np.uint8]:
     """Concatenate a table column of fixed-length strings into one flat array of ASCII codes.
 

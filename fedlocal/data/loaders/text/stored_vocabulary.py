@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import VOCABULARY
 
 
@@ -76,8 +76,8 @@ def read_vocabulary(path: str | Path, required_field: str = "") -> Vocabulary:
     """
     path = Path(path).expanduser()
     content = read_json(path)
-    with explain_parse_errors(path, "the vocabulary of a run", "give the file that the run wrote"):
-        check_format(path, content["format"])
+    with wrap_parse_errors(path, "the vocabulary of a run", "give the file that the run wrote"):
+        check_format_version(path, content["format"])
         vocabulary = Vocabulary(**content["vocabulary"])
         for key, value in content["vocabulary"].items():
             kind = list if key in ("words", "classes") else str

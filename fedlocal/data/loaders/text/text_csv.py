@@ -16,16 +16,19 @@ import torch
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.text.csv_rows import read_rows
+from fedlocal.data.loaders.text.csv_rows import read_labeled_texts
 from fedlocal.data.loaders.text.labels import (
     LabeledText,
-    check_labels_repeat,
     drop_unlabeled_rows,
     encode_labels,
+    reject_all_distinct_labels,
     warn_of_label_typos,
 )
-from fedlocal.data.loaders.text.public_vocabulary import read_public_words
-from fedlocal.data.loaders.text.scripts import count_unspaced_entries, needs_character_splitting
+from fedlocal.data.loaders.text.public_vocabulary import build_public_word_vocabulary
+from fedlocal.data.loaders.text.scripts import (
+    count_unspaced_chars_and_words,
+    needs_character_splitting,
+)
 from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
     Vocabulary,
@@ -43,7 +46,7 @@ from fedlocal.data.loaders.text.vocabulary import (
 )
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import explain_memory_errors
+from fedlocal.utils.reading import wrap_memory_errors
 
 
 def text_csv(
@@ -119,9 +122,11 @@ def text_csv(
     sizes = list[int]()
     for file in files:
         file = require_file(file, "text_csv", "rows of a class and texts, plain or .gz,")
-        with explain_memory_errors(file):
-            file_rows, column = read_rows(file, target, first_class, reading, encoding)
-        rows += _clean_rows(file, file_rows, column, reading, is_training_file=not sizes)
+        with wrap_memory_errors(file):
+            file_rows, column = read_labeled_texts(file, target, first_class, reading, encoding)
+        rows += _drop_unlabeled_and_validate(
+            file, file_rows, column, reading, is_training_file=not sizes
+        )
         sizes.append(len(rows))
     warn_of_unused_splits(files[0], "only a folder's train.csv and test.csv are read", files)
     contents = [row.text for row in rows]
@@ -138,13 +143,15 @@ def text_csv(
         stored = read_vocabulary(preparation, "words")
         fixed_words = stored.words
     elif preparation is not None:
-        fixed_words = read_public_words(preparation, "text_csv", max_words, reading, splits_scripts)
+        fixed_words = build_public_word_vocabulary(
+            preparation, "text_csv", max_words, reading, splits_scripts
+        )
     # Vectors exist for both words and characters, so only the words without one are split.
     split = splits_scripts and (
-        count_unspaced_entries(vector_words)[0] > 0
+        count_unspaced_chars_and_words(vector_words)[0] > 0
         or needs_character_splitting(contents, fixed_words)
     )
-    with explain_memory_errors(files[0]):
+    with wrap_memory_errors(files[0]):
         texts = TokenizedTexts(contents, reading, vector_words if reading > 3 else (), split)
     y, classes = encode_labels(path, [row.label for row in rows], first_class, reading)
     if path.is_dir():
@@ -155,7 +162,7 @@ def text_csv(
     # A run may have taken its vocabulary from private texts.
     is_public_vocabulary = word_vectors is not None or (preparation is not None and stored is None)
     if stored is not None:
-        y, classes = _renumber_labels(y, classes, stored.classes)
+        y, classes = _align_labels_with_earlier_run(y, classes, stored.classes)
     words = fixed_words or texts.build_vocabulary(train, min_count, max_words, path)
     x = texts.encode(train, words, length)
     x_test = texts.encode(test, words, length)
@@ -175,7 +182,7 @@ def text_csv(
     )
 
 
-def _renumber_labels(
+def _align_labels_with_earlier_run(
     y: IntArray, classes: Sequence[str], earlier_classes: Sequence[str]
 ) -> tuple[IntArray, Sequence[str]]:
     """Renumber the labels `y` so that each class keeps the index that it had in an earlier run.
@@ -192,7 +199,7 @@ def _renumber_labels(
     return (y, classes) if (labels < 0).any() else (labels, earlier_classes)
 
 
-def _clean_rows(
+def _drop_unlabeled_and_validate(
     path: Path,
     rows: list[LabeledText],
     label_column: str,
@@ -216,7 +223,7 @@ def _clean_rows(
     if not rows:
         raise ValueError(f"{path}: no examples in the file")
     if loader_version > 1 and is_training_file:
-        check_labels_repeat(path, rows)
+        reject_all_distinct_labels(path, rows)
     if loader_version > 2:
         warn_of_label_typos(path, rows, label_column)
     return rows

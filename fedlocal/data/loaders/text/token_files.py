@@ -11,7 +11,7 @@ from fedlocal.data.loaders.text.binary_tokens import (
     BinaryFormat,
     memmap_tokens,
 )
-from fedlocal.data.loaders.text.corpus import read_json_texts, warn_if_not_plain_text
+from fedlocal.data.loaders.text.corpus import read_json_corpus, warn_if_not_plain_text
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import (
     Vocabulary,
@@ -20,7 +20,12 @@ from fedlocal.data.loaders.text.stored_vocabulary import (
 )
 from fedlocal.data.windows.token_stream import Tokens, TokenStream
 from fedlocal.utils.memory import read_available_memory
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes, read_text
+from fedlocal.utils.reading import (
+    FileRefused,
+    read_decompressed_bytes,
+    read_text,
+    wrap_parse_errors,
+)
 
 # Memory per character during tokenization: by this module, and by the package `tokenizers`.
 _BUILTIN_BYTES_PER_CHARACTER = 16
@@ -95,9 +100,9 @@ def _read_corpus_bytes(path: Path, extracts_json_text: bool) -> bytes:
     If `extracts_json_text` is true and the file holds JSON records, only their text fields are
     returned, joined and encoded as UTF-8.
     """
-    if extracts_json_text and (text := read_json_texts(path)) is not None:
+    if extracts_json_text and (text := read_json_corpus(path)) is not None:
         return text.encode()
-    content = read_bytes(path)
+    content = read_decompressed_bytes(path)
     warn_if_not_plain_text(path, content)
     return content
 
@@ -117,7 +122,7 @@ def _read_corpus_text(
         bytes_per_character: Memory that tokenization needs per character.
         max_characters: Number of characters that will be tokenized; None for all.
     """
-    if not extracts_json_text or (text := read_json_texts(path)) is None:
+    if not extracts_json_text or (text := read_json_corpus(path)) is None:
         text = read_text(path, zeros_are_text=True)
         warn_if_not_plain_text(path, text)
     count = min(len(text), max_characters or len(text))
@@ -223,13 +228,13 @@ def _load_tokenizer(name: str) -> Any:
         "give characters, bytes, a tokenizer.json, or a name on Hugging Face if the Hub is"
         " reachable"
     )
-    with explain_parse_errors(Path(name), "a tokenizer", advice):
+    with wrap_parse_errors(Path(name), "a tokenizer", advice):
         if local.suffix == ".json":
-            return _disable_length_limits(Tokenizer.from_str(read_text(local)))
-        return _disable_length_limits(Tokenizer.from_pretrained(name))
+            return _disable_truncation_and_padding(Tokenizer.from_str(read_text(local)))
+        return _disable_truncation_and_padding(Tokenizer.from_pretrained(name))
 
 
-def _disable_length_limits(tokenizer: Any) -> Any:
+def _disable_truncation_and_padding(tokenizer: Any) -> Any:
     """Return an encoder without the truncation and padding that the tokenizer file may set."""
     if hasattr(tokenizer, "compile"):
         # From version 1.0 of the package on.

@@ -51,7 +51,7 @@ class _ParsedFileName(NamedTuple):
 
     @classmethod
     def from_path(cls, path: Path) -> "_ParsedFileName":
-        stem = path.name.removesuffix(_get_file_type(path))
+        stem = path.name.removesuffix(_get_non_split_extension(path))
         words = tuple(re.findall(r"[^\W\d_]+|\d+", stem.lower()))
         at = max((at for at, word in enumerate(words) if word in _SPLIT_BY_WORD), default=None)
         return cls("", words, ()) if at is None else cls(words[at], words[:at], words[at + 1 :])
@@ -86,9 +86,9 @@ def find_split_files(path: Path, test: str | Path | None, loader_version: int) -
         ValueError: `test` is the only file to train on.
     """
     if path.is_dir():
-        split_files = _find_folder_splits(path, loader_version)
+        split_files = _find_split_files_in_folder(path, loader_version)
     else:
-        split_files = _find_file_splits(path, loader_version, test is None)
+        split_files = _find_splits_for_train_file(path, loader_version, test is None)
     train, validation, tests = ([*map(_require_token_file, files)] for files in split_files)
     if test is None:
         if loader_version > 1 and not (validation or tests):
@@ -105,7 +105,7 @@ def find_split_files(path: Path, test: str | Path | None, loader_version: int) -
     return SplitFiles(train, validation, [test_file])
 
 
-def match_test_files(files: SplitFiles) -> list[int] | None:
+def pair_test_with_train_files(files: SplitFiles) -> list[int] | None:
     """Pair each test file with a training file by name, as bob.test.txt with bob.train.txt.
 
     Returns:
@@ -163,7 +163,7 @@ def _get_extension(path: Path) -> str:
     return "".join(path.suffixes[-2 if path.suffix == ".gz" else -1 :])
 
 
-def _get_file_type(path: Path) -> str:
+def _get_non_split_extension(path: Path) -> str:
     """Return a file's extension; "" if the extension names a split, as in news.train."""
     return "" if path.suffix[1:] in _SPLIT_BY_WORD else _get_extension(path)
 
@@ -172,8 +172,8 @@ def _list_same_type_files(path: Path) -> list[Path]:
     """List the files in the folder of `path` that have its extension, including `path`."""
     return [
         one
-        for one in _list_files(path.parent, (_get_file_type(path),))
-        if _get_file_type(one) == _get_file_type(path)
+        for one in _list_files(path.parent, (_get_non_split_extension(path),))
+        if _get_non_split_extension(one) == _get_non_split_extension(path)
     ]
 
 
@@ -229,7 +229,7 @@ def _collect_split_files(folder: Path, suffixes: tuple[str, ...]) -> SplitFiles:
     return SplitFiles(train_files, [*by_name.validation, *validation], [*by_name.test, *test])
 
 
-def _find_folder_splits(folder: Path, loader_version: int) -> SplitFiles:
+def _find_split_files_in_folder(folder: Path, loader_version: int) -> SplitFiles:
     """Find the training, validation and test files in a corpus folder.
 
     Only one file type is used, the first that has training files: .bin and .npy, then .txt, then
@@ -240,7 +240,7 @@ def _find_folder_splits(folder: Path, loader_version: int) -> SplitFiles:
     """
     for endings in (TOKEN_FILE_SUFFIXES, _TEXT_SUFFIXES, _JSON_LINES_SUFFIXES):
         if loader_version > 1 and (split_files := _collect_split_files(folder, endings)).train:
-            _warn_of_other_files(folder, split_files)
+            _warn_of_skipped_corpus_files(folder, split_files)
             return split_files
         files = _list_files(folder, endings)
         if train := [f for f in files if f.name.partition(".")[0] not in _LEGACY_HELD_OUT_STEMS]:
@@ -269,7 +269,7 @@ def _list_unread_folders(folder: Path) -> list[Path]:
     return [one for one in below if one not in splits and _list_files(one, _SUPPORTED_SUFFIXES)]
 
 
-def _warn_of_other_files(folder: Path, split_files: SplitFiles) -> None:
+def _warn_of_skipped_corpus_files(folder: Path, split_files: SplitFiles) -> None:
     """Warn about text and token files in a folder or its subfolders that will not be loaded.
 
     `split_files` holds the files that will be loaded.
@@ -309,7 +309,9 @@ def _is_train_folder(path: Path) -> bool:
     return _SPLIT_BY_WORD.get(path.name.lower()) == "train" and path.is_dir()
 
 
-def _find_file_splits(path: Path, loader_version: int, warns_if_no_test: bool) -> SplitFiles:
+def _find_splits_for_train_file(
+    path: Path, loader_version: int, warns_if_no_test: bool
+) -> SplitFiles:
     """Find the validation and test files that lie next to a single training file.
 
     Args:

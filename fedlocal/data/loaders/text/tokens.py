@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.names import unify_names
+from fedlocal.data.loaders.names import map_to_canonical_spellings
 from fedlocal.data.loaders.text.binary_tokens import (
     BinaryFormat,
     check_token_dtype,
@@ -29,10 +29,10 @@ from fedlocal.data.loaders.text.token_splits import (
     SplitFiles,
     find_split_files,
     format_file_names,
-    match_test_files,
+    pair_test_with_train_files,
 )
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.data.windows.lazy_windows import create_lazy_examples
+from fedlocal.data.windows.lazy_windows import create_lazy_next_token_examples
 from fedlocal.data.windows.window_source import TokenSpan, WindowSource
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer
@@ -130,7 +130,7 @@ def tokens(
         if data_path.is_dir() and files.train[0].parent != data_path:
             # Subfolders leave no doubt about which files are meant.
             raise
-        files = _drop_unreadable_files(files, find_split_files(data_path, test, 1), read)
+        files = _drop_unreadable_eval_files(files, find_split_files(data_path, test, 1), read)
         streams, tokenizer_size, token_vocabulary = read([*chain(*files)])
     warn_of_assumed_dtype([*chain(*files)], file_format)
     spans = {
@@ -140,11 +140,11 @@ def tokens(
     if reading > 1:
         files = _select_eval_files(files, spans, context, test is not None)
     train_spans, validation_spans, test_spans = ([spans[file] for file in split] for split in files)
-    _check_memory(path, train_spans, context)
+    _check_window_index_fits_memory(path, train_spans, context)
     if not files.test and test_fraction:
         train_spans, test_spans = _split_off_test_spans(train_spans, test_fraction)
     sources = [
-        _build_window_source(each, context, vocabulary or tokenizer_size)
+        _build_token_window_reader(each, context, vocabulary or tokenizer_size)
         for each in (train_spans, validation_spans, test_spans)
     ]
     train, validation, tests = sources
@@ -155,11 +155,11 @@ def tokens(
         or 1 + max(one.find_token_range(all_positions)[1] for one in sources if one)
     )
     x_val, y_val = _build_eval_set(validation, test_windows) if validation else (None, None)
-    names, client_of_file = _assign_files_to_clients(files.train, reading)
+    names, client_of_file = _derive_clients_from_files(files.train, reading)
     has_client_files = len(files.train) > 1
     is_fitted = tokenizer in (None, "characters") or is_vocabulary_file(tokenizer)
     is_public_vocabulary = not is_fitted or (vocabulary and tokenizer_size is None)
-    x_train, y_train = create_lazy_examples(train)
+    x_train, y_train = create_lazy_next_token_examples(train)
     x_test, y_test = _build_eval_set(tests, test_windows)
     if has_client_files:
         client_ids = np.repeat(client_of_file, train.counts)
@@ -186,7 +186,7 @@ def tokens(
     )
 
 
-def _drop_unreadable_files(
+def _drop_unreadable_eval_files(
     files: SplitFiles, required_files: SplitFiles, read: Callable[[list[Path]], object]
 ) -> SplitFiles:
     """Return `files` without the optional validation and test files that cannot be read.
@@ -235,7 +235,7 @@ def _select_eval_files(
     return SplitFiles(files.train, validation, test)
 
 
-def _assign_files_to_clients(
+def _derive_clients_from_files(
     files: Sequence[Path], loader_version: int
 ) -> tuple[list[str], IntArray]:
     """Make each file a client, and return the client names and each file's client index.
@@ -245,7 +245,7 @@ def _assign_files_to_clients(
     """
     names = [file.name for file in files]
     if loader_version > 1:
-        names = [*unify_names(names, str(files[0].parent)).values()]
+        names = [*map_to_canonical_spellings(names, str(files[0].parent)).values()]
     index = {name: at for at, name in enumerate(dict.fromkeys(names))}
     return [*index], np.array([index[name] for name in names], np.int64)
 
@@ -266,7 +266,7 @@ def _find_test_client_ids(
         The indices. None if there is no test set, or if the test files cannot be paired with the
         training files by name.
     """
-    train_file_indices = match_test_files(files) if files.test else slice(None)
+    train_file_indices = pair_test_with_train_files(files) if files.test else slice(None)
     if train_file_indices is None or not test_windows:
         return None
     return client_of_file[train_file_indices][
@@ -274,7 +274,9 @@ def _find_test_client_ids(
     ]
 
 
-def _check_memory(path: str | Path, spans: Sequence[TokenSpan], context_length: int) -> None:
+def _check_window_index_fits_memory(
+    path: str | Path, spans: Sequence[TokenSpan], context_length: int
+) -> None:
     """Raise ValueError if a corpus has too many training sequences to index in free memory.
 
     `spans` are cut into sequences of `context_length` tokens. Even if the tokens stay on disk, each
@@ -305,7 +307,7 @@ def _split_off_test_spans(
     return train_spans, test_spans
 
 
-def _build_window_source(
+def _build_token_window_reader(
     spans: Sequence[TokenSpan], context_length: int, vocabulary_size: int | None
 ) -> WindowSource:
     """Return a reader that cuts the token ranges `spans` into sequences of `context_length` tokens.
@@ -333,7 +335,7 @@ def _build_eval_set(source: WindowSource, max_windows: int | None) -> tuple[Tens
     None, all sequences are returned as tensors that read their tokens on demand.
     """
     if source and max_windows is None:
-        return create_lazy_examples(source)
+        return create_lazy_next_token_examples(source)
     rows = _select_eval_windows(source, max_windows)
     windows = torch.from_numpy(source.read(rows, range(source.context + 1)))
     return windows[:, :-1], windows[:, 1:]

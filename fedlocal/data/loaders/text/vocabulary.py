@@ -19,11 +19,11 @@ from torch import Tensor
 
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
-from fedlocal.data.loaders.text.scripts import list_combining_marks, split_characters
+from fedlocal.data.loaders.text.scripts import get_combining_mark_chars, split_unspaced_characters
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import explain_parse_errors, read_npz
+from fedlocal.utils.reading import read_npz, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
+from fedlocal.utils.text_encoding import SAMPLE_BYTES, detect_encoding
 
 log = get_logger(__name__)
 
@@ -57,7 +57,7 @@ class TokenizedTexts:
                 such as n't, are split off other words.
             split: Whether scripts without spaces are split into characters.
         """
-        self._reading = reading if reading < 3 or _has_escapes(texts) else 2
+        self._reading = reading if reading < 3 or _uses_backslash_escapes(texts) else 2
         self._id_by_word: defaultdict[str, int] = defaultdict()
         self._id_by_word.default_factory = self._id_by_word.__len__
         self._word_ids = array("i")
@@ -66,7 +66,9 @@ class TokenizedTexts:
 
         @cache
         def split_word(word: str) -> list[str]:
-            pieces = split_characters(word) if split and word not in unsplit_words else [word]
+            pieces = (
+                split_unspaced_characters(word) if split and word not in unsplit_words else [word]
+            )
             return [part for piece in pieces for part in split_contractions(piece, unsplit_words)]
 
         for text in texts:
@@ -144,7 +146,7 @@ def warn_of_unknown_words(path: Path, train: Tensor, test: Tensor | None, advice
     warn_of_unknown_tokens(path, parts, UNKNOWN_TOKEN, advice)
 
 
-def _has_escapes(texts: Collection[str]) -> bool:
+def _uses_backslash_escapes(texts: Collection[str]) -> bool:
     r"""Return whether the backslashes in a corpus are mostly escapes such as \n; log the result.
 
     Yelp's reviews escape a line break, as in "good\nfood". AG News separates words with a lone
@@ -226,7 +228,7 @@ def _compile_word_regex() -> re.Pattern[str]:
     """Compile a regex for one word in any writing system, including inner apostrophes."""
     # The vowels of Hindi and Thai are marks, which \w does not have. Persian and Indian words may
     # also hold the two joiners.
-    run = rf"\w[\w\u200c\u200d{list_combining_marks()}]*"
+    run = rf"\w[\w\u200c\u200d{get_combining_mark_chars()}]*"
     return re.compile(f"{run}(?:'{run})*")
 
 
@@ -254,7 +256,7 @@ def read_word_vectors(
         start = file.read(2)
     # A .npz is a zip archive.
     if start != b"PK" and path.suffix != ".npz":
-        return _read_text_vectors(path, limit, is_gzipped=start == b"\x1f\x8b")
+        return _read_word_vectors_from_text(path, limit, is_gzipped=start == b"\x1f\x8b")
     words, vectors = read_npz(path, "words", "vectors").values()
     if words.dtype.kind != "U" or vectors.dtype.kind != "f":
         raise ValueError(
@@ -280,14 +282,14 @@ def _open_nonblank_lines(path: Path, is_gzipped: bool) -> Iterator[Iterator[str]
     Word vector files can take several gigabytes, of which only the start may be needed.
     """
     with gzip.GzipFile(path) if is_gzipped else path.open("rb") as file:
-        bom_length, encoding = find_encoding(file.read(SAMPLE_BYTES))
+        bom_length, encoding = detect_encoding(file.read(SAMPLE_BYTES))
         # Older loader versions of `text_csv` have the mark of UTF-8 in their first word.
         file.seek(0 if encoding == "utf-8" else bom_length)
         with io.TextIOWrapper(file, encoding, newline="\n") as text:
             yield (line for line in text if not line.isspace())
 
 
-def _read_text_vectors(
+def _read_word_vectors_from_text(
     path: Path, max_words: int, is_gzipped: bool
 ) -> tuple[list[str], NDArray[np.float32]]:
     """Return the first `max_words` words of a GloVe or word2vec text file, and their vectors [n, d].
@@ -296,7 +298,7 @@ def _read_text_vectors(
     """
     vectors: dict[str, NDArray[np.float64]] = {}
     with (
-        explain_parse_errors(path, "word vectors", "each line must be a word and its numbers"),
+        wrap_parse_errors(path, "word vectors", "each line must be a word and its numbers"),
         _open_nonblank_lines(path, is_gzipped) as file,
     ):
         first = next(file, "").split()

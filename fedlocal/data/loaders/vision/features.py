@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.inputs import load_inputs
+from fedlocal.data.lazy.inputs import materialize_if_streamed
 from fedlocal.data.pixels import Pixels
 
 
@@ -73,7 +73,9 @@ def _compute_features(
     modes = [(layer, layer.training) for layer in backbone.modules()]
     backbone.eval()
     try:
-        batches = (load_inputs(part).to(reference.device) for part in x.split(batch_size))
+        batches = (
+            materialize_if_streamed(part).to(reference.device) for part in x.split(batch_size)
+        )
         inputs = batches if scale is None else map(scale.normalize, batches)
         parts = [backbone(batch).cpu() for batch in inputs]
     finally:

@@ -16,7 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.flwrlabs import SingleSplit, load_single_split
+from fedlocal.data.loaders.flwrlabs import UnsplitTable, load_flwrlabs_table
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import has_high_bit_depth
 from fedlocal.data.loaders.vision.scaling import (
@@ -26,7 +26,7 @@ from fedlocal.data.loaders.vision.scaling import (
     resolve_mean_std,
 )
 from fedlocal.data.stratified_split import check_test_fraction, split_within_clients
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.reading import wrap_parse_errors
 
 _CLASS_NAMES = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
 _IMAGE_SIZE = 28
@@ -65,12 +65,12 @@ def femnist(
     # Before the images are downloaded and decoded.
     check_test_fraction(test_fraction)
     resolve_mean_std(normalize, channels=1)
-    split = load_single_split(
+    split = load_flwrlabs_table(
         "femnist", ("image", "writer_id", "character"), path, revision, download
     )
     names, client_ids = split.read_client_ids("writer_id")
     train, test = split_within_clients(client_ids, len(client_ids), test_fraction, seed)
-    with explain_parse_errors(
+    with wrap_parse_errors(
         Path(split.source), "FEMNIST", "give an unchanged copy of flwrlabs/femnist"
     ):
         y = torch.tensor(split.table["character"].cast("int64").to_numpy())
@@ -93,7 +93,7 @@ def femnist(
     return normalize_images(data, normalize)
 
 
-def _decode_images(split: SingleSplit) -> NDArray[np.uint8]:
+def _decode_images(split: UnsplitTable) -> NDArray[np.uint8]:
     """Decode the `image` column of the FEMNIST table into one array, [n, 1, 28, 28]."""
     files = split.table.select(["image"]).flatten()["image.bytes"]
     images = np.empty((len(files), 1, _IMAGE_SIZE, _IMAGE_SIZE), np.uint8)

@@ -12,9 +12,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.memory_check import check_data_fit
+from fedlocal.data.memory_check import check_data_fits_in_memory
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, require_regular_file
+from fedlocal.utils.reading import FileRefused, require_regular_file, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:
@@ -53,10 +53,10 @@ def read_rgb(file: Path, background: Color | None = None) -> "tuple[Image, str]"
     from PIL import Image
 
     with (
-        explain_parse_errors(file, "an image", "save or download it again"),
+        wrap_parse_errors(file, "an image", "save or download it again"),
         Image.open(require_regular_file(file), formats=_ALLOWED_FORMATS) as image,
     ):
-        _check_lossless(file, image)
+        _check_8_bit_single_frame(file, image)
         return _remove_transparency(file, image, background).convert("RGB"), image.mode
 
 
@@ -68,7 +68,7 @@ def has_high_bit_depth(image: "Image") -> bool:
     return image.mode[0] in "IF" or ";16" in str(getattr(image, "tile", ""))
 
 
-def _check_lossless(file: Path, image: "Image") -> None:
+def _check_8_bit_single_frame(file: Path, image: "Image") -> None:
     """Raise FileRefused if conversion to one 8-bit RGB image would lose bit depth or frames."""
     if has_high_bit_depth(image):
         raise FileRefused(
@@ -145,7 +145,9 @@ def read_images(
     width, height = read_rgb(files[0], background)[0].size if size is None else (size, size)
     shape = (len(files), 3, height, width)
     if cache_folder is None:
-        check_data_fit(f"dataset {dataset_name} at size={height}", len(files), 3 * height * width)
+        check_data_fits_in_memory(
+            f"dataset {dataset_name} at size={height}", len(files), 3 * height * width
+        )
         images = np.empty(shape, dtype=np.uint8)
         _decode_images_into(dataset_name, files, size, resize, images, background)
         return torch.from_numpy(images)
@@ -161,7 +163,7 @@ def read_images(
 
         write_atomically(cache_file, write)
     # Copy on write: torch has no tensors that cannot be written to.
-    with explain_parse_errors(cache_file, "a cache of decoded images", "delete it"):
+    with wrap_parse_errors(cache_file, "a cache of decoded images", "delete it"):
         return torch.from_numpy(np.load(require_regular_file(cache_file), mmap_mode="c"))
 
 

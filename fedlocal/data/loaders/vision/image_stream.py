@@ -11,10 +11,10 @@ from torch import Tensor
 
 from fedlocal.data.lazy.examples import LazyDataset, LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.lazy.listings import digest_files
-from fedlocal.data.lazy.stream import ExampleStream, PairBatch, stack_pairs
+from fedlocal.data.lazy.listings import hash_file_names_and_sizes
+from fedlocal.data.lazy.stream import ExampleStream, PairBatch, concat_pair_batches
 from fedlocal.data.loaders.vision.image_cache import Color, read_rgb
-from fedlocal.data.pixels import Pixels, standardize_bytes
+from fedlocal.data.pixels import Pixels, standardize_uint8_images
 from fedlocal.utils.arrays import IntArray
 
 if TYPE_CHECKING:
@@ -63,13 +63,15 @@ class ImageFiles:
         source = LazyExamples([LazyDataset(f"dataset {name}", self, self._collate)])
         labels = torch.tensor(self.labels)
         return StreamedInputs.from_stream(
-            ExampleStream(source, workers, labels, digest_files(self.files))
+            ExampleStream(source, workers, labels, hash_file_names_and_sizes(self.files))
         )
 
     def _collate(self, examples: list[PairBatch]) -> PairBatch:
         """Stack examples into a batch, and standardize the images if `scaling` is set."""
-        batch = stack_pairs(examples)
+        batch = concat_pair_batches(examples)
         scaling = self.scaling
         if scaling is None:
             return batch
-        return batch._replace(x=standardize_bytes(batch.x.numpy(), scaling.mean, scaling.std))
+        return batch._replace(
+            x=standardize_uint8_images(batch.x.numpy(), scaling.mean, scaling.std)
+        )

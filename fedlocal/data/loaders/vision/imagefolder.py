@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.names import unify_names
+from fedlocal.data.loaders.names import map_to_canonical_spellings
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import Color, read_images, stretch
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
@@ -21,10 +21,10 @@ from fedlocal.data.loaders.vision.scaling import (
     UNIT_SCALING,
     Normalize,
     normalize_images,
-    normalize_streamed,
+    open_normalized_image_stream,
 )
-from fedlocal.data.memory_check import check_data_fit
-from fedlocal.data.pixels import Pixels, standardize_bytes
+from fedlocal.data.memory_check import check_data_fits_in_memory
+from fedlocal.data.pixels import Pixels, standardize_uint8_images
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.utils.run_warnings import get_logger
 
@@ -122,13 +122,15 @@ def imagefolder(
 
     normalize = "imagenet" if normalize is None else normalize
     if stream:
-        return normalize_streamed(open_scaled, normalize)
+        return open_normalized_image_stream(open_scaled, normalize)
     # A value takes a byte when it is decoded, and four more as a float.
-    check_data_fit(f"dataset imagefolder at size={size}", len(train.y) + len(test.y), 15 * size**2)
+    check_data_fits_in_memory(
+        f"dataset imagefolder at size={size}", len(train.y) + len(test.y), 15 * size**2
+    )
     files = [*map(Path, train.files + test.files)]
     images = read_images("imagefolder", files, size, stretch, background=color).numpy()
     scaled = (
-        standardize_bytes(part, UNIT_SCALING.mean, UNIT_SCALING.std)
+        standardize_uint8_images(part, UNIT_SCALING.mean, UNIT_SCALING.std)
         for part in np.split(images, [len(train.y)])
     )
     return normalize_images(build_dataset(*scaled), normalize)
@@ -215,7 +217,7 @@ def _list_images(
             " classes elsewhere"
         )
     shared_subfolders = (
-        find_shared_subfolders(folder, labeled) if has_client_folders is None else []
+        find_repeated_subfolder_names(folder, labeled) if has_client_folders is None else []
     )
     if shared_subfolders:
         log.warning(
@@ -240,7 +242,7 @@ def _unify_folder_names(spellings: set[str], location: str, loader_version: int)
     """
     if loader_version < 3:
         return {name: name for name in spellings}
-    return unify_names(sorted(spellings), location)
+    return map_to_canonical_spellings(sorted(spellings), location)
 
 
 def _find_name_indices(names: list[str], all_names: list[str]) -> NDArray[np.int64]:
@@ -314,7 +316,7 @@ def list_class_names(folder: Path, loader_version: int = 2) -> list[str]:
             " folder of one of them"
         )
     stray_images = sorted(
-        path.name for path in folder.iterdir() if path.is_file() and _is_image(path)
+        path.name for path in folder.iterdir() if path.is_file() and _is_visible_image_file(path)
     )
     if stray_images:
         raise ValueError(
@@ -335,7 +337,7 @@ def list_class_images(folder: Path, loader_version: int = 2) -> list[tuple[Path,
         for name, path in list_subfolders(folder, loader_version)
         for file in _walk_visible_files(path)
     ]
-    skipped = [file for file, _ in files if not _is_image(file)]
+    skipped = [file for file, _ in files if not _is_visible_image_file(file)]
     if skipped:
         endings = sorted({file.suffix.lower() or "without ending" for file in skipped})
         log.warning(
@@ -345,10 +347,10 @@ def list_class_images(folder: Path, loader_version: int = 2) -> list[tuple[Path,
             ", ".join(endings),
             skipped[0].relative_to(folder),
         )
-    return [(file, name) for file, name in files if _is_image(file)]
+    return [(file, name) for file, name in files if _is_visible_image_file(file)]
 
 
-def find_shared_subfolders(folder: Path, images: Iterable[tuple[Path, str]]) -> list[str]:
+def find_repeated_subfolder_names(folder: Path, images: Iterable[tuple[Path, str]]) -> list[str]:
     """Return the class folders' subfolder names if they repeat, as in a CLIENT/CLASS/ layout.
 
     Such repeats suggest that the supposed classes are really clients. `images` holds (file, class
@@ -399,7 +401,7 @@ def _walk_folders(folder: Path) -> Iterator[tuple[str, list[str]]]:
         yield root, names
 
 
-def _is_image(path: Path) -> bool:
+def _is_visible_image_file(path: Path) -> bool:
     """Return whether a path has an image extension that torchvision knows, and is not hidden."""
     from torchvision.datasets.folder import IMG_EXTENSIONS
 

@@ -118,7 +118,7 @@ def _load_imagenet_folder(
     train = _list_class_images(dataset_name, root / "train")
     classes = sorted({label for _, label in train})
     if (root / "val" / _ANNOTATIONS_FILE).is_file():
-        val = _list_annotated_images(dataset_name, root / "val")
+        val = _read_val_annotations(dataset_name, root / "val")
     else:
         val = _list_class_images(dataset_name, root / "val")
     parts: list[Tensor] = []
@@ -174,7 +174,7 @@ def _has_hidden_part(file: Path, folder: Path) -> bool:
     return any(is_hidden(Path(part)) for part in file.relative_to(folder).parts)
 
 
-def _list_annotated_images(dataset_name: str, folder: Path) -> list[tuple[Path, str]]:
+def _read_val_annotations(dataset_name: str, folder: Path) -> list[tuple[Path, str]]:
     """Return (file, WordNet id) for each line of Tiny ImageNet's val_annotations.txt.
 
     A line has the name of a file in val/images, its WordNet id and a bounding box.

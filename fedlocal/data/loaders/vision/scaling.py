@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.inputs import load_inputs
+from fedlocal.data.lazy.inputs import materialize_if_streamed
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary
 from fedlocal.data.pixels import IMAGENET, Pixels, standardize_in_place
 from fedlocal.utils.checks import did_you_mean
@@ -43,7 +43,7 @@ class ScaledImages(DatasetWithVocabulary):
     scaling: Pixels | None = None
 
 
-def get_image_scaling(dataset: Dataset) -> Pixels | None:
+def get_image_normalization(dataset: Dataset) -> Pixels | None:
     """Return the mean and std by which a model's input images are scaled; None if unknown."""
     return dataset.scaling if isinstance(dataset, ScaledImages) else dataset.pixels
 
@@ -66,11 +66,11 @@ def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
     parts = [x for x in (data.x_train, data.x_test, data.x_val) if x is not None and x.numel()]
     if normalize is None and data.pixels is not None:
         return data
-    if problem := _explain_not_images(data, parts):
+    if problem := _explain_why_not_normalizable(data, parts):
         if normalize is None:
             return data
         if normalize == "standard":
-            return _standardize_images(data, parts)
+            return _standardize_as_legacy_fallback(data, parts)
         raise ValueError(f"dataset.normalize is for images, but the inputs of {problem}")
     parts = [x if x.dim() == 4 else x[:, None] for x in parts]
     pixels = resolve_mean_std("unit" if normalize is None else normalize, parts[0].shape[1])
@@ -81,10 +81,12 @@ def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
         return replace(data, pixels=pixels)
     for x in parts:
         standardize_in_place(x, pixels.mean, pixels.std)
-    return _record_scaling(data, pixels)
+    return _attach_normalization_stats(data, pixels)
 
 
-def normalize_streamed(open_dataset: Callable[[Pixels], Dataset], normalize: Normalize) -> Dataset:
+def open_normalized_image_stream(
+    open_dataset: Callable[[Pixels], Dataset], normalize: Normalize
+) -> Dataset:
     """Open a dataset of RGB images that are read from disk and normalized batch by batch.
 
     Args:
@@ -95,17 +97,17 @@ def normalize_streamed(open_dataset: Callable[[Pixels], Dataset], normalize: Nor
     fixed = resolve_mean_std(normalize, channels=3)
     pixels = fixed or _measure_mean_std(open_dataset(UNIT_SCALING).x_train)
     data = open_dataset(pixels)
-    return _record_scaling(
+    return _attach_normalization_stats(
         data if fixed else replace(data, learnt=(*data.learnt, FITTED_STATISTICS)), pixels
     )
 
 
-def _record_scaling(data: Dataset, normalization: Pixels) -> Dataset:
+def _attach_normalization_stats(data: Dataset, normalization: Pixels) -> Dataset:
     """Return the dataset as `ScaledImages`, with the mean and std that were applied to it."""
     return ScaledImages(**vars(data), scaling=normalization)
 
 
-def _standardize_images(data: Dataset, inputs_by_split: Sequence[Tensor]) -> Dataset:
+def _standardize_as_legacy_fallback(data: Dataset, inputs_by_split: Sequence[Tensor]) -> Dataset:
     """Standardize images in place with the training set's per-channel mean and std.
 
     Regular normalization rejects inputs that lie outside 0 to 1 or are not shaped like images. This
@@ -142,7 +144,7 @@ def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
     >>> resolve_mean_std("symmetric", 3)
     Pixels(mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5))
     """
-    parsed = None if normalize is None else _parse_normalize(normalize)
+    parsed = None if normalize is None else _parse_normalize_setting(normalize)
     if parsed is None:
         return None
     for values in (parsed.mean, parsed.std):
@@ -154,7 +156,7 @@ def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
     return Pixels(*(values * (channels // len(values)) for values in (parsed.mean, parsed.std)))
 
 
-def _parse_normalize(normalize: object) -> Pixels | None:
+def _parse_normalize_setting(normalize: object) -> Pixels | None:
     """Convert the setting `dataset.normalize` to a validated mean and std.
 
     The setting is a preset name such as "imagenet", or a mapping with "mean" and "std". The preset
@@ -195,7 +197,7 @@ def _parse_channel_values(key: str, setting: object) -> tuple[float, ...]:
     return tuple(numbers)
 
 
-def _explain_not_images(data: Dataset, inputs_by_split: Sequence[Tensor]) -> str:
+def _explain_why_not_normalizable(data: Dataset, inputs_by_split: Sequence[Tensor]) -> str:
     """Explain why a dataset's inputs cannot be normalized as images; return "" if they can.
 
     They must be shaped like images, and be uint8 pixels or lie between 0 and 1. `inputs_by_split`
@@ -230,7 +232,7 @@ def _measure_mean_std(images: Tensor) -> Pixels:
     axes = (0, 2, 3)
     each = [
         (x.double().sum(axes, keepdim=True), x.amin(axes), x.amax(axes))
-        for x in map(load_inputs, blocks)
+        for x in map(materialize_if_streamed, blocks)
     ]
     sums, lows, highs = map(torch.stack, zip(*each, strict=True))
     mean = sums.sum(0) / count

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import download_with_torchvision, read_idx
-from fedlocal.data.loaders.merging import merge_test_set
+from fedlocal.data.loaders.merging import merge_test_into_train
 from fedlocal.data.loaders.vision.scaling import Normalize, ScaledImages, resolve_mean_std
-from fedlocal.data.pixels import Pixels, standardize_bytes
+from fedlocal.data.pixels import Pixels, standardize_uint8_images
 from fedlocal.utils.checks import check_integer
 
 _EMNIST_CLASS_COUNTS = {
@@ -189,12 +189,13 @@ def _build_dataset(
     standard = _PUBLISHED_MEAN_STD[dataset_name]
     pixels = resolve_mean_std(normalize, len(standard.mean)) or standard
     train, test = (
-        (standardize_bytes(x, pixels.mean, pixels.std), torch.from_numpy(y)) for x, y in splits
+        (standardize_uint8_images(x, pixels.mean, pixels.std), torch.from_numpy(y))
+        for x, y in splits
     )
     data = ScaledImages(
         dataset_name, *train, *test, num_classes, scaling=pixels, learnt=(), set_aside=()
     )
-    return merge_test_set(data) if merge_test else data
+    return merge_test_into_train(data) if merge_test else data
 
 
 def _load_idx_arrays(

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.text_encoding import find_encoding
+from fedlocal.utils.text_encoding import detect_encoding
 
 ATTRIBUTE_NAME = re.compile(
     r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{]+)""", re.I
@@ -24,10 +24,12 @@ def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
         The CSV content, and the offset to add to its line numbers to get those of the ARFF file;
         None if the file is not ARFF.
     """
-    first = next((line for line in _read_lines(file, 1 << 16) if line.strip()[:1] not in "%"), "")
+    first = next(
+        (line for line in _read_lines_as_latin1(file, 1 << 16) if line.strip()[:1] not in "%"), ""
+    )
     if not re.match(r"\W*@relation\s", first, re.I):
         return None
-    lines = _read_lines(file)
+    lines = _read_lines_as_latin1(file)
     start = next((k for k, line in enumerate(lines, 1) if re.match(r"\s*@data\b", line, re.I)), 0)
     names = [match[1] for match in map(ATTRIBUTE_NAME.match, lines[:start]) if match]
     rows = ["" if line.lstrip().startswith("%") else line for line in lines[start:]]
@@ -41,7 +43,7 @@ def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
     return text.getvalue().encode("latin-1"), start - 1
 
 
-def _read_lines(file: BinaryIO, max_bytes: int = -1) -> list[str]:
+def _read_lines_as_latin1(file: BinaryIO, max_bytes: int = -1) -> list[str]:
     """Return the lines in a file's first `max_bytes` bytes; -1 reads the whole file.
 
     UTF-16 and UTF-32 are first converted to UTF-8. The lines are then decoded as Latin-1, which
@@ -49,7 +51,7 @@ def _read_lines(file: BinaryIO, max_bytes: int = -1) -> list[str]:
     """
     file.seek(0)
     content = file.read(max_bytes)
-    bom_length, encoding = find_encoding(content)
+    bom_length, encoding = detect_encoding(content)
     content = content[bom_length:]
     if encoding != "utf-8":
         content = content.decode(encoding, "replace").encode()

@@ -98,7 +98,7 @@ def is_number(cell: str, decimal_sign: str) -> bool:
     return _NUMBER_PATTERNS[decimal_sign].fullmatch(cell) is not None
 
 
-def is_numeric(cell: str) -> bool:
+def is_number_in_either_notation(cell: str) -> bool:
     """Return whether a table cell is a number, with either a decimal point or a decimal comma."""
     return is_number(cell, ".") or is_number(cell, ",")
 
@@ -145,16 +145,16 @@ def parse_text_column(column: Any, decimal_sign: str | None) -> tuple[Any, str]:
     codes, values = pd.factorize(column)
     cells = [*map(clean_text, values.tolist())]
     unitless, unit = _strip_shared_unit(cells)
-    numbers = _parse_numbers(unitless, decimal_sign)
+    numbers = _parse_numbers_or_booleans(unitless, decimal_sign)
     if numbers is None:
-        return _build_text_column(cells, codes, column), ""
+        return _unfactorize_text_column(cells, codes, column), ""
     # The appended entry is for code -1, a missing cell.
     complete = None not in numbers and (codes >= 0).all()
     parsed = np.array(numbers) if complete else np.array([*numbers, None], float)
     return pd.Series(parsed[codes], column.index), unit
 
 
-def as_text(column: Any) -> Any:
+def to_clean_text_column(column: Any) -> Any:
     """Convert a pandas Series of any dtype to stripped strings in Unicode NFC form.
 
     Missing values stay missing, and a whole float such as 1.0 becomes "1".
@@ -166,10 +166,10 @@ def as_text(column: Any) -> Any:
     if column.dtype.kind == "f":
         # A whole number is the same text as integer and as float.
         distinct = [int(value) if value.is_integer() else value for value in distinct]
-    return _build_text_column([*map(clean_text, distinct)], codes, column)
+    return _unfactorize_text_column([*map(clean_text, distinct)], codes, column)
 
 
-def _build_text_column(distinct_texts: list[str], codes: Any, original_column: Any) -> Any:
+def _unfactorize_text_column(distinct_texts: list[str], codes: Any, original_column: Any) -> Any:
     """Rebuild a pandas Series of strings from the result of `pandas.factorize`.
 
     Full-width spellings are merged with their ASCII equivalents where both occur.
@@ -181,13 +181,13 @@ def _build_text_column(distinct_texts: list[str], codes: Any, original_column: A
     """
     import pandas as pd
 
-    merged = merge_width_variants(distinct_texts)
+    merged = merge_fullwidth_spellings(distinct_texts)
     # The appended entry is for code -1, a missing cell.
     text = pd.Series([cell or None for cell in (*merged, "")], dtype=pd.Series(["text"]).dtype)
     return pd.Series(text.array.take(codes), original_column.index, copy=False)
 
 
-def merge_width_variants(cells: list[str]) -> list[str]:
+def merge_fullwidth_spellings(cells: list[str]) -> list[str]:
     """Merge strings that differ only in using full-width (East Asian) or ASCII characters.
 
     A cell is replaced by its ASCII spelling only if that spelling also occurs in `cells`.
@@ -232,7 +232,7 @@ def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
     ], prefix + suffix
 
 
-def _parse_numbers(cells: list[str], decimal_sign: str | None) -> list[Any] | None:
+def _parse_numbers_or_booleans(cells: list[str], decimal_sign: str | None) -> list[Any] | None:
     """Parse a column's strings as numbers or as Booleans, with None for each missing cell.
 
     `decimal_sign` is the file's decimal separator, or None if it is unknown.

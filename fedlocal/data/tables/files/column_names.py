@@ -12,7 +12,7 @@ from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.malformed_rows import (
     check_not_truncated,
     check_row_widths,
-    has_equal_row_widths,
+    passes_fast_row_width_check,
 )
 from fedlocal.data.tables.files.packing import Source
 
@@ -39,7 +39,7 @@ def match_columns_to_header(
         check_row_widths(source, layout, len(names))
     name_by_position = {position: name for position, name in enumerate(names) if name}
     width = max(width, max(name_by_position, default=0) + 1)
-    if frame[width - 1].hasnans and not has_equal_row_widths(source, layout, width):
+    if frame[width - 1].hasnans and not passes_fast_row_width_check(source, layout, width):
         check_row_widths(source, layout, width)
     check_not_truncated(source, layout, frame[width - 1])
     empty_columns = [

@@ -7,9 +7,9 @@ from typing import Any
 
 from fedlocal.data.tables.files.cells import (
     MAX_EXACT_INTEGER,
-    as_text,
     is_number,
     parse_text_column,
+    to_clean_text_column,
 )
 from fedlocal.utils.reading import FileRefused
 
@@ -22,7 +22,7 @@ _NUMBER_LIKE_ADVICE = {
 }
 
 
-def infer_column_types(
+def convert_to_inferred_dtypes(
     path: Path, frame: Any, decimal_sign: str | None, text_columns: set[str]
 ) -> tuple[Any, Units]:
     """Convert each column to float64, int64, bool or text, whichever fits its cells.
@@ -44,7 +44,7 @@ def infer_column_types(
     units = {}
     for name, dtype in frame.dtypes.to_dict().items():
         if name in text_columns:
-            converted[name] = as_text(frame[name])
+            converted[name] = to_clean_text_column(frame[name])
         elif dtype in final_dtypes:
             continue
         elif dtype.kind == "b" or not pd.api.types.is_numeric_dtype(dtype):
@@ -105,7 +105,7 @@ def _replace_columns(frame: Any, replacements: list[Any]) -> Any:
     return pd.concat([others, *replacements], axis=1)[frame.columns]
 
 
-def describe_non_numeric(
+def describe_almost_numeric_columns(
     frame: Any, decimal_sign: str, find_lines: Callable[[list[int]], list[int]]
 ) -> dict[str, str]:
     """Explain, for each text column that is mostly numbers, which cells keep it from being numeric.
@@ -121,7 +121,7 @@ def describe_non_numeric(
     cells_by_column = {
         name: cells
         for name, column in frame.items()
-        if len(cells := _find_non_numeric(column, decimal_sign))
+        if len(cells := _find_stray_text_cells(column, decimal_sign))
     }
     first_lines = find_lines([cells.index[0] for cells in cells_by_column.values()])
     return {
@@ -130,7 +130,7 @@ def describe_non_numeric(
     }
 
 
-def _find_non_numeric(column: Any, decimal_sign: str) -> Any:
+def _find_stray_text_cells(column: Any, decimal_sign: str) -> Any:
     """Return the cells that keep an almost numeric text column from being read as numbers.
 
     A column is almost numeric if at least half of its cells are numbers with the separator

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
+from fedlocal.utils.text_encoding import SAMPLE_BYTES, detect_encoding
 
 # Encodings other than UTF-8 and UTF-16: western Windows, Excel on a Mac, eastern Windows.
 _LIKELY_ENCODINGS = ("cp1252", "mac_roman", "cp1250", "cp1251")
@@ -51,7 +51,7 @@ def read_text_sample(path: Path, file: BinaryIO, user_encoding: str | None) -> t
     """
     file.seek(0)
     sample = file.read(SAMPLE_BYTES)
-    bom_length, encoding = find_encoding(sample, user_encoding)
+    bom_length, encoding = detect_encoding(sample, user_encoding)
     # Latin-1 decodes any byte.
     text = sample[bom_length:].decode("latin-1" if encoding == "utf-8" else encoding, "replace")
     raw = sample.decode("latin-1")

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fedlocal.data.tables.files.cells import as_text, clean_text, is_number
+from fedlocal.data.tables.files.cells import clean_text, is_number, to_clean_text_column
 
-# Options for reading a file: the keys of `Sheet.layout`, and arguments of `read_sheet`.
+# Options for reading a file: the keys of `Sheet.layout`, and arguments of `read_table_file`.
 ReadOptions = Mapping[str, Any]
 # Labels of a final row of totals, without a colon.
 TOTAL_LABELS = {
@@ -31,7 +31,7 @@ TOTAL_LABELS = {
 }
 
 
-def is_total_label(cell: str) -> bool:
+def is_summary_row_label(cell: str) -> bool:
     """Return whether a cell is a word such as "Total" or "Average" that labels a summary row."""
     return cell.rstrip(" :").lower() in TOTAL_LABELS
 
@@ -63,7 +63,7 @@ def _drop_repeated_headers(frame: Any, names: Mapping[int, str]) -> Any:
     rows = frame.index if names and all(kind.kind == "O" for kind in frame.dtypes[[*names]]) else []
     for place, name in names.items():
         if len(rows):
-            rows = rows[as_text(frame.loc[rows, place]) == clean_text(name)]
+            rows = rows[to_clean_text_column(frame.loc[rows, place]) == clean_text(name)]
     return frame.drop(index=rows) if len(rows) else frame
 
 
@@ -125,12 +125,12 @@ def _is_last_row_totals(frame: Any, decimal: str) -> bool:
     label = last[label_column]
     if (
         not isinstance(label, str)
-        or not is_total_label(label.strip())
+        or not is_summary_row_label(label.strip())
         or (others[label_column] == label).any()
     ):
         return False
     # Several such rows may follow one another.
-    others = others[[not is_total_label(str(cell).strip()) for cell in others[label_column]]]
+    others = others[[not is_summary_row_label(str(cell).strip()) for cell in others[label_column]]]
     is_numeric_column = all(
         is_number(cell.strip(), decimal) for cell in others[label_column].dropna()
     )

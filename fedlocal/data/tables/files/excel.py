@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 from zipfile import ZipFile
 
-from fedlocal.utils.reading import FileRefused, explain_parse_errors
+from fedlocal.utils.reading import FileRefused, wrap_parse_errors
 
 
 def require_reader_package(path: Path, package: str) -> None:
@@ -29,7 +29,7 @@ def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, lis
     import pandas as pd
 
     require_reader_package(path, "openpyxl")
-    with explain_parse_errors(path, "an .xlsx file", "save it as CSV"):
+    with wrap_parse_errors(path, "an .xlsx file", "save it as CSV"):
         sheets = pd.read_excel(path, None, header=None, dtype=object, keep_default_na=False)
         if _has_merged_cells(path):
             _fill_merged_cells(path, sheets)
@@ -43,7 +43,7 @@ def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, lis
             )
         text = (
             filled[sheet_name]
-            .map(_disambiguate_decimals)
+            .map(_pad_three_decimal_float)
             .to_csv(None, index=False, header=False)
             .encode()
         )
@@ -52,7 +52,7 @@ def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, lis
     return text, starts, sheet_name, f"sheet {sheet_name} of {len(filled)}" * (len(filled) > 1)
 
 
-def _disambiguate_decimals(cell: Any) -> Any:
+def _pad_three_decimal_float(cell: Any) -> Any:
     """Rewrite a float with exactly three decimals, such as 1.234, as the string "1.2340".
 
     The CSV parser could otherwise take the point for a thousands separator. Other cells are

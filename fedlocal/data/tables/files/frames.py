@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.data.tables.files.cells import as_text
+from fedlocal.data.tables.files.cells import to_clean_text_column
 from fedlocal.data.tables.files.column_names import (
     find_column_positions,
     make_unique_names,
@@ -14,8 +14,8 @@ from fedlocal.data.tables.files.column_names import (
 )
 from fedlocal.data.tables.files.column_types import (
     cast_integral_floats,
-    describe_non_numeric,
-    infer_column_types,
+    convert_to_inferred_dtypes,
+    describe_almost_numeric_columns,
 )
 from fedlocal.data.tables.files.encoding import check_cp1252_fallback, read_text_sample
 from fedlocal.data.tables.files.examples import (
@@ -26,10 +26,10 @@ from fedlocal.data.tables.files.examples import (
 )
 from fedlocal.data.tables.files.label_columns import (
     has_numeric_collisions,
-    mask_missing_names,
     parse_if_numeric,
+    replace_na_words_with_missing,
 )
-from fedlocal.data.tables.files.layout import Layout, find_layout
+from fedlocal.data.tables.files.layout import Layout, detect_table_layout
 from fedlocal.data.tables.files.malformed_rows import find_line_numbers
 from fedlocal.data.tables.files.packing import (
     Source,
@@ -39,7 +39,7 @@ from fedlocal.data.tables.files.packing import (
 )
 from fedlocal.data.tables.files.parsing import parse_table_body
 from fedlocal.data.tables.files.separator import is_prose
-from fedlocal.utils.reading import FileRefused, explain_memory_errors
+from fedlocal.utils.reading import FileRefused, wrap_memory_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -76,7 +76,7 @@ class Sheet(NamedTuple):
     row_positions: Any = None
 
 
-def read_sheet(
+def read_table_file(
     path: Path,
     header: bool | None = None,
     encoding: str | None = None,
@@ -124,14 +124,14 @@ def read_sheet(
         raise ValueError(f"there is no encoding {options['encoding']!r}; try 'cp1252'") from None
     path = Path(path)
     options = options | {"texts": texts, "target": target, "client": client}
-    with explain_memory_errors(path):
+    with wrap_memory_errors(path):
         if check_size_and_read_magic(path) == b"PAR1":
-            return _read_parquet_sheet(path, options)
+            return _read_parquet_table(path, options)
         with open_table_file(path, options.get("sheet")) as source:
-            return _read_text_sheet(source, {**options, **source.fixed_options, "keep": keep})
+            return _read_delimited_table(source, {**options, **source.fixed_options, "keep": keep})
 
 
-def warn_of_non_numeric(path: Path, message_by_column: Mapping[str, str]) -> None:
+def warn_of_almost_numeric_columns(path: Path, message_by_column: Mapping[str, str]) -> None:
     """Warn about columns that are read as text because of a few non-numeric cells.
 
     `message_by_column` maps each such column to a description of those cells.
@@ -144,19 +144,21 @@ def warn_of_non_numeric(path: Path, message_by_column: Mapping[str, str]) -> Non
         log.warning("%s: %s%s", path, "; ".join(messages[:5]), more)
 
 
-def _read_parquet_sheet(path: Path, options: ReadOptions) -> Sheet:
+def _read_parquet_table(path: Path, options: ReadOptions) -> Sheet:
     """Read a Parquet file as a table with unique column names and inferred column types."""
     frame = read_parquet(path)
     frame.columns = names = make_unique_names(map(str, frame.columns))
     clients = [names[place] for place in find_column_positions(names, options["client"])]
-    text_columns = {name for name in clients if has_numeric_collisions(as_text(frame[name]))}
+    text_columns = {
+        name for name in clients if has_numeric_collisions(to_clean_text_column(frame[name]))
+    }
     line = range(1, len(frame) + 1).__getitem__
     sheet = Sheet(path, frame, "", {}, {}, {"decimal": "."}, line)
-    sheet = _infer_sheet_types(sheet, options, text_columns, partial(map, line))
+    sheet = _convert_table_dtypes(sheet, options, text_columns, partial(map, line))
     return sheet._replace(frame=cast_integral_floats(sheet.frame))
 
 
-def _read_text_sheet(source: Source, options: ReadOptions) -> Sheet:
+def _read_delimited_table(source: Source, options: ReadOptions) -> Sheet:
     """Detect the format of a delimited text file, such as a CSV, and parse it into a table.
 
     If the file is not valid UTF-8 but plausibly cp1252, it is read again in that encoding.
@@ -164,17 +166,21 @@ def _read_text_sheet(source: Source, options: ReadOptions) -> Sheet:
     bom_length, encoding, text = read_text_sample(source.path, source.file, options.get("encoding"))
     try:
         try:
-            return _build_sheet(source, find_layout(source, bom_length, encoding, options), options)
+            return _parse_table_with_layout(
+                source, detect_table_layout(source, bom_length, encoding, options), options
+            )
         except UnicodeDecodeError:
             check_cp1252_fallback(source.path, source.file, encoding)
-            return _build_sheet(source, find_layout(source, bom_length, "cp1252", options), options)
+            return _parse_table_with_layout(
+                source, detect_table_layout(source, bom_length, "cp1252", options), options
+            )
     except FileRefused:
         if is_prose(text):
             raise FileRefused(f"{source.path}: not a table but running text") from None
         raise
 
 
-def _build_sheet(source: Source, layout: Layout, options: ReadOptions) -> Sheet:
+def _parse_table_with_layout(source: Source, layout: Layout, options: ReadOptions) -> Sheet:
     """Parse a text table of known layout, drop non-data rows, and infer the column types."""
     frame, text_positions = _parse_rows(source, layout, options)
     frame, header_names, column_note = match_columns_to_header(source, layout, frame)
@@ -194,7 +200,7 @@ def _build_sheet(source: Source, layout: Layout, options: ReadOptions) -> Sheet:
         {**source.fixed_options, **layout.options, **trailing_counts},
         int,
     )
-    sheet = _infer_sheet_types(
+    sheet = _convert_table_dtypes(
         sheet,
         options,
         {name_of[k] for k in text_positions},
@@ -210,7 +216,7 @@ def _build_sheet(source: Source, layout: Layout, options: ReadOptions) -> Sheet:
             None, [source.note, *layout.notes, column_note, *row_notes, missing_note, sheet.notes]
         )
     )
-    line = partial(_find_row_line, source.path, options.get("sheet"), layout, frame.index)
+    line = partial(_find_row_line_number, source.path, options.get("sheet"), layout, frame.index)
     return sheet._replace(
         frame=cast_integral_floats(frame.reset_index(drop=True)),
         notes=notes,
@@ -238,7 +244,7 @@ def _parse_rows(source: Source, layout: Layout, options: ReadOptions) -> tuple[A
     frame = parse_table_body(source, layout, name_positions)
     text_positions = []
     for position in sorted(name_positions):
-        cells = mask_missing_names(
+        cells = replace_na_words_with_missing(
             source.path, names[position], frame[position], position in find(*options["keep"])
         )
         if has_numeric_collisions(cells):
@@ -248,7 +254,7 @@ def _parse_rows(source: Source, layout: Layout, options: ReadOptions) -> tuple[A
     return frame, text_positions
 
 
-def _infer_sheet_types(
+def _convert_table_dtypes(
     sheet: Sheet, options: ReadOptions, text_columns: set[str], find_lines: Any
 ) -> Sheet:
     """Return a table with each column converted to numbers, Booleans or text.
@@ -267,17 +273,17 @@ def _infer_sheet_types(
     forced_text = text_columns | {
         names[place] for place in find_column_positions(names, *options["texts"], patterns=True)
     }
-    frame, units = infer_column_types(sheet.path, sheet.frame, decimal, forced_text)
+    frame, units = convert_to_inferred_dtypes(sheet.path, sheet.frame, decimal, forced_text)
     text_frame = frame.select_dtypes(exclude=["number", "bool"])
     notes = ", ".join(f"{name} in {unit}" for name, unit in units.items())
     units = {name: unit for name, unit in sheet.units.items() if name not in text_frame} | units
-    non_numeric = describe_non_numeric(
+    non_numeric = describe_almost_numeric_columns(
         text_frame.drop(columns=[*forced_text]), decimal or ".", find_lines
     )
     return sheet._replace(frame=frame, notes=notes, units=units, non_numeric=non_numeric)
 
 
-def _find_row_line(
+def _find_row_line_number(
     path: Path, sheet: str | None, layout: Layout, row_positions: Any, row: int
 ) -> int:
     """Reopen a table file to find the line number of a data frame row, for an error message.

@@ -2,10 +2,10 @@
 
 import re
 
-from fedlocal.data.tables.files.cells import is_missing, is_numeric
-from fedlocal.data.tables.files.examples import ReadOptions, is_total_label
+from fedlocal.data.tables.files.cells import is_missing, is_number_in_either_notation
+from fedlocal.data.tables.files.examples import ReadOptions, is_summary_row_label
 from fedlocal.data.tables.files.packing import Source
-from fedlocal.data.tables.files.separator import Row, find_typical_width
+from fedlocal.data.tables.files.separator import Row, find_most_common_cell_count
 
 # A column with this share of numbers counts as numeric; its other cells may be missing values.
 MIN_NUMERIC_SHARE = 0.9
@@ -34,7 +34,7 @@ def find_header(
         # numpy.savetxt writes the names as a comment.
         name = first.cells[0].lstrip("# ")
         first = first._replace(cells=[name] * bool(name) + first.cells[1:])
-    below = _select_example_rows(first, below)
+    below = _select_data_rows(first, below)
     if header is None and (header := _is_header_row(first, below)) is None:
         doubt = f"cannot tell whether this line is the header or an example ({first})"
         cli_hint = "on the command line dataset.header=true or dataset.header=false"
@@ -57,7 +57,7 @@ def _count_title_rows(rows: list[Row]) -> int:
     Such a row contains text and fills at most half of the table's columns, or ends in an empty cell
     directly above a complete header.
     """
-    width = find_typical_width(rows)
+    width = find_most_common_cell_count(rows)
     for index, row in enumerate(rows):
         if not row.cells[-1] and _has_full_header(rows[index + 1 :], width):
             return index + 1
@@ -68,7 +68,9 @@ def _count_title_rows(rows: list[Row]) -> int:
         ):
             # R and pandas leave the first name out.
             return index
-        has_text = any(cell and not is_numeric(cell) for cell in row.sampled_cells)
+        has_text = any(
+            cell and not is_number_in_either_notation(cell) for cell in row.sampled_cells
+        )
         if not has_text or 2 * row.num_filled > width or width == 1:
             return index
     return 0
@@ -82,21 +84,23 @@ def _has_full_header(rows: list[Row], width: int) -> bool:
     """
     if len(rows) < 2 or len(rows[0].cells) != width or any(map(is_missing, rows[0].cells)):
         return False
-    return not any(map(is_numeric, rows[0].sampled_cells)) and any(
-        map(is_numeric, rows[1].sampled_cells)
+    return not any(map(is_number_in_either_notation, rows[0].sampled_cells)) and any(
+        map(is_number_in_either_notation, rows[1].sampled_cells)
     )
 
 
-def _select_example_rows(first_row: Row, rows: list[Row]) -> list[Row]:
+def _select_data_rows(first_row: Row, rows: list[Row]) -> list[Row]:
     """Return the data rows among `rows`, without repeated headers, trailing totals or footnotes.
 
     `first_row` is the table's first row, which may be its header, and `rows` are the rows below it.
     """
-    if not any(map(is_numeric, first_row.sampled_cells)):
+    if not any(map(is_number_in_either_notation, first_row.sampled_cells)):
         rows = rows[:1] + [row for row in rows[1:] if row.cells != first_row.cells]
     while len(rows) > 1:
         cell, *others = filter(None, rows[-1].cells)
-        if not is_total_label(cell) and (others or is_numeric(cell) or len(first_row.cells) < 3):
+        if not is_summary_row_label(cell) and (
+            others or is_number_in_either_notation(cell) or len(first_row.cells) < 3
+        ):
             break
         rows = rows[:-1]
     return rows
@@ -105,8 +109,8 @@ def _select_example_rows(first_row: Row, rows: list[Row]) -> list[Row]:
 def _is_header_row(row: Row, rows_below: list[Row]) -> bool | None:
     """Return whether a row is a header, judging by the cells below it; None if in doubt."""
     first = row.sampled_cells
-    num_numbered = _count_numbered_names(row.cells)
-    is_all_text = not any(map(is_numeric, row.sampled_cells))
+    num_numbered = _count_integer_column_names(row.cells)
+    is_all_text = not any(map(is_number_in_either_notation, row.sampled_cells))
     below = [
         each.sampled_cells
         for each in rows_below[_starts_with_unit_row(rows_below) :]
@@ -117,11 +121,11 @@ def _is_header_row(row: Row, rows_below: list[Row]) -> bool | None:
     strong_votes = 0
     for position, cell in enumerate(first):
         column = _list_present_cells(below, position)
-        if is_numeric(cell) or cell == "?":
+        if is_number_in_either_notation(cell) or cell == "?":
             data_votes += num_numbered <= 4
             header_votes += num_numbered > 4
         elif column and not is_missing(cell):
-            numeric_share = sum(map(is_numeric, column)) / len(column)
+            numeric_share = sum(map(is_number_in_either_notation, column)) / len(column)
             strong_votes += numeric_share == 1
             data_votes += numeric_share < MIN_NUMERIC_SHARE and cell in column
             # A name is text above numbers, or a new value above a few repeated values.
@@ -149,11 +153,15 @@ def _starts_with_unit_row(rows: list[Row]) -> bool:
     numeric columns. A row with a date, a time of day, a value such as `<5`, or a value that recurs
     in its column is data instead.
     """
-    if len(rows) < 2 or any(map(is_numeric, first := rows[0].sampled_cells)):
+    if len(rows) < 2 or any(map(is_number_in_either_notation, first := rows[0].sampled_cells)):
         return False
     below = [row.sampled_cells for row in rows[1:] if len(row.cells) == len(rows[0].cells)]
     columns = [(cell, _list_present_cells(below, place)) for place, cell in enumerate(first)]
-    units = [cell for cell, column in columns if column and all(map(is_numeric, column))]
+    units = [
+        cell
+        for cell, column in columns
+        if column and all(map(is_number_in_either_notation, column))
+    ]
     known = [cell for cell in units if not is_missing(cell)]
     if (
         not known
@@ -185,7 +193,7 @@ def _list_present_cells(rows: list[list[str]], position: int) -> list[str]:
     ]
 
 
-def _count_numbered_names(cells: list[str]) -> int:
+def _count_integer_column_names(cells: list[str]) -> int:
     """Count the integers in a possible header row if they look like column names; else return 0.
 
     They look like names if they are consecutive and start at 0, as pandas' default names do, or at

@@ -9,7 +9,9 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def mask_missing_names(path: Path, column_name: str, column: Any, keeps_na_words: bool) -> Any:
+def replace_na_words_with_missing(
+    path: Path, column_name: str, column: Any, keeps_na_words: bool
+) -> Any:
     """Replace words such as "NA" and "None" in a class or client column by missing values.
 
     A warning is logged, because only the user knows whether such a word is a real class or client.

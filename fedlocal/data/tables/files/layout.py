@@ -6,16 +6,21 @@ import re
 from itertools import islice
 from typing import Any, BinaryIO, NamedTuple
 
-from fedlocal.data.tables.files.cells import infer_decimal_sign, is_boolean, is_missing, is_numeric
+from fedlocal.data.tables.files.cells import (
+    infer_decimal_sign,
+    is_boolean,
+    is_missing,
+    is_number_in_either_notation,
+)
 from fedlocal.data.tables.files.examples import ReadOptions, format_count_note
 from fedlocal.data.tables.files.header import find_header, parse_unit
 from fedlocal.data.tables.files.packing import Source
 from fedlocal.data.tables.files.separator import (
     SEPARATORS,
     Row,
+    find_most_common_cell_count,
     find_separator,
-    find_typical_width,
-    split_stripped_rows,
+    parse_and_strip_rows,
 )
 from fedlocal.utils.reading import FileRefused
 
@@ -62,7 +67,9 @@ class Layout(NamedTuple):
     notes: list[str]
 
 
-def find_layout(source: Source, bom_length: int, encoding: str, options: ReadOptions) -> Layout:
+def detect_table_layout(
+    source: Source, bom_length: int, encoding: str, options: ReadOptions
+) -> Layout:
     """Infer a text table's separator, header and decimal sign from its first lines.
 
     Entries of `options` override what would be inferred. `bom_length` is the length in bytes of the
@@ -72,14 +79,14 @@ def find_layout(source: Source, bom_length: int, encoding: str, options: ReadOpt
         ValueError: An empty file, or an ambiguity that the user must resolve.
     """
     lines, is_whole_file = _read_first_lines(source.file, bom_length, encoding)
-    _check_width(source, lines)
+    _check_max_columns(source, lines)
     # Excel understands such a first line.
     declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0], re.IGNORECASE) if lines else None
     table_lines = ["\n", *lines[1:]] if declared else lines
     separator = options.get("separator") or (
         declared[1] if declared else find_separator(table_lines)
     )
-    rows = split_stripped_rows(table_lines, separator)
+    rows = parse_and_strip_rows(table_lines, separator)
     if not is_whole_file:
         # The sample may end in the middle of a row.
         rows = rows[:-1]
@@ -103,7 +110,7 @@ def find_layout(source: Source, bom_length: int, encoding: str, options: ReadOpt
         has_index_column=header and any(examples[0].cells[len(first.cells) :]),
         units=[*map(parse_unit, last.cells)] if units else [],
         width=max(len(row.cells) for row in (first, *rows[num_titles + header :])),
-        typical_width=find_typical_width(examples),
+        typical_width=find_most_common_cell_count(examples),
         text_positions=_find_text_columns(examples),
         options=dialect | {"above": first.line - 1, "header": header, "units": units},
         notes=[
@@ -133,7 +140,7 @@ def _read_first_lines(file: BinaryIO, bom_length: int, encoding: str) -> tuple[l
     return lines[:MAX_SAMPLE_LINES], is_whole_file and len(lines) <= MAX_SAMPLE_LINES
 
 
-def _check_width(source: Source, lines: list[str]) -> None:
+def _check_max_columns(source: Source, lines: list[str]) -> None:
     """Raise FileRefused if one of a table's `lines` has more than `MAX_COLUMNS` cells.
 
     The check runs before parsing, which would take too much time and memory for such a line.
@@ -167,7 +174,13 @@ def _find_text_columns(rows: list[Row]) -> list[int]:
     def is_text(place: int) -> bool:
         cells = {row.cells[place] for row in rows if place < len(row.cells)}
         known = [cell for cell in cells if not is_missing(cell)]
-        return bool(known) and not any(is_numeric(cell) or is_boolean(cell) for cell in known)
+        return bool(known) and not any(
+            is_number_in_either_notation(cell) or is_boolean(cell) for cell in known
+        )
 
     longest = max((row.cells for row in rows), key=len)
-    return [place for place, cell in enumerate(longest) if not is_numeric(cell) and is_text(place)]
+    return [
+        place
+        for place, cell in enumerate(longest)
+        if not is_number_in_either_notation(cell) and is_text(place)
+    ]

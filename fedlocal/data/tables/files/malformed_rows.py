@@ -12,7 +12,7 @@ from typing import Any, TextIO
 from fedlocal.data.tables.files.cells import is_number
 from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.packing import Source
-from fedlocal.data.tables.files.separator import Row, split_rows
+from fedlocal.data.tables.files.separator import Row, parse_delimited_rows
 from fedlocal.utils.reading import FileRefused
 
 _SHORT_ROW_ADVICE = "write a separator for each missing value"
@@ -30,7 +30,7 @@ def open_table_body(source: Source, layout: Layout) -> Iterator[TextIO]:
         text.detach()
 
 
-def iterate_byte_blocks(source: Source, layout: Layout) -> Iterator[bytes]:
+def iterate_table_body_bytes(source: Source, layout: Layout) -> Iterator[bytes]:
     """Iterate over a table file's bytes in 1 MiB blocks, starting at the first data row."""
     source.file.seek(layout.body_offset)
     return iter(partial(source.file.read, 1 << 20), b"")
@@ -42,12 +42,12 @@ def find_line_numbers(source: Source, layout: Layout, rows: Collection[int]) -> 
     `rows` holds 0-based indices among the non-blank rows below the header.
     """
     with open_table_body(source, layout) as text:
-        starts = (row.line for row in split_rows(text, layout.separator) if row.cells)
+        starts = (row.line for row in parse_delimited_rows(text, layout.separator) if row.cells)
         first_lines = [*islice(starts, max(rows, default=-1) + 1)]
     return [source.to_original_line(layout.skipped_lines + first_lines[row]) for row in rows]
 
 
-def has_equal_row_widths(source: Source, layout: Layout, num_columns: int) -> bool:
+def passes_fast_row_width_check(source: Source, layout: Layout, num_columns: int) -> bool:
     """Return True if a fast count of separators proves that all rows have equally many cells.
 
     The expected number is `num_columns`, or the layout's typical width if that is larger. False is
@@ -62,7 +62,7 @@ def has_equal_row_widths(source: Source, layout: Layout, num_columns: int) -> bo
     pending = 0
     quoted = False
     last_byte = ord("\n")
-    for block in iterate_byte_blocks(source, layout):
+    for block in iterate_table_body_bytes(source, layout):
         byte_values = np.frombuffer(block, np.uint8)
         outside = True
         if quoted or b'"' in block:
@@ -92,7 +92,7 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
     typical_width = max(width, layout.typical_width)
     short_row = None
     with open_table_body(source, layout) as text:
-        rows = split_rows(text, layout.separator)
+        rows = parse_delimited_rows(text, layout.separator)
         for row in rows:
             if any(row.cells[width:]) or len(row.cells) > layout.width + 1:
                 raise make_error(row, width, "quote cells that hold the separator")
@@ -130,7 +130,7 @@ def check_quotes(source: Source, layout: Layout) -> None:
     last = 0
     with open_table_body(source, layout) as text:
         try:
-            for row in split_rows(text, layout.separator, strict=True):
+            for row in parse_delimited_rows(text, layout.separator, strict=True):
                 last = row.last_line
         except csv.Error:
             raise source.make_line_error(

@@ -16,8 +16,8 @@ from fedlocal.utils.memory import read_available_memory
 from fedlocal.utils.reading import (
     FileRefused,
     check_unpacked_size,
-    explain_parse_errors,
     require_regular_file,
+    wrap_parse_errors,
 )
 
 
@@ -86,7 +86,7 @@ def open_table_file(path: Path, sheet: str | None) -> Iterator[Source]:
         yield Source(path, io.BytesIO(text), note, fixed, partial(bisect, starts))
     elif magic.startswith(b"\x1f\x8b"):
         with (
-            explain_parse_errors(path, "a gzip file", "download it again"),
+            wrap_parse_errors(path, "a gzip file", "download it again"),
             _SizeLimitedGzipFile(path) as file,
         ):
             yield _make_text_source(path, file)
@@ -112,7 +112,7 @@ def read_parquet(path: Path) -> Any:
     import pandas as pd
 
     require_reader_package(path, "pyarrow")
-    with explain_parse_errors(path, "a .parquet file"):
+    with wrap_parse_errors(path, "a .parquet file"):
         frame = pd.read_parquet(path)
     frame.attrs = {}
     return frame.reset_index(drop=isinstance(frame.index, pd.RangeIndex))

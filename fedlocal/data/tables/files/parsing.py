@@ -13,7 +13,7 @@ from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.malformed_rows import (
     check_quotes,
     check_row_widths,
-    iterate_byte_blocks,
+    iterate_table_body_bytes,
     open_table_body,
 )
 from fedlocal.data.tables.files.packing import Source
@@ -40,7 +40,7 @@ def parse_table_body(source: Source, layout: Layout, verbatim_positions: Collect
     size = 0
     has_spaces = False
     has_quotes = False
-    for part in iterate_byte_blocks(source, layout):
+    for part in iterate_table_body_bytes(source, layout):
         size = size + len(part)
         has_spaces = has_spaces or b" " in part
         has_quotes = has_quotes or b'"' in part
@@ -72,7 +72,7 @@ def parse_table_body(source: Source, layout: Layout, verbatim_positions: Collect
         for places, values in iterate_float_blocks(frame)
     )
     if rounded := [
-        place for places in large for place in places if _has_rounded_integers(frame[place])
+        place for places in large for place in places if _may_have_lost_integer_digits(frame[place])
     ]:
         frame = _read_csv(source, layout, [*texts, *rounded], low_memory=False, **options)
     for place in verbatim_positions if is_wide else ():
@@ -88,7 +88,7 @@ def _compute_max_abs(values: Any) -> Any:
     return np.fmax(np.fmax.reduce(values), -np.fmin.reduce(values))
 
 
-def _has_rounded_integers(column: Any) -> bool:
+def _may_have_lost_integer_digits(column: Any) -> bool:
     """Return whether a float column may hold integers that lost digits when they were parsed.
 
     pandas turns integers into float64 if cells are missing or the file is parsed in chunks. This

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from fedlocal.data.tables.files.cells import is_numeric
+from fedlocal.data.tables.files.cells import is_number_in_either_notation
 
 # In the order of preference where several would do. A space stands for any run of white space.
 SEPARATORS = {"\t": "tabs", ";": "semicolons", ",": "commas", "|": "bars", " ": "spaces"}
@@ -42,7 +42,9 @@ class Row(NamedTuple):
         return " ".join(", ".join(self.sampled_cells).splitlines())[:80]
 
 
-def split_rows(lines: Iterable[str], separator: str, strict: bool = False) -> Iterator[Row]:
+def parse_delimited_rows(
+    lines: Iterable[str], separator: str, strict: bool = False
+) -> Iterator[Row]:
     """Split lines into rows as pandas does; a quoted cell may span lines and have any length.
 
     With `strict`, malformed quoting raises `csv.Error`.
@@ -61,14 +63,15 @@ def split_rows(lines: Iterable[str], separator: str, strict: bool = False) -> It
         csv.field_size_limit(limit)
 
 
-def split_stripped_rows(lines: list[str], separator: str) -> list[Row]:
+def parse_and_strip_rows(lines: list[str], separator: str) -> list[Row]:
     """Split lines of delimited text into rows, and strip the whitespace around each cell."""
     return [
-        row._replace(cells=[*map(str.strip, row.cells)]) for row in split_rows(lines, separator)
+        row._replace(cells=[*map(str.strip, row.cells)])
+        for row in parse_delimited_rows(lines, separator)
     ]
 
 
-def find_typical_width(rows: list[Row]) -> int:
+def find_most_common_cell_count(rows: list[Row]) -> int:
     """Return the most common number of cells in a row."""
     return Counter(len(row.cells) for row in rows).most_common(1)[0][0]
 
@@ -83,19 +86,23 @@ def find_separator(lines: list[str]) -> str:
     text = "".join(lines)
     present = [each for each in SEPARATORS if each in text or (each == " " and "\t" in text)]
     rows = {
-        each: split_stripped_rows(lines, each) if each in present else [] for each in SEPARATORS
+        each: parse_and_strip_rows(lines, each) if each in present else [] for each in SEPARATORS
     }
     # A title above the table may have as many words as it has columns.
     rows = {each: sample[10:] if len(sample) > 20 else sample for each, sample in rows.items()}
-    regularity = {each: _score_regularity(rows[each]) for each in SEPARATORS}
+    regularity = {each: _score_table_likeness(rows[each]) for each in SEPARATORS}
     best = max(SEPARATORS, key=lambda each: regularity[each])
     if best == " ":
         # Cells may have spaces: 20 mg,m
         other = max([*SEPARATORS][:-1], key=lambda each: regularity[each])
         words = [cell for row in rows[" "] for cell in row.sampled_cells if " " not in cell]
-        joined = [word for word in words if other in word and not is_numeric(word)]
+        joined = [
+            word for word in words if other in word and not is_number_in_either_notation(word)
+        ]
         if 2 * len(joined) > len(rows[" "]):
-            if _count_leading_numbers(rows[other]) >= _count_leading_numbers(rows[" "]):
+            if _count_cells_starting_numeric(rows[other]) >= _count_cells_starting_numeric(
+                rows[" "]
+            ):
                 return other
     return best if any(regularity[best]) else ","
 
@@ -115,17 +122,22 @@ def is_prose(text: str) -> bool:
         len(text.split()) >= 3 * len(lines) > 3
         and 20 * len(re.findall(r"\d", text)) < len(text)
         and all(
-            _score_regularity(split_stripped_rows(lines, each))[0] <= 0.5 for each in SEPARATORS
+            _score_table_likeness(parse_and_strip_rows(lines, each))[0] <= 0.5
+            for each in SEPARATORS
         )
     )
 
 
-def _count_leading_numbers(rows: list[Row]) -> int:
+def _count_cells_starting_numeric(rows: list[Row]) -> int:
     """Count the cells whose first word is a number, such as "20" or "20 mg"."""
-    return sum(is_numeric(cell.split(" ")[0]) for row in rows for cell in row.sampled_cells)
+    return sum(
+        is_number_in_either_notation(cell.split(" ")[0])
+        for row in rows
+        for cell in row.sampled_cells
+    )
 
 
-def _score_regularity(rows: list[Row]) -> tuple[float, float]:
+def _score_table_likeness(rows: list[Row]) -> tuple[float, float]:
     """Score how much `rows` look like a table, to compare candidate column separators.
 
     Returns:
@@ -133,8 +145,8 @@ def _score_regularity(rows: list[Row]) -> tuple[float, float]:
         fraction of cells that are numbers. Both are 0 if rows typically have a single cell.
     """
     filled = [row for row in rows if any(row.cells)]
-    if not filled or (width := find_typical_width(filled)) == 1:
+    if not filled or (width := find_most_common_cell_count(filled)) == 1:
         return 0, 0
     cells = [cell for row in filled for cell in row.sampled_cells]
     regular = sum(len(row.cells) == width for row in filled)
-    return regular / len(filled), sum(map(is_numeric, cells)) / len(cells)
+    return regular / len(filled), sum(map(is_number_in_either_notation, cells)) / len(cells)

@@ -9,12 +9,17 @@ from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.inputs import Category, ColumnRule, Number
 from fedlocal.data.tables.machines.class_numbering import (
     ClassNumbering,
-    find_conflict,
-    find_difference,
-    fold_name,
+    describe_numbering_conflict,
+    describe_numbering_difference,
     index_class_names,
+    normalize_for_comparison,
 )
-from fedlocal.data.tables.machines.schema import Schema, are_permuted, digest_columns, read_schema
+from fedlocal.data.tables.machines.schema import (
+    Schema,
+    differ_only_in_column_order,
+    digest_column_names,
+    read_schema,
+)
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.run_warnings import get_logger
@@ -24,7 +29,7 @@ log = get_logger(__name__)
 _DOCTOR_HINT = "`fedlocal-deploy doctor` prints"
 
 
-def build_data_outline(
+def build_data_format_json(
     preparation: Preparation | None, num_test_examples: int | None = None, **facts: object
 ) -> str:
     """Summarize a machine's columns, classes and preprocessing as JSON, without any data rows.
@@ -44,7 +49,11 @@ def build_data_outline(
     columns = preparation.columns
     classes = list(target.classes or ())
     notation = preparation.notation
-    scaling = [*map(_get_scaling_parameters, columns), preparation.marked, sorted(notation.missing)]
+    scaling = [
+        *map(_get_preprocessing_parameters, columns),
+        preparation.marked,
+        sorted(notation.missing),
+    ]
     return json.dumps(
         {
             # Omit the names "0", "1", ...: another machine may have real names for these classes.
@@ -59,7 +68,7 @@ def build_data_outline(
     )
 
 
-def _get_scaling_parameters(column: ColumnRule) -> tuple[Any, ...]:
+def _get_preprocessing_parameters(column: ColumnRule) -> tuple[Any, ...]:
     """Return the preprocessing parameters of a column that must be equal on all machines.
 
     These are the mean and scale of a standardized column, the values of a categorical column, or
@@ -70,7 +79,7 @@ def _get_scaling_parameters(column: ColumnRule) -> tuple[Any, ...]:
     return column.values if isinstance(column, Category) else (column.low, column.high, column.fill)
 
 
-def read_outline(text: str) -> dict[str, Any]:
+def parse_data_format_json(text: str) -> dict[str, Any]:
     """Parse and validate a machine's JSON summary of its columns, classes and preprocessing.
 
     An empty `text` gives an empty dict.
@@ -90,7 +99,7 @@ def read_outline(text: str) -> dict[str, Any]:
     return facts
 
 
-class _MachineOutline(NamedTuple):
+class _MachineDataFormat(NamedTuple):
     """One machine's summary of its data format, which the server compares between machines.
 
     Attributes:
@@ -112,22 +121,22 @@ class _MachineOutline(NamedTuple):
         return ClassNumbering(self.name, self.schema.classes, is_strict, self.schema.is_short)
 
 
-def _parse_machine_outline(machine_name: str, format_json: str) -> _MachineOutline:
+def _parse_machine_data_format(machine_name: str, format_json: str) -> _MachineDataFormat:
     """Parse the JSON summary of columns, classes and preprocessing that machine `machine_name` has sent.
 
     If the summary lacks a schema, which holds the class indices and hashes of the column names, one
     is derived from the listed classes and columns.
     """
-    facts = read_outline(format_json)
+    facts = parse_data_format_json(format_json)
     stated = read_schema(format_json)
     schema = stated or Schema(
         classes=index_class_names(facts.get("classes", ())),
-        input_columns=digest_columns(facts.get("columns", ())),
+        input_columns=digest_column_names(facts.get("columns", ())),
     )
-    return _MachineOutline(machine_name, facts, schema, stated is not None)
+    return _MachineDataFormat(machine_name, facts, schema, stated is not None)
 
 
-def check_machines_agree(format_json_by_machine: Mapping[str, str]) -> None:
+def check_data_formats_match(format_json_by_machine: Mapping[str, str]) -> None:
     """Check that a machine that joins a deployment encodes its data like the earlier machines.
 
     Units, preprocessing statistics, class indices and the order of columns are compared.
@@ -139,29 +148,29 @@ def check_machines_agree(format_json_by_machine: Mapping[str, str]) -> None:
     Raises:
         ValueError: Two machines disagree. The one-line message names them and the remedy.
     """
-    machines = [_parse_machine_outline(*named) for named in format_json_by_machine.items()]
+    machines = [_parse_machine_data_format(*named) for named in format_json_by_machine.items()]
     units = {one.name: one.facts.get("units", {}) for one in machines}
     for name in {name: None for column_units in units.values() for name in column_units}:
         resolve_unit(
             name, {machine: column_units.get(name, "") for machine, column_units in units.items()}
         )
-    for check in (_check_scaling, _check_classes, _check_columns):
+    for check in (_check_same_preprocessing, _check_same_class_indices, _check_same_column_order):
         for earlier in machines[:-1]:
             check(earlier, machines[-1])
 
 
-def _check_scaling(one: _MachineOutline, other: _MachineOutline) -> None:
+def _check_same_preprocessing(one: _MachineDataFormat, other: _MachineDataFormat) -> None:
     """Raise ValueError if two machines preprocess their tables with different statistics."""
-    if _are_different(one.facts.get("scaling"), other.facts.get("scaling")):
+    if _are_nonempty_and_different(one.facts.get("scaling"), other.facts.get("scaling")):
         raise ValueError(
             f"{one.name} and {other.name} preprocess their tables with different statistics; each"
             " needs the same columns.json"
         )
 
 
-def _check_classes(one: _MachineOutline, other: _MachineOutline) -> None:
+def _check_same_class_indices(one: _MachineDataFormat, other: _MachineDataFormat) -> None:
     """Raise ValueError if two machines assign conflicting label indices to their classes."""
-    if not (conflict := find_conflict(one.numbering, other.numbering)):
+    if not (conflict := describe_numbering_conflict(one.numbering, other.numbering)):
         return
     if one.schema.is_function or other.schema.is_function:
         raise ValueError(
@@ -175,10 +184,10 @@ def _check_classes(one: _MachineOutline, other: _MachineOutline) -> None:
     )
 
 
-def _check_columns(one: _MachineOutline, other: _MachineOutline) -> None:
+def _check_same_column_order(one: _MachineDataFormat, other: _MachineDataFormat) -> None:
     """Raise ValueError if two machines have the same columns in different orders."""
     for kind, first, second in _pair_column_digests(one, other):
-        if not are_permuted(first, second):
+        if not differ_only_in_column_order(first, second):
             continue
         if names := _format_column_lists(one, other):
             raise ValueError(f"{names}; `fedlocal-deploy describe` puts them in the same order")
@@ -190,7 +199,7 @@ def _check_columns(one: _MachineOutline, other: _MachineOutline) -> None:
 
 
 def _pair_column_digests(
-    one: _MachineOutline, other: _MachineOutline
+    one: _MachineDataFormat, other: _MachineDataFormat
 ) -> Iterator[tuple[str, str, str]]:
     """Yield two machines' hashes of their column names side by side, for comparison.
 
@@ -201,25 +210,27 @@ def _pair_column_digests(
     yield "target", one.schema.target_columns, other.schema.target_columns
 
 
-def _format_column_lists(one: _MachineOutline, other: _MachineOutline) -> str:
+def _format_column_lists(one: _MachineDataFormat, other: _MachineDataFormat) -> str:
     """List two machines' column names for a message; "" unless both have disclosed the names."""
     first, second = (format_name_list(each.facts.get("columns", ())) for each in (one, other))
     return first and second and f"{one.name} has the columns {first}, and {other.name} has {second}"
 
 
-def _are_different(one: object, other: object) -> bool:
+def _are_nonempty_and_different(one: object, other: object) -> bool:
     """Return whether both values are non-empty and differ."""
     return bool(one and other and one != other)
 
 
-def warn_of_differences(format_json_by_machine: Mapping[str, str]) -> None:
+def warn_of_data_format_differences(format_json_by_machine: Mapping[str, str]) -> None:
     """Warn if the machines of a deployment differ in class names, column names or image scaling.
 
     These differences may be harmless, so they do not stop the run. `format_json_by_machine` maps
     each machine's name to its JSON summary of columns, classes and preprocessing.
     """
     machines = [
-        _parse_machine_outline(name, text) for name, text in format_json_by_machine.items() if text
+        _parse_machine_data_format(name, text)
+        for name, text in format_json_by_machine.items()
+        if text
     ]
     for describe in (_describe_class_difference, _describe_column_difference):
         for one, other in combinations(machines, 2):
@@ -231,19 +242,19 @@ def warn_of_differences(format_json_by_machine: Mapping[str, str]) -> None:
     _warn_of_mixed_image_scaling(described)
 
 
-def _describe_class_difference(one: _MachineOutline, other: _MachineOutline) -> str:
+def _describe_class_difference(one: _MachineDataFormat, other: _MachineDataFormat) -> str:
     """Return a warning if two machines name or number their classes differently; else ""."""
-    difference = find_difference(one.numbering, other.numbering)
+    difference = describe_numbering_difference(one.numbering, other.numbering)
     return (
         difference
         and f"{difference}; labels are joined by number, so both must mean the same class"
     )
 
 
-def _describe_column_difference(one: _MachineOutline, other: _MachineOutline) -> str:
+def _describe_column_difference(one: _MachineDataFormat, other: _MachineDataFormat) -> str:
     """Return a warning if two machines have different column names; else ""."""
     for kind, first, second in _pair_column_digests(one, other):
-        if _are_different(first, second):
+        if _are_nonempty_and_different(first, second):
             difference = _format_column_lists(one, other) or (
                 f"{one.name} and {other.name} have different names for their {kind} columns, which"
                 f" {_DOCTOR_HINT} at each site"
@@ -252,7 +263,7 @@ def _describe_column_difference(one: _MachineOutline, other: _MachineOutline) ->
     return ""
 
 
-def _warn_of_partial_class_lists(machines: Sequence[_MachineOutline]) -> None:
+def _warn_of_partial_class_lists(machines: Sequence[_MachineDataFormat]) -> None:
     """Warn about machines whose label indices may be wrong because they lack some classes.
 
     A machine that numbers only its local classes 0, 1, ... may give an index another meaning than
@@ -261,13 +272,15 @@ def _warn_of_partial_class_lists(machines: Sequence[_MachineOutline]) -> None:
     """
     for one in (one for one in machines if one.schema.is_short):
         confirmed = {
-            fold_name(name)
+            normalize_for_comparison(name)
             for other in machines
             if not other.schema.is_short
             for name in other.schema.classes
         }
         is_shared = all(other.schema.classes == one.schema.classes for other in machines)
-        if not is_shared and not confirmed.issuperset(map(fold_name, one.schema.classes)):
+        if not is_shared and not confirmed.issuperset(
+            map(normalize_for_comparison, one.schema.classes)
+        ):
             log.warning(
                 "%s numbers only the classes %s, from 0 on, and no other machine confirms these"
                 " numbers; state all classes in the class_to_idx of its function",
@@ -276,7 +289,7 @@ def _warn_of_partial_class_lists(machines: Sequence[_MachineOutline]) -> None:
             )
 
 
-def _warn_of_mixed_image_scaling(machines: Sequence[_MachineOutline]) -> None:
+def _warn_of_mixed_image_scaling(machines: Sequence[_MachineDataFormat]) -> None:
     """Warn if only some machines standardize their images with ImageNet's mean and std."""
     standardized = [one.name for one in machines if one.schema.is_standardized]
     others = [one.name for one in machines if not one.schema.is_standardized]

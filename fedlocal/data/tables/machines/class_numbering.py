@@ -40,16 +40,16 @@ def is_partial_numbering(class_indices: Mapping[str, int], num_classes: int | No
     return 0 < len(used) < (num_classes or 0) and max(used) < len(used)
 
 
-def find_difference(one: ClassNumbering, other: ClassNumbering) -> str:
+def describe_numbering_difference(one: ClassNumbering, other: ClassNumbering) -> str:
     """Return a message on the first difference between two class numberings; "" for none.
 
     A difference is a label index that they name differently, or a class name to which they give
     different indices.
     """
-    return _find_renamed_class(one, other) or _find_moved_class(one, other)
+    return _describe_class_name_mismatch(one, other) or _describe_class_index_mismatch(one, other)
 
 
-def find_conflict(one: ClassNumbering, other: ClassNumbering) -> str:
+def describe_numbering_conflict(one: ClassNumbering, other: ClassNumbering) -> str:
     """Describe how two class numberings contradict each other; "" if they are compatible.
 
     A class name with two different indices is a conflict. An index with two different names may be
@@ -57,12 +57,12 @@ def find_conflict(one: ClassNumbering, other: ClassNumbering) -> str:
     fewer classes than the run.
     """
     if (one.is_strict and other.is_strict) or one.is_short or other.is_short:
-        return find_difference(one, other)
+        return describe_numbering_difference(one, other)
     for indices, names in permutations((one.numbers, other.numbers)):
         # The names "1" and "2" may stand for "0" and "1".
         if _are_named_by_index(indices) and names.keys() - indices.keys():
             return ""
-    return _find_moved_class(one, other)
+    return _describe_class_index_mismatch(one, other)
 
 
 def _are_named_by_index(class_indices: Mapping[str, int]) -> bool:
@@ -70,9 +70,9 @@ def _are_named_by_index(class_indices: Mapping[str, int]) -> bool:
     return all(name == str(number) for name, number in class_indices.items())
 
 
-def _find_moved_class(one: ClassNumbering, other: ClassNumbering) -> str:
+def _describe_class_index_mismatch(one: ClassNumbering, other: ClassNumbering) -> str:
     """Describe a class name that has different label indices in two numberings; "" for none."""
-    first, second = _match_spellings(one, other)
+    first, second = _align_class_name_spellings(one, other)
     for name, number in first.items():
         if second.get(name, number) != number:
             return (
@@ -82,9 +82,9 @@ def _find_moved_class(one: ClassNumbering, other: ClassNumbering) -> str:
     return ""
 
 
-def _find_renamed_class(one: ClassNumbering, other: ClassNumbering) -> str:
+def _describe_class_name_mismatch(one: ClassNumbering, other: ClassNumbering) -> str:
     """Describe a label index that has different class names in two numberings; "" for none."""
-    first, second = _match_spellings(one, other)
+    first, second = _align_class_name_spellings(one, other)
     agreed = {number for _, number in first.items() & second.items()}
     names = {number: name for name, number in second.items() if number not in agreed}
     for name, number in first.items():
@@ -96,7 +96,9 @@ def _find_renamed_class(one: ClassNumbering, other: ClassNumbering) -> str:
     return ""
 
 
-def _match_spellings(one: ClassNumbering, other: ClassNumbering) -> tuple[Mapping[str, int], ...]:
+def _align_class_name_spellings(
+    one: ClassNumbering, other: ClassNumbering
+) -> tuple[Mapping[str, int], ...]:
     """Align the spelling of the class names in two numberings, so that they can be compared.
 
     Returns:
@@ -110,13 +112,15 @@ def _match_spellings(one: ClassNumbering, other: ClassNumbering) -> tuple[Mappin
         # The names "0", "1", ... say nothing about classes with real names.
         if _are_named_by_index(indices) and not any(map(str.isdigit, names)):
             return {}, {}
-    spellings = {fold_name(name): name for name in first}
-    if len(spellings) < len(first) or len({*map(fold_name, second)}) < len(second):
+    spellings = {normalize_for_comparison(name): name for name in first}
+    if len(spellings) < len(first) or len({*map(normalize_for_comparison, second)}) < len(second):
         # "A" and "a" are two classes.
         return first, second
-    return first, {spellings.get(fold_name(name), name): n for name, n in second.items()}
+    return first, {
+        spellings.get(normalize_for_comparison(name), name): n for name, n in second.items()
+    }
 
 
-def fold_name(name: str) -> str:
+def normalize_for_comparison(name: str) -> str:
     """Normalize a name for comparison: apply Unicode NFKC, strip spaces and fold the case."""
     return normalize("NFKC", name).strip().casefold()

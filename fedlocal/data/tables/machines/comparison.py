@@ -10,10 +10,10 @@ from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.tables.differences import (
     FEW,
     are_similar_spellings,
-    describe_mismatches,
     describe_range_gap,
+    format_column_mismatch_warnings,
 )
-from fedlocal.data.tables.machines.description import CLASSES, is_withheld
+from fedlocal.data.tables.machines.description import CLASSES, has_withheld_statistics
 from fedlocal.data.tables.overview import (
     CLASS,
     COUNT,
@@ -38,7 +38,7 @@ def collect_categories(stats_by_file: Descriptions) -> set[str]:
     return {text for column in stats_by_file.values() for text in column.get("values", ())}
 
 
-def describe_differences(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
+def list_table_mismatch_warnings(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
     """Return warnings about how the tables of a deployment's machines differ.
 
     The warnings cover classes too rare to be reported, numeric ranges that do not overlap,
@@ -62,7 +62,11 @@ def describe_differences(stats_by_column: Mapping[str, Descriptions]) -> list[st
         for file, part in parts.items()
         if part["kind"] == CLASSES and part["unnamed"]
     ]
-    return [*rare, *describe_mismatches(ranges, unshared), *_explain_withheld(stats_by_column)]
+    return [
+        *rare,
+        *format_column_mismatch_warnings(ranges, unshared),
+        *_describe_withheld_statistics(stats_by_column),
+    ]
 
 
 def _find_unshared_categories(stats_by_file: Descriptions) -> dict[str, list[str]]:
@@ -117,7 +121,7 @@ def _has_category_synonym(column_stats: Mapping[str, Any], known_categories: set
     )
 
 
-def _explain_withheld(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
+def _describe_withheld_statistics(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
     """Return one warning that names the columns whose statistics are withheld; [] for none.
 
     A machine withholds statistics that could expose a few persons. `stats_by_column` holds the
@@ -126,7 +130,7 @@ def _explain_withheld(stats_by_column: Mapping[str, Descriptions]) -> list[str]:
     named = [
         f"{name} ({', '.join(files)})"
         for name, parts in stats_by_column.items()
-        if (files := [file for file, part in parts.items() if is_withheld(part)])
+        if (files := [file for file, part in parts.items() if has_withheld_statistics(part)])
     ]
     line = (
         f"statistics are withheld for {format_name_list(named)}: scaling, categories and classes"
@@ -152,7 +156,7 @@ def build_joint_overview(stats_by_file: Descriptions, preprocessing: Preparation
         counts[COUNT, GROUPS_PREFIX + preprocessing.group] = [
             e.get("groups") or e["rows"] for e in tables
         ]
-    if all("mean" in stats and not is_withheld(stats) for stats in target_stats):
+    if all("mean" in stats and not has_withheld_statistics(stats) for stats in target_stats):
         counts[SUM, f"mean of {target.name}"] = rows * [stats["mean"] for stats in target_stats]
     elif target.classes and all("counts" in stats for stats in target_stats):
         sizes = [dict(zip(stats["values"], stats["counts"], strict=True)) for stats in target_stats]

@@ -1,6 +1,6 @@
 """Describe a machine's table by summary statistics, so that no row leaves the machine.
 
-Each machine describes its table by names, kinds and statistics of the columns. `join_descriptions`
+Each machine describes its table by names, kinds and statistics of the columns. `build_shared_preprocessing`
 combines the descriptions into the preprocessing that every machine applies.
 """
 
@@ -13,19 +13,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import Column, column_to_floats, column_to_strings
-from fedlocal.data.tables.differences import compute_typical_range
+from fedlocal.data.tables.differences import estimate_p10_p90
 from fedlocal.data.tables.fitting import MAX_CATEGORIES
 from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS, UNIQUE_ID_NAME
 from fedlocal.data.tables.machines.first_line import read_with_header_hint
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.overview import Overview, build_local_overview
-from fedlocal.data.tables.preparation import describe_left_out
+from fedlocal.data.tables.preparation import describe_excluded_columns_and_rows
 from fedlocal.data.tables.rows import ColumnRoles, check_units_and_values, read_rows
-from fedlocal.data.tables.sheets import locate_cell_errors
+from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.splits import build_split_constraints
-from fedlocal.data.tables.target import Target, fit_target
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors, read_json
+from fedlocal.data.tables.target import Target, infer_target_encoding
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import read_json, wrap_parse_errors
 
 # Rows that must share a text before a description names it: few rows may be one person.
 DEFAULT_MIN_COUNT = 5
@@ -106,29 +106,31 @@ def describe_table_with_overview(
     ties = build_split_constraints(rows)
     candidates = [name for name in rows.inputs if name not in rows.roles.keep]
     left_out = rows.left_out | {
-        name: why for name in candidates if (why := _explain_private_column(frame[name]))
+        name: why for name in candidates if (why := _explain_identification_risk(frame[name]))
     }
     inputs = [name for name in rows.inputs if name not in left_out]
     # Where a person has several rows, `least` counts persons.
     person_ids = pd.Series(np.arange(len(frame)) if ties is None else ties.groups, frame.index)
     notation = check_units_and_values(path, rows, inputs)
-    with locate_cell_errors(rows.sheets):
+    with add_location_to_cell_errors(rows.sheets):
         # A machine may hold one class only.
         has_one_class = target_column.nunique() < 2 and task != "numbers"
         if has_one_class:
             local_target = Target(rows.target, (*column_to_strings(target_column[:1]),))
         else:
-            local_target = fit_target(target_column, task).with_positive(positive)
+            local_target = infer_target_encoding(target_column, task).with_positive(positive)
         description = {
             "format": FORMAT,
             "about": "statistics of a table, for `fedlocal-deploy describe`; it holds no rows, and"
             f" no text that fewer than {least} {'rows' if ties is None else 'groups'} have",
             "source": path.name,
             "rows": len(frame),
-            "target": _describe_column(
+            "target": _compute_shareable_column_stats(
                 target_column, person_ids, least, local_target.classes is not None
             ),
-            "columns": [_describe_column(frame[name], person_ids, least) for name in inputs],
+            "columns": [
+                _compute_shareable_column_stats(frame[name], person_ids, least) for name in inputs
+            ],
             "left_out": {**rows.dropped_rows, **left_out},
             "notation": vars(notation),
             "group": rows.roles.group,
@@ -139,7 +141,7 @@ def describe_table_with_overview(
     return description, build_local_overview(frame, local_target, inputs, rows.roles.group)
 
 
-def _explain_private_column(column: Column) -> str:
+def _explain_identification_risk(column: Column) -> str:
     """Return why a text column could identify persons; "" if its values may be shared.
 
     The reasons are unique or very many distinct values, or a column name such as "patient".
@@ -161,7 +163,7 @@ def _explain_private_column(column: Column) -> str:
     )
 
 
-def _describe_column(
+def _compute_shareable_column_stats(
     column: Column, person_ids: Column, min_persons: int, is_class_target: bool = False
 ) -> dict[str, Any]:
     """Return a column's shareable statistics, withholding any that could expose a few persons.
@@ -178,7 +180,7 @@ def _describe_column(
     """
     known = column.dropna()
     holders = person_ids[column.notna()]
-    is_common = _mark_most_common(known, holders)
+    is_common = _find_most_common_value_mask(known, holders)
     if min_persons <= 1 or holders[~is_common].nunique() >= min_persons:
         return _compute_statistics(column, person_ids, min_persons, is_class_target)
     if not is_class_target and holders[is_common].nunique() < min_persons:
@@ -196,7 +198,7 @@ def _describe_column(
     return description | {WITHHELD: True}
 
 
-def _mark_most_common(values: Column, person_ids: Column) -> NDArray[np.bool_]:
+def _find_most_common_value_mask(values: Column, person_ids: Column) -> NDArray[np.bool_]:
     """Return a mask of the rows that have the most common value, counted by persons.
 
     A person counts for a value only if all of that person's rows have it.
@@ -253,18 +255,18 @@ def _compute_statistics(
         "truth": is_bool_dtype(column),
         "unique": bool(may_be_identifier and column.is_unique),
         # With ten rows or more, the range omits the smallest and the largest row.
-        "usual": compute_typical_range(values)
+        "usual": estimate_p10_p90(values)
         if person_ids.nunique() >= 2 * max(min_persons, DEFAULT_MIN_COUNT)
         else None,
     }
 
 
-def is_withheld(description: Mapping[str, Any]) -> bool:
+def has_withheld_statistics(description: Mapping[str, Any]) -> bool:
     """Return whether a machine's summary of a column omits statistics to protect a few persons."""
     return description["kind"] == TOO_FEW_VALUES or description.get(WITHHELD, False)
 
 
-def summarize_description(table_stats: Mapping[str, Any]) -> list[str]:
+def describe_disclosed_statistics(table_stats: Mapping[str, Any]) -> list[str]:
     """Return log lines that show a site what its table's summary statistics disclose and omit."""
     parts = [table_stats["target"], *table_stats["columns"]]
     texts = [
@@ -275,7 +277,7 @@ def summarize_description(table_stats: Mapping[str, Any]) -> list[str]:
         "the description lists these text values; review them before you send it": texts,
         "text values and classes with too few rows, which the description does not list": rare,
         "statistics withheld, as fewer than --least rows differ from the most common value": [
-            part["name"] for part in parts if is_withheld(part)
+            part["name"] for part in parts if has_withheld_statistics(part)
         ],
     } | Notation.from_settings(**table_stats["notation"]).summarize_settings()
     headline = (
@@ -284,10 +286,10 @@ def summarize_description(table_stats: Mapping[str, Any]) -> list[str]:
     details = [
         f"{heading}: {', '.join(names)}" for heading, names in names_by_heading.items() if names
     ]
-    return [headline, *details, *describe_left_out(table_stats["left_out"])]
+    return [headline, *details, *describe_excluded_columns_and_rows(table_stats["left_out"])]
 
 
-def read_description(path: Path) -> dict[str, Any]:
+def read_table_statistics(path: Path) -> dict[str, Any]:
     """Read and validate the JSON table statistics that `fedlocal-deploy describe` has written.
 
     Raises:
@@ -295,10 +297,10 @@ def read_description(path: Path) -> dict[str, Any]:
         ValueError: The file is not the description of a table.
     """
     stored = read_json(path)
-    with explain_parse_errors(
+    with wrap_parse_errors(
         path, "the description of a table", "`fedlocal-deploy describe TABLE` makes one"
     ):
-        check_format(path, stored["format"])
+        check_format_version(path, stored["format"])
         if "columns" not in stored:
             raise ValueError("it describes no columns")
         if "rows" not in stored:

@@ -6,7 +6,7 @@ from typing import Any
 
 from fedlocal.data.tables.columns import Frame
 from fedlocal.data.tables.files.cells import is_number
-from fedlocal.data.tables.files.frames import Sheet, read_sheet
+from fedlocal.data.tables.files.frames import Sheet, read_table_file
 from fedlocal.utils.reading import FileRefused
 
 
@@ -18,19 +18,19 @@ def read_with_header_hint(
     Args:
         path: The file.
         expected_names: Lowercase column names; any of them marks the first line as a header.
-        read_options: Arguments of `read_sheet`.
+        read_options: Arguments of `read_table_file`.
 
     Raises:
         ValueError: The file cannot be parsed as a table.
     """
     try:
-        first_attempt: Sheet | FileRefused = read_sheet(path, **read_options)
+        first_attempt: Sheet | FileRefused = read_table_file(path, **read_options)
         first = {str(cell).lower() for cell in first_attempt.frame.iloc[0]}
         if first_attempt.frame.columns[0] != "column 1" or first.isdisjoint(expected_names):
             return first_attempt
     except FileRefused as error:
         first_attempt = error
-    sheet = read_sheet(path, header=True, **read_options)
+    sheet = read_table_file(path, header=True, **read_options)
     if _is_header(sheet.frame, expected_names):
         return sheet
     if isinstance(first_attempt, FileRefused):

@@ -10,23 +10,27 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import find_columns, format_name_list, match_ignoring_case
-from fedlocal.data.tables.fitting import MAX_CATEGORIES, RuleOrReason, select_fitted_inputs
+from fedlocal.data.tables.columns import (
+    format_name_list,
+    map_case_variants,
+    resolve_column_selectors,
+)
+from fedlocal.data.tables.fitting import MAX_CATEGORIES, RuleOrReason, separate_unusable_columns
 from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.machines.comparison import (
     Descriptions,
     collect_categories,
-    describe_differences,
+    list_table_mismatch_warnings,
 )
 from fedlocal.data.tables.machines.description import (
     CLASSES,
     NUMBERS,
     TEXTS,
     TOO_FEW_VALUES,
-    is_withheld,
+    has_withheld_statistics,
 )
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.preparation import Preparation, list_fitted_statistics
+from fedlocal.data.tables.preparation import Preparation, list_fitted_statistic_names
 from fedlocal.data.tables.target import Target, check_spelling_variants
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.checks import did_you_mean
@@ -35,7 +39,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def join_descriptions(
+def build_shared_preprocessing(
     descriptions: Descriptions,
     drop: Sequence[str] = (),
     positive: str | None = None,
@@ -64,7 +68,9 @@ def join_descriptions(
         if first == second:
             log.warning("%s and %s are the same; their rows are counted twice", one, other)
     left_out = {name: why for each in tables for name, why in each["left_out"].items()}
-    left_out |= dict.fromkeys(find_columns([*columns], drop, "drop"), "listed in --drop")
+    left_out |= dict.fromkeys(
+        resolve_column_selectors([*columns], drop, "drop"), "listed in --drop"
+    )
     excluded = {name.casefold() for name in left_out} - {target_name.casefold()}
     columns = {name: parts for name, parts in columns.items() if name.casefold() not in excluded}
     for name, parts in columns.items():
@@ -74,29 +80,35 @@ def join_descriptions(
                 f"{file}: there is no column {name}{suggestion}, which {next(iter(parts))} has;"
                 f" rename one, or leave it out with --drop {name!r}"
             )
-    notation = _merge_notations(descriptions, columns)
-    for line in describe_differences(columns):
+    notation = _merge_missing_codes_and_units(descriptions, columns)
+    for line in list_table_mismatch_warnings(columns):
         log.warning("%s", line)
     if positive is None:
-        positive = _merge_setting("positive", (each.get("positive") for each in tables))
-    target = _merge_target(target_name, columns.pop(target_name)).with_positive(positive)
+        positive = _require_consistent_setting(
+            "positive", (each.get("positive") for each in tables)
+        )
+    target = _build_target_from_statistics(target_name, columns.pop(target_name)).with_positive(
+        positive
+    )
     rows = sum(each["rows"] for each in tables)
-    fitted = {name: _merge_column(name, parts, rows) for name, parts in columns.items()}
-    inputs, left_out = select_fitted_inputs(fitted, target_name, left_out)
+    fitted = {
+        name: _derive_column_preprocessing(name, parts, rows) for name, parts in columns.items()
+    }
+    inputs, left_out = separate_unusable_columns(fitted, target_name, left_out)
     add_indicators = indicators or any(each.get("indicators") for each in tables)
     return Preparation(
         target,
         inputs,
         left_out,
         ", ".join(dict.fromkeys(each["source"] for each in tables)),
-        list_fitted_statistics(target, inputs),
+        list_fitted_statistic_names(target, inputs),
         notation,
         tuple(
             each.name
             for each in inputs
             if add_indicators and isinstance(each, Number) and each.missing
         ),
-        _merge_setting("group", (each.get("group") for each in tables)),
+        _require_consistent_setting("group", (each.get("group") for each in tables)),
     )
 
 
@@ -116,7 +128,7 @@ def _group_by_column(stats_by_file: Descriptions) -> tuple[str, dict[str, dict[s
         parts: dict[str, Any] = {
             one["name"]: one for one in (description["target"], *description["columns"])
         }
-        names = match_ignoring_case(parts, columns)
+        names = map_case_variants(parts, columns)
         if names:
             renamed = format_name_list([f"{name} for {other}" for name, other in names.items()])
             log.warning(
@@ -137,7 +149,7 @@ def _group_by_column(stats_by_file: Descriptions) -> tuple[str, dict[str, dict[s
     return target_name, columns
 
 
-def _merge_setting(setting: str, machine_values: Iterable[str | None]) -> str | None:
+def _require_consistent_setting(setting: str, machine_values: Iterable[str | None]) -> str | None:
     """Return the one value that the machines give for a setting; None if none of them sets it.
 
     Raises:
@@ -152,7 +164,7 @@ def _merge_setting(setting: str, machine_values: Iterable[str | None]) -> str | 
     return next(iter(values.values()), None)
 
 
-def _merge_notations(
+def _merge_missing_codes_and_units(
     stats_by_file: Descriptions, stats_by_column: Mapping[str, Descriptions]
 ) -> Notation:
     """Merge the missing-value codes, unit conversions and column units of all machines.
@@ -207,7 +219,7 @@ def _resolve_column_kind(name: str, stats: Descriptions) -> str:
     return next(iter(kinds), "")
 
 
-def _merge_target(name: str, stats: Descriptions) -> Target:
+def _build_target_from_statistics(name: str, stats: Descriptions) -> Target:
     """Merge the machines' statistics of the target column into one `Target`.
 
     The result has the union of their classes, or for regression the pooled mean and standard
@@ -218,7 +230,7 @@ def _merge_target(name: str, stats: Descriptions) -> Target:
     """
     if (kind := _resolve_column_kind(name, stats)) not in (CLASSES, TEXTS):
         mean, std, _ = _pool_statistics(stats) if kind else (0.0, 0.0, 0.0)
-        if not std and any(map(is_withheld, stats.values())):
+        if not std and any(map(has_withheld_statistics, stats.values())):
             raise ValueError(
                 f"the target {name} cannot be scaled: too few rows differ from its most common"
                 " value; describe a table with a smaller --least, or give the run public bounds"
@@ -246,7 +258,7 @@ def _merge_target(name: str, stats: Descriptions) -> Target:
     return Target(name, tuple(sorted(classes, key=float if are_numeric else str)))
 
 
-def _merge_column(name: str, stats: Descriptions, num_rows: int) -> RuleOrReason:
+def _derive_column_preprocessing(name: str, stats: Descriptions, num_rows: int) -> RuleOrReason:
     """Derive the preprocessing of one input column from all machines' statistics.
 
     Args:

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 
-from fedlocal.data.tables.machines.class_numbering import fold_name
+from fedlocal.data.tables.machines.class_numbering import normalize_for_comparison
 
 _KEY = "schema"
 
@@ -33,7 +33,7 @@ class Schema:
     is_standardized: bool = False
 
 
-def digest_columns(names: Sequence[str]) -> str:
+def digest_column_names(names: Sequence[str]) -> str:
     """Hash column names, so that machines can compare their columns without disclosing them.
 
     The names may hold data, such as the categories of `get_dummies`, or the first row of a file
@@ -43,13 +43,13 @@ def digest_columns(names: Sequence[str]) -> str:
         "SET:ORDER", where SET hashes the sorted names and ORDER the names in the given order; ""
         for no names.
     """
-    folded = [*map(fold_name, names)]
+    folded = [*map(normalize_for_comparison, names)]
     names = folded if len({*folded}) == len({*names}) else names
     lists = (sorted(names), names) if names else ()
     return ":".join(sha256(json.dumps(one).encode()).hexdigest()[:8] for one in lists)
 
 
-def are_permuted(digest: str, other_digest: str) -> bool:
+def differ_only_in_column_order(digest: str, other_digest: str) -> bool:
     """Return whether two column digests stand for the same column names in different orders.
 
     Each digest is "SET:ORDER": a hash of the sorted names, and a hash of the names in table order.
@@ -57,7 +57,7 @@ def are_permuted(digest: str, other_digest: str) -> bool:
     return digest != other_digest and digest.partition(":")[0] == other_digest.partition(":")[0]
 
 
-def add_schema(summary_json: str, schema: Schema | None) -> str:
+def add_schema_to_summary(summary_json: str, schema: Schema | None) -> str:
     """Add a machine's classes and columns to the JSON summary of its data, and return the JSON.
 
     `summary_json` is that summary, which the machine sends in its handshake. It is returned

@@ -6,9 +6,13 @@ from typing import NamedTuple
 from fedlocal.flower.app_bundle import CLIENT_APP
 from fedlocal.flower.deploy import submitted_app
 from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.literals import Setting, build_refusal, parse_settings
+from fedlocal.flower.deploy.allow.literals import (
+    ParsedOverride,
+    build_override_refusal,
+    parse_literal_overrides,
+)
 from fedlocal.flower.deploy.allow.overrides import check_overrides
-from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules
+from fedlocal.flower.deploy.allow.rules import NotAllowed, SiteAllowlist
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.utils.flat_config import flatten
 
@@ -39,7 +43,7 @@ class Task(NamedTuple):
     overrides: str | None
 
 
-def check_task(task: Task, rules: Rules) -> None:
+def check_task_allowed(task: Task, rules: SiteAllowlist) -> None:
     """Raise NotAllowed unless the site's allowlist permits the app and settings of a server task.
 
     This checks the app's hash, Flower's run configuration, the Hydra overrides and any requirement
@@ -52,10 +56,10 @@ def check_task(task: Task, rules: Rules) -> None:
         raise NotAllowed("apps", f"the app {task.bundle.hash} is not listed; {advice}")
     _check_app_enforces_limits(task.bundle, rules.limits)
     _check_run_config(task, rules)
-    settings = parse_settings(task.overrides or "")
+    settings = parse_literal_overrides(task.overrides or "")
     check_overrides(settings, rules.settings, task.bundle.files)
     if rules.secure_aggregation:
-        _check_secure_aggregation(task.bundle, settings)
+        _require_secure_aggregation(task.bundle, settings)
 
 
 def _check_app_enforces_limits(bundle: Bundle, limits: Limits) -> None:
@@ -70,7 +74,7 @@ def _check_app_enforces_limits(bundle: Bundle, limits: Limits) -> None:
         raise NotAllowed("epsilon", "a budget admits only built-in components; run without --app")
 
 
-def _check_run_config(task: Task, rules: Rules) -> None:
+def _check_run_config(task: Task, rules: SiteAllowlist) -> None:
     """Raise NotAllowed for an entry of Flower's run configuration that the rules do not accept."""
     # The hash covers the defaults.
     defaults = flatten(task.bundle.app.get("config", {}))
@@ -78,10 +82,10 @@ def _check_run_config(task: Task, rules: Rules) -> None:
         text = f"{key}={str(value).lower() if isinstance(value, bool) else value}"
         is_listed = key in _SERVER_KEYS or not rules.settings.isdisjoint((key, text))
         if key in _SIMULATION_KEYS or not (is_listed or value == defaults.get(key)):
-            raise build_refusal(text, "is not accepted in the run configuration")
+            raise build_override_refusal(text, "is not accepted in the run configuration")
 
 
-def _check_secure_aggregation(bundle: Bundle, settings: Sequence[Setting]) -> None:
+def _require_secure_aggregation(bundle: Bundle, settings: Sequence[ParsedOverride]) -> None:
     """Raise NotAllowed unless the run uses secure aggregation with fedlocal's ClientApp."""
     # Another ClientApp could ignore the setting.
     if bundle.client_app != CLIENT_APP:

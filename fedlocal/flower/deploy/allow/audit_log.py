@@ -12,7 +12,7 @@ AUDIT_LOG = "audit.jsonl"
 _TAIL_BYTES = 1 << 20
 
 
-def log_task(node_folder: Path, task: Task, refusal_reason: str | None) -> None:
+def log_admission_decision(node_folder: Path, task: Task, refusal_reason: str | None) -> None:
     """Append to the site's audit log whether a task from the server was allowed or refused.
 
     `refusal_reason` is the reason for refusing, or None if the task was allowed. The entry is

@@ -24,7 +24,7 @@ from typing import NoReturn
 import numpy as np
 
 from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
-from fedlocal.flower.deploy.allow.reply import reply_to
+from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
 from fedlocal.flower.deploy.allow.runtime_api import RuntimeApi, patch_message_polling
 from fedlocal.utils.memory import keep_one_heap
 
@@ -49,10 +49,14 @@ def serve_allowed_tasks(node_folder: Path, address: str, parent_pid: int) -> Non
         elif child_pid := _fork():
             _wait_for_child(child_pid, parent_pid)
         else:
-            _run_and_exit(partial(api.serve, claim, partial(reply_to, node_folder, claim.kind)))
+            _run_and_exit(
+                partial(
+                    api.serve, claim, partial(run_client_app_if_allowed, node_folder, claim.kind)
+                )
+            )
 
 
-def serve_all_tasks(address: str, parent_pid: int) -> None:
+def serve_tasks_without_allowlist(address: str, parent_pid: int) -> None:
     """Poll a SuperNode for tasks, and run each unchecked with Flower's standard executable.
 
     This serves a node whose node.toml has no section [allow]. Tasks run concurrently, since one may
@@ -68,7 +72,7 @@ def serve_all_tasks(address: str, parent_pid: int) -> None:
     while os.getppid() == parent_pid:
         if claim := api.acquire():
             command = api.build_command(claim)
-            children.append(_fork() or _run_program(command, client_main))
+            children.append(_fork() or _run_flower_command_and_exit(command, client_main))
         time.sleep(_IDLE_SECONDS)
         children = [child for child in children if not os.waitpid(child, os.WNOHANG)[0]]
 
@@ -87,7 +91,7 @@ def _fork() -> int:
     return child
 
 
-def _run_program(command: list[str], client_main: Callable[[], None]) -> NoReturn:
+def _run_flower_command_and_exit(command: list[str], client_main: Callable[[], None]) -> NoReturn:
     """Run a Flower command in this forked process, and exit.
 
     On Linux, a ClientApp task calls the preloaded entry point `client_main` instead of `exec`.
@@ -150,4 +154,4 @@ if __name__ == "__main__":
     if len(sys.argv) > 3:
         serve_allowed_tasks(Path(sys.argv[3]), sys.argv[1], int(sys.argv[2]))
     else:
-        serve_all_tasks(sys.argv[1], int(sys.argv[2]))
+        serve_tasks_without_allowlist(sys.argv[1], int(sys.argv[2]))

@@ -18,7 +18,7 @@ STRIPPED_TEXT = "_own_."
 _MAX_QUOTED_CHARS = 120
 
 
-class Setting(NamedTuple):
+class ParsedOverride(NamedTuple):
     """A parsed Hydra override.
 
     Attributes:
@@ -32,24 +32,24 @@ class Setting(NamedTuple):
     value: Any
 
 
-def parse_settings(line: str) -> list[Setting]:
+def parse_literal_overrides(line: str) -> list[ParsedOverride]:
     """Parse a shell-quoted line of Hydra overrides, keeping their order.
 
     Raises:
         NotAllowed: An override is not KEY=VALUE with a literal value.
 
-    >>> parse_settings("++model.hidden=[8,4]")
-    [Setting(text='++model.hidden=[8,4]', key='model.hidden', value=[8, 4])]
+    >>> parse_literal_overrides("++model.hidden=[8,4]")
+    [ParsedOverride(text='++model.hidden=[8,4]', key='model.hidden', value=[8, 4])]
     """
     try:
         texts = shlex.split(line)
     except ValueError:
-        raise build_refusal(line, "has unbalanced quotes") from None
+        raise build_override_refusal(line, "has unbalanced quotes") from None
     parser = OverridesParser.create()
-    return [_parse_setting(text, parser) for text in texts]
+    return [_parse_literal_override(text, parser) for text in texts]
 
 
-def build_refusal(override: str, reason: str) -> NotAllowed:
+def build_override_refusal(override: str, reason: str) -> NotAllowed:
     """Return the error that refuses the override `override` under the rule `allow.settings`."""
     ellipsis = "..." if len(override) > _MAX_QUOTED_CHARS else ""
     return NotAllowed("settings", f"{override[:_MAX_QUOTED_CHARS]}{ellipsis} {reason}")
@@ -63,19 +63,19 @@ def walk_nested(value: Any) -> Iterator[Any]:
             yield from walk_nested(inner)
 
 
-def _parse_setting(text: str, parser: OverridesParser) -> Setting:
+def _parse_literal_override(text: str, parser: OverridesParser) -> ParsedOverride:
     """Parse one Hydra override; raise NotAllowed unless it is KEY=VALUE with a literal value."""
     if not (assignment := _ASSIGNMENT.fullmatch(text)) or STRIPPED_TEXT in text:
-        raise build_refusal(text, "is not of the form KEY=VALUE")
+        raise build_override_refusal(text, "is not of the form KEY=VALUE")
     try:
         value = parser.parse_overrides([text])[0].value()
     except (HydraException, RecursionError):
-        raise build_refusal(text, "cannot be parsed") from None
+        raise build_override_refusal(text, "cannot be parsed") from None
     if not all(map(_is_literal, [text, *walk_nested(value)])):
-        raise build_refusal(
+        raise build_override_refusal(
             text, "has an interpolation, a sweep or a nested _target_; give a literal"
         )
-    return Setting(text, assignment[1], value)
+    return ParsedOverride(text, assignment[1], value)
 
 
 def _is_literal(value: object) -> bool:

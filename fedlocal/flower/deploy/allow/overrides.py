@@ -4,8 +4,12 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from fedlocal.config.dotted_strategy import find_dotted_target
-from fedlocal.flower.deploy.allow.literals import Setting, build_refusal, walk_nested
+from fedlocal.config.dotted_strategy import parse_strategy_import_path
+from fedlocal.flower.deploy.allow.literals import (
+    ParsedOverride,
+    build_override_refusal,
+    walk_nested,
+)
 from fedlocal.flower.deploy.allow.targets import is_defined_in_app
 from fedlocal.utils.reading import read_toml
 from fedlocal.utils.spelling import to_stored_spelling
@@ -40,7 +44,7 @@ _ADVICE = "the site can add it to allow.settings"
 
 
 def check_overrides(
-    settings: Sequence[Setting], allowed: Collection[str], files: Mapping[str, bytes]
+    settings: Sequence[ParsedOverride], allowed: Collection[str], files: Mapping[str, bytes]
 ) -> None:
     """Raise NotAllowed for the first override that the site does not accept.
 
@@ -56,19 +60,21 @@ def check_overrides(
     for setting in settings:
         if setting.text.lstrip("+") in allowed:
             continue
-        if target := find_dotted_target(f"{setting.key}/{setting.value}"):
+        if target := parse_strategy_import_path(f"{setting.key}/{setting.value}"):
             # The dotted form names a class or a function, as `strategy._target_` does.
             if not any(f"{key}={target}" in allowed for key in ("strategy", "strategy._target_")):
-                _check_target(setting, files)
+                _check_import_target_allowed(setting, files)
         elif setting.key in OPTIONS:
-            _check_option(setting, allowed)
-        elif setting.key.endswith("._target_") or _is_forward_target(setting):
-            _check_target(setting, files)
+            _check_config_group_option(setting, allowed)
+        elif setting.key.endswith("._target_") or _imports_model_forward_function(setting):
+            _check_import_target_allowed(setting, files)
         elif setting.key not in allowed:
-            _check_value(setting, last_by_key[setting.key], datasets == {"dataset=on_nodes"})
+            _check_key_and_value_allowed(
+                setting, last_by_key[setting.key], datasets == {"dataset=on_nodes"}
+            )
 
 
-def _resolve_rule_alias(rule: str, settings: Mapping[str, Setting]) -> str:
+def _resolve_rule_alias(rule: str, settings: Mapping[str, ParsedOverride]) -> str:
     """Rewrite an allowlist entry to the spelling that the run's config uses for its key.
 
     For example, `strategy.optimizer` becomes `strategy.optimiser`. The entry is unchanged if the
@@ -93,7 +99,7 @@ def _resolve_rule_alias(rule: str, settings: Mapping[str, Setting]) -> str:
     return rule[: match.start("alias")] + to_stored_spelling(match["alias"]) + rule[match.end() :]
 
 
-def _is_forward_target(setting: Setting) -> bool:
+def _imports_model_forward_function(setting: ParsedOverride) -> bool:
     """Return whether an override sets `model.forward` to the dotted import path of a function.
 
     Such a value imports code, so it must be checked like a Hydra `_target_`.
@@ -103,7 +109,7 @@ def _is_forward_target(setting: Setting) -> bool:
     )
 
 
-def _check_option(setting: Setting, allowed: Collection[str]) -> None:
+def _check_config_group_option(setting: ParsedOverride, allowed: Collection[str]) -> None:
     """Raise NotAllowed if an override selects a Hydra config group option that is not allowed.
 
     An option, as in `strategy=fedavg`, must be in fedlocal's built-in allowlist or in `allowed`,
@@ -112,10 +118,12 @@ def _check_option(setting: Setting, allowed: Collection[str]) -> None:
     text, group, value = setting
     for option in value if isinstance(value, list) else [value]:
         if option not in (None, *OPTIONS[group]) and f"{group}={option}" not in allowed:
-            raise build_refusal(text, f"is not an accepted option; {_ADVICE} as {group}=OPTION")
+            raise build_override_refusal(
+                text, f"is not an accepted option; {_ADVICE} as {group}=OPTION"
+            )
 
 
-def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
+def _check_import_target_allowed(setting: ParsedOverride, files: Mapping[str, bytes]) -> None:
     """Raise NotAllowed if an override, such as a Hydra `_target_`, would import unapproved code.
 
     It must set a component of the run to a built-in partitioner, or to a function or class defined
@@ -126,12 +134,16 @@ def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
     if key == "partition._target_" and target in _ACCEPTED["schemes"].split():
         return
     if key.partition(".")[0] not in (*OPTIONS, *_GROUPS_WITHOUT_OPTIONS):
-        raise build_refusal(text, "does not set a component of the run")
+        raise build_override_refusal(text, "does not set a component of the run")
     if not isinstance(target, str) or not is_defined_in_app(target, files):
-        raise build_refusal(text, "is not a function or class that this module of the app defines")
+        raise build_override_refusal(
+            text, "is not a function or class that this module of the app defines"
+        )
 
 
-def _check_value(setting: Setting, final_setting: Setting, is_on_nodes: bool) -> None:
+def _check_key_and_value_allowed(
+    setting: ParsedOverride, final_setting: ParsedOverride, is_on_nodes: bool
+) -> None:
     """Raise NotAllowed unless the allowlist `accepted.toml` permits an override's key and value.
 
     Args:
@@ -142,17 +154,21 @@ def _check_value(setting: Setting, final_setting: Setting, is_on_nodes: bool) ->
     """
     text, key, value = setting
     if not any(key in keys for keys in (PLAIN, MAPPINGS, OFF, REPLACED, PATTERNS, BOUNDED)):
-        raise build_refusal(text, "has a key that is not accepted")
+        raise build_override_refusal(text, "has a key that is not accepted")
     if key in BOUNDED and value is not None and value not in range(1, BOUNDED[key] + 1):
-        raise build_refusal(text, f"is not a whole number from 1 to {BOUNDED[key]}; {_ADVICE}")
+        raise build_override_refusal(
+            text, f"is not a whole number from 1 to {BOUNDED[key]}; {_ADVICE}"
+        )
     # A mapping would be merged, and so set keys below this one.
     if key not in MAPPINGS and any(isinstance(part, dict) for part in walk_nested(value)):
-        raise build_refusal(text, "has a mapping as its value; set each key by itself")
-    if _may_name_file(final_setting, is_on_nodes):
-        raise build_refusal(final_setting.text, f"may name a file or a download; {_ADVICE}")
+        raise build_override_refusal(text, "has a mapping as its value; set each key by itself")
+    if _may_open_file_or_download(final_setting, is_on_nodes):
+        raise build_override_refusal(
+            final_setting.text, f"may name a file or a download; {_ADVICE}"
+        )
 
 
-def _may_name_file(setting: Setting, is_on_nodes: bool) -> bool:
+def _may_open_file_or_download(setting: ParsedOverride, is_on_nodes: bool) -> bool:
     """Return whether an override could make the node open a file or start a download.
 
     With `is_on_nodes` (`dataset=on_nodes`), the node ignores the paths of the server's data.

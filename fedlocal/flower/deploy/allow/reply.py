@@ -6,27 +6,27 @@ from pathlib import Path
 
 from flwr.app import Context, Error, Message
 
-from fedlocal.flower.deploy.allow.admission import Task, check_task
-from fedlocal.flower.deploy.allow.audit_log import log_task
+from fedlocal.flower.deploy.allow.admission import Task, check_task_allowed
+from fedlocal.flower.deploy.allow.audit_log import log_admission_decision
 from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules, load_rules
+from fedlocal.flower.deploy.allow.rules import NotAllowed, SiteAllowlist, load_site_allowlist
 from fedlocal.flower.limits.settings import LIMITS_CONFIG_KEY
 from fedlocal.flower.refusals import (
     BUDGET_SPENT,
     DECLINED,
     RUN_MISMATCH,
-    add_sender,
+    add_site_name_and_version,
     decode_refusal,
     encode_refusal,
 )
 from fedlocal.flower.wire_numbers import ErrorCode
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.utils.escaping import escape_control_characters
 
 # The folder of unpacked apps, in the node's folder.
 APPS_FOLDER = "allowed-apps"
 
 
-def reply_to(
+def run_client_app_if_allowed(
     node_folder: Path, kind: str, app: bytes, message: Message, context: Context
 ) -> Message:
     """Check a server message against the site's allowlist, and run the ClientApp if permitted.
@@ -69,9 +69,9 @@ def _log_decision(node_folder: Path, task: Task, refusal_reason: str | None) -> 
         None on success. If the log cannot be written, an error with which to refuse the task.
     """
     try:
-        log_task(node_folder, task, refusal_reason)
+        log_admission_decision(node_folder, task, refusal_reason)
     except OSError as error:
-        return _report_failure("the audit log cannot be written", error)
+        return _print_error_and_build_refusal("the audit log cannot be written", error)
     return None
 
 
@@ -84,7 +84,7 @@ def _read_overrides(message: Message) -> str | None:
     return None if record is None else str(record.get("overrides", ""))
 
 
-def _decide_admission(node_folder: Path, task: Task) -> Rules | NotAllowed:
+def _decide_admission(node_folder: Path, task: Task) -> SiteAllowlist | NotAllowed:
     """Check a task against the section [allow] of the site's node.toml, which is read anew.
 
     Returns:
@@ -92,32 +92,34 @@ def _decide_admission(node_folder: Path, task: Task) -> Rules | NotAllowed:
         Missing or unreadable rules also refuse the task.
     """
     try:
-        if (rules := load_rules(node_folder)) is None:
+        if (rules := load_site_allowlist(node_folder)) is None:
             return NotAllowed("", "the rules were removed, and the node has not been restarted")
-        check_task(task, rules)
+        check_task_allowed(task, rules)
     except NotAllowed as refused:
         return refused
     except Exception as error:
-        return _report_failure("the rules cannot be read or applied", error)
+        return _print_error_and_build_refusal("the rules cannot be read or applied", error)
     return rules
 
 
-def _report_failure(problem: str, error: Exception) -> NotAllowed:
+def _print_error_and_build_refusal(problem: str, error: Exception) -> NotAllowed:
     """Print `error` locally, and return a refusal for the server that names only the `problem`.
 
     The error's own text is not sent, since it may quote the site's files.
     """
-    print(escape_controls(f"{problem}: {error}"), file=sys.stderr, flush=True)
+    print(escape_control_characters(f"{problem}: {error}"), file=sys.stderr, flush=True)
     return NotAllowed("", f"{problem}; the node's own output gives the reason")
 
 
 def _refuse_task(reason: str, task: Task, message: Message, context: Context) -> Message:
     """Print why a task is refused, and return the reply that tells the server."""
-    print(escape_controls(f"run {task.run} is {reason}"), flush=True)
+    print(escape_control_characters(f"run {task.run} is {reason}"), flush=True)
     if task.overrides is None:
         return Message(Error(ErrorCode.LOAD_CLIENT_APP_EXCEPTION, reason), reply_to=message)
     site = context.node_config.get("site-name") or context.node_config.get("partition-id", "")
-    return Message(add_sender(encode_refusal(RUN_MISMATCH, reason), str(site)), reply_to=message)
+    return Message(
+        add_site_name_and_version(encode_refusal(RUN_MISMATCH, reason), str(site)), reply_to=message
+    )
 
 
 def _run_client_app(

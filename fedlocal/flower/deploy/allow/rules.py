@@ -11,8 +11,8 @@ from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, ConfigValue
 from fedlocal.flower.limits.settings import KEYS as LIMIT_KEYS
-from fedlocal.flower.limits.settings import NO_LIMITS, Limits, parse_limits
-from fedlocal.utils.escaping import escape_controls
+from fedlocal.flower.limits.settings import NO_LIMITS, Limits, parse_privacy_limits
+from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
@@ -26,7 +26,7 @@ NO_RULES = "none, so any app may run"
 
 
 @dataclass(frozen=True)
-class Rules:
+class SiteAllowlist:
     """A site's allowlist of apps and settings, from the section [allow] of its node.toml.
 
     Attributes:
@@ -61,7 +61,7 @@ class NotAllowed(Exception):
         super().__init__(f"refused by the site's rule {SECTION}{rule and '.'}{rule}: {reason}")
 
 
-def load_rules(node_folder: Path) -> Rules | None:
+def load_site_allowlist(node_folder: Path) -> SiteAllowlist | None:
     """Read a site's allowlist of apps and settings from the section [allow] of its node.toml.
 
     Returns None if there is no such section, in which case the node runs any app.
@@ -81,7 +81,7 @@ def load_rules(node_folder: Path) -> Rules | None:
             is_node_setting = key.startswith("node-config.") and isinstance(value, ConfigValue)
             if must_be_rule or not is_node_setting:
                 raise ValueError(text)
-            print(escape_controls(f"{file}: {text}"), file=sys.stderr)
+            print(escape_control_characters(f"{file}: {text}"), file=sys.stderr)
         return None if section is None else _parse_rules(section, node_folder)
     except ValueError as error:
         raise ValueError(f"{file}: {error}") from None
@@ -119,7 +119,7 @@ def _can_be_app_setting(key: str, table: Mapping[str, Any]) -> bool:
     return key.rpartition(".")[2].lower().replace("-", "_") in LIMIT_KEYS and not is_budget
 
 
-def _parse_rules(section: object, folder: Path) -> Rules:
+def _parse_rules(section: object, folder: Path) -> SiteAllowlist:
     """Validate and parse the section [allow] of the node.toml in `folder`."""
     if not isinstance(section, dict):
         raise ValueError(f"{SECTION} must be a section [{SECTION}], got {section!r}")
@@ -132,12 +132,12 @@ def _parse_rules(section: object, folder: Path) -> Rules:
         '"KEY" or "KEY=VALUE", without +, hydra, per_strategy or a _target_ without value'
     )
     app_hashes = _read_string_list(section, "apps", re.compile("[0-9a-fA-F]{64}"), hash_format)
-    rules = Rules(
+    rules = SiteAllowlist(
         frozenset(map(str.lower, app_hashes)),
         _read_flag(section, "secure_aggregation"),
         _read_flag(section, "scores"),
         frozenset(_read_string_list(section, "settings", _SETTING, setting_format)),
-        parse_limits(section, folder),
+        parse_privacy_limits(section, folder),
     )
     # Further settings could import code, or read files that derive from the rows.
     extra = [rule for rule in rules.settings if not rule.startswith("model.initial_weights=")]

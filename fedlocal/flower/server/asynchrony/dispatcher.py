@@ -7,25 +7,29 @@ from time import monotonic, sleep
 
 from flwr.app import Message, RecordDict
 
-from fedlocal.flower.eager_steps import adopt_node_trace_status
-from fedlocal.flower.inline_payloads import restore_payloads
+from fedlocal.flower.eager_steps import adopt_node_eager_fallback
+from fedlocal.flower.inline_payloads import restore_inlined_payloads
 from fedlocal.flower.node import NO_ROUND
 from fedlocal.flower.pending_reply import PendingReply
 from fedlocal.flower.refusals import SITE_CHANGE_CAUSES, read_refusal_cause
 from fedlocal.flower.server.asynchrony.event_file import EventFile
 from fedlocal.flower.server.asynchrony.readiness import SiteReadiness
 from fedlocal.flower.server.asynchrony.update_store import UpdateStore
-from fedlocal.flower.server.quorum import check_declined, finalize_request
-from fedlocal.flower.server.round_requests import Request, create_upload_validator, process_replies
+from fedlocal.flower.server.quorum import finalize_request, raise_if_request_declined
+from fedlocal.flower.server.round_requests import (
+    Request,
+    create_upload_validator,
+    decode_replies_and_plan_retries,
+)
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Stopped
 from fedlocal.rounds.clock.arrivals import Event, EventKind
 from fedlocal.rounds.real_order import (
-    build_request,
-    choose_steps,
-    count_events,
+    choose_async_local_steps,
+    count_processed_events,
     list_busy_clients,
-    open_request,
+    rebuild_pending_request,
+    record_sent_request,
 )
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
@@ -76,7 +80,7 @@ class Dispatcher:
             NodesMissing: Too few sites answer within the patience, or a site has a lasting fault.
             Stopped: The operator has asked the run to stop.
         """
-        position = count_events(state)
+        position = count_processed_events(state)
         file = self._file or self._open_event_file(position)
         if state.round_index != self._round_index:
             self._begin_round(state.round_index)
@@ -164,8 +168,10 @@ class Dispatcher:
     def _dispatch(self, sim: Simulation, state: RunState, site: int, write: WriteRequests) -> None:
         """Record a dispatch event, and send a training request to a site without waiting."""
         registry = self._registry
-        event = self._create_event(EventKind.DISPATCH, site, choose_steps(sim, state, site))
-        request_state, plan = build_request(open_request(sim, state, event), site)
+        event = self._create_event(
+            EventKind.DISPATCH, site, choose_async_local_steps(sim, state, site)
+        )
+        request_state, plan = rebuild_pending_request(record_sent_request(sim, state, event), site)
         content = write(sim, request_state, {site: Request(plan, whole=True)})[site]
         message = Message(
             finalize_request(registry, site, content),
@@ -205,17 +211,19 @@ class Dispatcher:
         registry = self._registry
         name = registry.sites[site].name
         replies = {site: content}
-        restore_payloads(content)
-        adopt_node_trace_status(sim.tracing, content, name)
-        check_declined(registry, replies)
-        _, plan = build_request(state, site)
+        restore_inlined_payloads(content)
+        adopt_node_eager_fallback(sim.tracing, content, name)
+        raise_if_request_declined(registry, replies)
+        _, plan = rebuild_pending_request(state, site)
         is_fresh = state.clients.counted[site] == NO_ROUND
         # Warnings name the round of this plan.
         request = Request(
             plan._replace(round_index=state.round_index), whole=True, resets_state=is_fresh
         )
         read = create_upload_validator(sim, plan)
-        processed = process_replies(sim, {site: request}, replies, read, registry.sites)
+        processed = decode_replies_and_plan_retries(
+            sim, {site: request}, replies, read, registry.sites
+        )
         if processed.values:
             self._answered.add(name)
             self._store.save(state, plan, processed.values)

@@ -4,8 +4,8 @@ import os
 from pathlib import Path
 
 from fedlocal.rounds.clock.arrivals import HEADER, Event, format_events, parse_events
-from fedlocal.utils.atomic import sync_folder, write_atomically
-from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_text
+from fedlocal.utils.atomic import fsync_folder, write_atomically
+from fedlocal.utils.reading import FileRefused, read_text, wrap_parse_errors
 
 
 class EventFile:
@@ -28,7 +28,7 @@ class EventFile:
                 f"{path} has {len(self.events)} of the checkpoint's {applied} events; restore it"
             )
         write_atomically(path, f"{HEADER}\n{format_events(self.events)}".encode())
-        sync_folder(path.parent)
+        fsync_folder(path.parent)
 
     def append(self, event: Event) -> None:
         """Store an event durably."""
@@ -44,6 +44,6 @@ def _read_complete_events(path: Path) -> list[Event]:
 
     The event on such a line has never taken effect.
     """
-    with explain_parse_errors(path, "the order of arrivals", "restore it"):
+    with wrap_parse_errors(path, "the order of arrivals", "restore it"):
         text = read_text(path)
     return parse_events(text.rpartition("\n")[0], path)

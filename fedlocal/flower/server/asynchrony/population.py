@@ -5,11 +5,11 @@ from typing import Any
 
 from fedlocal.flower.server.asynchrony.dispatcher import Dispatcher
 from fedlocal.flower.server.asynchrony.update_store import UpdateStore
-from fedlocal.flower.server.attendance import count_updates
-from fedlocal.flower.server.remote_population import FlowerNodes, commit_uploads
+from fedlocal.flower.server.attendance import count_updates_per_site
+from fedlocal.flower.server.remote_population import FlowerNodes, accept_and_stack_uploads
 from fedlocal.flower.server.round_requests import (
     RemoteClients,
-    create_upload_reader,
+    create_upload_decoder,
     create_upload_validator,
 )
 from fedlocal.flower.sites import format_site_names
@@ -17,7 +17,7 @@ from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.clock.arrivals import Event
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.real_order import EventSource, count_events
+from fedlocal.rounds.real_order import EventSource, count_processed_events
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
@@ -47,7 +47,7 @@ class AsynchronousNodes(FlowerNodes):
         """Train the plan's members; return (new server-side client state, their answers)."""
         uploads = self._obtain_uploads(sim, state, plan)
         remote = state.clients._replace(machines=self.registry.list_machines())
-        return commit_uploads(sim, remote, plan, uploads, plan.invited)
+        return accept_and_stack_uploads(sim, remote, plan, uploads, plan.invited)
 
     def _obtain_uploads(
         self, sim: Simulation, state: RunState, plan: RoundPlan
@@ -64,7 +64,7 @@ class AsynchronousNodes(FlowerNodes):
 
     def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
         entries = super()._summarize_sites(sim, ledger)
-        counts = count_updates(ledger.records, len(sim.clients), len(self.registry.sites))
+        counts = count_updates_per_site(ledger.records, len(sim.clients), len(self.registry.sites))
         for entry, count in zip(entries["sites"], counts, strict=True):
             entry["updates"] = count
             entry["update_share"] = count / sum(counts)
@@ -99,7 +99,7 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
         except ValueError as error:
             raise FileRefused(
                 f"{error}. Restore the file, or give up the rest of this round by keeping only the"
-                f" first {count_events(state)} lines of {ARRIVALS}"
+                f" first {count_processed_events(state)} lines of {ARRIVALS}"
             ) from error
 
 
@@ -107,5 +107,5 @@ def _unpack_uploads(
     sim: Simulation, plan: RoundPlan, payloads: dict[int, bytes]
 ) -> dict[int, Upload]:
     """Decode each client's serialized training result; both dicts are keyed by client id."""
-    read = create_upload_reader(sim, plan)
+    read = create_upload_decoder(sim, plan)
     return {client: read(client, data) for client, data in payloads.items()}

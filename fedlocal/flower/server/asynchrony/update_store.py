@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 
 from fedlocal.rounds.run_state import RoundPlan, RunState
-from fedlocal.utils.atomic import sync_folder, write_atomically
-from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import explain_parse_errors
+from fedlocal.utils.atomic import fsync_folder, write_atomically
+from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import UPDATE_PREFIX
 
 
@@ -40,25 +40,25 @@ class UpdateStore:
         file = self.locate(state, plan)
         write_atomically(file, lambda path: np.savez(path, format=FORMAT, **arrays))
         # This also makes the last checkpoint durable, which replaces the earlier updates.
-        sync_folder(self.folder)
+        fsync_folder(self.folder)
         for other in self.folder.glob(f"{UPDATE_PREFIX}*"):
-            if not other.name.startswith(_format_round_prefix(state)):
+            if not other.name.startswith(_format_update_file_prefix(state)):
                 other.unlink()
 
     def load(self, state: RunState, plan: RoundPlan) -> dict[int, bytes]:
         """Return the payloads of a plan's members; raise FileRefused if any is not stored."""
         file = self.locate(state, plan)
         with (
-            explain_parse_errors(file, "stored updates"),
+            wrap_parse_errors(file, "stored updates"),
             file.open("rb") as raw,
             np.load(raw) as archive,
         ):
-            check_format(file, int(archive["format"]))
+            check_format_version(file, int(archive["format"]))
             return {client: archive[str(client)].tobytes() for client in plan.members.tolist()}
 
     def locate(self, state: RunState, plan: RoundPlan) -> Path:
         """Return the file of a plan's updates."""
-        name = f"{_format_round_prefix(state)}{plan.members[0]}-{plan.round_index}.npz"
+        name = f"{_format_update_file_prefix(state)}{plan.members[0]}-{plan.round_index}.npz"
         return self.folder / name
 
     def clear(self) -> None:
@@ -67,7 +67,7 @@ class UpdateStore:
             file.unlink()
 
 
-def _format_round_prefix(state: RunState) -> str:
+def _format_update_file_prefix(state: RunState) -> str:
     """Return the file name prefix of the updates in the server's current round."""
     # The state of a request has the request's index in place of the server's round.
     index = state.in_flight.exchanges // len(state.clients.counted)

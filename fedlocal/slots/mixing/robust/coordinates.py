@@ -19,7 +19,7 @@ def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
     >>> weighted_median(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4))
     tensor([3.])
     """
-    values, sorted_weights = _sort_columns(rows, weights)
+    values, sorted_weights = _sort_columns_with_weights(rows, weights)
     cumulative = sorted_weights.cumsum(0)
     lower = (cumulative < 0.5 - WEIGHT_TOLERANCE).sum(0, keepdim=True)
     upper = (cumulative <= 0.5 + WEIGHT_TOLERANCE).sum(0, keepdim=True)
@@ -36,7 +36,7 @@ def trimmed_mean(rows: Tensor, weights: Tensor, trim_fraction: float) -> Tensor:
     >>> trimmed_mean(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4), 0.25)
     tensor([3.])
     """
-    values, sorted_weights = _sort_columns(rows, weights)
+    values, sorted_weights = _sort_columns_with_weights(rows, weights)
     cumulative = sorted_weights.cumsum(0)
     kept = cumulative.clamp(max=1 - trim_fraction) - (cumulative - sorted_weights).clamp(
         min=trim_fraction
@@ -47,7 +47,7 @@ def trimmed_mean(rows: Tensor, weights: Tensor, trim_fraction: float) -> Tensor:
     return parts.sum(0).to(rows.device)
 
 
-def _sort_columns(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
+def _sort_columns_with_weights(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
     """Sort each column of `rows` [S, ...], and reorder the rows' `weights` [S] to match.
 
     Both results are on the CPU if the rows' device lacks float64: in float32 the error of a sum of

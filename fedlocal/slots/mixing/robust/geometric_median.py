@@ -138,7 +138,7 @@ def compute_geometric_median(
         weights: Weight of each row, [S].
         smoothing: Smaller distances are raised to this value.
     """
-    points = _embed_rows(initial_guess, rows)
+    points = _compute_isometric_coordinates(initial_guess, rows)
     distances = points.norm(dim=1)
     is_finite = distances.isfinite()
     if not is_finite.all():
@@ -216,7 +216,7 @@ class _MedianObjective:
         return point + newton, point + pull / total_pull, self.points[distances.argmin()]
 
 
-def _embed_rows(start: Tensor, rows: Tensor) -> Tensor:
+def _compute_isometric_coordinates(start: Tensor, rows: Tensor) -> Tensor:
     """Return low-dimensional coordinates [S, D] of `rows` [S, P] that preserve all distances.
 
     D is at most S, which makes the search for the geometric median cheap for large models. The

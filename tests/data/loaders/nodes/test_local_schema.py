@@ -6,11 +6,11 @@ import pytest
 
 from fedlocal.data import on_nodes
 from fedlocal.data.tables.machines.agreement import (
-    build_data_outline,
-    check_machines_agree,
-    warn_of_differences,
+    build_data_format_json,
+    check_data_formats_match,
+    warn_of_data_format_differences,
 )
-from fedlocal.data.tables.machines.schema import Schema, add_schema
+from fedlocal.data.tables.machines.schema import Schema, add_schema_to_summary
 from tests.support.flower.site_files import write_function, write_images
 from tests.support.paths import ROOT
 
@@ -29,11 +29,11 @@ def compare(tmp_path, caplog):
         for number, result in enumerate(results):
             own = write_function(tmp_path, f"{IMPORTS}; return {result}")
             data = on_nodes(1, [3], classes, own=own, **options)
-            outlines[f"site {number}"] = add_schema(
-                build_data_outline(data.preparation), data.schema
+            outlines[f"site {number}"] = add_schema_to_summary(
+                build_data_format_json(data.preparation), data.schema
             )
-            check_machines_agree(outlines)
-        warn_of_differences(outlines)
+            check_data_formats_match(outlines)
+        warn_of_data_format_differences(outlines)
         return "\n".join(one for one in caplog.messages if "have no examples" not in one)
 
     return admit
@@ -159,7 +159,7 @@ def test_other_columns_get_a_warning(compare):
 @pytest.mark.parametrize("entry", [[], {}, vars(Schema(classes={"a": []}))])
 def test_an_invalid_schema_is_refused(entry):
     with pytest.raises(ValueError, match="no schema of columns and classes"):
-        check_machines_agree({"site": json.dumps({"schema": entry})})
+        check_data_formats_match({"site": json.dumps({"schema": entry})})
 
 
 @pytest.mark.slow

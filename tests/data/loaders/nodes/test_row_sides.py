@@ -8,10 +8,10 @@ import torch
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.resplit import apply_split_assignment
-from fedlocal.data.loaders.nodes.row_keys import ROW_KEY_FIELDS, compute_row_keys
+from fedlocal.data.loaders.nodes.row_keys import ROW_KEY_FIELDS, compute_row_fingerprints
 from fedlocal.data.loaders.nodes.row_sides import (
     UnknownSides,
-    assign_row_splits,
+    carry_over_train_test_split,
     create_split_record,
 )
 from fedlocal.data.loaders.nodes.site_function import load_from_function
@@ -38,15 +38,15 @@ def follow_changes(kind, first, versions):
     record = create_split_record(keys, np.array([*map(SIDES.index, first)]))
     for version in versions:
         rows = parse_rows(version, kind)
-        sides, record = assign_row_splits(record, *rows, kind == "function")
-        restarted = assign_row_splits(record, *rows, kind == "function")
+        sides, record = carry_over_train_test_split(record, *rows, kind == "function")
+        restarted = carry_over_train_test_split(record, *rows, kind == "function")
         assert np.array_equal(restarted[0], sides) and np.array_equal(restarted[1], record)
     return "".join(SIDES[side] for side in sides)
 
 
 def test_the_digests_of_stored_records_stay_valid():
     x = torch.arange(66.0).view(2, 33).T
-    keys = compute_row_keys(Dataset("rows", x, torch.arange(33) % 2, None, None, 2))
+    keys = compute_row_fingerprints(Dataset("rows", x, torch.arange(33) % 2, None, None, 2))
     digests = [sha256(b"(8,)" + row.tobytes()).hexdigest() for row in x.numpy()]
     assert keys["inputs"].tolist() == [int(digest[:15], 16) for digest in digests]
 

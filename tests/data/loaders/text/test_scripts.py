@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedlocal.data import huggingface, instructions, leaf, text_csv, tokens
-from fedlocal.data.loaders.text.scripts import split_characters
+from fedlocal.data.loaders.text.scripts import split_unspaced_characters
 from tests.support.data.huggingface import pytestmark, table  # noqa: F401
 
 _RNG = np.random.default_rng(0)
@@ -57,10 +57,10 @@ def test_chinese_is_split_into_characters(load, former, caplog):
 
 
 def test_characters_keep_their_marks_and_other_scripts_their_words():
-    assert split_characters("ที่นี่") == ["ที่", "นี่"]
-    assert split_characters("これはpenです") == [*"これは", "pen", *"です"]
+    assert split_unspaced_characters("ที่นี่") == ["ที่", "นี่"]
+    assert split_unspaced_characters("これはpenです") == [*"これは", "pen", *"です"]
     for word in ("한국어", "हिन्दी", "l'été"):
-        assert split_characters(word) == [word]
+        assert split_unspaced_characters(word) == [word]
 
 
 @pytest.mark.parametrize("text", ["今天 的 米饭 很 好吃", f"{'long' * 60} 北京"])

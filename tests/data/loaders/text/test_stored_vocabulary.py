@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedlocal.config.initial_vocabulary import check_vocabulary
+from fedlocal.config.initial_vocabulary import warn_of_vocabulary_mismatch
 from fedlocal.data import text, text_csv, tokens
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, get_vocabulary, read_vocabulary
-from fedlocal.data.stratified_split import split_validation
+from fedlocal.data.stratified_split import split_off_validation_set
 from fedlocal.utils.run_layout import VOCABULARY
 
 WEIGHTS = Path("model.safetensors")
@@ -27,7 +27,7 @@ def store(dataset):
 
 def differences(dataset, caplog):
     caplog.clear()
-    check_vocabulary(WEIGHTS, dataset)
+    warn_of_vocabulary_mismatch(WEIGHTS, dataset)
     return caplog.messages
 
 
@@ -40,7 +40,7 @@ def differences(dataset, caplog):
 )
 def test_characters_of_a_run_are_compared_and_reused(load, key, caplog):
     assert "has no vocabulary.json next to it" in differences(load("abc.txt"), caplog)[0]
-    store(split_validation(load("abc.txt"), 0.2))
+    store(split_off_validation_set(load("abc.txt"), 0.2))
     assert differences(load("bc.txt"), caplog) == [
         "model.safetensors was trained with other characters, so its weights do not fit this run's"
         " characters: 2 numbered differently (such as 'b'), 1 missing (such as 'a');"

@@ -16,7 +16,7 @@ from fedlocal.data import Dataset, tokens
 from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.loaders.text import token_files
 from fedlocal.data.loaders.text import tokens as tokens_module
-from fedlocal.data.stratified_split import split_validation, subsample_dataset
+from fedlocal.data.stratified_split import split_off_validation_set, subsample_dataset
 
 
 @pytest.fixture(autouse=True)
@@ -166,7 +166,9 @@ def test_refusals(options, said, tmp_path):
 
 
 def test_parts_of_the_windows_keep_their_targets():
-    data = subsample_dataset(split_validation(tokens("train.bin", 2, num_clients=2), 0.2), 30)
+    data = subsample_dataset(
+        split_off_validation_set(tokens("train.bin", 2, num_clients=2), 0.2), 30
+    )
     assert torch.equal(data.y_val, data.x_val + 1) and torch.equal(data.y_train, data.x_train + 1)
     assert not np.isin(data.y_val, data.y_train).any()
 

@@ -11,7 +11,7 @@ from fedlocal.config.build import build
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import imagenet, tiny_imagenet
 from fedlocal.data.loaders.vision.image_cache import crop, read_images
-from fedlocal.data.pixels import standardize_bytes
+from fedlocal.data.pixels import standardize_uint8_images
 from fedlocal.objective.augment import CropFlip
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.slot_trainer import run_to_completion
@@ -62,7 +62,7 @@ def test_tiny_imagenet_as_published(tiny):
 def test_numbers_are_those_of_standardised_pictures(tiny, dtype):
     data = tiny_imagenet(tiny[0], size=8)
     found = data.pixels.scale(torch.zeros(1, dtype=dtype)).normalize(data.x_train)
-    expected = standardize_bytes(data.x_train.numpy(), data.pixels.mean, data.pixels.std)
+    expected = standardize_uint8_images(data.x_train.numpy(), data.pixels.mean, data.pixels.std)
     assert found.dtype == dtype
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-6 if dtype != torch.float32 else 0)
 

@@ -13,9 +13,9 @@ from fedlocal import data as loaders
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.data import build_dataset
-from fedlocal.config.privacy_leaks import find_preprocessing_costs
+from fedlocal.config.privacy_leaks import find_preprocessing_privacy_costs
 from fedlocal.data.loaders.vision import torchvision_sets
-from fedlocal.data.loaders.vision.scaling import get_image_scaling
+from fedlocal.data.loaders.vision.scaling import get_image_normalization
 
 RNG = np.random.default_rng(0)
 # The channels differ in mean and spread, and the test images from the training images.
@@ -83,7 +83,7 @@ def assert_scaled(data, constants, train=TRAIN, test=TEST):
         seen = x if data.pixels is None else data.pixels.scale(torch.zeros(1)).normalize(x)
         expected = ((images / 255 - mean) / std).transpose(0, 3, 1, 2)
         np.testing.assert_allclose(seen, expected, atol=2e-6)
-    scaling = get_image_scaling(data)
+    scaling = get_image_normalization(data)
     np.testing.assert_allclose([scaling.mean, scaling.std], [mean, std], atol=1e-7)
 
 
@@ -147,7 +147,7 @@ def test_names_and_constants_override_each_other(tmp_path):
 
 
 def test_measured_constants_have_a_privacy_cost(tmp_path):
-    (cost,) = find_preprocessing_costs(loaders.npz(saved(tmp_path), normalize="standard"))
+    (cost,) = find_preprocessing_privacy_costs(loaders.npz(saved(tmp_path), normalize="standard"))
     assert cost.epsilon == np.inf and cost.instead.startswith("dataset.normalize=unit")
 
 
@@ -174,7 +174,7 @@ def test_a_constant_channel_is_only_centered(tmp_path):
 
 def test_the_scaling_of_digits_restores_their_range():
     data = loaders.digits(flat=False)
-    (mean,), (std,) = get_image_scaling(data).mean, get_image_scaling(data).std
+    (mean,), (std,) = get_image_normalization(data).mean, get_image_normalization(data).std
     assert [*(data.x_train * std + mean).aminmax()] == pytest.approx([0, 1], abs=1e-6)
 
 
@@ -188,7 +188,7 @@ def test_the_scaling_of_digits_restores_their_range():
 )
 def test_other_inputs_are_refused(tmp_path, inputs, message):
     path = saved(tmp_path, x_train=inputs(TRAIN), x_test=inputs(TEST))
-    assert get_image_scaling(loaders.npz(path)) is None
+    assert get_image_normalization(loaders.npz(path)) is None
     with pytest.raises(ValueError, match=f"normalize is for images, but the inputs of {message}"):
         loaders.npz(path, normalize="unit")
 
@@ -218,7 +218,7 @@ def test_merge_test_appends_the_test_set(tmp_path):
         expected = np.concatenate([TRAIN, TEST]).transpose(0, 3, 1, 2) / 127.5 - 1
         np.testing.assert_allclose(data.x_train, expected, atol=1e-6)
         assert data.y_train.tolist() == [*Y_TRAIN, *Y_TEST] and data.x_test is None
-        assert get_image_scaling(data).mean == (0.5, 0.5, 0.5)
+        assert get_image_normalization(data).mean == (0.5, 0.5, 0.5)
 
 
 def test_merged_examples_keep_their_clients(tmp_path, caplog):
@@ -245,7 +245,7 @@ def test_standard_accepts_the_inputs_that_released_recipes_accepted(tmp_path, ca
     np.savez(tmp_path / "images.npz", x_train=x, y_train=y)
     found = loaders.npz(tmp_path / "images.npz", normalize="standard")
     mean, std = (f(x, axis=(0, 2, 3), keepdims=True) for f in (np.mean, np.std))
-    assert np.allclose(found.x_train, (x - mean) / std) and get_image_scaling(found) is None
+    assert np.allclose(found.x_train, (x - mean) / std) and get_image_normalization(found) is None
     np.savez(tmp_path / "flat.npz", x_train=x.reshape(6, -1), y_train=y)
     flat = loaders.npz(tmp_path / "flat.npz", normalize="standard")
     assert np.array_equal(flat.x_train, x.reshape(6, -1)) and "are not images" in caplog.text

@@ -5,7 +5,7 @@ import pytest
 from fedlocal.data import csv, libsvm
 from fedlocal.data.tables.files.cells import clean_text
 from fedlocal.data.tables.files.layout import MAX_COLUMNS
-from fedlocal.utils.reading import read_numbers
+from fedlocal.utils.reading import read_numeric_table
 
 
 @pytest.mark.parametrize("separator", ", ")
@@ -20,7 +20,7 @@ def test_a_cell_may_have_a_million_spaces():
     assert clean_text(f"a{spaces}b \xa0 c") == f"a{spaces}b c"
 
 
-@pytest.mark.parametrize("read", [libsvm, read_numbers])
+@pytest.mark.parametrize("read", [libsvm, read_numeric_table])
 def test_a_refusal_quotes_the_start_of_a_long_line(tmp_path, read):
     (tmp_path / "a.txt").write_text("x" * 100_000)
     with pytest.raises(ValueError, match="line 1") as refused:

@@ -11,13 +11,13 @@ from fedlocal.data import read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.tables.machines.agreement import (
-    build_data_outline,
-    check_machines_agree,
-    warn_of_differences,
+    build_data_format_json,
+    check_data_formats_match,
+    warn_of_data_format_differences,
 )
-from fedlocal.data.tables.machines.description import describe_table, read_description
-from fedlocal.data.tables.machines.joining import join_descriptions
-from fedlocal.data.tables.preparation import read_preparation
+from fedlocal.data.tables.machines.description import describe_table, read_table_statistics
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
+from fedlocal.data.tables.preparation import read_table_preprocessing
 
 
 def patients(rows, cities, seed):
@@ -44,7 +44,7 @@ def hospitals(tmp_path):
     east.to_csv(files[0], index=False)
     west[west.columns[::-1]].to_csv(files[1], index=False, sep=";", decimal=",")
     told = {file.name: json.loads(json.dumps(describe_table(file, "outcome"))) for file in files}
-    (tmp_path / "data/columns.json").write_text(join_descriptions(told).to_json())
+    (tmp_path / "data/columns.json").write_text(build_shared_preprocessing(told).to_json())
     return files
 
 
@@ -72,7 +72,7 @@ def test_numbers_to_predict_are_scaled_by_all(tmp_path):
         table.sample(frac=1, random_state=0).to_csv(tmp_path / f"{k}.csv", index=False)
         told[str(k)] = describe_table(tmp_path / f"{k}.csv", keep=["a"])
     cost = pd.concat(tables)["cost"]
-    target = join_descriptions(told).target
+    target = build_shared_preprocessing(told).target
     assert (target.mean, target.scale) == pytest.approx((cost.mean(), cost.std(ddof=0)))
 
 
@@ -101,7 +101,7 @@ def test_a_description_names_no_person(tmp_path):
     with pytest.raises(
         ValueError, match="needs two classes, and the descriptions name no; --least"
     ):
-        join_descriptions({"a.json": found})
+        build_shared_preprocessing({"a.json": found})
 
 
 def told(tmp_path, name, **columns):
@@ -137,7 +137,7 @@ def told(tmp_path, name, **columns):
 def test_columns_that_differ_are_named(tmp_path, other, reason):
     first = told(tmp_path, "a", age=[3.5, 4, 9], y=[0, 1])
     with pytest.raises(ValueError) as error:
-        join_descriptions(first | told(tmp_path, "b", **other))
+        build_shared_preprocessing(first | told(tmp_path, "b", **other))
     assert str(error.value) == reason
 
 
@@ -160,7 +160,7 @@ def test_one_thing_with_two_spellings_is_refused(tmp_path, column, other, reason
         pd.DataFrame(columns).to_csv(tmp_path / f"{name}.csv", index=False)
         found[name] = describe_table(tmp_path / f"{name}.csv", "y")
     with pytest.raises(ValueError, match=reason):
-        join_descriptions(found)
+        build_shared_preprocessing(found)
 
 
 def test_one_value_here_and_another_there(tmp_path):
@@ -168,7 +168,7 @@ def test_one_value_here_and_another_there(tmp_path):
         told(tmp_path, "a", sex=["f"], dose=[0.1], site=["x"], y=[0]),
         told(tmp_path, "b", sex=["m"], dose=[0.3], site=["x"], y=[1, 2, 10]),
     ]
-    joined = join_descriptions(parts[0] | parts[1])
+    joined = build_shared_preprocessing(parts[0] | parts[1])
     assert joined.feature_names == ["sex=f", "sex=m", "dose"]
     assert (joined.columns[1].mean, joined.columns[1].scale) == pytest.approx((0.2, 0.1))
     assert joined.target.classes == ("0", "1", "2", "10")
@@ -178,12 +178,12 @@ def test_one_value_here_and_another_there(tmp_path):
 def test_files_that_are_taken_for_each_other(tmp_path, hospitals):
     (tmp_path / "a.json").write_text(json.dumps(describe_table(hospitals[0], "outcome")))
     with pytest.raises(ValueError, match=r"a\.json describes one table; join those of all"):
-        read_preparation(tmp_path / "a.json")
+        read_table_preprocessing(tmp_path / "a.json")
     with pytest.raises(
         ValueError,
         match=r"columns\.json as .* \(it is already the result of joining descriptions\)",
     ):
-        read_description(hospitals[0].parent / "columns.json")
+        read_table_statistics(hospitals[0].parent / "columns.json")
 
 
 def test_what_the_table_of_a_machine_lacks_is_named(hospitals, caplog):
@@ -217,20 +217,20 @@ def test_the_columns_tell_the_run_its_shape(hospitals, tmp_path):
 
 def read_as(path, text, **options):
     path.write_text(text)
-    return build_data_outline(read_local_dataset(path, **options).preparation)
+    return build_data_format_json(read_local_dataset(path, **options).preparation)
 
 
 def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
-    shared = build_data_outline(read_local_dataset(hospitals[0]).preparation)
+    shared = build_data_format_json(read_local_dataset(hospitals[0]).preparation)
     here = tmp_path / "a.csv"
     plain = read_as(here, "age,weight,y\n1,2,0\n2,3,1\n")
-    check_machines_agree({"a": plain, "b": "", "c": plain})
-    check_machines_agree(
-        {"a": shared, "b": build_data_outline(read_local_dataset(hospitals[1]).preparation)}
+    check_data_formats_match({"a": plain, "b": "", "c": plain})
+    check_data_formats_match(
+        {"a": shared, "b": build_data_format_json(read_local_dataset(hospitals[1]).preparation)}
     )
     named = read_as(here, "age,weight,y\n1,2,cat\n2,3,dog\n")
-    check_machines_agree({"a": named, "b": plain})
-    warn_of_differences({"a": named, "b": plain})
+    check_data_formats_match({"a": named, "b": plain})
+    warn_of_data_format_differences({"a": named, "b": plain})
     assert caplog.messages == []
     turned = read_as(here, "weight,age,y\n1,2,0\n2,3,1\n")
     others = read_as(here, "age,weight,y\n1,2,emu\n2,3,dog\n")
@@ -242,11 +242,11 @@ def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
         ),
     }.items():
         with pytest.raises(ValueError, match=reason):
-            check_machines_agree({"a": named, "b": other})
+            check_data_formats_match({"a": named, "b": other})
     # Programs of earlier versions ran with names of their own.
     renamed = {"a": plain, "b": read_as(here, "Alter,Gewicht,y\n1,2,0\n2,3,1\n")}
-    check_machines_agree(renamed)
-    warn_of_differences(renamed)
+    check_data_formats_match(renamed)
+    warn_of_data_format_differences(renamed)
     assert "the columns are matched by position" in caplog.text
 
 
@@ -265,7 +265,7 @@ def test_what_one_machine_says_holds_in_any_letter_case(saved, tmp_path):
     first, other = saved(a, "a.csv"), saved(b, "b.csv")
     told = describe_table(other, missing=["chol:0"], units=["size: 1 lb = 0.5 kg"])
     (tmp_path / "columns.json").write_text(
-        join_descriptions({"a": describe_table(first), "b": told}).to_json()
+        build_shared_preprocessing({"a": describe_table(first), "b": told}).to_json()
     )
     assert read_local_dataset(other).x_train[-3:].tolist() == [[1, 1], [0, -1], [0, 1]]
     saved(b.assign(SIZE=[*b.SIZE[:-1], "lost"]), "b.csv")
@@ -278,6 +278,6 @@ def test_what_one_machine_says_holds_in_any_letter_case(saved, tmp_path):
 def test_a_rare_class_and_a_doubled_description_are_named(saved, caplog):
     table = pd.DataFrame({"x": np.arange(22) % 7, "y": ["a", "b"] * 10 + ["c"] * 2})
     told = describe_table(saved(table))
-    join_descriptions({"one": told, "two": told})
+    build_shared_preprocessing({"one": told, "two": told})
     assert "one has a class with too few rows" in caplog.text
     assert "one and two are the same" in caplog.text

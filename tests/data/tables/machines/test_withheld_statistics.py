@@ -4,8 +4,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.machines.description import describe_table, summarize_description
-from fedlocal.data.tables.machines.joining import join_descriptions
+from fedlocal.data.tables.machines.description import describe_disclosed_statistics, describe_table
+from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 
 
 @pytest.fixture
@@ -38,7 +38,8 @@ def test_few_rows_leave_no_trace(tell, common, rare, options):
     told = tell(common, rare, **options)
     assert told == tell(common, **options)
     assert any(
-        "statistics withheld" in line and "dose" in line for line in summarize_description(told)
+        "statistics withheld" in line and "dose" in line
+        for line in describe_disclosed_statistics(told)
     )
 
 
@@ -52,17 +53,17 @@ def test_enough_rows_have_exact_statistics(tell, least):
 
 
 def test_the_merge_counts_the_common_value(tell, caplog):
-    dose = join_descriptions({"a": tell(0, [87.5]), "b": tell(0, [4] * 30)}).columns[1]
+    dose = build_shared_preprocessing({"a": tell(0, [87.5]), "b": tell(0, [4] * 30)}).columns[1]
     assert (vars(dose)["mean"], vars(dose)["scale"]) == pytest.approx((1, 3**0.5))
     assert "statistics are withheld for dose (a)" in caplog.text
 
 
 def test_an_input_that_all_withhold_is_left_out(tell, caplog):
-    assert "dose" in join_descriptions({"a": tell(0, [87.5]), "b": tell(0, [3])}).left_out
+    assert "dose" in build_shared_preprocessing({"a": tell(0, [87.5]), "b": tell(0, [3])}).left_out
     assert "withheld for dose (a, b)" in caplog.text
 
 
 @pytest.mark.parametrize("least", [5, 60])
 def test_a_target_that_all_withhold_is_refused(tell, least):
     with pytest.raises(ValueError, match=r"target dose cannot be scaled.*smaller --least"):
-        join_descriptions({"a": tell(0, [87.5], "dose", task="numbers", least=least)})
+        build_shared_preprocessing({"a": tell(0, [87.5], "dose", task="numbers", least=least)})

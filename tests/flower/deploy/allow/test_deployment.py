@@ -7,7 +7,7 @@ import pytest
 
 from fedlocal.flower.deploy.allow.app_hash import compute_app_hash
 from fedlocal.flower.deploy.folders import create_deployment
-from fedlocal.flower.deploy.machine_settings import choose_node_folders
+from fedlocal.flower.deploy.machine_settings import get_default_node_folders
 from fedlocal.flower.deploy.submitted_app import store_app
 from tests.support.deploy.loopback import LocalDeployment
 from tests.support.deploy.marker_apps import (
@@ -53,7 +53,7 @@ def test_a_node_runs_only_what_its_site_allows(place, monkeypatch):
     with (node / "node.toml").open("a") as file:
         file.write(f"[allow]\napps = {[compute_app_hash(mine), compute_app_hash(agent)]}\n")
 
-    with LocalDeployment(place / "d", node_configs=[choose_node_folders(node)]) as deployment:
+    with LocalDeployment(place / "d", node_configs=[get_default_node_folders(node)]) as deployment:
 
         def run(source, name, overrides=""):
             store_app(source, place / "stored")

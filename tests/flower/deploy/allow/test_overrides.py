@@ -14,7 +14,7 @@ from fedlocal.flower.deploy.allow.literals import STRIPPED_TEXT
 from fedlocal.flower.deploy.allow.overrides import OPTIONS
 from fedlocal.flower.deploy.allow.rules import NotAllowed
 from fedlocal.flower.deploy.allow.targets import is_defined_in_app
-from fedlocal.flower.server.node_overrides import inline_preprocessing
+from fedlocal.flower.server.node_overrides import inline_preprocessing_file
 from fedlocal.utils.flat_config import flatten
 from tests.support.deploy.overrides import (
     check,
@@ -73,7 +73,7 @@ def test_the_commands_of_the_manual_pass():
 def test_an_inlined_preparation_passes(tmp_path):
     columns = {"it's ${cost}": [0, 1], "_target_": ["a\\b", 'c"'], "é": [0, 1]}
     (file := tmp_path / "public.json").write_text(json.dumps({"columns": columns}))
-    check(inline_preprocessing(f"dataset=on_nodes dataset.preparation={file}"))
+    check(inline_preprocessing_file(f"dataset=on_nodes dataset.preparation={file}"))
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,12 @@ from fedlocal.flower.deploy.allow.admission import (
     CLIENT_TASK,
     SECURE_AGGREGATION_KEY,
     Task,
-    check_task,
+    check_task_allowed,
 )
 from fedlocal.flower.deploy.allow.app_hash import build_bundle, compute_app_hash
 from fedlocal.flower.deploy.allow.bundle import Bundle
-from fedlocal.flower.deploy.allow.reply import reply_to
-from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules, load_rules
+from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
+from fedlocal.flower.deploy.allow.rules import NotAllowed, SiteAllowlist, load_site_allowlist
 from fedlocal.flower.deploy.machine_settings import load_node_settings
 from fedlocal.flower.deploy.superlink_and_supernode import build_supernode_program
 from fedlocal.flower.flower_internals import use_server_identity
@@ -57,7 +57,9 @@ class Site:
         with use_server_identity(run):
             message = Message(RecordDict(records), 9, "query")
         context = Context(run, 9, {"site-name": "north"}, RecordDict(), config)
-        return reply_to(self.folder, CLIENT_TASK, self.bundle.content, message, context)
+        return run_client_app_if_allowed(
+            self.folder, CLIENT_TASK, self.bundle.content, message, context
+        )
 
 
 @pytest.fixture
@@ -70,10 +72,16 @@ def site(tmp_path, monkeypatch):
 def test_the_launcher_gets_the_folder_only_of_a_node_with_rules(deployment):
     node = deployment / "nodes/0"
     before = build_supernode_program(node, load_node_settings(node), 9000).command
-    assert load_rules(node) is None and before[-3:] == ["--isolation", "process", "--launcher"]
+    assert load_site_allowlist(node) is None and before[-3:] == [
+        "--isolation",
+        "process",
+        "--launcher",
+    ]
     with (node / "node.toml").open("a") as file:
         file.write(f"[allow]\napps = ['{'A' * 64}']\nscores = true\nsettings = ['a.b']")
-    assert load_rules(node) == Rules(frozenset({"a" * 64}), False, True, frozenset({"a.b"}))
+    assert load_site_allowlist(node) == SiteAllowlist(
+        frozenset({"a" * 64}), False, True, frozenset({"a.b"})
+    )
     after = build_supernode_program(node, load_node_settings(node), 9000).command
     assert after == [*before, str(node)]
 
@@ -100,12 +108,15 @@ def test_the_launcher_gets_the_folder_only_of_a_node_with_rules(deployment):
 def test_invalid_rules(tmp_path, text, error):
     (tmp_path / "node.toml").write_text(text)
     with pytest.raises(ValueError, match=f"node.toml: .*{re.escape(error)}"):
-        load_rules(tmp_path)
+        load_site_allowlist(tmp_path)
 
 
 def test_an_apps_own_setting_may_be_named_like_a_rule(tmp_path, capsys):
     (tmp_path / "node.toml").write_text("[node-config]\nsecure-aggregation = true")
-    assert load_rules(tmp_path) is None and "has no effect as a rule" in capsys.readouterr().err
+    assert (
+        load_site_allowlist(tmp_path) is None
+        and "has no effect as a rule" in capsys.readouterr().err
+    )
 
 
 def test_the_default_app_keeps_its_hash():
@@ -155,8 +166,8 @@ def test_the_run_configuration(site):
 
 def test_secure_aggregation_is_required(site):
     task = Task(CLIENT_TASK, 1, Bundle(build_bundle(None)), {}, f"{SECURE_AGGREGATION_KEY}=true")
-    rules = Rules(frozenset({task.bundle.hash, site.bundle.hash}), secure_aggregation=True)
-    check_task(task, rules)
+    rules = SiteAllowlist(frozenset({task.bundle.hash, site.bundle.hash}), secure_aggregation=True)
+    check_task_allowed(task, rules)
     for line in (
         None,
         "K=3",
@@ -164,9 +175,9 @@ def test_secure_aggregation_is_required(site):
         f"{SECURE_AGGREGATION_KEY}=true ++{SECURE_AGGREGATION_KEY}=false",
     ):
         with pytest.raises(NotAllowed, match=r"allow\.secure_aggregation: the run needs"):
-            check_task(task._replace(overrides=line), rules)
+            check_task_allowed(task._replace(overrides=line), rules)
     with pytest.raises(NotAllowed, match=r"allow\.secure_aggregation: only the ClientApp"):
-        check_task(task._replace(bundle=site.bundle), rules)
+        check_task_allowed(task._replace(bundle=site.bundle), rules)
 
 
 def test_the_log_has_a_line_for_each_change(site):
@@ -207,8 +218,8 @@ def test_nothing_runs_without_the_log(site):
 def test_the_launcher_needs_no_torch_and_ends_without_its_parent():
     code = """
 import sys
-from fedlocal.flower.deploy.allow.launcher import serve_all_tasks, serve_allowed_tasks
-serve_all_tasks("127.0.0.1:1", parent=-1)
+from fedlocal.flower.deploy.allow.launcher import serve_tasks_without_allowlist, serve_allowed_tasks
+serve_tasks_without_allowlist("127.0.0.1:1", parent=-1)
 serve_allowed_tasks(None, "127.0.0.1:1", parent=-1)
 assert "torch" not in sys.modules
 """
