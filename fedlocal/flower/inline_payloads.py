@@ -21,8 +21,8 @@ def bytes_to_array(data: bytes) -> Array:
 def inline_payloads(content: RecordDict) -> None:
     """Move a message's byte payloads of up to 1 MiB from ArrayRecords to ConfigRecords, in place.
 
-    Flower transfers a small ConfigRecord faster. The receiver calls `restore_inlined_payloads` to undo
-    this.
+    Flower transfers a small ConfigRecord faster. The receiver calls `restore_inlined_payloads` to
+    undo this.
     """
     for name, record in [*content.array_records.items()]:
         if [*record] == [PAYLOADS] and len(record[PAYLOADS].data) <= MAX_INLINE_BYTES:

@@ -126,7 +126,8 @@ def _warn_of_outdated_results(
 class _JobResumeRules(ResumeRules):
     """The checks and error messages for resuming a configured job from its folder.
 
-    They assume that `check_command_matches_stored_run` has already compared the configuration and the code.
+    They assume that `check_command_matches_stored_run` has already compared the configuration and
+    the code.
 
     Attributes:
         job: The job that resumes the run.

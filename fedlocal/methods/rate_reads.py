@@ -12,8 +12,8 @@ def getattr_tracking_lr_reads(method: object, name: str) -> Any:
     """Return an attribute of a `fedlocal.Method`, and notify a listener if it is `lr`.
 
     This implements `Method.__getattribute__`, so that a run can warn of a method that never reads
-    its learning rate. `listen_for_lr_reads` installs the listener. A property cannot do this, because a
-    subclass's dataclass field would hide it.
+    its learning rate. `listen_for_lr_reads` installs the listener. A property cannot do this,
+    because a subclass's dataclass field would hide it.
     """
     if name == "lr" and (on_read := _on_read.get()):
         on_read()

@@ -89,8 +89,8 @@ def _estimate_run_size(sim: "Simulation") -> RunSize:
 def _build_client(sim: "Simulation", gradients: Gradients) -> Client:
     """Build the `Client`, which implements the client side of a round.
 
-    If the strategy has user-defined components, the result is a `MutationMonitoredClient`. It detects
-    components that modify their own attributes, which is unsafe under tracing and vmap.
+    If the strategy has user-defined components, the result is a `MutationMonitoredClient`. It
+    detects components that modify their own attributes, which is unsafe under tracing and vmap.
     """
     if not needs_mutation_monitor(sim.strategy):
         return Client(sim.strategy, gradients, sim.personal, sim.personal_steps)

@@ -1,7 +1,7 @@
 """Uploads of a large cohort, decoded and added to running sums as they arrive.
 
-Rows are added in the order of `argsort_by_most_steps`, in blocks whose size follows from the model. A
-stack is added in the same way, so a round has the same bits whether or not its uploads were held.
+Rows are added in the order of `argsort_by_most_steps`, in blocks whose size follows from the model.
+A stack is added in the same way, so a round has the same bits whether or not its uploads were held.
 """
 
 import numpy as np

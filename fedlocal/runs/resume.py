@@ -95,8 +95,8 @@ class ResumeRules(ABC):
     def find_lost_attempt(self) -> str | None:
         """Return the fedlocal version that computed private rounds here but saved no checkpoint.
 
-        The result is None if there was no such attempt, and equals `get_version_with_source_hash()` only if the
-        running code made the attempt.
+        The result is None if there was no such attempt, and equals `get_version_with_source_hash()`
+        only if the running code made the attempt.
         """
 
     @abstractmethod

@@ -2,13 +2,13 @@ r"""Escape users' text for the terminal, table or page in which it is shown.
 
 | place | function | what it changes |
 |---|---|---|
-| a terminal line, a message, a log | `escape_control_characters` | control characters become `\x1b`, `\n` |
-| a table or a progress bar of rich | `escape_rich` | the same; brackets and colons are no markup |
-| a cell of a Markdown table | `escape_markdown` | the same; backslashes or entities for markup |
-| LaTeX | `escape_latex` | the same; commands for characters with a meaning |
-| a matplotlib figure | `escape_matplotlib` | the same for what the font lacks, too; no formulas |
-| a page, a figure of plotly | `escape_html` | the same; entities for markup |
-| a CSV cell | `escape_csv_cell` | a quote before what a spreadsheet would run as a formula |
+| a terminal line, a message, a log | `escape_control_characters` | control characters become
+`\x1b`, `\n` | | a table or a progress bar of rich | `escape_rich` | the same; brackets and colons
+are no markup | | a cell of a Markdown table | `escape_markdown` | the same; backslashes or entities
+for markup | | LaTeX | `escape_latex` | the same; commands for characters with a meaning | | a
+matplotlib figure | `escape_matplotlib` | the same for what the font lacks, too; no formulas | | a
+page, a figure of plotly | `escape_html` | the same; entities for markup | | a CSV cell |
+`escape_csv_cell` | a quote before what a spreadsheet would run as a formula |
 
 Text is made safe once, where it is written; everywhere else it stays as it was typed.
 """

@@ -19,7 +19,8 @@ class RunningServiceInfo(NamedTuple):
 
     Attributes:
         name: "SuperLink" or "SuperNode".
-        version: The fedlocal version that it runs, from `get_version_with_source_hash`; "" if unknown.
+        version: The fedlocal version that it runs, from `get_version_with_source_hash`; "" if
+            unknown.
         is_outdated: True if other code has been installed since it started.
     """
 

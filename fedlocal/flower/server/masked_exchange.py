@@ -135,7 +135,8 @@ class MaskedExchange:
     ) -> list[Words] | None:
         """Return a reply's masked arrays, and store its next key offer; None if it is unusable.
 
-        `terms` is the serialized `SecureSumKeysAndWeights` of the attempt that the reply must belong to.
+        `terms` is the serialized `SecureSumKeysAndWeights` of the attempt that the reply must
+        belong to.
         """
         site = self.registry.sites[partition]
         if (refused := decode_refusal(reply)) is not None:

@@ -157,8 +157,8 @@ def probe_randomness_and_batch_effects(
         start_index: The index of the first example of the test batch.
 
     Returns:
-        `task` with the findings in `is_random` and `is_output_batch_independent` (independent of the batch), or
-        unchanged if the test cannot be run.
+        `task` with the findings in `is_random` and `is_output_batch_independent` (independent of
+        the batch), or unchanged if the test cannot be run.
     """
     rows = select_batch_indices(source, SMALL_BATCH, start_index)
     probe = partial(_probe_outputs_on_examples, task, model, source)
@@ -176,8 +176,8 @@ def _probe_outputs_on_examples(
     perturbed in place.
 
     Returns:
-        `task` with the findings in `is_random` and `is_output_batch_independent` (independent of the batch), or
-        unchanged if the model cannot run on both the batch and its halves.
+        `task` with the findings in `is_random` and `is_output_batch_independent` (independent of
+        the batch), or unchanged if the model cannot run on both the batch and its halves.
     """
 
     def call(ids: Tensor) -> Tensor:

@@ -48,8 +48,8 @@ def use_seeded_global_generators(
 def mark_draws_as_recomputed() -> Iterator[None]:
     """Mark the random numbers drawn in this context as a repetition of the forward pass.
 
-    Gradient checkpointing recomputes layers in this context, so that `GlobalRngUseDetector` does not
-    report their dropout as new randomness.
+    Gradient checkpointing recomputes layers in this context, so that `GlobalRngUseDetector` does
+    not report their dropout as new randomness.
     """
     token = _IS_REPEATING.set(True)
     try:
@@ -112,7 +112,8 @@ class GlobalRngUseDetector(LightweightDispatchMode):
     random numbers and then restores the generators, which would otherwise go unnoticed.
 
     Attributes:
-        has_drawn: Whether any operation has drawn random numbers, outside of `mark_draws_as_recomputed`.
+        has_drawn: Whether any operation has drawn random numbers, outside of
+            `mark_draws_as_recomputed`.
     """
 
     def __init__(self, device: torch.device) -> None:

@@ -168,7 +168,8 @@ def unpack_stacked_messages(
     """Deserialize `num_messages` messages that were packed together, into CPU tensors [count, ...].
 
     Args:
-        data: The bytes that `pack_stacked_messages` wrote. Omitted optional fields are read as zeros.
+        data: The bytes that `pack_stacked_messages` wrote. Omitted optional fields are read as
+            zeros.
         layout: A `Field` (number of values and bit width) for each of a message's tensors.
         sample: One example message, which gives the result's structure, shapes and dtypes.
         dtype: Dtype of the floating-point fields.

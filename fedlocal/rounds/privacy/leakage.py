@@ -1,8 +1,8 @@
 """Account for privacy loss outside training: preprocessing, class weights, model selection.
 
-`list_preprocessing_privacy_costs` lists the statistics of the clients' examples that were used to prepare
-the run, and `list_tuning_privacy_costs` the decisions based on metrics of these examples. The account
-adds these privacy costs to that of the rounds.
+`list_preprocessing_privacy_costs` lists the statistics of the clients' examples that were used to
+prepare the run, and `list_tuning_privacy_costs` the decisions based on metrics of these examples.
+The account adds these privacy costs to that of the rounds.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

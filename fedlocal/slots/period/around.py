@@ -1,7 +1,7 @@
 """Wrappers of a period whose steps or end depend on the simulated clock.
 
-A period does not see the clock. The round finds these wrappers with `find_period_of_type`, and applies
-their rules.
+A period does not see the clock. The round finds these wrappers with `find_period_of_type`, and
+applies their rules.
 """
 
 from collections.abc import Iterator

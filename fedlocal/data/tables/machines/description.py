@@ -1,7 +1,8 @@
 """Describe a machine's table by summary statistics, so that no row leaves the machine.
 
-Each machine describes its table by names, kinds and statistics of the columns. `build_shared_preprocessing`
-combines the descriptions into the preprocessing that every machine applies.
+Each machine describes its table by names, kinds and statistics of the columns.
+`build_shared_preprocessing` combines the descriptions into the preprocessing that every machine
+applies.
 """
 
 import re
