@@ -34,6 +34,8 @@ DOCUMENTED = {
 }
 # Modules with public names that their libraries do not document.
 UNDOCUMENTED = ("torch.utils.weak", "torch.utils.flop_counter", "wandb.proto", "wandb.sdk")
+# Attributes that their library tells its users to assign.
+SETTABLE = {"cudnn.deterministic", "cudnn.benchmark"}
 # Private by their name, but methods of every NamedTuple, and an end of every process.
 NAMED_TUPLE = {"_asdict", "_exit", "_field_defaults", "_fields", "_make", "_replace"}
 HYDRAS = {"_convert_", "_partial_", "_target_"}
@@ -84,7 +86,8 @@ def replaced(node, foreign):
         while isinstance(root, ast.Attribute | ast.Call):
             root = root.value if isinstance(root, ast.Attribute) else root.func
         if isinstance(target, ast.Attribute) and isinstance(root, ast.Name) and root.id in foreign:
-            yield ast.unparse(target).removesuffix(".")
+            name = ast.unparse(target).removesuffix(".")
+            yield from [] if name in SETTABLE else [name]
 
 
 def literal(node, own):
