@@ -117,7 +117,8 @@ def _format_federation_config(engine: Engine, num_actors: int) -> str:
     cpus = int(engine.cpus)
     return (
         f"num-supernodes={engine.supernodes} client-resources-num-cpus={cpus}"
-        f" client-resources-num-gpus={float(engine.gpus or 0)} init-args-num-cpus={num_actors * cpus}"
+        f" client-resources-num-gpus={float(engine.gpus or 0)}"
+        f" init-args-num-cpus={num_actors * cpus}"
     )
 
 

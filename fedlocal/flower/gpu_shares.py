@@ -107,7 +107,7 @@ def _compute_max_actors_per_gpu(gpu_bytes: int, memory_estimate: GpuMemoryEstima
 def _limit_actors_by_memory(
     requested_actors: int, gpu_bytes: int, memory_estimate: GpuMemoryEstimate | None
 ) -> int:
-    """Return the `requested_actors` number of Ray actors per GPU, reduced with a warning if fewer fit.
+    """Return `requested_actors` (Ray actors per GPU), reduced with a warning if fewer fit.
 
     `gpu_bytes` is the GPU's memory in bytes. Without a memory estimate, there is no limit.
     """
@@ -209,8 +209,8 @@ def _check_gpu_share(gpus_per_actor: float, num_gpus: int) -> None:
     ):
         raise ConfigError(
             f"runtime.gpus must be a fraction of one GPU above {1 / RAY_UNITS_PER_GPU}, or a"
-            f" whole number up to this machine's {num_gpus}, got {gpus_per_actor}; runtime.gpus=null gives"
-            " each node a share"
+            f" whole number up to this machine's {num_gpus}, got {gpus_per_actor};"
+            " runtime.gpus=null gives each node a share"
         )
 
 

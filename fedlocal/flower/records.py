@@ -244,7 +244,7 @@ def decode_score(
 
 
 def decode_reply(content: RecordDict, num_clients: int) -> Iterator[bytes]:
-    """Split a node's reply into one serialized result for each of its `num_clients` requested clients.
+    """Split a node's reply into one serialized result for each of its `num_clients` clients.
 
     Raises:
         ValueError: The reply's format version, number of results or total length is wrong.

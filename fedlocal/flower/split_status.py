@@ -17,7 +17,7 @@ TOO_FEW = "too few rows"
 
 
 def add_split_status(data_summary_json: str, status: str) -> str:
-    """Return a site's JSON data summary `data_summary_json` with the status of its train/test split added.
+    """Return a site's `data_summary_json` with the status of its train/test split added.
 
     The status, such as `RECORDED`, tells the server whether the site still holds out the same rows.
     """
@@ -25,7 +25,7 @@ def add_split_status(data_summary_json: str, status: str) -> str:
 
 
 def read_split_status(data_summary_json: str) -> str:
-    """Return the status of a site's train/test split from its JSON data summary `data_summary_json`.
+    """Return the status of a site's train/test split from its `data_summary_json`.
 
     The status, such as `RECORDED`, says whether the site still holds out the same rows. It is "" if
     the run does not evaluate on the clients, or if the summary is from before version 0.8.

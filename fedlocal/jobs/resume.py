@@ -178,8 +178,9 @@ class _JobResumeRules(ResumeRules):
         elif not has_same_settings:
             unknown = "; files that the model reads, if any, cannot be shown to be unchanged"
         return (
-            f"{escape_control_characters(str(self.folder))} was started with fedlocal {saved.version} and"
-            f" is resumed with {get_version_with_source_hash()}{unknown}"
+            f"{escape_control_characters(str(self.folder))} was started with fedlocal"
+            f" {saved.version} and is resumed with"
+            f" {get_version_with_source_hash()}{unknown}"
             f"{describe_changed_sampling(saved, self.job.simulation)}"
         )
 

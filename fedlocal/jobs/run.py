@@ -210,8 +210,9 @@ def _write_initial_files(
         write_atomically(folder / PUBLIC_TEMPLATE, job.public_template)
         if is_single_run:
             print(
-                f"{escape_control_characters(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in"
-                " what is publicly known about them, and pass the file as dataset.preparation"
+                f"{escape_control_characters(str(folder / PUBLIC_TEMPLATE))} lists the columns:"
+                " fill in what is publicly known about them, and pass the file as"
+                " dataset.preparation"
             )
 
 

@@ -94,7 +94,7 @@ def _is_perplexity_exp_loss(scores: Scores) -> bool:
 
 
 def is_higher_better(sim: MethodSimulation, metric_name: str) -> bool | None:
-    """Return True if higher values of the metric `metric_name` are better, and False if lower ones are.
+    """Return True if higher values of `metric_name` are better, and False if lower ones are.
 
     `metric_name` may also be a column name such as "test_accuracy". Return None if it is unknown.
     """

@@ -93,7 +93,7 @@ def _is_different(a: Any, b: Any) -> bool:
 
 
 def is_torch_hook_dict(attribute_name: str, value: Any) -> bool:
-    """Return whether the attribute `attribute_name` is one of torch's hook dicts, such as `_forward_hooks`.
+    """Return whether `attribute_name` is one of torch's hook dicts, such as `_forward_hooks`.
 
     The keys of such a dict differ between processes.
     """

@@ -17,7 +17,7 @@ from fedlocal.methods.packing import are_equal, can_pack
 from fedlocal.objective.network.quantized import find_8_bit_states, is_quantized
 from fedlocal.objective.network.quantized_base import QuantizedBase
 
-# The tensors, `requires_grad` flags and changed attributes of a module; see `ModuleStateRestorer.read`.
+# A module's tensors, `requires_grad` flags and changed attributes; see `ModuleStateRestorer.read`.
 Values = dict[str, Any]
 
 

@@ -335,8 +335,9 @@ def check_state_complete(packed_state: Packed) -> None:
 def _describe_unserializable_objects(access_paths: list[str]) -> str:
     """Return the message that the objects at these paths cannot be stored and prevent resuming."""
     return (
-        f"{', '.join(access_paths[:3])} cannot be stored, so the run cannot resume or move to another"
-        " process; create it in the setup hook, or rebuild it in its owner's load_state_dict"
+        f"{', '.join(access_paths[:3])} cannot be stored, so the run cannot resume or move to"
+        " another process; create it in the setup hook, or rebuild it in its owner's"
+        " load_state_dict"
     )
 
 

@@ -154,7 +154,7 @@ def warn_of_ignored_pretrained_tag(name: str, architecture: str) -> None:
 
 @contextmanager
 def translate_model_load_errors(model_name: str, advice: str) -> Iterator[None]:
-    """Turn an error in loading the model `model_name` into a one-line ValueError that ends in `advice`.
+    """Turn an error in loading `model_name` into a one-line ValueError that ends in `advice`.
 
     Typical causes are a failed download or a damaged weights file. Out-of-memory errors propagate.
     """

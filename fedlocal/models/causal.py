@@ -187,13 +187,13 @@ def _check_context_and_vocabulary(
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     if positions is not None and 0 < positions < sequence_length:
         raise ValueError(
-            f"model.name={model_name} reads {positions} tokens at most, and examples have {sequence_length}; give"
-            f" dataset.context={positions} or less"
+            f"model.name={model_name} reads {positions} tokens at most, and examples have"
+            f" {sequence_length}; give dataset.context={positions} or less"
         )
     if vocabulary_size > (vocab_size := model.get_input_embeddings().num_embeddings):
         raise ValueError(
-            f"model.name={model_name} has a vocabulary of {vocab_size} tokens, and the data have up to"
-            f" token {vocabulary_size - 1}; tokenize the data with the model's tokenizer:"
+            f"model.name={model_name} has a vocabulary of {vocab_size} tokens, and the data have up"
+            f" to token {vocabulary_size - 1}; tokenize the data with the model's tokenizer:"
             f" dataset.tokenizer={model_name}"
         )
     if vocabulary_size < vocab_size / 10:

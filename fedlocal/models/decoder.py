@@ -83,8 +83,9 @@ def _check_context_length(sequence_length: int, context_length: int) -> None:
     """Raise ValueError if a sequence is longer than the model's context."""
     if sequence_length > context_length:
         raise ValueError(
-            f"model gpt: windows of {sequence_length} tokens are longer than model.context={context_length}; give"
-            f" model.context={sequence_length} or dataset.context={context_length}"
+            f"model gpt: windows of {sequence_length} tokens are longer than"
+            f" model.context={context_length}; give model.context={sequence_length} or"
+            f" dataset.context={context_length}"
         )
 
 

@@ -21,9 +21,9 @@ def parse_image_shape(
     """
     if len(input_shape) not in (2, 3):
         raise ValueError(
-            f"model {model_name} needs images [C, H, W] but an example has shape {list(input_shape)}; "
-            "use model=mlp or model=logistic for flat data (digits is flat: dataset.flat=false "
-            "gives images)"
+            f"model {model_name} needs images [C, H, W] but an example has shape"
+            f" {list(input_shape)}; use model=mlp or model=logistic for flat data (digits is flat:"
+            " dataset.flat=false gives images)"
         )
     channels, height, width = (1, *input_shape)[-3:]
     if min(height, width) < min_side:
@@ -56,12 +56,13 @@ def parse_sequence_length(input_shape: Sequence[int], model_name: str, min_lengt
     """
     if len(input_shape) != 1:
         raise ValueError(
-            f"model {model_name} needs sequences of token indices [length] but an example has shape "
-            f"{list(input_shape)}; dataset=text and dataset=text_csv have them"
+            f"model {model_name} needs sequences of token indices [length] but an example has shape"
+            f" {list(input_shape)}; dataset=text and dataset=text_csv have them"
         )
     if input_shape[0] < min_length:
         raise ValueError(
-            f"model {model_name} needs at least {min_length} tokens per example, got {input_shape[0]}"
+            f"model {model_name} needs at least {min_length} tokens per example, got"
+            f" {input_shape[0]}"
         )
     return input_shape[0]
 

@@ -131,7 +131,7 @@ LAYER_KEYWORDS: dict[str, Callable[[nn.Module], list[str]]] = {
 def _group_parameter_names_by_module(
     model: nn.Module, module_type: type | tuple[type, ...] = nn.Module
 ) -> list[list[str]]:
-    """Return a list of full parameter names for each module of type `module_type`, in the model's order.
+    """Return a list of full parameter names for each module of type `module_type`, in model order.
 
     A list omits the parameters of submodules, and modules without parameters get no list.
     """
@@ -162,7 +162,8 @@ def match_parameter_names(
         names: The parameter names to select from.
         model: If given, a pattern may also be "last_layer", "first_layers" or "norm_layers".
 
-    >>> match_parameter_names("frozen", ["body", "head.b*"], ["body.0.weight", "head.weight", "head.bias"])
+    >>> parameter_names = ["body.0.weight", "head.weight", "head.bias"]
+    >>> match_parameter_names("frozen", ["body", "head.b*"], parameter_names)
     ['body.0.weight', 'head.bias']
     >>> mlp = nn.Sequential(nn.Linear(2, 3), nn.ReLU(), nn.Linear(3, 1))
     >>> match_parameter_names("personal", ["last_layer"], dict(mlp.named_parameters()), mlp)
@@ -176,8 +177,8 @@ def match_parameter_names(
     if not isinstance(patterns, Sequence) or not all(isinstance(each, str) for each in patterns):
         examples = patterns if isinstance(patterns, Iterable) else ["head"]
         raise ValueError(
-            f"{setting_name} must be a list of patterns, each a string, got {patterns!r}; for example"
-            f" {setting_name}={[str(each) for each in examples]}"
+            f"{setting_name} must be a list of patterns, each a string, got {patterns!r}; for"
+            f" example {setting_name}={[str(each) for each in examples]}"
         )
     for pattern in patterns:
         matches = match_pattern(pattern, names)
@@ -188,7 +189,8 @@ def match_parameter_names(
         if not matches:
             suggestions = get_close_matches(pattern, names, n=3, cutoff=0.3) or names[:3]
             raise ValueError(
-                f"{setting_name}: no parameter matches {pattern!r}; there are {', '.join(suggestions)}, ..."
+                f"{setting_name}: no parameter matches {pattern!r}; there are"
+                f" {', '.join(suggestions)}, ..."
             )
         matched |= matches
     return [name for name in names if name in matched]

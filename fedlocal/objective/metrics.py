@@ -323,8 +323,8 @@ def check_top_k(k: int, num_classes: int) -> None:
     """Raise ValueError unless k is smaller than the number of classes."""
     if num_classes <= k:
         raise ValueError(
-            f"k={k} of {num_classes} classes is always 1, since the top k include every class; use a"
-            " smaller k"
+            f"k={k} of {num_classes} classes is always 1, since the top k include every class; use"
+            " a smaller k"
         )
 
 

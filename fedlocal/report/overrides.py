@@ -234,7 +234,8 @@ def build_labels_from_settings(
         rows: The settings of each run or group of runs.
         prefixes: For each key, the text to put before its value; by default "key=".
 
-    >>> build_labels_from_settings([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
+    >>> rows = [{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}]
+    >>> build_labels_from_settings(rows)
     ['alpha=1', 'alpha=5']
     """
     majority = find_prevailing_settings(rows)
@@ -280,7 +281,7 @@ def _collect_distinct_values(rows: list[dict[str, str]], key: str) -> set[str]:
 
 
 def is_determined_by_key(rows: list[dict[str, str]], key: str, determining_key: str) -> bool:
-    """Return whether rows with the same value of `determining_key` always have the same value of `key`."""
+    """Return whether rows with equal `determining_key` always have the same value of `key`."""
     return len({(row[determining_key], row[key]) for row in rows}) == len(
         _collect_distinct_values(rows, determining_key)
     )

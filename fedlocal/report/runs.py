@@ -118,7 +118,7 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
 
 
 def find_folders_containing(folders: list[Path], *file_names: str) -> list[Path]:
-    """Search `folders` recursively; return the sorted folders with a file named one of `file_names`."""
+    """Search `folders` recursively; return the sorted folders with a file named in `file_names`."""
     files = (path for folder in folders for name in file_names for path in folder.rglob(name))
     return sorted({path.parent.resolve() for path in files}, key=_build_natural_sort_key)
 

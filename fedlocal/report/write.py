@@ -60,7 +60,7 @@ def use_owner_only_files_if_private(
 
 
 def write_report(report: Report, output_folder: Path, html: bool = False) -> None:
-    """Write a report's tables (each as .csv, .md and .tex) and figures into the folder `output_folder`.
+    """Write a report's tables (each as .csv, .md and .tex) and figures into `output_folder`.
 
     Every report has the tables `summary` (a row per run) and `groups` (means over seeds), and
     curves.png. Where the runs have the data, it also has the tables `target` (cost of reaching the
@@ -121,7 +121,7 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
 
 
 def list_outdated_comparison_notes(report: Report, output_folder: Path) -> list[str]:
-    """Return a note if the comparison.csv in `output_folder` is older than one of the runs; else []."""
+    """Return a note if the comparison.csv in `output_folder` is older than some run; else []."""
     comparison = output_folder / "comparison.csv"
     summaries = (x.folder / SUMMARY for x in report.runs)
     newest = max((path.stat().st_mtime_ns for path in summaries if path.exists()), default=0)

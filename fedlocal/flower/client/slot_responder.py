@@ -118,7 +118,7 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
 
 
 def _read_stored_state(node: Node, records: RecordDict, run_token: str) -> NodeState:
-    """Decode the state of a node's clients from its stored records of the run with token `run_token`.
+    """Decode the state of a node's clients from its stored records of the run `run_token`.
 
     Records written by fedlocal 0.4 may include optimizer state that the strategy resets in every
     round anyway; that part is discarded.

@@ -104,8 +104,8 @@ def _renew_certificate(options: argparse.Namespace) -> int:
     """Run `fedlocal-deploy renew`: replace the SuperLink's certificate and key."""
     superlink = folders.renew_certificate(options.folder, options.host, options.days)
     print(
-        f"{escape_control_characters(str(superlink))}/server.crt and server.key are new; copy both to the"
-        " SuperLink's machine and start the SuperLink again. The nodes need no change."
+        f"{escape_control_characters(str(superlink))}/server.crt and server.key are new; copy both"
+        " to the SuperLink's machine and start the SuperLink again. The nodes need no change."
     )
     return 0
 

@@ -101,7 +101,8 @@ def _print_and_apply_roster(superlink_folder: Path, roster: Roster) -> int:
     else:
         print(
             escape_control_characters(
-                f"no SuperLink is running with {superlink_folder}; it applies the roster at its start"
+                f"no SuperLink is running with {superlink_folder}; it applies the roster at its"
+                " start"
             )
         )
     _print_roster_advice_for_runs(superlink_folder)

@@ -146,7 +146,8 @@ def check_reachable(superlink_address: str, is_encrypted: bool = True) -> str:
         ) from error
     except OSError as error:
         raise ValueError(
-            f"nothing listens at {superlink_address} ({error}); is the SuperLink started, on this port?"
+            f"nothing listens at {superlink_address} ({error}); is the SuperLink started, on this"
+            " port?"
         ) from error
 
 
@@ -187,12 +188,13 @@ def fetch_superlink_info(superlink_address: str, ca: Path | None) -> SuperLinkIn
         ) from error
     except CLOSED_CONNECTION as error:
         raise ValueError(
-            f"{superlink_address} closes the connection without an answer; if it is a port forwarder, is"
-            " the SuperLink behind it started?"
+            f"{superlink_address} closes the connection without an answer; if it is a port"
+            " forwarder, is the SuperLink behind it started?"
         ) from error
     except ssl.SSLError as error:
         raise ValueError(
-            f"{superlink_address} does not encrypt ({error.reason}); was it started with --insecure?"
+            f"{superlink_address} does not encrypt ({error.reason}); was it started with"
+            " --insecure?"
         ) from error
 
 

@@ -96,7 +96,8 @@ def submit_run(
         )
     if detach:
         _print_escaped(
-            f"run {path} is submitted; `{_format_command('status', superlink_folder)}` shows its progress"
+            f"run {path} is submitted; `{_format_command('status', superlink_folder)}` shows its"
+            " progress"
         )
         return 0
     return 0 if _follow_run(superlink_folder, path, with_log=True).state == "finished" else 1

@@ -45,8 +45,8 @@ def format_restart_advice(service: RunningServiceInfo | None) -> str:
         return ""
     running = f"fedlocal {service.version}" if service.version else "an earlier installation"
     return (
-        f"the {service.name} still runs {running}, and fedlocal {get_version_with_source_hash()} is installed;"
-        f" restart the {service.name} (docs/upgrading.md)"
+        f"the {service.name} still runs {running}, and fedlocal {get_version_with_source_hash()} is"
+        f" installed; restart the {service.name} (docs/upgrading.md)"
     )
 
 

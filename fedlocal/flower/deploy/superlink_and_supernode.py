@@ -204,7 +204,7 @@ def format_program(program: Program) -> str:
 
 
 def _choose_loopback(listen_address: str) -> str:
-    """Return the loopback address at which a program that listens on `listen_address` is reached."""
+    """Return the loopback address at which a program listening on `listen_address` is reached."""
     return "::1" if listen_address == "::" else "127.0.0.1"
 
 

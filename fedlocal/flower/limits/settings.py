@@ -43,7 +43,7 @@ class Limits:
         return [key for key in KEYS if getattr(self, key)]
 
     def to_json(self) -> str:
-        """Serialize the limits for the node's configuration; `read_privacy_limits` parses the result."""
+        """Serialize the limits for the node's configuration; `read_privacy_limits` parses them."""
         return json.dumps(asdict(self))
 
 

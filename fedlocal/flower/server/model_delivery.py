@@ -135,7 +135,7 @@ def _serialize_without_model(
 def _build_method_delivery_requests(
     sim: MethodSimulation, state: MethodState, client_ids: list[int]
 ) -> tuple[dict[int, Request], RequestWriter]:
-    """Build the requests that make the clients `client_ids` of a `fedlocal.Method` save their model.
+    """Build requests that make the clients `client_ids` of a `fedlocal.Method` save their model.
 
     No global model is sent if the clients keep personal models.
 

@@ -204,7 +204,7 @@ class FlowerNodes(RemoteSites):
         return members, torch.stack([gradients[int(c)] for c in members]) if gradients else empty
 
     def compute_losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
-        """Raise NotImplementedError; `check_flower_supports_strategy` refuses loss-based sampling."""
+        """Always raise, since `check_flower_supports_strategy` refuses loss-based sampling."""
         raise NotImplementedError
 
     def collect_models(self, sim: Simulation, state: RunState) -> Tensor:
@@ -336,7 +336,7 @@ def accept_and_stack_uploads(
 def _mark_round_accepted(
     remote: RemoteClients, plan: RoundPlan, client_ids: IntArray
 ) -> RemoteClients:
-    """Return a copy of `remote` that records this round as accepted for the clients `client_ids`."""
+    """Return a copy of `remote` that records this round as accepted for `client_ids`."""
     counted = remote.counted.copy()
     counted[client_ids] = plan.round_index
     return remote._replace(counted=counted)

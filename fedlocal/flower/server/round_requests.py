@@ -149,7 +149,7 @@ def serialize_requests(
 
 
 def add_expected_data_version(request_record: RecordDict, site: Site) -> RecordDict:
-    """Add the expected row count and version of a site's local data to `request_record`; return it."""
+    """Add the expected row count and version of a site's data to `request_record`; return it."""
     if site.examples:
         request_record[DATA] = encode_data_size_and_version(site.examples, site.data_version)
     return request_record

@@ -123,7 +123,7 @@ Record = TypeVar("Record", RoundInstructions, TrainingReport)
 
 
 def _decode_checked_record(record_class: type[Record], values: Mapping[str, Any]) -> Record:
-    """Verify the checksum of the received `values`, and build the named tuple `record_class` from them.
+    """Verify the checksum of `values`, and build the named tuple `record_class` from them.
 
     Raises:
         ValueError: The checksum is wrong, or the other keys are not the tuple's fields.

@@ -93,7 +93,7 @@ def _to_tensor(name: str, array: Array) -> Tensor:
 
 
 def _cast_like(old_array: Array, new_values: np.ndarray) -> Array:
-    """Return `new_values` as a Flower array with the dtype of `old_array`, which holds the old values.
+    """Return `new_values` as a Flower array with the dtype of `old_array`.
 
     For an integer dtype the values are rounded. One that equals its old value up to floating-point
     error keeps the old value exactly.

@@ -61,7 +61,7 @@ def set_parameters_to_align(model: nn.Module, names: Collection[str]) -> None:
 def clone_for_memory_alignment(
     model: nn.Module, named_tensors: dict[str, Tensor]
 ) -> dict[str, Tensor]:
-    """Return `named_tensors`, with clones of the parameters that are recorded as needing aligned memory.
+    """Return `named_tensors`, with clones of the parameters recorded as needing aligned memory.
 
     `named_tensors` holds a model's tensors by name. They are views at arbitrary offsets of a flat
     vector, which kernels such as flash attention do not accept. `set_parameters_to_align` records

@@ -128,7 +128,7 @@ class DryRun:
         return self.call_model(self.read_batch())[0]
 
     def call_model(self, batch: Any) -> tuple[Tensor, Tensor]:
-        """Call the model on a batch from `assemble_model_batch`; return the output and the targets."""
+        """Call the model on a batch from `assemble_model_batch`; return output and targets."""
         about = f"a batch of shape {list(self.inputs.shape)} ({self.inputs.dtype})"
         if isinstance(self.inputs, CollatedInputs):
             about = f"the batch that begins with {LAST_READ_EXAMPLE.get()}"

@@ -32,7 +32,7 @@ def compute_forward_check_batch_limit(eval_batch_size: int) -> int:
 
 
 def make_equal_size_batch_slices(num_examples: int, batch_size: int) -> list[slice]:
-    """Return slices of `batch_size` examples that cover `num_examples` examples; the last two may overlap.
+    """Return slices of length `batch_size` that cover `num_examples`; the last two may overlap.
 
     >>> ["abcdefgh"[rows] for rows in make_equal_size_batch_slices(8, 3)]
     ['abc', 'def', 'fgh']
@@ -44,7 +44,7 @@ def make_equal_size_batch_slices(num_examples: int, batch_size: int) -> list[sli
 def retry_with_smaller_batches(
     run_with_batch_size: Callable[[int], _Result], initial_batch_size: int, min_batch_size: int = 1
 ) -> _Result:
-    """Call `run_with_batch_size` with a batch size and return its result; retry smaller when out of memory.
+    """Return the result of `run_with_batch_size`; retry with a smaller batch when out of memory.
 
     The first batch size is `initial_batch_size`. The retries use decreasing powers of two, down to
     `min_batch_size`.

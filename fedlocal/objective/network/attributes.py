@@ -50,7 +50,7 @@ def snapshot_python_attributes(model: nn.Module) -> dict[str, Any]:
 
 
 def list_changed_attributes(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
-    """Return the paths whose tensor or value differs between two `snapshot_python_attributes` snapshots."""
+    """Return paths whose tensor or value differs in two `snapshot_python_attributes` snapshots."""
     pairs = ((path, before.get(path), one) for path, one in after.items())
     return [
         path

@@ -93,7 +93,7 @@ def enable_gradient_checkpointing(model: nn.Module) -> None:
 
 
 def _cast_frozen_parameters(model: nn.Module, storage_dtype: torch.dtype) -> nn.Module:
-    """Return a copy of a model whose frozen parameters are stored in the 16-bit dtype `storage_dtype`.
+    """Return a copy of a model whose frozen parameters are stored in the 16-bit `storage_dtype`.
 
     The copy upcasts them whenever it uses them. If there is no such parameter to cast, a warning is
     logged and the model itself is returned.

@@ -87,18 +87,18 @@ def _reject_unsupported_wrapper(module_description: str, module: nn.Module) -> N
     """
     if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
         raise ValueError(
-            f"{module_description} is wrapped in {type(module).__name__}, but a run places its clients on the"
-            " device itself; pass the wrapped model: model.module"
+            f"{module_description} is wrapped in {type(module).__name__}, but a run places its"
+            " clients on the device itself; pass the wrapped model: model.module"
         )
     if isinstance(module, torch.jit.ScriptModule):
         raise ValueError(
-            f"{module_description} is compiled by torch.jit, and cannot be called with a client's parameters;"
-            " pass the eager module that was scripted or traced"
+            f"{module_description} is compiled by torch.jit, and cannot be called with a client's"
+            " parameters; pass the eager module that was scripted or traced"
         )
     if is_compiled(module) and has_forward_hook(module):
         warn(
-            f"{module_description} got a hook after torch.compile, which a copy does not keep and the run does"
-            " not call; register it before torch.compile",
+            f"{module_description} got a hook after torch.compile, which a copy does not keep and"
+            " the run does not call; register it before torch.compile",
             stacklevel=2,
         )
 
@@ -288,13 +288,13 @@ def split_shared_and_personal(
     personal_names = set(matched).intersection(trained)
     if matched and not personal_names:
         raise ValueError(
-            f"personal={list(personal_patterns)} matches frozen parameters only ({matched[0]}, ...);"
-            " leave them out of personal, or out of frozen"
+            f"personal={list(personal_patterns)} matches frozen parameters only ({matched[0]},"
+            " ...); leave them out of personal, or out of frozen"
         )
     if personal_names == set(trained):
         raise ValueError(
-            f"personal={list(personal_patterns)} matches all trained parameters, and clients would have"
-            " nothing to exchange; leave some of them out"
+            f"personal={list(personal_patterns)} matches all trained parameters, and clients would"
+            " have nothing to exchange; leave some of them out"
         )
     shared_spec = ParamSpec.of(model, lambda name: name not in personal_names)
     personal_spec = ParamSpec.of(model, lambda name: name in personal_names)

@@ -75,7 +75,7 @@ def _find_checkpointable_layers(module: nn.Module) -> Iterator[nn.Module]:
 
 
 def _is_transformers_instance(value: Any, class_name: str) -> bool:
-    """Return whether a value is an instance of the Transformers class `class_name`, without imports."""
+    """Return whether a value is an instance of Transformers' `class_name`, without imports."""
     bases = type(value).__mro__
     return any(
         one.__name__ == class_name and one.__module__.startswith("transformers.") for one in bases

@@ -122,7 +122,7 @@ def list_computing_dtypes(model: nn.Module) -> list[torch.dtype]:
 def upcast_parameters_on_use(
     storage_dtype: torch.dtype, compute_dtype: torch.dtype
 ) -> Iterator[None]:
-    """Inside the context, cast parameters of the dtype `storage_dtype` to `compute_dtype` on each use.
+    """Inside the context, cast parameters of `storage_dtype` to `compute_dtype` on each use.
 
     The stored parameters do not change, and only the current thread is affected.
     """

@@ -153,7 +153,7 @@ def _list_classes_in_targets(evidence: ScoringEvidence, class_axis: int) -> Tens
 
 
 def _compute_correct_prediction_loss(evidence: ScoringEvidence, class_axis: int) -> float:
-    """Return the loss of synthetic correct predictions, assuming that `class_axis` is the class axis.
+    """Return the loss of synthetic correct predictions, assuming classes along `class_axis`.
 
     The result is inf if some wrong predictions, such as labels shifted by one, do not have a higher
     loss. The loss then does not act like a classification loss along this axis.

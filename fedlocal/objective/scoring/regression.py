@@ -35,8 +35,8 @@ def infer_regression_scoring(
     targets = distinct_targets[places.round().long()].view(probe.target_shape)
     if evidence.is_bounded and not is_in_unit_range(distinct_targets):
         return regression.add_conflict(
-            f"the targets range from {distinct_targets[0]:g} to {distinct_targets[-1]:g}, but the model's outputs stay"
-            " between 0 and 1; give labels as 0 and 1, or confirm an R2 with"
+            f"the targets range from {distinct_targets[0]:g} to {distinct_targets[-1]:g}, but the"
+            " model's outputs stay between 0 and 1; give labels as 0 and 1, or confirm an R2 with"
             " scoring.task=regression"
         )
     exact = probe.compute(targets, targets)
@@ -44,8 +44,8 @@ def infer_regression_scoring(
         return regression
     if len(distinct_targets) == 2 and has_integer_values(distinct_targets):
         return regression.add_conflict(
-            f"the targets are only {distinct_targets[0]:g} and {distinct_targets[1]:g}, and get no accuracy; give"
-            " labels as 0 and 1, or confirm an R2 with scoring.task=regression"
+            f"the targets are only {distinct_targets[0]:g} and {distinct_targets[1]:g}, and get no"
+            " accuracy; give labels as 0 and 1, or confirm an R2 with scoring.task=regression"
         )
 
     def is_better(output: Tensor) -> bool:

@@ -10,8 +10,10 @@ def has_one_output_per_target(output_shape: Shape, target_shape: Shape) -> bool:
 
     The shapes may differ by axes of size 1, and either may be flattened to [batch, values].
 
-    >>> has_one_output_per_target((8, 1, 4, 5), (8, 4, 5)), has_one_output_per_target((8, 5, 4), (8, 4, 5))
-    (True, False)
+    >>> has_one_output_per_target((8, 1, 4, 5), (8, 4, 5))
+    True
+    >>> has_one_output_per_target((8, 5, 4), (8, 4, 5))
+    False
     """
     if output_shape[:1] != target_shape[:1] or prod(output_shape) != prod(target_shape):
         return False

@@ -179,7 +179,7 @@ def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
 def is_determined_by_keys(
     rows: Sequence[Settings], key: str, determining_keys: Sequence[str]
 ) -> bool:
-    """Return whether rows with equal values of `determining_keys` always have the same value of `key`."""
+    """Return whether rows with equal `determining_keys` always have the same value of `key`."""
     without_key = {get_row_values(row, determining_keys) for row in rows}
     with_key = {get_row_values(row, [*determining_keys, key]) for row in rows}
     return len(with_key) == len(without_key)

@@ -164,7 +164,7 @@ def _find_fitted_clock_obstacle(run: FinishedRun, changes: dict[str, Any]) -> st
 
 
 def _retime_run(run: FinishedRun, clock_overrides: dict[str, Any]) -> FinishedRun:
-    """Return a copy of a run with `sim_seconds` recomputed under the timing settings `clock_overrides`."""
+    """Return a copy of a run with `sim_seconds` recomputed under `clock_overrides`."""
     times = _compute_simulated_seconds(run, _build_clock(run, clock_overrides)).tolist()
     rows = [row | {"sim_seconds": s} for row, s in zip(run.history, times, strict=True)]
     config = run.summary["config"]
@@ -230,7 +230,7 @@ def _build_clock_config(run: FinishedRun, clock_overrides: dict[str, Any]) -> di
 
 
 def _build_clock(run: FinishedRun, clock_overrides: dict[str, Any]) -> Clock:
-    """Instantiate a run's timing model (clock) from its stored config, updated with `clock_overrides`.
+    """Build a run's timing model (clock) from its stored config, updated with `clock_overrides`.
 
     Raises:
         ValueError: The config names code other than fedlocal's clocks. A run folder may be

@@ -102,13 +102,14 @@ def select_best_hyperparameters(
         )
     if is_test_metric(tuning_metric):
         tuned.notes.append(
-            f"--by {tuning_metric} selects on test examples, so the test results are optimistically biased"
+            f"--by {tuning_metric} selects on test examples, so the test results are optimistically"
+            " biased"
         )
     decays = [key for key in keys if key.rpartition(".")[2] in ("l2", "weight_decay")]
     if decays and tuning_metric.endswith(TRAIN_OBJECTIVE):
         tuned.notes.append(
-            f"--by {tuning_metric} includes the L2 term, so it favors a small {decays[0]}; select on a"
-            " validation set"
+            f"--by {tuning_metric} includes the L2 term, so it favors a small {decays[0]}; select"
+            " on a validation set"
         )
     return tuned
 
@@ -136,8 +137,8 @@ def _choose_tuning_metric(groups: list[Group], requested_metric: str | None) -> 
     ]
     if lacking and requested_metric.startswith("validation_"):
         raise ValueError(
-            f"--by {requested_metric}: run {lacking[0]} has none; dataset.validation_fraction=0.1 gives runs a"
-            " validation set"
+            f"--by {requested_metric}: run {lacking[0]} has none; dataset.validation_fraction=0.1"
+            " gives runs a validation set"
         )
     if lacking or not get_metric_direction(requested_metric, groups):
         usable = ", ".join(key for key in metrics if get_metric_direction(key, groups))

@@ -340,7 +340,7 @@ def _collapse_settings_by_group(run_settings: pd.DataFrame, group_ids: pd.Series
 def _add_distinguishing_columns(
     rows: pd.DataFrame, candidate_columns: pd.DataFrame
 ) -> pd.DataFrame:
-    """Return `rows` extended by those columns of `candidate_columns` that help to tell equal rows apart.
+    """Return `rows` extended by those `candidate_columns` that help to tell equal rows apart.
 
     Both frames have one row of settings per group of runs.
     """

@@ -226,7 +226,7 @@ def _has_stopped_early(run: FinishedRun) -> bool:
 
 
 def _has_ended_within_limit(run: FinishedRun, reference_run: FinishedRun) -> bool:
-    """Return whether `run` ended within the limit on rounds or steps that was set for `reference_run`."""
+    """Return whether `run` ended within the limit on rounds or steps set for `reference_run`."""
     key, column = (
         ("rounds", "round")
         if "rounds" in parse_run_overrides(reference_run)

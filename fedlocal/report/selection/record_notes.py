@@ -95,7 +95,7 @@ def _list_provenance_differences(
 def _describe_differing_source_files(
     runs: list[FinishedRun], records: _Records, reported_files: set[str]
 ) -> Iterator[str]:
-    """Yield a note for each source file that differs between runs and is not in `reported_files`."""
+    """Yield a note per source file that differs between runs and is not in `reported_files`."""
     versions_by_file = dict[str, dict[str, list[FinishedRun]]]()
     for run in runs:
         for name, digest in records[run.folder].code.items():

@@ -247,7 +247,7 @@ def build_comparison_table(
 def write_comparison(
     comparisons: Sequence[Comparison], keys: ComparisonKeys, table: PaperTable, output_folder: Path
 ) -> None:
-    """Write the differences between methods to comparison.csv, .md and .tex in the folder `output_folder`.
+    """Write the differences between methods to comparison.csv, .md and .tex in `output_folder`.
 
     The CSV file has `comparisons` at full precision; the other two have the formatted `table`.
     """

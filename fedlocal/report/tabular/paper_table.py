@@ -283,7 +283,7 @@ def choose_heading_and_unit(
 
 
 def find_best_index(samples: Sequence[MetricSample], metric_direction: int) -> int | None:
-    """Return the index of the sample with the best mean: largest if `metric_direction` is 1, smallest if -1.
+    """Return the index of the sample with the largest mean (smallest if `metric_direction` is -1).
 
     Samples that are not finite or not rankable, such as diverged runs, are skipped. The result is
     None if no sample remains, or if `metric_direction` is 0 (direction unknown).

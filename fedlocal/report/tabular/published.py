@@ -168,7 +168,7 @@ def build_published_table(
 def write_published_comparison(
     comparisons: Sequence[PublishedComparison], names: DisplayNames, output_folder: Path
 ) -> None:
-    """Write the runs' results next to the papers' as published.md, .tex and .csv in `output_folder`.
+    """Write runs' results next to the papers' as published.md, .tex and .csv in `output_folder`.
 
     The CSV file has full precision.
     """

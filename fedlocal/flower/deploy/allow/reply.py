@@ -63,7 +63,7 @@ def run_client_app_if_allowed(
 
 
 def _log_decision(node_folder: Path, task: Task, refusal_reason: str | None) -> NotAllowed | None:
-    """Record in the audit log that a task was allowed (`refusal_reason` is None), or why it was refused.
+    """Record in the audit log that a task was allowed (`refusal_reason` is None), or why not.
 
     Returns:
         None on success. If the log cannot be written, an error with which to refuse the task.
