@@ -76,7 +76,7 @@ def view_as_base(component: T) -> T:
 
 @cache
 def find_added_base_members(subclass: type) -> frozenset[str]:
-    """Return the public names that the fedlocal base classes of `subclass` gained in later releases.
+    """Return the public names that fedlocal base classes of `subclass` gained in later releases.
 
     A user's subclass that was written for the first release may use these names by accident.
     """

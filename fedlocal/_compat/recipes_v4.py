@@ -17,8 +17,10 @@ def to_legacy_experiment_override(override: str) -> str:
 
     Only the three configs whose 0.4 versions are kept in conf/experiment/legacy are affected.
 
-    >>> to_legacy_experiment_override("experiment=pfl_cifar10"), to_legacy_experiment_override("name=pfl_cifar10")
-    ('experiment=legacy/pfl_cifar10', 'name=pfl_cifar10')
+    >>> to_legacy_experiment_override("experiment=pfl_cifar10")
+    'experiment=legacy/pfl_cifar10'
+    >>> to_legacy_experiment_override("name=pfl_cifar10")
+    'name=pfl_cifar10'
     """
     return (
         _CHANGED_RECIPE.sub(r"legacy/\1", override)
@@ -51,7 +53,10 @@ def to_legacy_experiment_path(path: str) -> str:
 def is_legacy_experiment_override(override: str) -> bool:
     """Return whether a Hydra override selects the 0.4 version of an experiment config.
 
-    >>> [is_legacy_experiment_override(f"experiment=legacy/fl_simulator_cifar10{end}") for end in ("", "_v5")]
+    >>> [
+    ...     is_legacy_experiment_override(f"experiment=legacy/fl_simulator_cifar10{end}")
+    ...     for end in ("", "_v5")
+    ... ]
     [True, False]
     """
     return (

@@ -324,7 +324,9 @@ NAMES = {
     "fedlocal.data.loaders.nodes.local_files.read_local": (
         "fedlocal.data.loaders.nodes.local_files.read_local_dataset"
     ),
-    "fedlocal.data.tables.files.frames._line": "fedlocal.data.tables.files.frames._find_row_line_number",
+    "fedlocal.data.tables.files.frames._line": (
+        "fedlocal.data.tables.files.frames._find_row_line_number"
+    ),
     "fedlocal.data.tables.rows.Roles": "fedlocal.data.tables.rows.ColumnRoles",
     "fedlocal.data.tables.rows.Rows": "fedlocal.data.tables.rows.TableRows",
     "fedlocal.data.tables.unprepared.Draft": "fedlocal.data.tables.unprepared.PreparationDraft",

@@ -32,7 +32,7 @@ from fedlocal.utils.run_warnings import warn
 def apply_optimizer_and_compressor(
     algorithm: Algorithm, client_optimizer: InnerOptimiser | None, uplink: Compressor | None
 ) -> Algorithm:
-    """Return the algorithm with the client optimizer `client_optimizer` and the compressor `uplink` applied.
+    """Return the algorithm with `client_optimizer` and the compressor `uplink` applied.
 
     A `Strategy` has these components replaced, and a user's `Method` gets them through
     `algorithm.protocol`; None keeps the default. If a `Method` keeps the default `aggregate` hook,
@@ -154,7 +154,7 @@ def _build_fedavg_for_checks(protocol: RunProtocol) -> Strategy:
 def _replace_optimizer_and_compressor(
     strategy: Strategy, client_optimizer: Any, uplink: Compressor | None
 ) -> Strategy:
-    """Return the strategy with the client optimizer `client_optimizer` and the update compressor `uplink`.
+    """Return the strategy with `client_optimizer` and the update compressor `uplink`.
 
     None keeps the strategy's component. Warns if `client_optimizer` overrides a learning rate,
     momentum or weight decay that the strategy was given.

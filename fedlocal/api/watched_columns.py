@@ -35,17 +35,18 @@ def resolve_metric_direction(
     defined = [name for name in columns if not _is_metric_undefined(sim, name)]
     if metric_name == TRAIN_OBJECTIVE and metric_name not in columns:
         raise ValueError(
-            f"{config_key}={metric_name} is not a column of this run, which has no L2 term; use train_loss, or"
-            " set model.l2"
+            f"{config_key}={metric_name} is not a column of this run, which has no L2 term; use"
+            " train_loss, or set model.l2"
         )
     if metric_name not in columns:
         raise ValueError(
-            f"{config_key}={metric_name} is not a column of this run{did_you_mean(metric_name, columns)}; it has"
-            f" {', '.join(defined)}"
+            f"{config_key}={metric_name} is not a column of this"
+            f" run{did_you_mean(metric_name, columns)}; it has {', '.join(defined)}"
         )
     if metric_name not in defined:
         raise ValueError(
-            f"{config_key}={metric_name} is not defined for this dataset; it has {', '.join(defined)}"
+            f"{config_key}={metric_name} is not defined for this dataset; it has"
+            f" {', '.join(defined)}"
         )
     is_larger_better = (
         infer_higher_is_better(metric_name)

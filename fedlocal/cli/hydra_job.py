@@ -147,8 +147,8 @@ def prepare_job(
     job = _build_job(cfg, folder)
     if job.simulation.train is None:
         raise ConfigError(
-            f"dataset={_read_composed_config(cfg).choices['dataset']} needs SuperNodes that hold the"
-            " data; start it with fedlocal-deploy run, as docs/deployment.md says"
+            f"dataset={_read_composed_config(cfg).choices['dataset']} needs SuperNodes that hold"
+            " the data; start it with fedlocal-deploy run, as docs/deployment.md says"
         )
     if get_rank():
         return partial(run_follower_rank, job)

@@ -89,8 +89,8 @@ def _drop_original_device_overrides(
     for argument in original_arguments:
         if override_key(argument) == "device" and not _is_non_cpu_device_override(argument):
             raise ConfigError(
-                f"{new_device_override} would change the resumed run (it has {argument}); a run can only"
-                " move from one GPU to another"
+                f"{new_device_override} would change the resumed run (it has {argument}); a run can"
+                " only move from one GPU to another"
             )
     return [
         argument for argument in original_arguments if not _is_non_cpu_device_override(argument)

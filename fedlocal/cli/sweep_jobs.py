@@ -163,7 +163,7 @@ def _restore_unrounded_values(job: Job, saved_run: Origin) -> Job:
 
 
 def _is_rounded_form(override: str, saved_override: str) -> bool:
-    """Return whether `override` equals the override `saved_override` without its floating-point error.
+    """Return whether `override` equals `saved_override` without its floating-point error.
 
     For example, "lr=0.3" is the rounded form of "lr=0.30000000000000004".
     """

@@ -75,7 +75,7 @@ def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
 
 
 def _optimizer_to_config_values(client_optimizer: Any, extra_weight_decay: float) -> Settings:
-    """Return the config values, by dotted key, that reproduce the client optimizer `client_optimizer`.
+    """Return the config values, by dotted key, that reproduce `client_optimizer`.
 
     `extra_weight_decay` is weight decay that the strategy applies outside the optimizer; it is
     added to the optimizer's own. The result is empty for an optimizer other than SGD, Adam, AdamW

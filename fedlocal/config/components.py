@@ -204,8 +204,8 @@ def _check_loss_signature(import_path: str, loss: Any) -> None:
         signature(drop_context_argument(loss)).bind(None, None)
     except TypeError as error:
         raise ValueError(
-            f"loss._target_={import_path} must be a function (output, target) -> mean over the batch, or"
-            f" a class of such functions; calling it with two arguments fails: {error}"
+            f"loss._target_={import_path} must be a function (output, target) -> mean over the"
+            f" batch, or a class of such functions; calling it with two arguments fails: {error}"
         ) from error
 
 
@@ -237,8 +237,8 @@ def _reject_ignored_compressor(cfg: DictConfig, direction: str) -> None:
     is_referenced = f"${{{direction}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
     if not is_referenced and instantiate_group(direction, cfg[direction]) != Identity():
         raise ValueError(
-            f"{cfg.strategy._target_} has its own {direction}, so {direction}= would do nothing; leave"
-            f" {direction}=identity, or give the compressor to the strategy"
+            f"{cfg.strategy._target_} has its own {direction}, so {direction}= would do nothing;"
+            f" leave {direction}=identity, or give the compressor to the strategy"
         )
 
 
@@ -254,7 +254,8 @@ def _warn_of_forced_error_feedback(cfg: DictConfig, direction: str, compressor: 
     ):
         log.warning(
             "%s.error_feedback=false does nothing: error feedback is part of %s;"
-            " strategy=local_sgd uses %s= as configured", direction, cfg.strategy._target_, direction,
+            " strategy=local_sgd uses %s= as configured",
+            direction, cfg.strategy._target_, direction,
         )  # fmt: skip
 
 

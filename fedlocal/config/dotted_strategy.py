@@ -12,7 +12,10 @@ def parse_strategy_import_path(config_path: str) -> str | None:
 
     Users may name their own class or function as `strategy=module.Name`, without a YAML file.
 
-    >>> [parse_strategy_import_path(one) for one in ("strategy/mine.Mine", "strategy/a.yaml", "model/a.B")]
+    >>> [
+    ...     parse_strategy_import_path(one)
+    ...     for one in ("strategy/mine.Mine", "strategy/a.yaml", "model/a.B")
+    ... ]
     ['mine.Mine', None, None]
     """
     group, _, option = config_path.partition("/")
@@ -25,7 +28,8 @@ def force_add_custom_strategy_keys(overrides: Sequence[str]) -> list[str]:
 
     No YAML file declares the keys of such a strategy, so Hydra would otherwise reject them.
 
-    >>> force_add_custom_strategy_keys(["strategy=mine.Mine", "strategy.mu=1", "+strategy.lr=1", "K=2"])
+    >>> overrides = ["strategy=mine.Mine", "strategy.mu=1", "+strategy.lr=1", "K=2"]
+    >>> force_add_custom_strategy_keys(overrides)
     ['strategy=mine.Mine', '++strategy.mu=1', '++strategy.lr=1', 'K=2']
     """
     chosen = [one.partition("=")[2] for one in overrides if one.startswith("strategy=")]

@@ -179,7 +179,7 @@ def _explain_malformed_override(error: OverrideParseException) -> str:
 
 
 def prefix_error_with_config_group(error: Exception, message: str) -> str:
-    """Return the error message `message`, prefixed by the config group that failed, as "model: ...".
+    """Return the error `message`, prefixed by the config group that failed, as "model: ...".
 
     The group's name is the first note of `error`. The message is unchanged if there is no note, or
     if it already starts with that name.

@@ -98,7 +98,7 @@ def infer_image_format(
 
 
 def _infer_file_preprocessing(dataset: Dataset, dataset_config: DictConfig) -> ImageReading | None:
-    """Return how the dataset with the settings `dataset_config` turns image files into model inputs.
+    """Return how the dataset configured by `dataset_config` turns image files into model inputs.
 
     Returns None unless the dataset has labeled images with a known scaling.
     """

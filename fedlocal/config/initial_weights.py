@@ -128,7 +128,10 @@ def _list_image_format_differences(
         )
         yield f"their scaling was {before} and is {after}", remedy
     if saved_format.transform_input != current_format.transform_input:
-        difference = f"transform_input was {saved_format.transform_input} and is {current_format.transform_input}"
+        difference = (
+            f"transform_input was {saved_format.transform_input}"
+            f" and is {current_format.transform_input}"
+        )
         yield f"the network's {difference}", "the model of that run"
 
 

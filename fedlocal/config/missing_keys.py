@@ -32,8 +32,10 @@ def is_plain_dotted_override(override: str) -> bool:
 def get_top_level_config_group(key: str) -> str:
     """Return the top-level group of a key or of a nested choice.
 
-    >>> get_top_level_config_group("model.hidden"), get_top_level_config_group("partition@partition.base")
-    ('model', 'partition')
+    >>> get_top_level_config_group("model.hidden")
+    'model'
+    >>> get_top_level_config_group("partition@partition.base")
+    'partition'
     """
     return key.rpartition("@")[2].partition(".")[0]
 

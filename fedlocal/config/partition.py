@@ -163,7 +163,7 @@ def _check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
 def _add_ri_sgd_redundancy(
     cfg: DictConfig, partition_function: Callable[..., Any]
 ) -> Callable[..., Any]:
-    """Return the partition function `partition_function`, with data redundancy added for `strategy=ri_sgd`.
+    """Return `partition_function`, with data redundancy added for `strategy=ri_sgd`.
 
     In RI-SGD, each client also holds copies of some examples of the others. For other strategies,
     `partition_function` is returned unchanged.

@@ -93,8 +93,8 @@ def _add_warmup(
         raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {start_factor}")
     if isinstance(rate, WarmupRate):
         raise ValueError(
-            f"rate.warmup_steps={warmup_steps} would add a second warm-up to this schedule; leave it out,"
-            " or use rate=constant or rate=cosine"
+            f"rate.warmup_steps={warmup_steps} would add a second warm-up to this schedule; leave"
+            " it out, or use rate=constant or rate=cosine"
         )
     if type(rate) is CosineRate or type(rate) is LinearRate:
         rate = replace(rate, after=max(rate.after, warmup_steps))

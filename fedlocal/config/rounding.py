@@ -70,8 +70,10 @@ def _is_zero_with_decimal_roundoff(value: float) -> bool:
 def remove_float_noise_from_override(override: str) -> str:
     """Return a "key=value" override with floating-point noise removed from its value.
 
-    >>> remove_float_noise_from_override("lr=0.30000000000000004"), remove_float_noise_from_override("K=3")
-    ('lr=0.3', 'K=3')
+    >>> remove_float_noise_from_override("lr=0.30000000000000004")
+    'lr=0.3'
+    >>> remove_float_noise_from_override("K=3")
+    'K=3'
     """
     key, _, text = override.partition("=")
     if "." not in text or not is_number(text):

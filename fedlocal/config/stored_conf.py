@@ -125,9 +125,9 @@ def _upgrade_primary_config(saved_config: Any, installed_config: Any) -> Any:
 
 
 def _warn_of_outdated_snapshot(config_name: str, snapshot_file: Path) -> None:
-    """Warn once that conf/`config_name` differs from its version in the sweep's copy, `snapshot_file`."""
+    """Warn once that conf/`config_name` differs from the sweep's copy of it, `snapshot_file`."""
     log_warning_once(
         log,
-        f"conf/{config_name} has changed since the sweep in {snapshot_file.parent} began; its jobs use the earlier"
-        " file. For the present file, run the sweep in a new folder",
+        f"conf/{config_name} has changed since the sweep in {snapshot_file.parent} began; its jobs"
+        " use the earlier file. For the present file, run the sweep in a new folder",
     )

@@ -205,7 +205,7 @@ def _is_workers_key_builtin(cfg: DictConfig) -> bool:
 
 
 def fill_step_counts(effective_settings: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
-    """Return a copy of the settings `effective_settings` with the simulation's actual local step counts.
+    """Return a copy of `effective_settings` with the simulation's actual local step counts.
 
     Only existing entries are replaced: `steps` by the total number of local steps, and `H` by the
     number per round, or by None if that varies.

@@ -103,8 +103,8 @@ def to_float_model_inputs(values: NDArray[Any], display_name: str) -> Tensor:
         return x.float() / 255
     if not x.is_floating_point() and not torch.equal(x.float().double(), x.double()):
         raise ValueError(
-            f"{display_name} has integers of up to {int(x.abs().max())}, which float32 cannot represent"
-            " exactly; scale them, or save them as float64"
+            f"{display_name} has integers of up to {int(x.abs().max())}, which float32 cannot"
+            " represent exactly; scale them, or save them as float64"
         )
     return x if x.is_floating_point() else x.float()
 
@@ -126,11 +126,12 @@ def to_channels_first(x: NDArray[Any], display_name: str) -> NDArray[Any]:
 
 
 def reject_masked_arrays(values: Any, display_name: str) -> None:
-    """Raise ValueError, naming `display_name`, if `values` is a NumPy masked array or a list with one."""
+    """Raise ValueError, naming `display_name`, for a NumPy masked array or a list with one."""
     rows = values if isinstance(values, list | tuple) else (values,)
     if any(isinstance(each, np.ma.MaskedArray) for each in rows):
         raise ValueError(
-            f"{display_name} {_MASKED_MESSAGE}; pass .filled(value), or leave the masked examples out"
+            f"{display_name} {_MASKED_MESSAGE}; pass .filled(value), or leave the masked examples"
+            " out"
         )
 
 
@@ -192,8 +193,9 @@ def array_to_tensor(values: Any, display_name: str) -> Tensor:
         raise ValueError(f"{display_name} is sparse; pass it dense: .toarray()")
     if isinstance(values, Mapping):
         raise ValueError(
-            f"{display_name} is a dict ({', '.join(map(str, values))}), and must be one tensor; pass one"
-            " of its entries, or pad and stack them into one tensor that your own loss unpacks"
+            f"{display_name} is a dict ({', '.join(map(str, values))}), and must be one tensor;"
+            " pass one of its entries, or pad and stack them into one tensor that your own loss"
+            " unpacks"
         )
     try:
         array = np.asarray(values)

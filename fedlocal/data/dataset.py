@@ -375,13 +375,15 @@ def coerce_loader_result(loader_result: object, loader_name: str) -> Dataset:
     missing = [field for field in _REQUIRED_FIELDS if not hasattr(loader_result, field)]
     if loader_result is None or isinstance(loader_result, dict):
         raise ValueError(
-            f"dataset: {loader_name} returned {'nothing' if loader_result is None else 'a dict'}; return"
-            " (x_train, y_train), (x_train, y_train, x_test, y_test) or a fedlocal.data.Dataset"
+            f"dataset: {loader_name} returned {'nothing' if loader_result is None else 'a dict'};"
+            " return (x_train, y_train), (x_train, y_train, x_test, y_test) or a"
+            " fedlocal.data.Dataset"
         )
     if missing:
         raise ValueError(
-            f"dataset: {loader_name} returned a {type(loader_result).__name__} without {', '.join(missing)};"
-            f" return fedlocal.data.Dataset(name, {', '.join(_REQUIRED_FIELDS)})"
+            f"dataset: {loader_name} returned a {type(loader_result).__name__} without"
+            f" {', '.join(missing)}; return fedlocal.data.Dataset(name,"
+            f" {', '.join(_REQUIRED_FIELDS)})"
         )
     needed = {field: getattr(loader_result, field) for field in _REQUIRED_FIELDS}
     optional = {
@@ -403,10 +405,11 @@ def list_distinct_client_ids(
 def _convert_client_ids(
     dataset_name: str, field_name: str, ids: NDArray[np.int64] | Tensor
 ) -> NDArray[np.int64]:
-    """Validate the client ids in a `field_name` of the dataset `dataset_name`, and return them as int64 [n]."""
+    """Validate the client ids in a dataset's field `field_name`, and return them as int64 [n]."""
     array = ids.cpu().numpy() if isinstance(ids, Tensor) else np.asarray(ids)
     if array.ndim != 1 or array.dtype.kind not in "iu":
         raise ValueError(
-            f"dataset {dataset_name}: {field_name} must be integers [n], got {array.dtype} {list(array.shape)}"
+            f"dataset {dataset_name}: {field_name} must be integers [n], got {array.dtype}"
+            f" {list(array.shape)}"
         )
     return array.astype(np.int64, copy=False)

@@ -77,8 +77,8 @@ def examples_to_tensors(
     targets = as_targets(y, f"{display_name}: y")
     if len(inputs) != len(targets) or len(inputs) == 0:
         raise ValueError(
-            f"{display_name} has {len(inputs)} inputs and {len(targets)} targets; both must be equal and"
-            " at least 1"
+            f"{display_name} has {len(inputs)} inputs and {len(targets)} targets; both must be"
+            " equal and at least 1"
         )
     return inputs, targets
 
@@ -94,7 +94,8 @@ def validate_client_datasets(client_datasets: Any) -> list[Any]:
     """
     if _is_dataset_dict(client_datasets):
         raise ValueError(
-            f"clients is a DatasetDict of {', '.join(client_datasets)}; pass a list of partitions, for"
+            f"clients is a DatasetDict of {', '.join(client_datasets)}; pass a list of partitions,"
+            " for"
             ' example [clients["train"].shard(8, k) for k in range(8)]'
         )
     if isinstance(client_datasets, Mapping):
@@ -208,8 +209,8 @@ def reject_list_of_test_sets(
         and shape[1:] == train_inputs.shape[1:]
     ):
         raise ValueError(
-            f"{split_name} is a list whose first pair has inputs {list(shape)}, but each pair in a list"
-            f" is read as one example; pass all examples as one pair: {split_name}=(x, y)"
+            f"{split_name} is a list whose first pair has inputs {list(shape)}, but each pair in a"
+            f" list is read as one example; pass all examples as one pair: {split_name}=(x, y)"
         )
 
 
@@ -235,8 +236,8 @@ def extract_inputs_and_targets(dataset: Any, display_name: str) -> tuple[Any, An
         return dataset[0], dataset[1]
     if isinstance(dataset, DataLoader):
         raise ValueError(
-            f"{display_name} is a DataLoader, whose sampler and collate_fn are not used here; pass the"
-            " loaders to simulate itself"
+            f"{display_name} is a DataLoader, whose sampler and collate_fn are not used here; pass"
+            " the loaders to simulate itself"
         )
     if is_hf_dataset(dataset):
         columns = infer_column_selection(dataset, display_name)
@@ -248,7 +249,8 @@ def extract_inputs_and_targets(dataset: Any, display_name: str) -> tuple[Any, An
         )
     if _is_dataset_dict(dataset):
         raise ValueError(
-            f"{display_name} is a DatasetDict of {', '.join(dataset)}; pass one of them, as given[NAME]"
+            f"{display_name} is a DatasetDict of {', '.join(dataset)}; pass one of them, as"
+            " given[NAME]"
         )
     if isinstance(dataset, list | Dataset) and not isinstance(dataset, IterableDataset):
         return _stack_dataset(dataset, display_name)

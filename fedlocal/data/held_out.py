@@ -46,8 +46,8 @@ def list_clients_with_test_sets(client_test_sets: Sequence[Any], num_clients: in
     """
     if len(client_test_sets) != num_clients:
         raise ValueError(
-            f"client_test has {len(client_test_sets)} entries for {num_clients} clients; give one per"
-            " client, None for a client without test examples"
+            f"client_test has {len(client_test_sets)} entries for {num_clients} clients; give one"
+            " per client, None for a client without test examples"
         )
     tested_clients = [k for k, one in enumerate(client_test_sets) if one is not None]
     if not tested_clients:

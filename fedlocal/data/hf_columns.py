@@ -96,8 +96,8 @@ def infer_column_selection(
     inputs = _choose_input_columns(others, id_columns)
     if not inputs:
         raise ValueError(
-            f"{display_name}: which columns are the input for the target {target}? There are {listed};"
-            f" {error_advice}"
+            f"{display_name}: which columns are the input for the target {target}? There are"
+            f" {listed}; {error_advice}"
         )
     unused = tuple(key for key in others if key not in inputs)
     return ColumnSelection(target, inputs, others[inputs[0]], unused)
@@ -197,13 +197,14 @@ def read_hf_inputs_and_targets(
     """
     if _infer_column_kind(dataset.features[columns.target]) == "text":
         raise ValueError(
-            f"{dataset_name}: the target {columns.target} is text; before the examples are split among"
+            f"{dataset_name}: the target {columns.target} is text; before the examples are split"
+            " among"
             f' clients, encode its classes as integers: .class_encode_column("{columns.target}")'
         )
     if columns.kind == "text":
         raise ValueError(
-            f"{dataset_name}: the input {columns.inputs[0]} is text; add its tokens as a column input_ids,"
-            " lists of one length, or save the dataset for dataset=huggingface"
+            f"{dataset_name}: the input {columns.inputs[0]} is text; add its tokens as a column"
+            " input_ids, lists of one length, or save the dataset for dataset=huggingface"
         )
     return read_input_columns(dataset, columns, dataset_name), read_column_array(
         dataset, columns.target, dataset_name
@@ -296,8 +297,8 @@ def read_transformed_items(
     missing = [key for key in (*inputs, columns.target) if key not in batch]
     if missing:
         raise ValueError(
-            f"{dataset_name}: the transform returns {', '.join(batch)} without {', '.join(missing)}; let it"
-            " keep the names of the columns"
+            f"{dataset_name}: the transform returns {', '.join(batch)} without"
+            f" {', '.join(missing)}; let it keep the names of the columns"
         )
     parts = [batch[key] for key in inputs]
     x = parts[0] if columns.kind != "number" else [list(row) for row in zip(*parts, strict=True)]

@@ -109,7 +109,7 @@ def _explain_bad_image(image_name: str, problem: str) -> str:
 
 
 def _stack_images(pil_images: Iterable[Any], display_name: str, image_size: int | None) -> Tensor:
-    """Stack PIL images as float32 [n, C, H, W] in 0..1, resized to a square of `image_size` if given."""
+    """Stack PIL images as float32 [n, C, H, W] in 0..1, resized to `image_size` square if set."""
     images = []
     for row, image in enumerate(pil_images):
         if image is None or image.mode not in _SUPPORTED_MODES or _has_transparent_pixels(image):

@@ -15,7 +15,7 @@ class DataTooLarge(ValueError):
 
 
 def check_data_fits_in_memory(dataset_name: str, num_examples: int, bytes_per_example: int) -> None:
-    """Raise DataTooLarge unless `num_examples` examples of `bytes_per_example` bytes fit into free memory.
+    """Raise DataTooLarge unless `num_examples` * `bytes_per_example` bytes fit into free memory.
 
     Swap counts as free memory, and sizes up to 64 MiB are not checked. `dataset_name` is the
     dataset's name, for error messages.
@@ -24,8 +24,8 @@ def check_data_fits_in_memory(dataset_name: str, num_examples: int, bytes_per_ex
         return
     if needed > (available := read_available_memory_with_swap()):
         raise DataTooLarge(
-            f"{dataset_name}: loading {num_examples:,} examples takes {needed / 1e9:.3g} GB of memory, and"
-            f" {available / 1e9:.3g} GB are available; {_REMEDY}"
+            f"{dataset_name}: loading {num_examples:,} examples takes {needed / 1e9:.3g} GB of"
+            f" memory, and {available / 1e9:.3g} GB are available; {_REMEDY}"
         )
 
 

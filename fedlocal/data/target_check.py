@@ -223,7 +223,7 @@ def _check_label_range(
 
 
 def _is_one_hot(targets: Tensor, num_classes: int) -> bool:
-    """Return whether the last dimension holds one-hot vectors of length `num_classes` (at least 2)."""
+    """Return whether the last dimension holds one-hot vectors of length `num_classes` (>= 2)."""
     ones = targets == 1
     has_single_one = bool(((targets == 0) | ones).all()) and bool((ones.sum(-1) == 1).all())
     return targets.shape[-1] > 1 and targets.shape[-1] == num_classes and has_single_one

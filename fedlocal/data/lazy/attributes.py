@@ -24,7 +24,7 @@ def walk_datasets(datasets: Iterable[Any]) -> Iterator[Any]:
 
 
 def any_dataset_has_attribute(datasets: Iterable[Any], attribute_name: str) -> bool:
-    """Return whether any dataset, or a dataset that it wraps, has the attribute `attribute_name`."""
+    """Return whether any dataset, or one that it wraps, has the attribute `attribute_name`."""
     return any(
         _get_unforwarded_attribute(one, attribute_name) is not None
         for one in walk_datasets(datasets)
@@ -109,7 +109,7 @@ def _list_wrapped_datasets(dataset: Any) -> Sequence[Any]:
 
 
 def _get_unforwarded_attribute(dataset: Any, attribute_name: str) -> Any:
-    """Return the attribute `attribute_name` of a dataset, or None if the dataset has no such attribute.
+    """Return the attribute `attribute_name` of a dataset, or None if it has no such attribute.
 
     A `Subset`, `ConcatDataset` or `DataLoader` must define the attribute itself: per-example values
     that its `__getattr__` forwards from the wrapped dataset would be in the wrong order.

@@ -255,8 +255,9 @@ def _check_map_style(dataset: Any, display_name: str) -> None:
     is_indexed = hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")
     if not is_indexed or isinstance(dataset, IterableDataset | Mapping | str):
         raise ValueError(
-            f"{display_name} is a {type(dataset).__name__}, whose examples cannot be read by index; pass a"
-            " tuple of tensors, or a Dataset with __len__ and __getitem__, or a DataLoader of one"
+            f"{display_name} is a {type(dataset).__name__}, whose examples cannot be read by index;"
+            " pass a tuple of tensors, or a Dataset with __len__ and __getitem__, or a DataLoader"
+            " of one"
         )
 
 

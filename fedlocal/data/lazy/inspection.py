@@ -113,7 +113,7 @@ def stack_labels_if_complete(labels: Sequence[float | None]) -> Tensor | None:
 
 
 def warn_of_slow_target_scan(dataset_name: str, num_examples: int) -> None:
-    """Warn that startup is slow because all `num_examples` examples are read to collect their targets.
+    """Warn that startup is slow because all `num_examples` examples are read for their targets.
 
     `dataset_name` is the dataset's name. Nothing is logged for fewer than 10,000 examples.
     """

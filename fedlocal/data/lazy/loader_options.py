@@ -73,8 +73,8 @@ def unpack_loader(loader: DataLoader[Any], loader_name: str) -> tuple[Any, Loade
     items = loader.dataset
     if batches is None:
         raise ValueError(
-            f"{loader_name} is a DataLoader with no batch_size, but a run draws the batches itself; give"
-            " the loader a batch_size, and a collate_fn that joins any examples"
+            f"{loader_name} is a DataLoader with no batch_size, but a run draws the batches itself;"
+            " give the loader a batch_size, and a collate_fn that joins any examples"
         )
     count = len(items)  # type: ignore[arg-type]
     if type(batches) is not BatchSampler:
@@ -163,14 +163,15 @@ def _subset_from_sampler_indices(dataset: Any, rows: list[int], dataset_name: st
 def _read_sampler_weights(
     sampler: WeightedRandomSampler, num_examples: int, loader_name: str
 ) -> FloatArray:
-    """Return a sampler's weights; raise ValueError unless they are valid for `num_examples` examples."""
+    """Return a sampler's weights; raise ValueError unless they suit `num_examples` examples."""
     weights = sampler.weights.numpy(force=True)
     needed = 1 if sampler.replacement else len(sampler)
     is_valid = np.isfinite(weights).all() and (weights >= 0).all()
     if len(weights) != num_examples or not is_valid or np.count_nonzero(weights) < needed:
         raise ValueError(
-            f"{loader_name} has {num_examples} examples and a WeightedRandomSampler with {len(weights)} weights;"
-            f" give each example a finite weight >= 0, and at least {needed} a positive one"
+            f"{loader_name} has {num_examples} examples and a WeightedRandomSampler with"
+            f" {len(weights)} weights; give each example a finite weight >= 0, and at least"
+            f" {needed} a positive one"
         )
     return weights
 

@@ -271,7 +271,7 @@ class DatasetOpener:
 
 
 def warn_of_random_eval_transforms(dataset_name: str) -> None:
-    """Warn that the evaluation set `dataset_name` has random transforms, which may distort its scores."""
+    """Warn that an evaluation set has random transforms, which may distort its scores."""
     log.warning(
         "%s: scores are measured on examples with one fixed draw of their random transforms; if"
         " these are an augmentation, evaluate on a set without it",

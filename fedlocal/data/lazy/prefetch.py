@@ -227,7 +227,7 @@ def prefetch_worker_scope() -> Iterator[None]:
 def _generate_prefetch_tasks(
     queues: WeakValueDictionary[int, BatchQueue], prefetch_depth: int
 ) -> Iterator[ReadTask]:
-    """Yield read tasks for the workers forever, up to `prefetch_depth` batches in advance per queue."""
+    """Yield read tasks for the workers forever, up to `prefetch_depth` batches ahead per queue."""
     while True:
         yield _claim_next_prefetch_task(queues, prefetch_depth)
 

@@ -196,20 +196,20 @@ def _check_client_dataset_lists(loader_result: Any, dataset_name: str, is_site: 
     """
     if is_site:
         raise ValueError(
-            f"dataset {dataset_name}: a site is one client, so its function cannot return a list of sets;"
-            " return one training set or a tuple (training set, test set)"
+            f"dataset {dataset_name}: a site is one client, so its function cannot return a list of"
+            " sets; return one training set or a tuple (training set, test set)"
         )
     clients, *tests = loader_result if isinstance(loader_result, tuple) else (loader_result,)
     are_tests = all(isinstance(one, list) or _is_dataset_or_array_pair(one) for one in tests)
     if not isinstance(clients, list) or len(tests) > 1 or not are_tests:
         raise ValueError(
-            f"dataset {dataset_name}: return a list with each client's training set, or a tuple of that"
-            " list and either one test set or a list with each client's test set"
+            f"dataset {dataset_name}: return a list with each client's training set, or a tuple of"
+            " that list and either one test set or a list with each client's test set"
         )
     if tests and isinstance(tests[0], list) and len(tests[0]) != len(clients):
         raise ValueError(
-            f"dataset {dataset_name}: the lists have {len(clients)} training and {len(tests[0])} test sets;"
-            " give each client a test set, or return one test set without a list"
+            f"dataset {dataset_name}: the lists have {len(clients)} training and {len(tests[0])}"
+            " test sets; give each client a test set, or return one test set without a list"
         )
 
 

@@ -37,9 +37,9 @@ def build_dataset_from_arrays(
     """
     if len(arrays) not in (2, 4):
         raise ValueError(
-            f"dataset {dataset_name}: a loader returns a fedlocal.data.Dataset, (x_train, y_train) or"
-            f" (x_train, y_train, x_test, y_test), got {len(arrays)} parts; for your own clients,"
-            " return a list of torch Datasets"
+            f"dataset {dataset_name}: a loader returns a fedlocal.data.Dataset, (x_train, y_train)"
+            f" or (x_train, y_train, x_test, y_test), got {len(arrays)} parts; for your own"
+            " clients, return a list of torch Datasets"
         )
     x_train, y_train, *test_arrays = (
         as_tensor(part, f"dataset {dataset_name}: {key}")
@@ -71,8 +71,8 @@ def build_dataset_from_arrays(
     if len({y.is_floating_point() for y in targets}) > 1:
         dtypes = " and y_test ".join(str(y.dtype) for y in targets)
         raise ValueError(
-            f"dataset {dataset_name}: y_train is {dtypes}; give both as integers for classes, or both as"
-            " floats for regression"
+            f"dataset {dataset_name}: y_train is {dtypes}; give both as integers for classes, or"
+            " both as floats for regression"
         )
     num_classes = (
         None if targets[0].is_floating_point() else _infer_num_classes(dataset_name, targets)

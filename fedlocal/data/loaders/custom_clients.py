@@ -148,8 +148,9 @@ def _factorize_client_ids(
     ]
     if len({one.dtype.kind for one in ids}) > 1:
         raise ValueError(
-            f"dataset {dataset_name}: the training set has client_ids such as {ids[0][0].item()!r}, and the"
-            f" test set such as {ids[1][0].item()!r}; give both as integers or both as strings"
+            f"dataset {dataset_name}: the training set has client_ids such as {ids[0][0].item()!r},"
+            f" and the test set such as {ids[1][0].item()!r}; give both as integers or both as"
+            " strings"
         )
     names, numbers = factorize_names(
         np.concatenate(ids), f"dataset {dataset_name}: {_CLIENT_IDS_ATTRIBUTE}"

@@ -112,7 +112,7 @@ def _get_only_split(dataset_name: str, splits: dict[str, Any]) -> Any:
     """Return the only split as a `pyarrow.Table`; raise ValueError unless there is exactly one."""
     if len(splits) != 1:
         raise ValueError(
-            f"{dataset_name}: the splits are {', '.join(splits)}, but the published dataset has only"
-            " train; give an unchanged copy"
+            f"{dataset_name}: the splits are {', '.join(splits)}, but the published dataset has"
+            " only train; give an unchanged copy"
         )
     return next(iter(splits.values())).with_format("arrow")[:]

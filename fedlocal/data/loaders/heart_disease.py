@@ -323,7 +323,7 @@ def _build_missing_indicators(table: FloatArray) -> FloatArray:
 def _encode_table(
     table: FloatArray, statistics: _ColumnStatistics, adds_missing_flags: bool
 ) -> FloatArray:
-    """Impute, standardize and one-hot encode a table; `adds_missing_flags` appends missing-value flags."""
+    """Impute, standardize and one-hot encode a table; `adds_missing_flags` flags missing values."""
     missing = np.isnan(table)
     filled = np.where(missing, statistics.fill, table)
     scaled = (filled - statistics.mean) / statistics.std

@@ -270,7 +270,7 @@ def _load_splits(
 def _drop_columns(
     path: Path, split: Any, columns_to_drop: Sequence[Any], required_columns: Sequence[Any]
 ) -> Any:
-    """Return a Hugging Face split without the columns in `columns_to_drop`; None entries are ignored.
+    """Return a Hugging Face split without `columns_to_drop`; None entries are ignored.
 
     Raises:
         ValueError: A column in `columns_to_drop` or `required_columns` does not exist. The message

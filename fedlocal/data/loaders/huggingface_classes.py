@@ -89,7 +89,7 @@ def _get_class_names(features: Any, column: str) -> tuple[str, ...]:
 
 
 def _renumber_classes(dataset: Any, column: str, class_names: list[str], display_name: str) -> Any:
-    """Return a dataset whose labels in `column` are indices into the shared class list `class_names`."""
+    """Return a dataset whose labels in `column` index the shared class list `class_names`."""
     import pyarrow as pa
     from datasets import ClassLabel
 
@@ -101,8 +101,8 @@ def _renumber_classes(dataset: Any, column: str, class_names: list[str], display
     old_labels = table[column].cast(pa.int64()).fill_null(-1).to_numpy()
     if old_labels.max(initial=-1) >= len(old_names):
         raise ValueError(
-            f"{display_name} have different class lists for {column}, and one has no name for its class"
-            f" {old_labels.max()}; write all of them with one ClassLabel"
+            f"{display_name} have different class lists for {column}, and one has no name for its"
+            f" class {old_labels.max()}; write all of them with one ClassLabel"
         )
     index_by_name = {name: index for index, name in enumerate(class_names)}
     new_labels = np.array([*(index_by_name[name] for name in old_names), -1])[

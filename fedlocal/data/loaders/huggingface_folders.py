@@ -44,7 +44,7 @@ _FORMAT_ADVICE = (
 
 
 def require_datasets_package(loader_name: str) -> None:
-    """Raise ValueError unless the package `datasets` is usable; `loader_name` is the calling loader."""
+    """Raise ValueError unless the package `datasets` is usable; `loader_name` is the caller."""
     try:
         import_module("datasets")
     except ImportError as error:

@@ -259,8 +259,8 @@ def _choose_alphabet(path: Path, users: list[_LeafUserData], public_text_file: s
         if public_text_file is None:
             return "".join(sorted(characters))
         raise ValueError(
-            f"{path}: has {len(unknown)} characters that {public_text_file} does not have, the first is"
-            f" {unknown[0]!r}; add them to that file"
+            f"{path}: has {len(unknown)} characters that {public_text_file} does not have, the"
+            f" first is {unknown[0]!r}; add them to that file"
         )
     return alphabet
 

@@ -204,8 +204,8 @@ def _allocate_matrix(path: Path, num_rows: int, num_columns: int) -> np.ndarray:
         return np.zeros((num_rows, num_columns), dtype=np.float32)
     except (MemoryError, ValueError) as error:
         raise ValueError(
-            f"{path}: {num_rows} examples of {num_columns} features do not fit into memory as a matrix;"
-            " is the largest index right?"
+            f"{path}: {num_rows} examples of {num_columns} features do not fit into memory as a"
+            " matrix; is the largest index right?"
         ) from error
 
 

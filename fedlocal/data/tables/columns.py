@@ -50,8 +50,10 @@ def resolve_column_name(columns: Sequence[str], column: str | int, option_name: 
     Raises:
         ValueError: No such column; the message names `option_name`, the option that asked for it.
 
-    >>> resolve_column_name(["age", "sex"], 2, "target"), resolve_column_name(["age", "sex"], "AGE", "target")
-    ('sex', 'age')
+    >>> resolve_column_name(["age", "sex"], 2, "target")
+    'sex'
+    >>> resolve_column_name(["age", "sex"], "AGE", "target")
+    'age'
     """
     if str(column) in columns:
         return str(column)
@@ -61,7 +63,8 @@ def resolve_column_name(columns: Sequence[str], column: str | int, option_name: 
         return next(iter(matches))
     suggestion = did_you_mean(str(column), columns)
     raise ValueError(
-        f"{option_name}={column}: no such column{suggestion}; there are {format_name_list(columns, 30)}"
+        f"{option_name}={column}: no such column{suggestion}; there are"
+        f" {format_name_list(columns, 30)}"
     )
 
 
@@ -114,7 +117,7 @@ def map_case_variants(columns: Collection[str], wanted: Collection[str]) -> dict
 
 
 def with_columns(frame: Frame, values_by_column: Mapping[str, Any]) -> Frame:
-    """Return a data frame in which the columns named in `values_by_column` have the given new values.
+    """Return a data frame whose columns named in `values_by_column` have the given new values.
 
     `frame` is not modified. `DataFrame.assign` would take time quadratic in the number of columns.
     """

@@ -47,8 +47,8 @@ def parse_time_column(sheets: Sequence[Sheet], column_name: str) -> tuple[FloatA
         times.append(values)
     if len(file_by_is_date) > 1:
         raise ValueError(
-            f"{column_name} has numbers in {file_by_is_date[False]}, and dates in {file_by_is_date[True]};"
-            f" {_ISO_DATE_ADVICE}"
+            f"{column_name} has numbers in {file_by_is_date[False]}, and dates in"
+            f" {file_by_is_date[True]}; {_ISO_DATE_ADVICE}"
         )
     return np.concatenate(times), True in file_by_is_date
 

@@ -137,7 +137,7 @@ class Notation:
 
 
 def match_column_case(sheet: Sheet, expected_names: Collection[str]) -> Sheet:
-    """Rename the columns that match a `expected_names` name except for letter case, with a warning."""
+    """Rename the columns that match `expected_names` except for letter case, with a warning."""
     names = map_case_variants([*sheet.frame.columns], expected_names)
     if not names:
         return sheet

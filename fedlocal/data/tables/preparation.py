@@ -264,7 +264,7 @@ def read_table_preprocessing(path: Path) -> Preparation:
 
 
 def parse_table_preprocessing(path: Path, file_content: Mapping[str, Any]) -> Preparation:
-    """Build a table's fitted preprocessing from `file_content`, the JSON content of the file `path`.
+    """Build a table's fitted preprocessing from `file_content`, the JSON in the file `path`.
 
     Raises:
         ValueError: The content is not a preprocessing in a supported format.

@@ -219,8 +219,8 @@ def _build_builtin_chat_template(tokenizer_name: str, tokenizer: Any) -> str:
     """
     if tokenizer.eos_token is None:
         raise ValueError(
-            f"dataset.tokenizer={tokenizer_name} has no end-of-sequence token; use the tokenizer of a causal"
-            " language model"
+            f"dataset.tokenizer={tokenizer_name} has no end-of-sequence token; use the tokenizer of"
+            " a causal language model"
         )
     adds_bos = tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]
     preview = f"### User:\n...\n\n### Assistant:\n...{tokenizer.eos_token}"
@@ -245,6 +245,6 @@ def _check_template_separates_roles(chat_tokenizer: ChatTokenizer) -> None:
         swapped = render_with_roles("assistant", "user")
     if usual == swapped:
         raise ValueError(
-            f"{chat_tokenizer.template_name} has no roles: it renders user and assistant messages in the"
-            f" same way, {usual!r:.80}; {_TEMPLATE_ADVICE}"
+            f"{chat_tokenizer.template_name} has no roles: it renders user and assistant messages"
+            f" in the same way, {usual!r:.80}; {_TEMPLATE_ADVICE}"
         )

@@ -375,6 +375,6 @@ def _parse_row_class(
     if any(_is_class_column(each, None) for each in row) and not number:
         raise ValueError(f"{location}: if this line names the columns, delete the lines above it")
     raise ValueError(
-        f"{location}: the class is {cell[:40]!r}; it must be a whole number from {min_class_number} on"
-        " (dataset.first_class), or the first line must name the columns, such as text,label"
+        f"{location}: the class is {cell[:40]!r}; it must be a whole number from {min_class_number}"
+        " on (dataset.first_class), or the first line must name the columns, such as text,label"
     )

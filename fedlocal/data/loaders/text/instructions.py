@@ -311,6 +311,6 @@ def _check_no_client_is_empty(
     for client in np.setdiff1d(np.arange(len(client_names)), client_ids):
         client_note = f" of client {client_names[client]}" if len(client_ids) else ""
         raise ValueError(
-            f"{path}: no answer{client_note} is left within dataset.context={context_length}; give a"
-            " larger context, and answers that are not empty"
+            f"{path}: no answer{client_note} is left within dataset.context={context_length}; give"
+            " a larger context, and answers that are not empty"
         )

@@ -52,8 +52,10 @@ def split_unspaced_characters(word: str) -> list[str]:
 def lacks_spaces_between_words(texts: Collection[str]) -> bool:
     """Return whether the texts contain Chinese, Thai or the like without spaces between words.
 
-    >>> lacks_spaces_between_words(["今天的米饭很好吃"]), lacks_spaces_between_words(["今天 的 米饭 很 好吃"])
-    (True, False)
+    >>> lacks_spaces_between_words(["今天的米饭很好吃"])
+    True
+    >>> lacks_spaces_between_words(["今天 的 米饭 很 好吃"])
+    False
     """
     characters = spaces = 0
     for text in texts:

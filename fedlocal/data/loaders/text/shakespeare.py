@@ -117,7 +117,8 @@ def _read_ascii_column(
         if len(wrong):
             row = first + int(wrong[0])
             raise ValueError(
-                f"{column} in row {row} is {texts[row].as_py()!r}, not ASCII of length {string_length}"
+                f"{column} in row {row} is {texts[row].as_py()!r}, not ASCII of length"
+                f" {string_length}"
             )
         joined[first * string_length :][: len(codes)] = codes
     return joined

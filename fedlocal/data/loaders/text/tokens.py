@@ -352,7 +352,7 @@ def select_evenly_spaced(count: int, limit: int | None) -> slice | list[int]:
 
 
 def _validate_span(span: TokenSpan, context_length: int, vocabulary_size: int | None) -> None:
-    """Raise ValueError unless a token range has at least `context_length` + 1 tokens, all valid ids.
+    """Raise ValueError unless a token range has more than `context_length` tokens, all valid ids.
 
     Valid ids run from 0 to below `vocabulary_size`, or to below 2**21 if that is None.
     """
@@ -360,8 +360,8 @@ def _validate_span(span: TokenSpan, context_length: int, vocabulary_size: int | 
     stream = span.tokens
     if len(stream) <= context_length:
         raise ValueError(
-            f"{name} has {len(stream)} tokens, and dataset.context={context_length} needs {context_length + 1};"
-            " give a smaller context, or more text"
+            f"{name} has {len(stream)} tokens, and dataset.context={context_length} needs"
+            f" {context_length + 1}; give a smaller context, or more text"
         )
     low, high = span.stream.find_token_range(span.start, span.stop)
     if low < 0:

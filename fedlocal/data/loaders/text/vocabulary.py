@@ -292,7 +292,7 @@ def _open_nonblank_lines(path: Path, is_gzipped: bool) -> Iterator[Iterator[str]
 def _read_word_vectors_from_text(
     path: Path, max_words: int, is_gzipped: bool
 ) -> tuple[list[str], NDArray[np.float32]]:
-    """Return the first `max_words` words of a GloVe or word2vec text file, and their vectors [n, d].
+    """Return the first `max_words` words of a GloVe or word2vec text file and their vectors [n, d].
 
     `is_gzipped` says whether the file is gzipped.
     """

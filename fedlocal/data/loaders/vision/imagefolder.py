@@ -182,7 +182,7 @@ def resolve_split_folders(path: Path, loader_version: int = 2) -> tuple[Path, Pa
 def _list_images(
     folder: Path, has_client_folders: bool | None, loader_version: int
 ) -> _ImageListing:
-    """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `has_client_folders` is set.
+    """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `has_client_folders`.
 
     If `has_client_folders` is None, a warning is logged when the class folders look like client
     folders. `loader_version` is the loader version; lower numbers reproduce earlier releases.

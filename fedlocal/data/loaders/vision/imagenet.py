@@ -151,8 +151,8 @@ def _list_class_images(dataset_name: str, folder: Path) -> list[tuple[Path, str]
     """
     if not folder.is_dir():
         raise FileNotFoundError(
-            f"dataset {dataset_name}: no folder {folder}; it should hold one subfolder of images per"
-            " class, named by its WordNet id"
+            f"dataset {dataset_name}: no folder {folder}; it should hold one subfolder of images"
+            " per class, named by its WordNet id"
         )
     wnids = sorted(path.name for path in folder.iterdir() if path.is_dir() and not is_hidden(path))
     images = [
@@ -163,8 +163,8 @@ def _list_class_images(dataset_name: str, folder: Path) -> list[tuple[Path, str]
     ]
     if not images:
         raise FileNotFoundError(
-            f"dataset {dataset_name}: no images in {folder}/WNID/; it has the subfolders {wnids[:5]}. Sort"
-            " the images into one subfolder per class"
+            f"dataset {dataset_name}: no images in {folder}/WNID/; it has the subfolders"
+            f" {wnids[:5]}. Sort the images into one subfolder per class"
         )
     return images
 
@@ -204,7 +204,7 @@ def _encode_labels(dataset_name: str, classes: list[str], images: list[tuple[Pat
     unknown = next((pair for pair in images if pair[1] not in index), None)
     if unknown is not None:
         raise ValueError(
-            f"dataset {dataset_name}: {unknown[0]} belongs to the class {unknown[1]}, which train/ does"
-            " not have"
+            f"dataset {dataset_name}: {unknown[0]} belongs to the class {unknown[1]}, which train/"
+            " does not have"
         )
     return torch.from_numpy(np.array([index[wnid] for _, wnid in images], dtype=np.int64))

@@ -230,8 +230,8 @@ def _load_idx_arrays(
     for images, labels in zip(arrays[::2], arrays[1::2], strict=True):
         if images.ndim != 3 or labels.ndim != 1:
             raise ValueError(
-                f"dataset {dataset_name}: {folder} should hold images [n, H, W] and labels [n], got "
-                f"{list(images.shape)} and {list(labels.shape)}"
+                f"dataset {dataset_name}: {folder} should hold images [n, H, W] and labels [n], got"
+                f" {list(images.shape)} and {list(labels.shape)}"
             )
         upright = images.swapaxes(1, 2) if transposed else images
         parts.append((upright[:, None], labels.astype(np.int64) - first_label))
@@ -371,6 +371,6 @@ def _open_torchvision_dataset(
             return getattr(datasets, class_name)(str(root), **split_options)
         except RuntimeError as error:
             raise FileNotFoundError(
-                f"dataset {dataset_name}: {root} should hold {expected_files}, complete and as published "
-                "(torchvision checks them); or set dataset.download=true"
+                f"dataset {dataset_name}: {root} should hold {expected_files}, complete and as"
+                " published (torchvision checks them); or set dataset.download=true"
             ) from error

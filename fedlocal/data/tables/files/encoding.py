@@ -68,7 +68,7 @@ def read_text_sample(path: Path, file: BinaryIO, user_encoding: str | None) -> t
 
 
 def check_cp1252_fallback(path: Path, file: BinaryIO, failed_encoding: str) -> None:
-    """After decoding with `failed_encoding` has failed, raise FileRefused unless cp1252 clearly fits.
+    """After decoding with `failed_encoding` fails, raise FileRefused unless cp1252 clearly fits.
 
     Spreadsheets write cp1252 in western Europe and in America. A file that is partly valid UTF-8,
     or for which another encoding than UTF-8 was tried, is always rejected.
@@ -97,8 +97,8 @@ def check_cp1252_fallback(path: Path, file: BinaryIO, failed_encoding: str) -> N
         raise FileRefused(f"{path}: not {failed_encoding}; save the file as UTF-8")
     if not is_cp1252:
         raise FileRefused(
-            f"{path}, line {reported_number}: not {failed_encoding}; save the file as UTF-8, or set the"
-            " encoding that decodes it correctly (on the command line dataset.encoding=...):"
+            f"{path}, line {reported_number}: not {failed_encoding}; save the file as UTF-8, or set"
+            " the encoding that decodes it correctly (on the command line dataset.encoding=...):"
             f" {_describe_decodings(reported_line)}"
         )
 

@@ -20,7 +20,7 @@ def require_reader_package(path: Path, package: str) -> None:
 
 
 def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, list[int], str, str]:
-    """Convert the worksheet `sheet_name` to CSV; None selects the first sheet that looks like a table.
+    """Convert worksheet `sheet_name` to CSV; None selects the first sheet that looks like a table.
 
     Returns:
         The CSV content in UTF-8; the CSV line at which each worksheet row starts; the worksheet's

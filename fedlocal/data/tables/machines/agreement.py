@@ -122,7 +122,7 @@ class _MachineDataFormat(NamedTuple):
 
 
 def _parse_machine_data_format(machine_name: str, format_json: str) -> _MachineDataFormat:
-    """Parse the JSON summary of columns, classes and preprocessing that machine `machine_name` has sent.
+    """Parse the JSON summary of columns, classes and preprocessing sent by `machine_name`.
 
     If the summary lacks a schema, which holds the class indices and hashes of the column names, one
     is derived from the listed classes and columns.
