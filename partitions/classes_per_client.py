@@ -78,7 +78,7 @@ def classes_per_client(
 def _explain_class_count_mismatch(
     assignment: NDArray[np.bool_], requested_classes: int, min_size: int
 ) -> str:
-    """Return the reason, for a warning, why some clients do not hold exactly `requested_classes` classes.
+    """Explain, for a warning, why some clients do not hold exactly `requested_classes` classes.
 
     `assignment` [C, K] is True where class c is assigned to client k.
     """
@@ -98,7 +98,7 @@ def _explain_class_count_mismatch(
 def _assign_classes(
     class_sizes: IntArray, num_clients: int, requested_classes: int, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
-    """Randomly choose which classes each client holds, aiming at `requested_classes` classes per client.
+    """Randomly choose which classes each client holds, aiming at `requested_classes` per client.
 
     Every class goes to at least one client, and to at most as many clients as it has examples
     (`class_sizes`). These limits can give a client more or fewer classes.

@@ -166,7 +166,7 @@ def is_optional_score(sim: Simulation, name: str) -> bool:
 
 
 def format_client_column(metric_name: str, statistic: str) -> str:
-    """Return the name of the column that holds a statistic of the metric `metric_name` over clients.
+    """Return the name of the column that holds a statistic of `metric_name` over clients.
 
     >>> format_client_column("accuracy", "mean"), format_client_column("global.accuracy", "mean")
     ('client_accuracy_mean', 'global_client_accuracy_mean')

@@ -207,7 +207,7 @@ def _warn_of_mutation(change_description: str, on_clients: bool) -> None:
         " value"
     )
     warn(
-        f"{change_description} during the run, {effect}; keep it in the state that the component's hooks"
-        " receive and return",
+        f"{change_description} during the run, {effect}; keep it in the state that the component's"
+        " hooks receive and return",
         stacklevel=2,
     )

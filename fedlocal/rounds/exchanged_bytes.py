@@ -64,7 +64,7 @@ def summarize_exchanged_bytes(state: RunState) -> dict[str, int]:
 
 
 def build_exchanged_bytes_summary(total_bytes: int, first_round: int) -> dict[str, int]:
-    """Return the run summary's entries for `total_bytes` bytes of measured traffic between processes.
+    """Return the run summary's entries for `total_bytes` of measured traffic between processes.
 
     "exchanged_bytes" holds the total. If the measurement began after round 1, as it may in a
     resumed run, "exchanged_from_round" holds `first_round`.

@@ -50,7 +50,7 @@ def resolve_min_max_mode(
 
 
 def check_min_max_mode(setting_name: str, mode: str) -> None:
-    """Raise ValueError unless `mode`, the value of the option `setting_name`, is auto, max or min."""
+    """Raise ValueError unless `mode`, the value of `setting_name`, is auto, max or min."""
     if mode not in get_args(Mode):
         raise ValueError(f"{setting_name} must be auto, max or min, got {mode!r}")
 

@@ -112,7 +112,7 @@ def _all_reduce_gradient_sums(
 
 
 def _should_stream_gradient_sum(sim: Simulation, num_clients: int) -> bool:
-    """Return whether to keep only a running sum of `num_clients` clients' gradients, to save memory.
+    """Return whether to keep only a running sum of the clients' gradients, to save memory.
 
     This is so if their stack would be too large, and the strategy reads no individual gradient.
     """

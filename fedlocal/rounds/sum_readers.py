@@ -91,7 +91,7 @@ def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[R
 
 
 def _find_overriding_components(component: Component, method_name: str) -> Iterator[Component]:
-    """Yield a gradient correction or client optimizer if it overrides the base class's `method_name`.
+    """Yield a gradient correction or client optimizer if it overrides the base `method_name`.
 
     If `component` is a wrapper that only delegates the method, the components inside it are
     searched instead, recursively.

@@ -115,7 +115,7 @@ def get_eager_fallback_reason(state: RunState) -> str:
 
 
 def find_last_trace_check_round(round_number: int) -> int:
-    """Return the latest round, up to `round_number`, in which traced steps are compared with eager ones.
+    """Return the latest round, up to `round_number`, that compares traced and eager steps.
 
     These checks are scheduled in rounds 1, 2, 4, ..., 32, and then in every 32nd round.
 

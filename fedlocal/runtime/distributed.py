@@ -178,7 +178,7 @@ def _compute_across_ranks(
 
 
 def _select_clients_round_inputs(cohort_work: CohortWork, client_positions: IntArray) -> CohortWork:
-    """Return a round's training inputs, such as mini-batches, for only the clients at `client_positions`."""
+    """Return a round's training inputs, such as mini-batches, for `client_positions` only."""
 
     def select_rows(field: Any) -> Any:
         if isinstance(field, list):

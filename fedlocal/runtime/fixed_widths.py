@@ -21,7 +21,7 @@ _Scan = Callable[[Tree, Tree, Tree], Tree]
 
 
 def split_clients_into_fixed_sizes(num_clients: int, max_width: int) -> Iterator[tuple[slice, int]]:
-    """Split `num_clients` clients into batches of at most three sizes, to limit the CUDA graphs needed.
+    """Split the clients into batches of at most three sizes, to limit the CUDA graphs needed.
 
     A batch's width, its number of clients including padding, is `max_width`, the square root of
     that rounded up, or 1.

@@ -171,7 +171,7 @@ def _iter_referenced_names(member: Any) -> Iterator[str]:
 
 
 def _sort_hooks_by_similarity(name: str, hook_names: list[str]) -> list[str]:
-    """Sort the overridable method names `hook_names` by their similarity to `name`, best match first."""
+    """Sort the overridable `hook_names` by their similarity to `name`, best match first."""
     return sorted(hook_names, key=lambda hook: -_score_name_similarity(name, hook))
 
 

@@ -320,14 +320,15 @@ def _check_message_tensor(
     """
     if tensor.numel() != declared_format.length:
         raise ValueError(
-            f"{compressor_name} encodes {tensor.numel()} values where its layout declares {declared_format.length};"
-            " declare as many as are sent"
+            f"{compressor_name} encodes {tensor.numel()} values where its layout declares"
+            f" {declared_format.length}; declare as many as are sent"
         )
     if declared_format.bits == 0 and tensor.is_floating_point() and tensor.dtype != dtype:
         raise ValueError(
-            f"{compressor_name} encodes {tensor.dtype} where its layout declares floating point of the run's"
-            f" {dtype}, which would be counted and sent; encode {dtype}, or the bits as unsigned"
-            f" integers with Field({declared_format.length}, bits={8 * tensor.dtype.itemsize})"
+            f"{compressor_name} encodes {tensor.dtype} where its layout declares floating point"
+            f" of the run's {dtype}, which would be counted and sent; encode {dtype}, or the"
+            " bits as unsigned integers with"
+            f" Field({declared_format.length}, bits={8 * tensor.dtype.itemsize})"
         )
 
 
@@ -350,7 +351,8 @@ def _pair_tensors_with_fields(
     is_nested = isinstance(message, tuple) and not isinstance(layout, Field)
     if not is_nested or len(message) != len(layout):
         raise ValueError(
-            f"{compressor_name} encodes a message whose structure differs from its layout; make the two match"
+            f"{compressor_name} encodes a message whose structure differs from its layout;"
+            " make the two match"
         )
     for part, part_layout in zip(message, layout, strict=True):
         yield from _pair_tensors_with_fields(compressor_name, part, part_layout)

@@ -24,7 +24,7 @@ def stable_repr(self: Any) -> str:
 
 
 def keep_legacy_repr_name(legacy_name: str) -> Callable[[type[Value]], type[Value]]:
-    """Return a class decorator that makes a renamed dataclass keep its old `legacy_name` in its repr.
+    """Return a class decorator that makes a renamed dataclass keep `legacy_name` in its repr.
 
     A saved run is identified by a hash of its components' reprs, which a rename must not change.
     """

@@ -105,7 +105,7 @@ def _iter_block_ranges(num_groups: int, layout: _BitPackingLayout) -> Iterator[t
 
 @cache
 def _make_lane_mask(value_bits: int, lane_bits: int) -> np.uint64:
-    """Return a 64-bit mask with the lowest `value_bits` bits set in every field of `lane_bits` bits.
+    """Return a 64-bit mask with the lowest `value_bits` bits set in every `lane_bits`-bit field.
 
     For example, 4 bits in fields of 16 give 0x000F000F000F000F.
     """

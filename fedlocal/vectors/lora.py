@@ -71,8 +71,8 @@ def _inspect_lora_layer(layer_name: str, module: Any) -> Adapter:
     """
     if reason := _explain_unsupported_lora(module):
         raise ValueError(
-            f"this method combines one product B A for each linear layer, and {layer_name} {reason};"
-            " use plain LoRA on linear layers, or strategy=fedavg"
+            f"this method combines one product B A for each linear layer, and {layer_name}"
+            f" {reason}; use plain LoRA on linear layers, or strategy=fedavg"
         )
     (key,) = module.lora_A
     parts = f"lora_A.{key}", f"lora_B.{key}", "base_layer"

@@ -151,8 +151,8 @@ def test_a_run_says_how_it_ran_and_both_directions_of_its_bytes(cli):
     ("about", "line"),
     [
         (
-            f"{describe_vmap_groups(1, [3])}, in parallel threads; local steps recorded; one client at a"
-            " time: why",
+            f"{describe_vmap_groups(1, [3])}, in parallel threads; local steps recorded;"
+            " one client at a time: why",
             "3 clients train separately, in parallel threads; the local step is traced once and"
             " replayed; clients are not batched: why",
         ),

@@ -180,7 +180,7 @@ def _parse_event(cells: dict[str, str]) -> Event:
 
 
 def _parse_number(cells: dict[str, str], column: str, minimum: int, must_be_integer: bool) -> float:
-    """Parse a column's cell as a finite number >= `minimum`, and an integer if `must_be_integer`."""
+    """Parse a column's cell as a finite number >= `minimum`; an integer if `must_be_integer`."""
     with suppress(ValueError):
         value = float(cells[column])
         if minimum <= value < inf and (value.is_integer() or not must_be_integer):

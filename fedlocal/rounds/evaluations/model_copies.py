@@ -56,8 +56,8 @@ def run_model_metrics_on_copies(
     )
     if changed := find_changed_frozen_parameter(objective.evaluated, checksums):
         raise ValueError(
-            f"{error_label}: a ModelMetric has changed the frozen parameter {changed}, and there is no"
-            " memory for a copy; do not write to frozen weights, for example by merging adapters"
+            f"{error_label}: a ModelMetric has changed the frozen parameter {changed}, and there is"
+            " no memory for a copy; do not write to frozen weights, for example by merging adapters"
         )
     return scores
 

@@ -102,7 +102,7 @@ class Evaluate:
 def sample_train_loss_examples(
     evaluate: Evaluate, example_indices: IntArray, seed: int
 ) -> IntArray:
-    """Choose the fixed random subset of the example indices `example_indices` that measures the train loss.
+    """Choose the fixed random subset of `example_indices` that measures the train loss.
 
     The subset has at most `evaluate.train_examples` examples; 0 keeps all of them.
     """

@@ -42,7 +42,7 @@ def carry_over_late_updates(sim: Simulation, outcome: Outcome) -> Outcome:
 def _select_updates(
     received: ReceivedUpdates, mask: NDArray[np.bool_], added_staleness: int = 0
 ) -> ReceivedUpdates:
-    """Return the client updates where `mask` is True, with `added_staleness` rounds added to the staleness.
+    """Return the client updates where `mask` is True, made `added_staleness` rounds staler.
 
     The aggregation weights are not adjusted, so the caller must recompute them.
     """

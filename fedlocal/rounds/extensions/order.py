@@ -143,8 +143,8 @@ def _check_custom_hooks(sim: Simulation, extension: Extension, extension_name: s
         )
     if sim.find(EpsilonColumn) is not None and points != ["measure"]:
         raise ValueError(
-            f"{extension_name} has {points[0]}, which privacy does not account for; in a private run an"
-            " extension may only measure"
+            f"{extension_name} has {points[0]}, which privacy does not account for; in a private"
+            " run an extension may only measure"
         )
     if not has_synchronous_rounds(sim) and (
         lacking := list_overridden_hooks(extension, *SYNCHRONOUS_HOOKS)
@@ -174,7 +174,8 @@ def _check_custom_columns(sim: Simulation, extension: Extension, extension_name:
         used_columns.remove(TRAIN_OBJECTIVE)
     for column in sorted({*columns} & used_columns):
         raise ValueError(
-            f"{extension_name} names the column {column}, which is taken; give the column another name"
+            f"{extension_name} names the column {column}, which is taken; give the column another"
+            " name"
         )
 
 
@@ -187,7 +188,7 @@ def _check_strategy_assumptions(sim: Simulation, extension: Extension, extension
     for slot, component in sim.strategy.components():
         for broken in sorted(component.requires & extension.breaks, key=str):
             raise ValueError(
-                f"{slot}={component} needs: {describe_run_requirement(broken)}; {extension_name} may break that."
-                " Use another method, or, if the extension keeps this guarantee, set"
-                " breaks = frozenset() in its class"
+                f"{slot}={component} needs: {describe_run_requirement(broken)}; {extension_name}"
+                " may break that. Use another method, or, if the extension keeps this guarantee,"
+                " set breaks = frozenset() in its class"
             )

@@ -32,9 +32,9 @@ def split_off_trusted_examples(
     num_valid = 0 if validation_set is None else len(validation_set.x)
     if validation_set is None or num_valid < num_trusted:
         raise ValueError(
-            f"mixing.root_examples={num_trusted} takes the server's clean examples from the validation"
-            f" set, which has {num_valid}; give dataset.validation_fraction=0.1 or more, or fewer"
-            " examples; from Python validation=(x, y), or FLTrust(root=(x, y))"
+            f"mixing.root_examples={num_trusted} takes the server's clean examples from the"
+            f" validation set, which has {num_valid}; give dataset.validation_fraction=0.1 or more,"
+            " or fewer examples; from Python validation=(x, y), or FLTrust(root=(x, y))"
         )
     order = create_generator(seed, Purpose.MIXING, client=1).permutation(num_valid)
     root, rest = (

@@ -303,13 +303,13 @@ class Account:
 
 @lru_cache(maxsize=4096)
 def _compute_epsilon(cohorts: Cohorts, noise_multiplier: float, delta: float, rounds: int) -> float:
-    """Return epsilon after `rounds` rounds with the noise multiplier `noise_multiplier`, with caching."""
+    """Return epsilon after `rounds` rounds with `noise_multiplier`, with caching."""
     return float(compute_epsilon_curve(cohorts, noise_multiplier, delta)(rounds))
 
 
 @lru_cache(maxsize=16)
 def compute_epsilon_curve(cohorts: Cohorts, noise_multiplier: float, delta: float) -> EpsilonCurve:
-    """Return a function from the number of rounds to epsilon, for the noise multiplier `noise_multiplier`.
+    """Return a function from the number of rounds to epsilon, for `noise_multiplier`.
 
     `cohorts` states how clients are sampled. The function is cached, since building it takes about
     a second, and calling it milliseconds.

@@ -414,6 +414,6 @@ def _reject_unaccounted_leak(
         accounted_data: The data that the privacy accounting does cover.
     """
     raise ValueError(
-        f"{setting} reads {leaked_data} in addition to {accounted_data}, which privacy does not account"
-        f" for; use {remedy}"
+        f"{setting} reads {leaked_data} in addition to {accounted_data}, which privacy does not"
+        f" account for; use {remedy}"
     )

@@ -8,7 +8,7 @@ SELECTION_METHODS = "cohort", "select", "choose"
 
 
 def is_unmodified_sampler(sampling: Sampling, *sampler_classes: type[Sampling]) -> bool:
-    """Return whether a client sampler is an instance of one of `sampler_classes`, and selects alike.
+    """Return whether a client sampler is an instance of `sampler_classes`, and selects alike.
 
     It is false for a subclass that overrides a selection method. Privacy accounting cannot rely on
     such a sampler, which may favor some clients or reveal which clients take part.

@@ -59,7 +59,7 @@ def measure_rank_message_size(sim: Simulation) -> MessageSize:
 def try_pack_losslessly(
     sim: Simulation, messages: Tree, num_clients: int
 ) -> tuple[bytes, Tree] | None:
-    """Bit-pack the compressed updates of `num_clients` clients, and verify that no value is changed.
+    """Bit-pack the clients' compressed updates, and verify that no value is changed.
 
     The codes of a diverged update may not fit their fields, and a user's compressor may declare
     fewer bits than its tensors need.

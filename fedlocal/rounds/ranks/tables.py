@@ -162,7 +162,7 @@ def _exchange_states(
 def _transfer_states(
     table: ClientTable, ids: IntArray, ranks: Ranks, source_rank: int, target_rank: int | None
 ) -> Iterator[StateChunk]:
-    """Send the states of the clients `ids` from the rank `source_rank` to `target_rank` (None: all ranks).
+    """Send the states of clients `ids` from `source_rank` to `target_rank` (None: all ranks).
 
     A receiving rank yields chunks (client ids, states on the CPU). Other ranks yield nothing, but
     the sender must still exhaust the generator.

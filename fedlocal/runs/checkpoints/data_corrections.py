@@ -18,7 +18,7 @@ from fedlocal.utils.formats import parse_major_minor
 
 
 def is_saved_before_0_7(saved_identity: Identity | None) -> bool:
-    """Return whether the checkpoint with the identity `saved_identity` was written before fedlocal 0.7.
+    """Return whether the checkpoint with `saved_identity` was written before fedlocal 0.7.
 
     The result is False if `saved_identity` is None, which means that there is no checkpoint.
     """

@@ -309,7 +309,10 @@ def _describe_object(value: Any) -> str:
     attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
     public = {key: member for key, member in attributes.items() if not key.startswith("_")}
     children = {key: describe_reproducibly(member) for key, member in value.named_children()}
-    return f"{class_path} {describe_reproducibly(public)} {describe_reproducibly(value.state_dict())} {children}"
+    return (
+        f"{class_path} {describe_reproducibly(public)}"
+        f" {describe_reproducibly(value.state_dict())} {children}"
+    )
 
 
 def _digest_repr(value: Any) -> str:

@@ -48,8 +48,8 @@ def describe_wrong_best_round(sim: MethodSimulation, saved_progress: Progress) -
     if not values or saved_progress.best.value == select_best(values):
         return []
     return [
-        f"did not keep the round with the best {column} up to round {len(saved_progress.history)}; only"
-        " later rounds can replace the kept one, so run it again in a new folder"
+        f"did not keep the round with the best {column} up to round {len(saved_progress.history)};"
+        " only later rounds can replace the kept one, so run it again in a new folder"
     ]
 
 

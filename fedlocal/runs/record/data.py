@@ -137,4 +137,7 @@ def _build_streamed_digest_suffix(clients: Clients, other_dataset_sizes: Sequenc
     """
     if not isinstance(clients.x, StreamedInputs):
         return ""
-    return f" {digest_data_and_partition([clients.y, np.array(other_dataset_sizes)], clients, use_file_fingerprints=False)}"
+    data_digest = digest_data_and_partition(
+        [clients.y, np.array(other_dataset_sizes)], clients, use_file_fingerprints=False
+    )
+    return f" {data_digest}"

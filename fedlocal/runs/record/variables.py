@@ -92,8 +92,10 @@ def format_comparable_variable(name: str, value: Any) -> str | None:
     Numbers, strings, their collections and small arrays are formatted. Other objects give None, as
     do file paths and devices, which are recognized by the value or by the variable's `name`.
 
-    >>> format_comparable_variable("mode", "sum"), format_comparable_variable("cache_dir", "a"), format_comparable_variable("x", "a/b")
-    ("'sum'", None, None)
+    >>> format_comparable_variable("mode", "sum")
+    "'sum'"
+    >>> format_comparable_variable("cache_dir", "a"), format_comparable_variable("x", "a/b")
+    (None, None)
     """
     if type(value) in (Tensor, np.ndarray) and not getattr(value, "requires_grad", False):
         # Sparse and meta tensors, and those that a transform has left behind, have no values.

@@ -21,7 +21,7 @@ def write_client_names(folder: Path, names: Sequence[str] | None) -> None:
 
 
 def read_client_names(folder: Path, expected_count: int) -> list[str] | None:
-    """Read the clients' names from a run folder, expecting `expected_count`; None if none are stored.
+    """Read the `expected_count` client names from a run folder; None if none are stored.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.

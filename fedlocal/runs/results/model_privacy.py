@@ -38,7 +38,7 @@ def get_dp_guarantee(privacy_report: Mapping[str, Any]) -> Guarantee | None:
 
 
 def write_dp_guarantee(model_file: Path, guarantee: Guarantee | None) -> None:
-    """Add epsilon and delta, if given, to the metadata of the temporary safetensors file `model_file`.
+    """Add epsilon and delta, if given, to the metadata of the temporary safetensors file.
 
     The header is rewritten with sorted metadata to keep the file reproducible, because the
     safetensors library orders metadata at random.

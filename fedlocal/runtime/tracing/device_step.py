@@ -132,7 +132,7 @@ def _rewrite_updates_in_place(graph: GraphModule) -> None:
 
 
 def _can_overwrite(result_node: Node, input_node: Node, node_positions: dict[Node, int]) -> bool:
-    """Return whether the elementwise node `result_node` can safely write its result into the input `input_node`.
+    """Return whether the elementwise `result_node` can safely write its result into `input_node`.
 
     Their memory layouts must match, and no later node may read `input_node` or a view of it.
     `node_positions` gives each node's position in the graph.

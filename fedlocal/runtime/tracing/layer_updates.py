@@ -77,7 +77,7 @@ def _find_update_nodes(gradient: Node) -> list[Node]:
 
 
 def _split_update_by_layer(gradient: Node, update_nodes: list[Node]) -> None:
-    """Replace the nodes in `update_nodes` by copies that each work on a slice of the flat parameters.
+    """Replace `update_nodes` by copies that each work on a slice of the flat parameters.
 
     `gradient` concatenates the layers' gradients, and `update_nodes` lists the elementwise
     optimizer operations on it. A slice is one large layer, or adjacent small layers. Without a

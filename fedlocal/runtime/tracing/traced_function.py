@@ -252,7 +252,7 @@ class TracedFunction:
 
 
 def _run_with_fixed_seed(runnable_trace: _RunnableTrace, arguments: Tree) -> Tree:
-    """Run a trace on the arguments `arguments` with a fixed seed, for comparison with the eager result.
+    """Run a trace on `arguments` with a fixed seed, for comparison with the eager result.
 
     If the trace has an in-place variant, that variant runs on a copy of the state, so that the
     comparison covers its additional graph optimizations.
@@ -266,7 +266,7 @@ def _run_with_fixed_seed(runnable_trace: _RunnableTrace, arguments: Tree) -> Tre
 
 
 def _fixed_seed_context(device_source: Tree) -> AbstractContextManager[None]:
-    """Return a context that seeds the random generators with 0; `device_source` only supplies the device.
+    """Return a context that seeds the random generators with 0, for `device_source`'s device.
 
     User code then draws the same random numbers in a traced and in an eager call.
     """

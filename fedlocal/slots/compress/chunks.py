@@ -71,7 +71,7 @@ def compute_tilings(shapes: Shapes, max_side: int, size: int) -> list[Tiling]:
 
 
 def _divide_evenly(total_length: int, max_length: int) -> tuple[int, int]:
-    """Divide `total_length` into equal parts of at most `max_length`; return their count and length."""
+    """Divide `total_length` into equal parts of at most `max_length`; return (count, length)."""
     part = next(n for n in range(min(total_length, max_length), 0, -1) if total_length % n == 0)
     return total_length // part, part
 

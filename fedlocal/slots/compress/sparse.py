@@ -187,8 +187,10 @@ def compute_tie_broken_scores(v: Tensor, k: int, stabilize_order: bool = False) 
     `stabilize_order` also breaks the ties that decide the order of `topk`, which takes longer.
 
     >>> v = torch.tensor([0.3, 5.0, -0.1 - 0.2], dtype=torch.float64)
-    >>> v.abs().topk(2).indices.tolist(), compute_tie_broken_scores(v, 2).abs().topk(2).indices.tolist()
-    ([1, 2], [1, 0])
+    >>> v.abs().topk(2).indices.tolist()
+    [1, 2]
+    >>> compute_tie_broken_scores(v, 2).abs().topk(2).indices.tolist()
+    [1, 0]
     """
     if v.dtype != torch.float64:
         return v

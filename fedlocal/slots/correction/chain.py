@@ -194,7 +194,7 @@ class Chain(Correction, Delegates):
         )
 
     def _zip_parts(self, *trees: Tree) -> Iterator[tuple[Any, ...]]:
-        """Yield (correction, its entry of each tree); the trees come from `_pack_trees_unless_all_empty`."""
+        """Yield (correction, its entry of each tree made by `_pack_trees_unless_all_empty`)."""
         nothing = ((),) * len(self.parts)
         return zip(self.parts, *(tree or nothing for tree in trees), strict=True)
 

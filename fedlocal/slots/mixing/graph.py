@@ -309,7 +309,7 @@ def check_graph(
 def _check_row_and_column_sums(
     graph: Graph, matrices: "list[csr_array]", check_rows: bool, check_columns: bool
 ) -> None:
-    """Raise ValueError unless the rows (if `check_rows`) and columns (if `check_columns`) sum to 1."""
+    """Raise ValueError unless rows (if `check_rows`) and columns (if `check_columns`) sum to 1."""
     for name, wanted, axis in (("row", check_rows, 1), ("column", check_columns, 0)):
         sums = np.concatenate([matrix.sum(axis) for matrix in matrices])
         if wanted and np.abs(sums - 1).max() >= TOLERANCE:

@@ -77,8 +77,8 @@ def choose_torus_shape(num_nodes: int) -> tuple[int, int]:
     height = next(h for h in range(isqrt(num_nodes), 0, -1) if num_nodes % h == 0)
     if height == 1 and num_nodes > 3:
         raise ValueError(
-            f"a torus needs a x b nodes with a, b >= 2, and {num_nodes} is prime; use another number of"
-            " clients, or graph=ring"
+            f"a torus needs a x b nodes with a, b >= 2, and {num_nodes} is prime; use another"
+            " number of clients, or graph=ring"
         )
     return height, num_nodes // height
 
@@ -162,8 +162,8 @@ def draw_connected_random_graph(num_nodes: int, p: float, seed: int, directed: b
         if find_unreachable_pair(links) is None:
             return links
     raise ValueError(
-        f"none of {MAX_DRAWS} random graphs with p={p} on {num_nodes} nodes was connected; a p above"
-        f" log(n) / n = {np.log(num_nodes) / num_nodes:.2g} usually is"
+        f"none of {MAX_DRAWS} random graphs with p={p} on {num_nodes} nodes was connected; a p"
+        f" above log(n) / n = {np.log(num_nodes) / num_nodes:.2g} usually is"
     )
 
 
@@ -188,7 +188,7 @@ def find_unreachable_pair(adjacency: "csr_array") -> tuple[int, int] | None:
 def compute_mixing_weights(
     adjacency: "csr_array", scheme: WeightScheme = "metropolis"
 ) -> "csr_array":
-    """Return the gossip averaging weights W [n, n] for a graph with the adjacency matrix `adjacency`.
+    """Return the gossip averaging weights W [n, n] for a graph's `adjacency` matrix.
 
     W[i, j] is the weight that node i gives to the model of node j. With "metropolis", an edge gets
     1 / (1 + the larger degree of its two nodes). With "uniform", it gets 1 / (1 + the largest

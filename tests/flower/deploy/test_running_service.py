@@ -35,7 +35,10 @@ def test_a_service_with_other_code_needs_a_restart(
     folder = deployment / machine
     (folder / lock).mkdir(exist_ok=True)
     owner = f"process 1 on host (fedlocal {version})"
-    advice = f"still runs fedlocal {version}, and fedlocal {get_version_with_source_hash()} is installed; restart"
+    advice = (
+        f"still runs fedlocal {version}, and fedlocal {get_version_with_source_hash()}"
+        " is installed; restart"
+    )
     with served(deployment, superlink_like):
         # A killed service leaves its file behind.
         (folder / lock / LOCK).write_text(owner)

@@ -127,7 +127,7 @@ def _take_vardi_zhang_step(
 def compute_geometric_median(
     initial_guess: Tensor, rows: Tensor, weights: Tensor, smoothing: float = 0.0
 ) -> Tensor:
-    """Return the geometric median of the rows, [P]; `initial_guess` itself if it is already optimal.
+    """Return the geometric median of the rows, [P]; `initial_guess` itself if already optimal.
 
     The result is exact to about eight digits. It depends only on the distances between the rows, so
     the search has as many dimensions as there are rows, however long the rows are.
