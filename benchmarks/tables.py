@@ -19,7 +19,7 @@ import pandas as pd
 
 READERS = {
     "pandas.read_csv": "pandas.read_csv(path)",
-    "read_sheet": "read_sheet(Path(path))",
+    "read_table_file": "read_table_file(Path(path))",
     "read_table, to float32 arrays": "read_table(path)",
 }
 PROGRAM = """

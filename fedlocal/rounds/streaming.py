@@ -171,6 +171,6 @@ def sum_stacked_updates(
 def create_state_buffer_pool(sim: Simulation) -> BufferPool:
     """Create an empty pool of reusable memory for large client states.
 
-    `sim` is unused; it lets `sim.once(create_pool)` keep one pool per run.
+    `sim` is unused; it lets `sim.once(create_state_buffer_pool)` keep one pool per run.
     """
     return BufferPool()

@@ -23,7 +23,7 @@ def stable_repr(self: Any) -> str:
     return f"{_STORED_NAMES.get(type(self), type(self).__qualname__)}({', '.join(shown)})"
 
 
-def keep_legacy_repr_name(legacy_name: str) -> Callable[[type[Value]], type[Value]]:
+def stored_as(legacy_name: str) -> Callable[[type[Value]], type[Value]]:
     """Return a class decorator that makes a renamed dataclass keep `legacy_name` in its repr.
 
     A saved run is identified by a hash of its components' reprs, which a rename must not change.

@@ -21,7 +21,7 @@ def compared_names(path):
     for node in ast.walk(ast.parse(path.read_text())):
         is_call = isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
         if isinstance(node, ast.Compare | ast.MatchClass) or (
-            is_call and node.func.id in ("isinstance", "issubclass", "find_period")
+            is_call and node.func.id in ("isinstance", "issubclass", "find_period_of_type")
         ):
             yield from (each.id for each in ast.walk(node) if isinstance(each, ast.Name))
 

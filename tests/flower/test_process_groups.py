@@ -72,8 +72,8 @@ import signal, subprocess, sys
 from pathlib import Path
 signal.signal(signal.SIGINT, signal.default_int_handler)
 sys.path.insert(0, {folder!r})
-from process_groups import open_process_group
-with open_process_group(Path({home!r})) as start:
+from process_groups import open_subprocess_group
+with open_subprocess_group(Path({home!r})) as start:
     program = start({sleepers}, stdout=subprocess.PIPE)
     print(program.pid, program.stdout.readline().strip(), flush=True)
     sys.stdin.read()

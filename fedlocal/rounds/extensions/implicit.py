@@ -12,14 +12,14 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import Attendance
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.stable_repr import keep_legacy_repr_name
+from fedlocal.utils.stable_repr import stored_as
 from fedlocal.vectors.lengths import l2_norm
 from fedlocal.vectors.trees import leaves
 
 log = get_logger(__name__)
 
 
-@keep_legacy_repr_name("Polls")
+@stored_as("Polls")
 @dataclass(frozen=True)
 class LossPollTraffic(Extension):
     """Adds the traffic of loss-based client selection to each round's byte counts.
@@ -58,7 +58,7 @@ class LossPollTraffic(Extension):
         return now._replace(record=record, answers=now.answers._replace(reached=reached))
 
 
-@keep_legacy_repr_name("Observes")
+@stored_as("Observes")
 @dataclass(frozen=True)
 class SamplerFeedback(Extension):
     """Passes each client's loss, duration and update norm to an adaptive client sampler.
@@ -97,7 +97,7 @@ class SamplerFeedback(Extension):
         return now._replace(after=now.after._replace(sampling=sampling))
 
 
-@keep_legacy_repr_name("EnoughUpdates")
+@stored_as("EnoughUpdates")
 @dataclass(frozen=True)
 class MinimumUpdateCheck(Extension):
     """Skips a round's aggregation if fewer updates arrived than the aggregation rule needs.
@@ -123,7 +123,7 @@ class MinimumUpdateCheck(Extension):
         return now._replace(after=now.after._replace(clients=clients), received=None)
 
 
-@keep_legacy_repr_name("Epsilon")
+@stored_as("Epsilon")
 @dataclass(frozen=True)
 class EpsilonColumn(Extension):
     """Reports the privacy budget (epsilon) that the rounds so far have spent, as a column."""

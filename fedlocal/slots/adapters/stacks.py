@@ -17,7 +17,7 @@ from fedlocal.slots.compress.base import Compressor, Field, OptionalField
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.stable_repr import keep_legacy_repr_name
+from fedlocal.utils.stable_repr import stored_as
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 
@@ -176,7 +176,7 @@ class Stacks(FactorLink, ForwardsUpdates):
         return factors
 
 
-@keep_legacy_repr_name("BesideMerged")
+@stored_as("BesideMerged")
 @dataclass(frozen=True)
 class AdapterOnlyOptimizer(OptimizerWrapper):
     """A client optimizer wrapper that skips the base weights under LoRA adapters.

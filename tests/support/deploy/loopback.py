@@ -49,7 +49,7 @@ class LocalDeployment:
 
     Attributes:
         folder: Folder of the files of `fedlocal-deploy init`, and of logs.
-        mark: Mark of every process of the deployment; see `processes.find_marked_processes`.
+        mark: Mark of every process of the deployment; see `processes.find_processes_by_env_tag`.
     """
 
     def __init__(
