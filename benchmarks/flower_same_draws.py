@@ -18,7 +18,7 @@ from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from fedlocal.flower.app_bundle import print_outcome_on_exit
+from fedlocal.flower.app_bundle import announce_end
 from fedlocal.flower.inprocess_node import isolate_random_state
 
 # Environment variable: the folder of the files.
@@ -56,7 +56,7 @@ class SameServer(ServerApp):
         self._app = app
 
     def __call__(self, grid: Grid, context: Context) -> None:
-        with print_outcome_on_exit(), isolate_random_state(0):
+        with announce_end(), isolate_random_state(0):
             self._app(OrderedGrid(grid), context)
 
 

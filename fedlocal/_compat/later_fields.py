@@ -165,11 +165,11 @@ def _find_repurposed_names(later: LaterFields, subclass: type) -> frozenset[str]
 
 
 def _find_redeclared_names(later: LaterFields, subclass: type) -> frozenset[str]:
-    """Return the names of newer base-class fields that the subclass `subclass` declares again.
+    """Return the newer fields of a base class whose names a user's subclass uses for itself.
 
-    The candidates are the fields that `later.base` gained after its first release. A name counts
-    only if it is defined or used by a class that replaces the base's computation, by overriding one
-    of `later.methods`.
+    For example, a subclass of `CropFlip` may have had its own `rotation` before `CropFlip` gained
+    that field. A name counts if the user's classes define it, and if one of them that overrides a
+    method in `later.methods` defines or reads it.
     """
     subclasses = _list_mro_without_base(later.base, subclass)
     overriders = [one for one in subclasses if vars(one).keys() & {*later.methods}]

@@ -120,8 +120,10 @@ def list_overrides_exempt_from_rounding(
 
     Args:
         sweep_folder: Folder of the sweep.
-        has_numbered_folders: Whether the jobs' folders are numbered. A run can then be found by its
-            rounded values, so only the overrides that rounding leaves unchanged are yielded.
+        has_numbered_folders: Whether the jobs' folders are numbered instead of named by their
+            overrides. A named folder is found only by the exact stored text, so all overrides are
+            yielded. A numbered one is also found by rounded values, so overrides with
+            floating-point noise are left out, and get corrected.
     """
     for path in sweep_folder.rglob(ORIGIN):
         # A job reports its own damaged file.

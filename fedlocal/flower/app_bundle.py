@@ -32,9 +32,9 @@ app = ServerApp()
 
 @app.main()
 def main(grid, context):
-    from fedlocal.flower.app_bundle import print_outcome_on_exit
+    from fedlocal.flower.app_bundle import announce_end
 
-    with print_outcome_on_exit():
+    with announce_end():
         from {module} import {attribute}
 
         {attribute}(grid, context)
@@ -110,11 +110,12 @@ def to_plain_config(values: Mapping[str, ConfigValue]) -> dict[str, ConfigValue]
 
 
 @contextmanager
-def print_outcome_on_exit() -> Iterator[None]:
+def announce_end() -> Iterator[None]:
     """Print whether the block completed or failed, so that a launcher sees the ServerApp end.
 
     The line starts with the value of the environment variable `FEDLOCAL_RUN`, which `run_app` looks
-    for in the output. Nothing is printed if that variable is unset.
+    for in the output. Nothing is printed if that variable is unset. Apps that earlier versions have
+    generated import this function, so its name must stay.
     """
     outcome = "completed"
     try:

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 __all__ = ["Distributed", "Loop", "Vmapped", "resolve_runtime"]
 
 RUNTIMES = {"vmapped": "Vmapped", "loop": "Loop", "distributed": "Distributed"}
-MODULE_BY_NAME = {"Distributed": "distributed", "Loop": "loop", "Vmapped": "vmapped"}
+HOMES = {"Distributed": "distributed", "Loop": "loop", "Vmapped": "vmapped"}
 
 
-__getattr__, __dir__ = create_lazy_exports(__name__, MODULE_BY_NAME)
+__getattr__, __dir__ = create_lazy_exports(__name__, HOMES)
 
 
 def resolve_runtime(runtime: "str | Runtime") -> "Runtime":

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from fedlocal.flower.app_bundle import (
     END_MARKER_VARIABLE,
-    print_outcome_on_exit,
+    announce_end,
     to_plain_config,
     write_app,
 )
@@ -139,14 +139,14 @@ def test_names_are_checked_before_anything_is_written(tmp_path, name, server, cl
 
 def test_the_end_is_announced_behind_the_mark(monkeypatch, capsys):
     monkeypatch.setenv(END_MARKER_VARIABLE, "4f1e")
-    with print_outcome_on_exit():
+    with announce_end():
         print("working")
     assert capsys.readouterr().out == "working\n4f1e completed\n"
 
 
 def test_a_failure_is_announced_in_one_line(monkeypatch, capsys):
     monkeypatch.setenv(END_MARKER_VARIABLE, "4f1e")
-    with pytest.raises(ValueError), print_outcome_on_exit():
+    with pytest.raises(ValueError), announce_end():
         raise ValueError("two\n  lines")
     out, err = capsys.readouterr()
     assert out == "4f1e failed: ValueError: two lines\n"
@@ -155,8 +155,8 @@ def test_a_failure_is_announced_in_one_line(monkeypatch, capsys):
 
 def test_without_a_mark_nothing_is_said(monkeypatch, capsys):
     monkeypatch.delenv(END_MARKER_VARIABLE, raising=False)
-    with pytest.raises(KeyError), print_outcome_on_exit():
+    with pytest.raises(KeyError), announce_end():
         raise KeyError("x")
-    with print_outcome_on_exit():
+    with announce_end():
         pass
     assert capsys.readouterr() == ("", "")
