@@ -11,7 +11,7 @@ from fedlocal.api.definition import Algorithm, Environment
 from fedlocal.api.run_checks import check_cohort_size
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.sources import ExampleSet
-from fedlocal.methods.batches import Poison
+from fedlocal.methods.batches import PoisonedData
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.methods.protocol import OPTIMIZERS, RunProtocol, is_model_poisoning_attack
 from fedlocal.methods.simulation import MethodSimulation
@@ -127,7 +127,7 @@ def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
     if not isinstance(attack, DataAttack):
         return sim
     (x, y), rows = poison_examples(attack, sim.clients, source.x, source.y, sim.seed)
-    poison = Poison(attack, replace(source, x=x, y=y), rows)
+    poison = PoisonedData(attack, replace(source, x=x, y=y), rows)
     sim = replace(sim, data=replace(sim.data, poison=poison))
     test = sim.test and sim.test.source
     if test is None or (triggered := attack.wanted(source.x, test.x, test.y)) is None:

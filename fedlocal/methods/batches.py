@@ -39,7 +39,7 @@ _BATCHES_RNG_STRIDE = 1 << 40
 _EPOCH_RNG_STRIDE = _BATCHES_RNG_STRIDE + (1 << 28)
 
 
-class Poison(NamedTuple):
+class PoisonedData(NamedTuple):
     """The training data of a data poisoning attack.
 
     Attributes:
@@ -75,7 +75,7 @@ class TrainingData:
     period: Period
     augment: Augment
     dense: DenseTargets | None
-    poison: Poison | None = None
+    poison: PoisonedData | None = None
 
     @cached_property
     def widths(self) -> IntArray:

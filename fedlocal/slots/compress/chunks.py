@@ -82,7 +82,7 @@ def _split_layers(v: Tensor, shapes: Shapes) -> tuple[Tensor, ...]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _TopKOfEach(TopK):
+class _PerChunkTopK(TopK):
     """Top-k within each chunk of one layer; indices are relative to the chunk.
 
     Attributes:
@@ -186,7 +186,7 @@ class ChunkedTopK(Compressor):
         """Return the pair (compressor, number of scalars) for each layer."""
         tilings = compute_tilings(self.shapes, self.chunk, size)
         sparsifiers = [
-            _TopKOfEach(tiling=one, k=self._count_kept(one.height * one.width)) for one in tilings
+            _PerChunkTopK(tiling=one, k=self._count_kept(one.height * one.width)) for one in tilings
         ]
         return [(QuantisedTopK(one, self.quantiser), prod(one.tiling)) for one in sparsifiers]
 
