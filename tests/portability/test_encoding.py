@@ -23,7 +23,11 @@ def text_calls(path):
         # Our own `read_text` is a plain function; pictures, descriptors, archives and the
         # metadata of an installed package have none.
         own = name == "read_text" and isinstance(node.func, ast.Name)
-        if name in TEXT and owner not in ("os", "Image", "book", "self", "installed") and not own:
+        if (
+            name in TEXT
+            and owner not in ("os", "Image", "book", "self", "package_metadata")
+            and not own
+        ):
             yield node
 
 
