@@ -71,7 +71,8 @@ def main() -> None:
     start_garbage_collector_thread(reuse=True)
     server = _parse_superlink_flags(flags)
     url = f"http{'s' if server.ssl_certfile else ''}://{_LOOPBACK}:{server.port}"
-    proxy = runpy.run_path(str(Path(__file__).with_name("proxy.py")))["proxy"]
+    definitions = runpy.run_path(str(Path(__file__).with_name("proxy.py")))
+    proxy = definitions["restrict_remote_api_access"]
     host, _, port = address.rpartition(":")
     while not _is_listening(server.port):
         time.sleep(0.05)
