@@ -107,9 +107,9 @@ def _run_steps_on_padded_group(
         picked = positions.clamp(max=client_slice.stop - 1)
     inputs = (
         take(state, picked),
-        take(per_step, (slice(None), picked)),
+        take(per_step, (slice(None), picked)),  # type: ignore[arg-type]
         take(constant_inputs, picked),
-    )  # type: ignore[arg-type]
+    )
     return take(step_loop(*_make_contiguous(inputs)), slice(count))
 
 
