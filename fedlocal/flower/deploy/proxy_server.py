@@ -80,7 +80,7 @@ def main() -> None:
     uvicorn.run(
         proxy(
             create_forwarding_app(create_upstream_client(url, server.ssl_ca_certfile), folder),
-            is_open=state == "open",
+            allow_remote_control=state == "open",
         ),
         host=host.strip("[]"),
         port=int(port),
