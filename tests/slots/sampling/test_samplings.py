@@ -347,7 +347,9 @@ def test_clients_with_zero_updates_fill_an_importance_cohort(norms, expected):
 
 
 def test_an_earlier_run_with_zero_updates_warns_at_its_resume():
-    sim = build(compose("sampling=importance K=3 participation=0.67 runtime=loop").cfg).slots
+    sim = build(
+        compose("sampling=importance K=3 participation=0.67 runtime=loop").cfg
+    ).strategy_simulation
     progress = initial_progress(sim)
     assert not SlotTrainer(sim).begin(progress, "0.7.0").warnings
     state = progress.state._replace(round_index=2, sampling=np.array([0.0, 0.0, 5.0]))
