@@ -114,6 +114,7 @@ def test_defaults_finish_and_a_pipe_gets_plain_text(shell, here):
     assert len(rows) == 100 and rows[-1]["local_steps"] == 1000
     assert rows[-1]["test_accuracy"] > 0.8
     assert [p.name for p in here.iterdir()] == ["outputs"]
-    (line,) = outcome.err.splitlines()
+    # A busy machine also gets an estimate of the duration.
+    (line,) = [one for one in outcome.err.splitlines() if "rounds take about" not in one]
     names = {*line.split()}
     assert "matplotlib" in names and not names & {"pandas", "sklearn", "flwr", "wandb"}
