@@ -495,7 +495,7 @@ NAMES = {
     "fedlocal.slots.compress.shifted.Stepped": "fedlocal.slots.compress.shifted.ShiftedMessage",
     "fedlocal.slots.compress.shifted.Tracked": "fedlocal.slots.compress.shifted.ReceiverState",
     "fedlocal.slots.compress.shifted.unbiased": (
-        "fedlocal.slots.compress.shifted.unwrap_unbiased_compressor"
+        "fedlocal.slots.compress.shifted.unwrap_and_require_unbiased"
     ),
     "fedlocal.slots.compress.sparse.Values": "fedlocal.slots.compress.sparse.RandomKMessage",
     "fedlocal.slots.compress.steered.Order": "fedlocal.slots.compress.steered.UplinkControl",

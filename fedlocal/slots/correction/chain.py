@@ -109,12 +109,12 @@ class Chain(Correction, Delegates):
     @property
     def updates_state(self) -> bool:  # type: ignore[override]
         """True if any correction updates its state in each local step."""
-        return any(part.updates_state for part in self._resolved_parts)
+        return any(resolved.updates_state for resolved in self._resolved_parts)
 
     @property
     def learns(self) -> bool:
         """True if any correction is estimated from earlier rounds."""
-        return any(part.learns for part in self._resolved_parts)
+        return any(resolved.learns for resolved in self._resolved_parts)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -129,7 +129,7 @@ class Chain(Correction, Delegates):
     @property
     def unstated(self) -> frozenset[Guarantee]:
         """The guarantees that any of the corrections leaves undeclared."""
-        return frozenset().union(*(part.unstated for part in self._resolved_parts))
+        return frozenset().union(*(resolved.unstated for resolved in self._resolved_parts))
 
     def delegates(self) -> tuple[Correction, ...]:
         return self.parts
@@ -164,8 +164,8 @@ class Chain(Correction, Delegates):
         return (grad, _pack_trees_unless_all_empty(next_states)) if self.updates_state else grad
 
     def personal_direction(self, grad: Tensor, x: Tensor) -> Tensor:
-        for part in self._resolved_parts:
-            grad = part.personal_direction(grad, x)
+        for resolved in self._resolved_parts:
+            grad = resolved.personal_direction(grad, x)
         return grad
 
     def end(
