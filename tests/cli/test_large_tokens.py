@@ -204,7 +204,7 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
     monkeypatch.setattr(accumulation, "_TOKENS_AT_ONCE", 1 << 12)
     # Scans and digests read blocks of 256 windows.
     for module in (
-        "data.windows.window_source.BLOCK",
+        "data.windows.window_source.BLOCK_TOKENS",
         "data.target_check._BLOCK",
         f"{DIGESTS}._BLOCK",
     ):

@@ -156,11 +156,9 @@ def test_a_study_by_two_commands(table, cli, here, capsys, monkeypatch):
     ]
     scores = pd.read_csv("study/by_client.csv").set_index(["strategy", "client"])
     assert scores.examples["pooled"].to_dict() == {"all": 600, **table.site.value_counts()}
-    assert scores.compute_auc["north alone", "north"] == scores.compute_auc["local_only", "north"]
-    assert scores.compute_auc["north alone", "east"] != scores.compute_auc["local_only", "east"]
-    assert (scores.auc_low < scores.compute_auc).all() and (
-        scores.compute_auc < scores.auc_high
-    ).all()
+    assert scores.auc["north alone", "north"] == scores.auc["local_only", "north"]
+    assert scores.auc["north alone", "east"] != scores.auc["local_only", "east"]
+    assert (scores.auc_low < scores.auc).all() and (scores.auc < scores.auc_high).all()
     assert all(
         (here / f"study/{name}.png").stat().st_size > 9999 for name in ("roc", "calibration")
     )

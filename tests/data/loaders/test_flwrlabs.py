@@ -36,8 +36,9 @@ ROLES = {
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch):
-    for name in ("vision.femnist", "text.shakespeare"):
-        monkeypatch.setattr(import_module(f"fedlocal.data.loaders.{name}"), "_BLOCK", 7)
+    blocks = {"vision.femnist": "_IMAGES_PER_BLOCK", "text.shakespeare": "_WINDOWS_PER_BLOCK"}
+    for name, constant in blocks.items():
+        monkeypatch.setattr(import_module(f"fedlocal.data.loaders.{name}"), constant, 7)
 
 
 @pytest.fixture

@@ -39,7 +39,8 @@ def supervising(mark, command, beside=None):
     program = "Program(['sh', '-c', {!r}], {{}})"
     code = (
         "import processes, sys\nfrom processes import Program\n"
-        f"processes.new_mark = lambda within='', new=processes.new_mark: new(within or {mark!r})\n"
+        "create = processes.create_process_env_tag\n"
+        f"processes.create_process_env_tag = lambda tag='': create(tag or {mark!r})\n"
         f"sys.exit(processes.supervise({program.format(command)},"
         f" {program.format(beside) if beside else None}))"
     )

@@ -55,7 +55,7 @@ def test_one_order_whatever_is_given():
     line = "rounds=1 availability=markov deadline=late faults=dropout attack=sign_flip guard=skip"
     sim = build(compose(f"{line} diagnostics=true sampling=oort participation=0.5").cfg).simulation
     assert names(sim) == [
-        "StillBusy", "Failures", "ByzantineAttack", "SkipBadUpdates", "WithinDeadline",
+        "BusyClientFilter", "Failures", "ByzantineAttack", "SkipBadUpdates", "DeadlineCutoff",
         "AvailabilityFilter", "SamplerFeedback", "Diagnostics",
     ]  # fmt: skip
     # The digests of stored runs contain these names.

@@ -219,8 +219,8 @@ def test_the_launcher_needs_no_torch_and_ends_without_its_parent():
     code = """
 import sys
 from fedlocal.flower.deploy.allow.launcher import serve_tasks_without_allowlist, serve_allowed_tasks
-serve_tasks_without_allowlist("127.0.0.1:1", parent=-1)
-serve_allowed_tasks(None, "127.0.0.1:1", parent=-1)
+serve_tasks_without_allowlist("127.0.0.1:1", parent_pid=-1)
+serve_allowed_tasks(None, "127.0.0.1:1", parent_pid=-1)
 assert "torch" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
