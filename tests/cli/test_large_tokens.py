@@ -205,8 +205,8 @@ def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more)
     # Scans and digests read blocks of 256 windows.
     for module in (
         "data.windows.window_source.BLOCK_TOKENS",
-        "data.target_check._BLOCK",
-        f"{DIGESTS}._BLOCK",
+        "data.target_check._TARGETS_PER_BLOCK",
+        f"{DIGESTS}._HASH_BLOCK_SIZE",
     ):
         monkeypatch.setattr(f"fedlocal.{module}", 1 << 11)
     monkeypatch.setattr(
