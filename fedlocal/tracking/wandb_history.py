@@ -13,7 +13,7 @@ LOGGED_ROUND = "fedlocal_round"
 
 # The jobs of a stacked sweep are open together, each in its own context.
 _open_histories: list["WandbHistoryWriter"] = []
-_current_history = ContextVar["SharedHistory | None"]("wandb_history", default=None)
+_current_history = ContextVar["WandbHistoryWriter | None"]("wandb_history", default=None)
 
 
 class WandbHistoryWriter:

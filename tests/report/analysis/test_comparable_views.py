@@ -110,7 +110,7 @@ def test_the_best_cell_of_a_heat_map_is_the_brightest(tmp_path, monkeypatch, met
         given = {"accuracies": (0.5,), "columns": {metric: (value,)}}
         run_folder(tmp_path / str(value), f"K={clients}", f"H={period}", **given)
     found, figures = report(tmp_path, metric=metric), []
-    ((_, table),) = render_heat_map_tables(found)[found.figure_options.names.metric(metric)]
+    ((_, table),) = render_heat_map_tables(found)[found.figure_options.names.format_metric(metric)]
     row, column = re.search(rf"row(\d)_col(\d) {{\s*background-color: {BRIGHTEST}", table).groups()
     assert float(cells(table)[int(row) + 1][int(column)]) == best
 
