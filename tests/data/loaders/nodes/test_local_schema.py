@@ -169,11 +169,11 @@ def test_the_manual_numbers_a_folder_that_lacks_a_class(tmp_path):
     folder = write_images(tmp_path / "images", ["benign", "normal"], 1)
     (tmp_path / "own.py").write_text(
         f"import torch\nfrom torchvision.datasets import ImageFolder\n{source}\n"
-        f"load = lambda: Scans({folder!r}, lambda image: torch.ones(3))"
+        f"load = lambda: Scans({folder!r}, lambda image: torch.ones(3), allow_empty=True)"
     )
     data = on_nodes(1, [3], 3, own=f"{tmp_path}/own.py:load")
     assert data.y_train.tolist() == [0, 2]
-    assert data.schema.classes == {"benign": 0, "normal": 2}
+    assert data.schema.classes == {"benign": 0, "malignant": 1, "normal": 2}
 
 
 def test_the_image_folder_of_the_manual_keeps_its_numbers_and_skips_no_folder(tmp_path):
