@@ -138,13 +138,13 @@ class Dataset:
         return getattr(self, f"{kind}_{part}")
 
     def _convert_field(self, field_name: str) -> Tensor:
-        """Convert a field to a tensor; labels and tokens become int64 unless `pixels` is set."""
+        """Convert a field to a tensor; labels and tokens become int64."""
         values = as_tensor(getattr(self, field_name), f"dataset {self.name}: {field_name}")
         num_indices = self.num_tokens if field_name.startswith("x") else self.num_classes
-        floating = values.is_floating_point()
-        return (
-            values if floating or num_indices is None or self.pixels is not None else values.long()
-        )
+        is_image_or_mask = self.pixels is not None and values.dim() > 1
+        if values.is_floating_point() or num_indices is None or is_image_or_mask:
+            return values
+        return values.long()
 
     def validate(self) -> None:
         """Reject data that would fail later or silently give misleading results.

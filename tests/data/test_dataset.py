@@ -11,6 +11,7 @@ from torch import Tensor
 
 from fedlocal.data import Dataset
 from fedlocal.data.dataset import coerce_loader_result
+from fedlocal.data.pixels import Pixels
 from tests.support.paths import ROOT
 
 PACKAGE = ROOT / "fedlocal"
@@ -206,3 +207,13 @@ def test_an_object_with_the_same_fields_is_a_dataset():
     data = coerce_loader_result(own, "mine.load")
     assert (data.name, data.client_ids.tolist()) == ("mine.load", [0, 1, 1])
     assert coerce_loader_result(given, "mine.load") is given
+
+
+@pytest.mark.parametrize("dtype", [torch.uint8, torch.int32])
+def test_byte_images_accept_labels_of_any_integer_type(dtype):
+    images = torch.zeros(3, 1, 2, 2, dtype=torch.uint8)
+    labels = torch.tensor([0, 1, 1], dtype=dtype)
+    data = Dataset("toy", images, labels, images, labels, 2, pixels=Pixels((0.5,), (0.5,)))
+    assert data.x_train.dtype == torch.uint8
+    assert data.y_train.dtype == data.y_test.dtype == torch.int64
+    assert data.y_train.tolist() == [0, 1, 1]
