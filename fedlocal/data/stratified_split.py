@@ -100,7 +100,8 @@ def split_within_clients(
     is_test = np.zeros(count, dtype=bool)
     unique_ids, starts = np.unique(ids[order], return_index=True)
     for client, rows in zip(unique_ids.tolist(), np.split(order, starts[1:]), strict=True):
-        rng = np.random.default_rng([seed, client])
+        # A client's id may be negative, but a seed may not.
+        rng = np.random.default_rng([seed, client % 2**64])
         # Rounded up or down at random, as clients may have few examples.
         num_test = min(int(test_fraction * len(rows) + rng.random()), len(rows) - 1)
         is_test[rows[np.argsort(rng.random(len(rows)))[:num_test]]] = True

@@ -8,7 +8,11 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data import Dataset, quadratic
-from fedlocal.data.stratified_split import split_off_validation_set, subsample_dataset
+from fedlocal.data.stratified_split import (
+    split_off_validation_set,
+    split_within_clients,
+    subsample_dataset,
+)
 
 
 def data(owners=None, sizes=(800, 200)):
@@ -81,3 +85,9 @@ def test_a_loader_may_have_a_limit_of_its_own(tmp_path, monkeypatch):
         job = build(compose(f"dataset=own dataset._target_=limits.make K=2 rounds=1{given}").cfg)
         assert len(job.simulation.clients.x) == 90
         assert int(job.simulation.clients.y.max()) == classes - 1
+
+
+def test_a_client_with_a_negative_id_is_split_like_the_others():
+    ids = np.arange(30) % 3 - 1
+    _, test = split_within_clients(ids, len(ids), 0.2, seed=0)
+    assert sorted(ids[test]) == [-1, -1, 0, 0, 1, 1]
