@@ -76,3 +76,11 @@ def test_momentum_stays_between_periods():
     strategy = adacomm(0.02, 6, block=2, momentum=0.9)
     result = simulate(PROBLEM, strategy, ROUNDS)
     assert result.client_states.inner.velocity.abs().max() > 1e-3
+
+
+@pytest.mark.parametrize("exponent", [0, 1])
+def test_a_block_does_not_end_in_a_round_with_a_learning_rate_of_zero(exponent):
+    period = adacomm(initial_period=8, exponent=exponent, block=1).period
+    state = period.observe(period.init(), {"round": 1, "lr": 0.1, "local_loss": 16.0})
+    assert period.observe(state, {"round": 2, "lr": 0.0, "local_loss": 1.0}) == state
+    assert period.observe(state, {"round": 3, "lr": 0.1, "local_loss": 1.0}).period == 2

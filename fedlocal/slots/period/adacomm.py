@@ -51,7 +51,7 @@ class AdaComm(Period):
         gamma: Factor by which the period shrinks, in (0, 1).
         exponent: p, 1 or 3; 0 ignores the learning rate.
         block: Minimum length of a block; the block then ends with the next round that reports a
-            loss.
+            loss and has a nonzero learning rate.
         unit: Unit of `block`, rounds or simulated seconds.
         loss: local_loss, known in every round, or train_loss, known when the run evaluates.
     """
@@ -101,7 +101,7 @@ class AdaComm(Period):
             return state
         if not state.loss:
             return self._start_first_block(state, now, loss, lr)
-        if now - state.start < self.block:
+        if now - state.start < self.block or lr == 0:
             return state
         return state._replace(
             period=self._compute_next_period(state, loss, lr), start=now, lr_at_choice=lr
