@@ -93,7 +93,7 @@ def list_client_state_readers(sim: Simulation) -> list[str]:
     return [describe_extension(sim, each) for each in readers if _reads_individual_updates(each)]
 
 
-def can_run_store_models_by_region(sim: Simulation) -> bool:
+def can_store_one_model_per_region(sim: Simulation) -> bool:
     """Return whether a hierarchical run can store one model per region instead of per client.
 
     The models must be large and equal within each region. The run must also train clients in small

@@ -7,7 +7,7 @@ from torch import nn
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.memory_needs import can_run_store_models_by_region
+from fedlocal.rounds.memory_needs import can_store_one_model_per_region
 from fedlocal.rounds.messages.traffic import restore_legacy_byte_counting
 from fedlocal.rounds.metrics import Row, evaluate_run_state
 from fedlocal.rounds.progress import Progress, backfill_history_columns, expand_deduplicated_tensors
@@ -65,7 +65,7 @@ class SlotTrainer(Trainer):
         if self.running_sim is None:
             sim = self.select_population(restore_legacy_clock(self.sim, progress))
             self.running_sim = restore_legacy_byte_counting(sim, progress.state)
-            if release and can_run_store_models_by_region(self.running_sim):
+            if release and can_store_one_model_per_region(self.running_sim):
                 state = deduplicate_region_tensors(self.running_sim.strategy, progress.state)
                 progress = progress._replace(state=state)
             else:

@@ -236,7 +236,7 @@ def open_lazy_dataset(dataset: Any, display_name: str) -> LazyDataset:
     )
 
 
-def is_read_error(error: Exception) -> bool:
+def is_data_loading_error(error: Exception) -> bool:
     """Return whether an error arose in reading or collating examples."""
     has_note = any(
         one.startswith((_READING_NOTE, _COLLATING_NOTE)) for one in getattr(error, "__notes__", ())

@@ -9,7 +9,7 @@ from traceback import print_exception
 from flwr.app import RecordDict
 from torch import OutOfMemoryError
 
-from fedlocal.data.lazy.examples import is_read_error
+from fedlocal.data.lazy.examples import is_data_loading_error
 from fedlocal.flower.client.masked_replies import (
     load_secure_aggregation_masker,
     rotate_one_time_key,
@@ -166,7 +166,7 @@ def handle_with_node(
     except Exception as error:
         append_error(site.folder, error)
         reply = encode_refusal(REQUEST_FAILED, _describe_error_for_server(node, error))
-        if is_read_error(error):
+        if is_data_loading_error(error):
             _flag_transient_or_data_fault(reply, error)
     if node_request.kind == "query":
         reply = add_site_name_and_version(reply, site.name)
@@ -204,7 +204,7 @@ def _describe_error_for_server(node: Node | MethodNode, error: Exception) -> str
     """
     if node.is_masked or node.data_digest:
         return log_and_redact_error(error)
-    if is_read_error(error):
+    if is_data_loading_error(error):
         # All machines have these data, so the error text reveals nothing.
         print_exception(error)
         return f"{type(error).__name__}: {error}"

@@ -17,7 +17,7 @@ from torch import nn
 
 from fedlocal.config.errors import describe_user_code_error
 from fedlocal.config.image_format import ImageFormat
-from fedlocal.data.lazy.examples import is_read_error
+from fedlocal.data.lazy.examples import is_data_loading_error
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.client.responder import Responder, Response, SiteTask
 from fedlocal.flower.limits.required_settings import check_round_plan_allowed
@@ -186,7 +186,7 @@ class MethodNode(Responder):
         try:
             yield
         except Exception as error:
-            if is_read_error(error):
+            if is_data_loading_error(error):
                 raise
             location, reason = _split_error_location(error)
             if self.data_digest:

@@ -15,7 +15,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.scoring import build_scoring
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.examples import is_read_error
+from fedlocal.data.lazy.examples import is_data_loading_error
 from fedlocal.data.loaders.nodes.setup_checks import LOADING_ERROR_NOTE, OwnTableError, SetupError
 from fedlocal.data.loaders.nodes.site_function import TABLE_REQUIRED_MESSAGE, parse_function_path
 from fedlocal.data.pixels import IMAGENET
@@ -378,6 +378,6 @@ def _redact_build_error(error: Exception, request: NodeRequest, preprocessing_pa
         if str(error_without_data) == str(error):
             return f"{CANNOT_BUILD}{error}"
     for one in causes:
-        if is_read_error(one) or LOADING_ERROR_NOTE in getattr(one, "__notes__", ()):
+        if is_data_loading_error(one) or LOADING_ERROR_NOTE in getattr(one, "__notes__", ()):
             return CANNOT_READ + log_and_redact_error(one)
     return CANNOT_BUILD + log_and_redact_error(error)
