@@ -96,8 +96,8 @@ def list_client_state_readers(sim: Simulation) -> list[str]:
 def can_store_one_model_per_region(sim: Simulation) -> bool:
     """Return whether a hierarchical run can store one model per region instead of per client.
 
-    The models must be large and equal within each region. The run must also train clients in small
-    groups, and nothing may read individual updates or previous client states.
+    The models must be large and equal within each region. The run must also train only a few
+    clients at a time, and nothing may read individual updates or previous client states.
     """
     is_read = (
         not find_streaming_runner_class(sim)

@@ -13,7 +13,7 @@ _CORRECTED_IN = (0, 8)
 def list_sampling_bug_warnings(
     sim: Simulation, checkpoint_version: str | None, state: RunState
 ) -> list[str]:
-    """Return a warning if a resumed run with importance sampling may now select other clients.
+    """Return a warning if the correction of importance sampling may change a run's cohorts.
 
     Earlier versions never selected clients whose last update was zero, if the other clients were
     too few to fill a cohort.
