@@ -3,6 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
+from difflib import get_close_matches
 from functools import cached_property
 from typing import Any
 
@@ -15,6 +16,9 @@ from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.sites import fetch_remote_client_params
 from fedlocal.runs.slot_trainer import ensure_trainer
 from fedlocal.runs.trainer import Trainer
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
 
 # The methods that a callback may define.
 CALLBACK_METHODS = ("on_start", "on_round", "on_evaluate", "on_end")
@@ -206,7 +210,23 @@ def check_callbacks(callbacks: Any) -> list[Any]:
         every = getattr(callback, "every", 1)
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"callbacks: {name}.every must be a whole number >= 1, got {every!r}")
+        _warn_of_misspelled_hooks(type(callback))
     return callback_list
+
+
+def _warn_of_misspelled_hooks(callback_class: type) -> None:
+    """Warn of each `on_*` method whose name resembles a hook that the class does not define."""
+    for name in dir(callback_class):
+        if name in CALLBACK_METHODS or not name.startswith("on_"):
+            continue
+        for hook in get_close_matches(name, CALLBACK_METHODS, n=1, cutoff=0.7):
+            if getattr(callback_class, hook, None) in (None, getattr(Callback, hook)):
+                log.warning(
+                    "callbacks: fedlocal does not call %s.%s; did you mean %s?",
+                    callback_class.__name__,
+                    name,
+                    hook,
+                )
 
 
 def _get_hook_or_noop(callback: Any, name: str) -> Callable[[Snapshot], None]:

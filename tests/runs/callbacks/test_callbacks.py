@@ -16,6 +16,7 @@ from fedlocal.objective import losses
 from fedlocal.report.command import main
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.goal import Goal
+from fedlocal.runs.callbacks import check_callbacks
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from strategies import async_local_sgd, fedavg, local_sgd, vrl_sgd
 from tests.support.problems.ragged import ragged_clients, small_model
@@ -211,3 +212,21 @@ def test_the_history_as_a_frame():
     frame = simulate(evaluate=Evaluate(every=3)).to_pandas()
     assert frame.index.tolist() == [*range(1, 7)]
     assert frame["test_loss"].isna().tolist() == [True, True, False] * 2
+
+
+@pytest.mark.parametrize(
+    ("methods", "hooks"),
+    [
+        (["on_rond"], ["on_round"]),
+        (["on_start", "on_round_end"], ["on_round"]),
+        (["on_evaluation"], ["on_evaluate"]),
+        (["on_round", "on_round_end"], []),
+        (["on_end", "on_device"], []),
+    ],
+)
+def test_a_misspelled_hook_gets_a_warning(methods, hooks, caplog):
+    check_callbacks(type("Mine", (fedlocal.Callback,), dict.fromkeys(methods, print))())
+    assert caplog.messages == [
+        f"callbacks: fedlocal does not call Mine.{methods[-1]}; did you mean {hook}?"
+        for hook in hooks
+    ]
