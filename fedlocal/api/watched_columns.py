@@ -38,15 +38,17 @@ def resolve_metric_direction(
             f"{config_key}={metric_name} is not a column of this run, which has no L2 term; use"
             " train_loss, or set model.l2"
         )
+    advice = _describe_missing_set(sim, metric_name)
     if metric_name not in columns:
+        suggestion = "" if advice else did_you_mean(metric_name, defined)
         raise ValueError(
             f"{config_key}={metric_name} is not a column of this"
-            f" run{did_you_mean(metric_name, columns)}; it has {', '.join(defined)}"
+            f" run{suggestion}; it has {', '.join(defined)}{advice}"
         )
     if metric_name not in defined:
         raise ValueError(
             f"{config_key}={metric_name} is not defined for this dataset; it has"
-            f" {', '.join(defined)}"
+            f" {', '.join(defined)}{advice}"
         )
     is_larger_better = (
         infer_higher_is_better(metric_name)
@@ -54,6 +56,18 @@ def resolve_metric_direction(
         else columns[metric_name]
     )
     return resolve_min_max_mode(config_key, metric_name, mode, is_larger_better)
+
+
+def _describe_missing_set(sim: Simulation, metric_name: str) -> str:
+    """Return how to add the test or validation set that a metric needs; "" if none is missing."""
+    if metric_name.startswith("validation_") and sim.validation is None:
+        return (
+            ". The run has no validation set; set dataset.validation_fraction, or pass validation="
+            " to simulate"
+        )
+    if metric_name.startswith("test_") and sim.test is None:
+        return ". The run has no test set; give the dataset one, or pass test= to simulate"
+    return ""
 
 
 def _is_metric_undefined(sim: Simulation, metric_name: str) -> bool:

@@ -92,3 +92,10 @@ def test_a_metric_that_will_never_be_there_is_refused():
     with pytest.raises(ValueError, match="not defined for this dataset; it has train_loss, local"):
         simulate(PROBLEM, local_sgd(0.05, 3), 2, goal=Goal(target=0.5))
     assert len(simulate(PROBLEM, local_sgd(0.05, 3), 2, goal=Goal()).history) == 2
+
+
+@pytest.mark.parametrize("name", ["test", "validation"])
+def test_a_goal_on_a_missing_set_says_how_to_add_the_set(name):
+    with pytest.raises(ValueError, match=f"has no {name} set; .*pass {name}= to simulate") as error:
+        simulate(PROBLEM, local_sgd(0.05, 3), 2, goal=Goal(f"{name}_loss", 0.1))
+    assert "did you mean" not in str(error.value)
