@@ -27,7 +27,7 @@ from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.report.checkpoint_model import export_checkpoint_for_prediction
 from fedlocal.report.new_inputs import PredictionInputs, read_prediction_inputs, read_preprocessing
 from fedlocal.report.new_outputs import compute_prediction_outputs
-from fedlocal.report.runs import read_runs
+from fedlocal.report.runs import find_folders_containing, read_runs
 from fedlocal.runs.results.adapter_only import check_not_adapter_only
 from fedlocal.runs.results.client_names import read_client_names
 from fedlocal.runs.results.method_files import get_client_model_path
@@ -87,7 +87,8 @@ def predict(
         their paths, and their predictions are in the column `class`.
 
     Raises:
-        FileNotFoundError: The file does not exist, or the run used neither a table nor images.
+        FileNotFoundError: The file does not exist, the folder is that of a sweep, or the run used
+            neither a table nor images.
         ValueError: The folder has no run or checkpoint, the client or the best model does not
             exist, a column is missing or has a different unit, or the model's outputs are not
             finite.
@@ -106,13 +107,25 @@ def predict(
             )
         site_summary = {"config": stored.config, "client": stored.clients[0]}
         return _predict_from_files(folder, folder, site_summary, rows, None, best, scoring)
-    if (folder / SUMMARY).exists() or not (folder / ORIGIN).exists():
+    _check_is_run_folder(folder)
+    if (folder / SUMMARY).exists():
         return _predict_from_files(
             folder, folder, read_runs([folder])[0].summary, rows, client, best, scoring
         )
     with TemporaryDirectory() as export_dir:
         summary = export_checkpoint_for_prediction(folder, Path(export_dir), bool(best))
         return _predict_from_files(folder, Path(export_dir), summary, rows, client, best, scoring)
+
+
+def _check_is_run_folder(folder: Path) -> None:
+    """Raise an error unless the folder is that of a single run, finished or not."""
+    if (folder / SUMMARY).exists() or (folder / ORIGIN).exists():
+        return
+    if runs := find_folders_containing([folder], SUMMARY):
+        raise FileNotFoundError(
+            f"{folder} has no model, but contains runs; give one of them, such as {runs[0]}"
+        )
+    raise ValueError(f"no finished run in {folder}, and no checkpoint; give the folder of a run")
 
 
 def _predict_from_files(

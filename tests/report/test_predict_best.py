@@ -86,3 +86,12 @@ def test_random_tensors_outside_the_state_dict_are_those_of_the_run(cli, here):
     assert cli(*RUN[:6], *own, "rounds=1", "hydra.run.dir=run").code == 0
     reported = json.loads((here / "run/summary.json").read_text())["test_loss"]
     assert loss_of(fedlocal.predict("run", "new.csv")) == pytest.approx(reported, rel=1e-5)
+
+
+def test_a_folder_that_is_not_a_run_is_refused_with_the_folder_to_give(tmp_path):
+    with pytest.raises(ValueError, match=r"give the folder of a run$"):
+        fedlocal.predict(tmp_path, {"age": 1})
+    (tmp_path / "0").mkdir()
+    (tmp_path / "0/summary.json").write_text("{}")
+    with pytest.raises(FileNotFoundError, match=r"give one of them, such as .*0$"):
+        fedlocal.predict(tmp_path, {"age": 1})
