@@ -30,12 +30,12 @@ from tests.support.strategies_in_conf import NAMES, strategy_of
 RECORDED = Vmapped(program="recorded")
 WIDTHS = pytest.mark.parametrize("float64", [True, False], ids=["float64", "no_float64"])
 
-# The methods have a test of their own, and nodes keep no files of states.
+# The methods have a test of their own. Nodes keep no files of states, and do not start an engine.
 OPTIONS = {
     case.name: case
     for case in list_all_cases()
     if case.name.removeprefix("strategy=") not in NAMES
-    and not case.name.startswith(("spill=", AUTOCAST))
+    and not case.name.startswith(("spill=", "runtime=flower", AUTOCAST))
 }
 
 
