@@ -27,7 +27,7 @@ def run_script(argv, folder, logs, env):
 if __name__ == "__main__":
     import pandas  # noqa: F401
     import sklearn  # noqa: F401
-    import torch._dynamo  # noqa: F401
+    import torch  # noqa: F401
 
     gc.freeze()
     for request in sys.stdin:
