@@ -133,4 +133,6 @@ def test_a_run_equals_the_plain_runtime(monkeypatch):
         return nn.Sequential(*first, nn.Conv2d(4, 3, 3, 1, 1), nn.Flatten(), nn.Linear(12, 3))
 
     assert_run_equals_loop(model)
-    assert [graph.code.count("winograd") for graph in graphs] == [4]
+    (step,) = graphs
+    kernels = winograd._convolve_by_winograd, winograd._conv_backward_by_winograd
+    assert count_calls([*step.graph.nodes], *kernels) == (2, 2)
