@@ -106,7 +106,7 @@ from fedlocal.vectors.trees import BufferSpec
 
 log = get_logger(__name__)
 
-# Fewest copies of the trained parameters that a run holds; most runs hold 20 to 35.
+# Fewest copies of the trained parameters that a run holds; most runs hold 20 to 40.
 MIN_MODEL_COPIES = 6
 # From this parameter count on, a run warns that its dry runs on a CPU are slow.
 _SLOW_TO_CHECK = 200_000_000
