@@ -157,7 +157,9 @@ class StepRecord:
         """Take back the steps of requests that their sites have refused to compute."""
         if plans:
             self._attempts.subtract((plan.round_index, p) for p, plan in plans.items())
-            self._requested.steps -= self._count_steps(plans)
+            steps = self._count_steps(plans)
+            self.steps_left = {p: left + steps[p] for p, left in self.steps_left.items()}
+            self._requested.steps -= steps
             self.save()
 
     def end(self, reason: str) -> None:

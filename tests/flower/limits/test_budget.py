@@ -8,6 +8,7 @@ from contextlib import suppress
 import numpy as np
 import pandas as pd
 import pytest
+from flwr.app import Message
 
 import fedlocal
 from fedlocal.api.scoring_trial import ScoringDryRun
@@ -25,7 +26,7 @@ from fedlocal.flower.limits.budget import (
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node
 from fedlocal.flower.records import compute_checksum
-from fedlocal.flower.refusals import BudgetSpent, Declined
+from fedlocal.flower.refusals import STALE_MODEL, BudgetSpent, Declined, encode_refusal
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.objective import Objective
 from fedlocal.runs.results.model_privacy import read_dp_guarantee
@@ -102,6 +103,23 @@ def test_the_run_ends_with_the_last_model_that_the_budget_allows(lab, masks, cap
     advised = re.search(r"privacy\.noise=\S+", str(error.value))[0]
     lab.run_in("next", f"{settings} {advised}")
     assert lab.rounds_done() == 6
+
+
+def test_after_a_refused_request_no_site_pays_for_a_round_beyond_the_budget(lab):
+    answer = lab.app
+    refusals = [encode_refusal(STALE_MODEL, "send the whole model")]
+
+    def refuse_once(message, context):
+        if refusals and "broadcast" in message.content and site_of(lab, message) == "west":
+            return Message(refusals.pop(), reply_to=message)
+        return answer(message, context)
+
+    lab.app = refuse_once
+    lab.run(f"{PRIVATE} H=10")
+    steps = [site["steps"] for site in lab.summary()["privacy"]["sites"]]
+    # West misses the first round, and its budget covers four more.
+    assert lab.answered() == [2, 3, 3, 3, 3]
+    assert steps == [50, 50, 40]
 
 
 @pytest.mark.parametrize(("budget", "steps"), [(50, [60, 60, 60]), (1, [30, 30, 20])])
