@@ -1,7 +1,7 @@
 """Validate the metric that a goal or best-round selection monitors, and find its direction."""
 
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE, infer_higher_is_better
-from fedlocal.rounds.goal import Mode, resolve_min_max_mode
+from fedlocal.rounds.goal import Mode, describe_missing_set, resolve_min_max_mode
 from fedlocal.rounds.metrics import LOCAL_LOSS, is_model_metric_column
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.state_scores import get_evaluation_column_directions, list_held_out_sets
@@ -38,7 +38,9 @@ def resolve_metric_direction(
             f"{config_key}={metric_name} is not a column of this run, which has no L2 term; use"
             " train_loss, or set model.l2"
         )
-    advice = _describe_missing_set(sim, metric_name)
+    advice = describe_missing_set(
+        metric_name, has_validation=sim.validation is not None, has_test=sim.test is not None
+    )
     if metric_name not in columns:
         suggestion = "" if advice else did_you_mean(metric_name, defined)
         raise ValueError(
@@ -56,18 +58,6 @@ def resolve_metric_direction(
         else columns[metric_name]
     )
     return resolve_min_max_mode(config_key, metric_name, mode, is_larger_better)
-
-
-def _describe_missing_set(sim: Simulation, metric_name: str) -> str:
-    """Return how to add the test or validation set that a metric needs; "" if none is missing."""
-    if metric_name.startswith("validation_") and sim.validation is None:
-        return (
-            ". The run has no validation set; set dataset.validation_fraction, or pass validation="
-            " to simulate"
-        )
-    if metric_name.startswith("test_") and sim.test is None:
-        return ". The run has no test set; give the dataset one, or pass test= to simulate"
-    return ""
 
 
 def _is_metric_undefined(sim: Simulation, metric_name: str) -> bool:

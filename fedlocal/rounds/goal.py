@@ -55,6 +55,18 @@ def check_min_max_mode(setting_name: str, mode: str) -> None:
         raise ValueError(f"{setting_name} must be auto, max or min, got {mode!r}")
 
 
+def describe_missing_set(metric_name: str, *, has_validation: bool, has_test: bool) -> str:
+    """Return how to add the test or validation set that a metric needs; "" if none is missing."""
+    if metric_name.startswith("validation_") and not has_validation:
+        return (
+            ". The run has no validation set; set dataset.validation_fraction, or pass validation="
+            " to simulate"
+        )
+    if metric_name.startswith("test_") and not has_test:
+        return ". The run has no test set; give the dataset one, or pass test= to simulate"
+    return ""
+
+
 class KeepBest(NamedTuple):
     """The criterion by which a run keeps the model of its best round.
 

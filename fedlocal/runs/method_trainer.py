@@ -14,6 +14,7 @@ from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
 from fedlocal.methods.state_store import check_state_complete
 from fedlocal.rounds.extensions.tokens import TOKENS
+from fedlocal.rounds.goal import describe_missing_set
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
@@ -117,7 +118,7 @@ class MethodTrainer(Trainer):
         row = dict.fromkeys(previous_row) | row
         for setting, column in self._list_watched_columns().items():
             if self.settings.is_evaluated(state) and not state.divergence:
-                _check_metric_was_reported(setting, column, [*history, row])
+                _check_metric_was_reported(self.sim, setting, column, [*history, row])
             row.setdefault(column, None)
         return row
 
@@ -162,7 +163,9 @@ def _warm_up_optimizer_imports() -> None:
     torch.optim.SGD([torch.zeros(1)])
 
 
-def _check_metric_was_reported(option_name: str, metric_name: str, history: list[Row]) -> None:
+def _check_metric_was_reported(
+    sim: MethodSimulation, option_name: str, metric_name: str, history: list[Row]
+) -> None:
     """Raise MethodError if the metric `metric_name` has had no value, even after an evaluation.
 
     `option_name` is the option that names the metric, such as "goal.metric". The name cannot be
@@ -175,7 +178,11 @@ def _check_metric_was_reported(option_name: str, metric_name: str, history: list
     ):
         return
     defined = [name for name, value in history[-1].items() if value is not None]
+    advice = describe_missing_set(
+        metric_name, has_validation=sim.validation is not None, has_test=sim.test is not None
+    )
+    suggestion = "" if advice else did_you_mean(metric_name, defined)
     raise MethodError(
         f"{option_name}={metric_name} has no value after the first evaluation"
-        f"{did_you_mean(metric_name, defined)}; the run has {', '.join(defined)}"
+        f"{suggestion}; the run has {', '.join(defined)}{advice}"
     )

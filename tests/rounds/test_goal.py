@@ -1,7 +1,9 @@
 """When a run ends before its last round, and what it took to get somewhere."""
 
 import pytest
+import torch
 
+import fedlocal
 from fedlocal.rounds.goal import Goal
 from strategies.local_sgd import local_sgd
 from tests.support.problems.least_squares import least_squares, simulate
@@ -86,6 +88,18 @@ def test_an_unknown_metric_is_refused_with_those_of_the_run():
         ValueError, match=r"=train_los is not a column of this run \(did you mean tr"
     ):
         simulate(PROBLEM, local_sgd(0.05, 3), 2, goal=Goal("train_los"))
+
+
+@pytest.mark.parametrize(
+    "strategy", [local_sgd(0.05, 3), fedlocal.Method()], ids=["strategy", "method"]
+)
+@pytest.mark.parametrize("missing", ["validation", "test"])
+def test_a_metric_of_a_missing_set_is_refused_with_the_remedy(strategy, missing):
+    clients = [(torch.eye(4), torch.arange(4) % 2)] * 2
+    goal = Goal(f"{missing}_loss", patience=2)
+    with pytest.raises(Exception, match=f"no {missing} set; .* pass {missing}=") as error:
+        fedlocal.simulate(torch.nn.Linear(4, 2), clients, strategy, rounds=2, goal=goal)
+    assert "did you mean" not in str(error.value)
 
 
 def test_a_metric_that_will_never_be_there_is_refused():
