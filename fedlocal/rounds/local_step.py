@@ -130,6 +130,10 @@ class LocalStep:
         updates_state = self.hooks.updates_state
         state = local.correction if updates_state else at_start.correction
         corrected = correction.correct(grad, local.x, state, view)
+        if corrected is None:
+            raise ValueError(
+                f"{type(correction).__name__}.correct returned None; return the corrected gradient"
+            )
         if isinstance(corrected, tuple) != updates_state:
             returned = "a direction alone" if updates_state else "a direction and a state"
             raise ValueError(

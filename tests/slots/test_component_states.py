@@ -153,6 +153,15 @@ def test_corrections_that_change_with_the_steps(runtime):
     assert distance(stem.params, z) < 1e-12
 
 
+def test_a_correction_that_returns_nothing_is_named():
+    class Forgetful(Correction):
+        def correct(self, grad, x, state, view):
+            pass
+
+    with pytest.raises(ValueError, match=r"Forgetful\.correct returned None"):
+        simulate(PROBLEM, replace(local_sgd(LR, H), correction=Forgetful()), 1)
+
+
 def test_a_correction_says_whether_it_returns_a_state():
     class Silent(SecondModel):
         updates_state = False
