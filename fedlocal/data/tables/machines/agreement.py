@@ -72,7 +72,8 @@ def _get_preprocessing_parameters(column: ColumnRule) -> tuple[Any, ...]:
     """Return the preprocessing parameters of a column that must be equal on all machines.
 
     These are the mean and scale of a standardized column, the values of a categorical column, or
-    the bounds and fill value of a bounded column.
+    the bounds and fill value of a bounded column. The fill value of a standardized column may
+    differ: a site without columns.json imputes with its own median.
     """
     if isinstance(column, Number):
         return column.mean, column.scale
