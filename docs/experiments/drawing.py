@@ -12,7 +12,8 @@ from tuning import draw_ranking
 
 from fedlocal.report.analysis.series import COSTS, Series
 from fedlocal.report.figures.lines import FigureOptions
-from fedlocal.report.figures.panels import Curve, Plot, draw_panels, join_points_into_curves
+from fedlocal.report.figures.panels import Curve, Plot, draw_panels
+from fedlocal.report.figures.sweep_plots import join_points_into_curves
 from fedlocal.report.printing import get_metric_label
 
 

@@ -27,7 +27,7 @@ from fedlocal.config.per_strategy import (
     has_per_strategy_reference,
     select_strategy_overrides,
 )
-from fedlocal.jobs.kept_settings import record_sweep_start_version
+from fedlocal.jobs.start_version import record_sweep_start_version
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import FORMAT, parse_major_minor

@@ -12,7 +12,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.cli.failures import report_user_error
 from fedlocal.config.arguments import quote_for_hydra
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX, save_config_snapshot
-from fedlocal.jobs.kept_settings import record_sweep_start_version
+from fedlocal.jobs.start_version import record_sweep_start_version
 from fedlocal.utils.run_layout import STORED_CONF
 from fedlocal.utils.version import __version__
 

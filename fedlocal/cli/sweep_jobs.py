@@ -34,8 +34,8 @@ from fedlocal.config.unused_settings import (
     INDIRECT_TOP_LEVEL_KEYS,
     find_unused_lr_and_step_settings,
 )
-from fedlocal.jobs.kept_settings import find_legacy_sweep_version
 from fedlocal.jobs.provenance import TARGET, Origin, is_override_fixed_on_resume, load_origin
+from fedlocal.jobs.start_version import find_legacy_sweep_version
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 

@@ -17,8 +17,8 @@ from fedlocal.flower.message_memory import start_garbage_collector_thread
 from fedlocal.flower.server.server_run import RunLocation, run_job_on_flower
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
-from fedlocal.jobs.kept_settings import record_sweep_start_version
 from fedlocal.jobs.legacy_recipes import substitute_legacy_recipes
+from fedlocal.jobs.start_version import record_sweep_start_version
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_warnings import collect_warnings, has_output_handler
 

@@ -1,9 +1,7 @@
 """Keep the settings of a resumed run whose defaults have changed since the run began."""
 
-import json
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,10 +28,14 @@ from fedlocal.jobs.provenance import (
     load_origin,
 )
 from fedlocal.jobs.same_command import has_equivalent_overrides, is_setting_equal_to
-from fedlocal.utils.atomic import write_atomically
+from fedlocal.jobs.start_version import (
+    has_code_changed,
+    is_legacy_version,
+    load_first_job_provenance,
+    record_sweep_start_version,
+)
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import (
-    FORMAT,
     LEGACY_CLIENT_TESTS_KEY,
     LEGACY_SETTING_NAMES,
     LIBRARY_TARGET_PREFIXES,
@@ -43,11 +45,8 @@ from fedlocal.utils.formats import (
     parse_major_minor,
     uses_legacy_client_test_sets,
 )
-from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, ORIGIN, PREPARATION, SWEEP
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.source_code import hash_fedlocal_sources
-from fedlocal.utils.version import __version__
 
 log = get_logger(__name__)
 
@@ -80,7 +79,7 @@ def restore_original_defaults(cfg: DictConfig, overrides: Sequence[str], folder:
     is_in_sweep = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
     first_version = record_sweep_start_version(folder.parent) if is_in_sweep else None
     if stored is None or not has_equivalent_overrides(stored, cfg, overrides):
-        first = stored or (_load_first_job_provenance(folder.parent) if is_in_sweep else None)
+        first = stored or (load_first_job_provenance(folder.parent) if is_in_sweep else None)
         return (
             []
             if first is None
@@ -140,7 +139,7 @@ def find_stored_preprocessing(
 def _find_unset_config_groups(stored_origin: Origin, cfg: DictConfig) -> dict[str, str]:
     """Return {"<group>._target_": "none"} for each config group that the stored run left unset."""
     # Before 0.5, fedlocal still gained groups with a default option.
-    groups = () if _is_legacy_version(stored_origin.versions["fedlocal"]) else map(str, cfg)
+    groups = () if is_legacy_version(stored_origin.versions["fedlocal"]) else map(str, cfg)
     return {
         f"{group}.{TARGET}": "none"
         for group in groups
@@ -194,10 +193,10 @@ def _restore_data_defaults(
             first job of its sweep.
         first_version: Version that began the sweep; None unless fedlocal's code has changed.
     """
-    if first_version is None and not _has_code_changed(first_job_origin):
+    if first_version is None and not has_code_changed(first_job_origin):
         return []
     version = first_version or first_job_origin.versions["fedlocal"]
-    is_legacy = _is_legacy_version(version) or _is_legacy_version(
+    is_legacy = is_legacy_version(version) or is_legacy_version(
         first_job_origin.versions["fedlocal"]
     )
     restored = _pin_partition(cfg, {}) if is_legacy else []
@@ -300,63 +299,6 @@ def _pin_partition(cfg: DictConfig, stored_settings: Mapping[str, Any]) -> list[
     return lines
 
 
-def find_legacy_sweep_version(sweep_folder: Path) -> str | None:
-    """Return the fedlocal version that began a sweep if it is older than 0.5; otherwise None.
-
-    If fedlocal has changed since the sweep began, that version is also saved in the sweep's folder.
-    """
-    version = record_sweep_start_version(sweep_folder)
-    return version if version is not None and _is_legacy_version(version) else None
-
-
-def record_sweep_start_version(sweep_folder: Path) -> str | None:
-    """Return the fedlocal version that began a sweep before an upgrade, and save it in a file.
-
-    The file in the sweep's folder is needed because a resumed job overwrites its own stored
-    version. Return None and save nothing if the sweep has no jobs, or began with the current code.
-    """
-    if (sweep_folder / BEGAN).is_file():
-        with wrap_parse_errors(sweep_folder / BEGAN, "the version that began a sweep"):
-            return str(read_json(sweep_folder / BEGAN)["fedlocal"])
-    if (first := _load_first_job_provenance(sweep_folder)) is None or not _has_code_changed(first):
-        return None
-    version = first.versions["fedlocal"]
-    write_atomically(
-        sweep_folder / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n"
-    )
-    return version
-
-
-def _is_legacy_version(version: str) -> bool:
-    """Return whether a fedlocal version is older than 0.5."""
-    return parse_major_minor(version) < (0, 5)
-
-
-def _has_code_changed(origin: Origin) -> bool:
-    """Return whether a stored run used a different version or source code of fedlocal."""
-    current_hashes = {
-        name: sha for name, sha in hash_fedlocal_sources().items() if name.startswith("fedlocal/")
-    }
-    return (
-        origin.versions["fedlocal"] != __version__
-        or not current_hashes.items() <= origin.code.items()
-    )
-
-
-def _load_first_job_provenance(sweep_folder: Path) -> Origin | None:
-    """Load the stored settings and versions (origin.json) of the first job in a sweep's folder.
-
-    This is job 0 if it has that file, and otherwise the first job with a readable one. Return None
-    if that fails; damaged files raise no error here.
-    """
-    first_job = [sweep_folder / "0"] if (sweep_folder / "0" / ORIGIN).is_file() else []
-    for folder in first_job or sorted(path.parent for path in sweep_folder.glob(f"*/{ORIGIN}")):
-        # A job reports its own damaged file.
-        with suppress(ValueError):
-            return load_origin(folder)
-    return None
-
-
 def _find_inherited_loader_revision(
     cfg: DictConfig, first_job_origin: Origin, fallback_version: str
 ) -> int | None:
@@ -424,7 +366,7 @@ def _find_legacy_values_of_new_keys(
     The result covers keys that `cfg` has, the stored run lacks, and `overrides` do not set. Keys
     are compared instead of versions, since a later commit of one version may add a setting.
     """
-    if not _has_code_changed(stored_origin):
+    if not has_code_changed(stored_origin):
         return {}
     present = _flatten_unresolved(cfg).keys() - set(map(override_key, overrides))
     legacy = _find_legacy_defaults(cfg, overrides) | find_missing_legacy_settings(

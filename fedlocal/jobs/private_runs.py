@@ -21,8 +21,8 @@ from fedlocal.jobs.stored_run import (
     load_provenance_for_comparison,
 )
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.privacy.checks import runs_on_flower_nodes
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, apply_privacy_restarts
+from fedlocal.rounds.privacy.resume_checks import runs_on_flower_nodes
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import DEFAULT_NUM_CHECKPOINTS

@@ -8,7 +8,6 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.stored_split import is_partition_unchanged
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.jobs.kept_settings import record_sweep_start_version
 from fedlocal.jobs.private_runs import (
     add_privacy_cost_of_restarts,
     find_interrupted_dp_run_version,
@@ -16,6 +15,7 @@ from fedlocal.jobs.private_runs import (
 )
 from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.jobs.run_files import DATA_DIGEST_KEY
+from fedlocal.jobs.start_version import record_sweep_start_version
 from fedlocal.jobs.stored_run import (
     check_command_matches_stored_run,
     check_layers_and_code_unchanged,

@@ -69,10 +69,8 @@ from fedlocal.objective.network.attributes import (
     restore_attributes_on_exit,
 )
 from fedlocal.objective.network.evaluation_state import (
-    check_eval_keeps_frozen_weights,
     ensure_stateless_evaluation,
     has_only_builtin_layers,
-    rebind_parameters_as_views,
 )
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import (
@@ -80,14 +78,8 @@ from fedlocal.objective.network.frozen import (
     compute_frozen_checksums,
 )
 from fedlocal.objective.network.model import (
-    check_model,
     check_parameter_dtype,
-    check_parameter_values,
-    copy_model_to_device,
     copy_sharing_tensors,
-    copy_with_separate_parameters,
-    freeze_parameters,
-    parse_dtype,
     set_train_mode,
     split_shared_and_personal,
 )
@@ -95,19 +87,18 @@ from fedlocal.objective.network.upcasting import list_upcast_parameters
 from fedlocal.objective.network.writes import attach_mutation_record, warn_of_stateful_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
+from fedlocal.objective.training_copy import (
+    copy_model_for_training,
+    flatten_model,
+)
 from fedlocal.slots.adapters import Adapters
-from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.model_size import check_model_fits_in_memory
 from fedlocal.utils.run_warnings import get_logger, warn
-from fedlocal.vectors.lora import Adapter
 from fedlocal.vectors.trees import BufferSpec
 
 log = get_logger(__name__)
 
-# Fewest copies of the trained parameters that a run holds; most runs hold 20 to 40.
-MIN_MODEL_COPIES = 6
 # From this parameter count on, a run warns that its dry runs on a CPU are slow.
 _SLOW_TO_CHECK = 200_000_000
 
@@ -170,7 +161,7 @@ def build_objective(
         ValueError: The model, the loss or the options are not supported; the message says why.
     """
     user_model = model
-    model, adapted = _copy_model_for_training(model, options, device, dtype, adapters)
+    model, adapted = copy_model_for_training(model, options, device, dtype, adapters)
     if copies_frozen and not any(True for _ in list_upcast_parameters(model)):
         clone_shared_frozen_parameters(model, user_model)
     batch = int(clients.widths(batch_size).max())
@@ -207,7 +198,7 @@ def build_objective(
             accumulate=steps.accumulate,
             task=task,
         )
-        return BuiltObjective(untried.with_loss(run_loss), *_flatten_model(model, layout, like))
+        return BuiltObjective(untried.with_loss(run_loss), *flatten_model(model, layout, like))
     is_plain = exchanged is None and steps.augment == NoAugment()
     is_plain = is_plain and task is None and not isinstance(x, StreamedInputs)
     trimming = find_safe_padding_trimming(model, run_loss, x, y) if is_plain else None
@@ -300,7 +291,7 @@ def build_objective(
             f"l2={objective.l2:g} would include this method's base layers in the gradient that"
             " clip_norm clips; give the strategy a weight_decay instead"
         )
-    initial, local_parts = _flatten_model(model, layout, like)
+    initial, local_parts = flatten_model(model, layout, like)
     rows = torch.from_numpy(sample).to(x.device)
     inputs, _ = trim_trailing_padding(objective.trimming, x[rows], y[rows])
     objective = (
@@ -374,59 +365,6 @@ def _check_accumulated_gradient(built: BuiltObjective, clients: Clients, batch_s
     select = select_evenly_spaced_examples if built.objective.task is None else select_diverse_batch
     rows = torch.from_numpy(select(clients, batch_size))
     check_gradient_accumulation(*built, rows.to(built.shared.device))
-
-
-def _flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tensor, LocalParts]:
-    """Flatten a model's tensors into vectors with the dtype of `like`.
-
-    Where possible, the model's shared parameters become views of the returned vector.
-
-    Returns:
-        The vector of the parameters that clients exchange, and the vectors of the personal
-        parameters and the buffers. `layout` assigns the tensors to these three groups.
-    """
-    named = dict(model.named_parameters()) | dict(model.named_buffers())
-    local_parts = LocalParts(
-        layout.personal.flat(named, like) if layout.personal.names else (),
-        layout.buffers.flat(named, like) if layout.buffers.names else (),
-    )
-    initial = layout.shared.flat(named, like)
-    rebind_parameters_as_views(model, layout.shared, initial)
-    return initial, local_parts
-
-
-def _copy_model_for_training(
-    model: nn.Module,
-    options: ModelOptions,
-    device: torch.device,
-    dtype: torch.dtype | str | None,
-    adapters: Adapters | None,
-) -> tuple[nn.Module, tuple[Adapter, ...]]:
-    """Validate the user's model, and copy it to the run's device and dtype for training.
-
-    The parameters in `options.frozen` are frozen, and `adapters`, if given, prepares the model's
-    LoRA adapters. Large or quantized frozen parameters may still share memory with the original.
-
-    Returns:
-        The copy in train mode, and the descriptions of its adapters; () if `adapters` is None.
-    """
-    check_model(model)
-    # A user's `prepare` may write to any parameter.
-    shared = () if adapters is not None and find_custom_components(adapters) else model.parameters()
-    model = copy_model_to_device(model, device, parse_dtype(dtype), shared)
-    freeze_parameters(model, options.frozen)
-    check_parameter_values(model)
-    adapted = () if adapters is None else adapters.prepare(model)
-    trained = (one for one in model.parameters() if one.requires_grad and one.is_cpu)
-    check_model_fits_in_memory(sum(one.nbytes for one in trained), MIN_MODEL_COPIES)
-    model = copy_with_separate_parameters(model)
-    check_eval_keeps_frozen_weights(model)
-    # A model's own `train()` may freeze further parameters.
-    frozen = [one for one in model.parameters() if not one.requires_grad]
-    model.train()
-    for parameter in frozen:
-        parameter.requires_grad_(False)
-    return model, adapted
 
 
 def _read_l2_attribute(model: nn.Module) -> float:

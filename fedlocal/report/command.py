@@ -80,7 +80,7 @@ def main(arguments: list[str] | None = None) -> None:
         set_metric_directions,
     )
     from fedlocal.report.analysis.series import is_evaluation_metric
-    from fedlocal.report.figures.panels import draw_paper_figure
+    from fedlocal.report.figures.sweep_plots import draw_paper_figure
     from fedlocal.report.report import ReportOptions, build_report
     from fedlocal.report.selection.groups import filter_runs
     from fedlocal.report.selection.unfinished import read_all_runs

@@ -9,11 +9,11 @@ from fedlocal.report.figures.client_curves import draw_client_metric_cdf, has_cl
 from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.figures.heat_maps import build_heat_maps, draw_heat_maps
 from fedlocal.report.figures.lines import save_png
-from fedlocal.report.figures.panels import (
+from fedlocal.report.figures.panels import render_figure
+from fedlocal.report.figures.sweep_plots import (
     CLASSIFIER_CURVES,
     add_client_panels,
     build_classifier_plot,
-    render_figure,
 )
 from fedlocal.report.report import Report
 from fedlocal.report.selection.stored_warnings import is_private_run

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import torch
 
-from fedlocal.rounds.privacy.checks import find_dp_resume_obstacle, runs_on_flower_nodes
 from fedlocal.rounds.privacy.restarts import can_resume_with_new_noise
+from fedlocal.rounds.privacy.resume_checks import find_dp_resume_obstacle, runs_on_flower_nodes
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint

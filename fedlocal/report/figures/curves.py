@@ -28,7 +28,8 @@ from fedlocal.report.figures.lines import (
     assign_line_styles,
     save_png,
 )
-from fedlocal.report.figures.panels import build_metric_plot, render_figure
+from fedlocal.report.figures.panels import render_figure
+from fedlocal.report.figures.sweep_plots import build_metric_plot
 from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
 

@@ -23,8 +23,8 @@ from fedlocal.rounds.privacy.checks import (
     check_no_gradient_or_loss_readers,
     check_no_stopping_on_client_data,
     check_one_gradient_per_step,
-    check_per_example_gradients,
 )
+from fedlocal.rounds.privacy.per_example_checks import check_per_example_gradients
 from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.privacy.tally import ReleaseCounter

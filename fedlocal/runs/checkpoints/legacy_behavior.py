@@ -17,7 +17,7 @@ from fedlocal._compat.nested_parts import map_children, map_nested
 from fedlocal._compat.recipes_v5 import ReplacesDefault
 from fedlocal.objective.network.evaluation_state import CopyingObjective
 from fedlocal.rounds.messages.traffic import LEGACY_COUNT, is_legacy_byte_count_different
-from fedlocal.rounds.privacy.checks import runs_on_flower_nodes
+from fedlocal.rounds.privacy.resume_checks import runs_on_flower_nodes
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, init_run_state

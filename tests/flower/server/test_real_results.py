@@ -4,7 +4,7 @@ from fedlocal.flower.runtime import _print_log_line_if_relevant
 from fedlocal.report.analysis.measured_seconds import has_measured_seconds
 from fedlocal.report.analysis.update_shares import list_site_update_share_notes
 from fedlocal.report.figures import curves
-from fedlocal.report.figures.panels import build_metric_plot
+from fedlocal.report.figures.sweep_plots import build_metric_plot
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_run
 from fedlocal.report.tabular.for_paper import build_paper_tables

@@ -9,7 +9,7 @@ from matplotlib.colors import to_hex
 from fedlocal.report import write
 from fedlocal.report.figures import heat_maps as drawing
 from fedlocal.report.figures.heat_maps import build_heat_maps
-from fedlocal.report.figures.panels import build_metric_plot
+from fedlocal.report.figures.sweep_plots import build_metric_plot
 from fedlocal.report.webpage.page_curves import build_line_styles
 from fedlocal.report.webpage.page_tables import render_cost_to_target_tables, render_heat_map_tables
 from tests.support.report.folders import method_folder, run_folder

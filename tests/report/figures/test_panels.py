@@ -10,7 +10,8 @@ from fedlocal.report.analysis.series import Series
 from fedlocal.report.command import main
 from fedlocal.report.figures import panels
 from fedlocal.report.figures.lines import FigureOptions
-from fedlocal.report.figures.panels import Curve, Plot, draw_paper_figure
+from fedlocal.report.figures.panels import Curve, Plot
+from fedlocal.report.figures.sweep_plots import build_metric_plot, draw_paper_figure
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from tests.support.report.folders import amended, run_folder
@@ -203,10 +204,10 @@ def test_a_run_that_missed_its_target_has_no_cost(tmp_path, stop, steps):
     run_folder(tmp_path / "0", "K=1", accuracies=(0.5, 0.6, 0.7), config=config)
     run_folder(tmp_path / "1", "K=4", accuracies=(0.5, 0.9), config=config)
     groups = group_runs(read_runs([tmp_path]))
-    plot = panels.build_metric_plot(groups, "local_steps", "K")
+    plot = build_metric_plot(groups, "local_steps", "K")
     assert plot.curves[0].series.mean == pytest.approx(steps, nan_ok=True)
     assert ("missed its target" in plot.note) == stop
-    assert panels.build_metric_plot(groups, "test_accuracy", "K").curves[0].series.mean == [
+    assert build_metric_plot(groups, "test_accuracy", "K").curves[0].series.mean == [
         0.7,
         0.9,
     ]
@@ -223,5 +224,5 @@ def test_a_run_that_ended_far_from_its_budget_has_no_cost(tmp_path):
     budget = {"column": "local_steps", "limit": 30}
     amended(run_folder(tmp_path / "0", "K=1", accuracies=(0.5, 0.6, 0.7)), cost_budget=budget)
     amended(run_folder(tmp_path / "1", "K=4", accuracies=(0.5, 0.9)), cost_budget=budget)
-    plot = panels.build_metric_plot(group_runs(read_runs([tmp_path])), "local_steps", "K")
+    plot = build_metric_plot(group_runs(read_runs([tmp_path])), "local_steps", "K")
     assert plot.curves[0].series.mean == pytest.approx([30, nan], nan_ok=True)

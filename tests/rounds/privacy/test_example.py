@@ -20,8 +20,8 @@ from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.privacy import ExamplePrivacy
-from fedlocal.rounds.privacy.checks import find_dp_resume_obstacle
 from fedlocal.rounds.privacy.example import LocalBatches
+from fedlocal.rounds.privacy.resume_checks import find_dp_resume_obstacle
 from fedlocal.rounds.privacy.tally import ReleaseCounter
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction

@@ -19,12 +19,12 @@ from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohort import build_cohort_work
 from fedlocal.rounds.extensions.server_training import build_server_simulation
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.rounds.privacy.checks import find_dp_resume_obstacle
 from fedlocal.rounds.privacy.restarts import (
     Restart,
     apply_privacy_restarts,
     can_resume_with_new_noise,
 )
+from fedlocal.rounds.privacy.resume_checks import find_dp_resume_obstacle
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import plan_round
