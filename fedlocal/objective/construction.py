@@ -74,7 +74,6 @@ from fedlocal.objective.network.evaluation_state import (
 )
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import (
-    clone_shared_frozen_parameters,
     compute_frozen_checksums,
 )
 from fedlocal.objective.network.model import (
@@ -83,7 +82,6 @@ from fedlocal.objective.network.model import (
     set_train_mode,
     split_shared_and_personal,
 )
-from fedlocal.objective.network.upcasting import list_upcast_parameters
 from fedlocal.objective.network.writes import attach_mutation_record, warn_of_stateful_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
@@ -160,10 +158,10 @@ def build_objective(
     Raises:
         ValueError: The model, the loss or the options are not supported; the message says why.
     """
-    user_model = model
-    model, adapted = copy_model_for_training(model, options, device, dtype, adapters)
-    if copies_frozen and not any(True for _ in list_upcast_parameters(model)):
-        clone_shared_frozen_parameters(model, user_model)
+    # Copy the model and the examples to the device.
+    model, adapted = copy_model_for_training(
+        model, options, device=device, dtype=dtype, adapters=adapters, copies_frozen=copies_frozen
+    )
     batch = int(clients.widths(batch_size).max())
     checksums = compute_frozen_checksums(model)
     sizes = choose_dry_run_batch_sizes(model, loss, batch, steps.accumulate, task is not None)
@@ -199,6 +197,8 @@ def build_objective(
             task=task,
         )
         return BuiltObjective(untried.with_loss(run_loss), *flatten_model(model, layout, like))
+
+    # Choose the loss, and check the targets.
     is_plain = exchanged is None and steps.augment == NoAugment()
     is_plain = is_plain and task is None and not isinstance(x, StreamedInputs)
     trimming = find_safe_padding_trimming(model, run_loss, x, y) if is_plain else None
@@ -231,6 +231,8 @@ def build_objective(
         with torch.no_grad():
             check_all_targets(criterion, trial, y, output)
     del output
+
+    # Find what the model changes in training, and whether examples affect each other.
     trial = trial.select(slice(sizes.covered))
     traits, writes, eval_modules = detect_training_side_effects(
         model, criterion, clients, batch_size, examples, options.buffers, task, sizes
@@ -255,6 +257,8 @@ def build_objective(
             _probe_batch_independence(model, probe, traits.random.in_eval) for probe in probes
         ]
         rowwise, separable = map(all, zip(*verdicts, strict=True))
+
+    # Assemble the objective.
     in_context = run_loss if takes_context(run_loss) else None
     if exchanged is not None:
         add_means = partial(add_class_means, model, run_loss, exchanged)
@@ -285,6 +289,8 @@ def build_objective(
     )
     attach_mutation_record(model, writes)
     set_batched_evaluation_flag(model, separable)
+
+    # Check its settings, its evaluation and its gradients.
     objective.check(like.dtype)
     if shared.held and objective.l2 and steps.clip_norm is not None:
         raise ValueError(
@@ -294,9 +300,8 @@ def build_objective(
     initial, local_parts = flatten_model(model, layout, like)
     rows = torch.from_numpy(sample).to(x.device)
     inputs, _ = trim_trailing_padding(objective.trimming, x[rows], y[rows])
-    objective = (
-        objective if task else ensure_stateless_evaluation(objective, initial, local_parts, inputs)
-    )
+    if task is None:
+        objective = ensure_stateless_evaluation(objective, initial, local_parts, inputs)
     built = BuiltObjective(objective, initial, local_parts)
     with restore_attributes_on_exit(model) if writes.attributes else nullcontext():
         check(

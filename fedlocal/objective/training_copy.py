@@ -9,6 +9,7 @@ from fedlocal.objective.network.evaluation_state import (
     check_eval_keeps_frozen_weights,
     rebind_parameters_as_views,
 )
+from fedlocal.objective.network.frozen import clone_shared_frozen_parameters
 from fedlocal.objective.network.model import (
     check_model,
     check_parameter_values,
@@ -17,6 +18,7 @@ from fedlocal.objective.network.model import (
     freeze_parameters,
     parse_dtype,
 )
+from fedlocal.objective.network.upcasting import list_upcast_parameters
 from fedlocal.objective.options import ModelOptions
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.custom import find_custom_components
@@ -49,19 +51,23 @@ def flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tenso
 def copy_model_for_training(
     model: nn.Module,
     options: ModelOptions,
+    *,
     device: torch.device,
     dtype: torch.dtype | str | None,
     adapters: Adapters | None,
+    copies_frozen: bool,
 ) -> tuple[nn.Module, tuple[Adapter, ...]]:
     """Validate the user's model, and copy it to the run's device and dtype for training.
 
     The parameters in `options.frozen` are frozen, and `adapters`, if given, prepares the model's
     LoRA adapters. Large or quantized frozen parameters may still share memory with the original.
+    `copies_frozen` clones the large ones if memory suffices and no parameter is upcast.
 
     Returns:
         The copy in train mode, and the descriptions of its adapters; () if `adapters` is None.
     """
     check_model(model)
+    original = model
     # A user's `prepare` may write to any parameter.
     shared = () if adapters is not None and find_custom_components(adapters) else model.parameters()
     model = copy_model_to_device(model, device, parse_dtype(dtype), shared)
@@ -77,4 +83,6 @@ def copy_model_for_training(
     model.train()
     for parameter in frozen:
         parameter.requires_grad_(False)
+    if copies_frozen and not any(True for _ in list_upcast_parameters(model)):
+        clone_shared_frozen_parameters(model, original)
     return model, adapted

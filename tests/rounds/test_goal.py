@@ -4,6 +4,7 @@ import pytest
 import torch
 
 import fedlocal
+from fedlocal.methods.errors import MethodError
 from fedlocal.rounds.goal import Goal
 from strategies.local_sgd import local_sgd
 from tests.support.problems.least_squares import least_squares, simulate
@@ -97,7 +98,9 @@ def test_an_unknown_metric_is_refused_with_those_of_the_run():
 def test_a_metric_of_a_missing_set_is_refused_with_the_remedy(strategy, missing):
     clients = [(torch.eye(4), torch.arange(4) % 2)] * 2
     goal = Goal(f"{missing}_loss", patience=2)
-    with pytest.raises(Exception, match=f"no {missing} set; .* pass {missing}=") as error:
+    with pytest.raises(
+        (ValueError, MethodError), match=f"no {missing} set; .* pass {missing}="
+    ) as error:
         fedlocal.simulate(torch.nn.Linear(4, 2), clients, strategy, rounds=2, goal=goal)
     assert "did you mean" not in str(error.value)
 
