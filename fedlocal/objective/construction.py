@@ -73,9 +73,7 @@ from fedlocal.objective.network.evaluation_state import (
     has_only_builtin_layers,
 )
 from fedlocal.objective.network.forward import Task
-from fedlocal.objective.network.frozen import (
-    compute_frozen_checksums,
-)
+from fedlocal.objective.network.frozen import compute_frozen_checksums
 from fedlocal.objective.network.model import (
     check_parameter_dtype,
     copy_sharing_tensors,
@@ -85,10 +83,7 @@ from fedlocal.objective.network.model import (
 from fedlocal.objective.network.writes import attach_mutation_record, warn_of_stateful_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
-from fedlocal.objective.training_copy import (
-    copy_model_for_training,
-    flatten_model,
-)
+from fedlocal.objective.training_copy import copy_model_for_training, flatten_model
 from fedlocal.slots.adapters import Adapters
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray
