@@ -7,7 +7,7 @@ import pytest
 from hydra import compose, initialize_config_module, version
 from hydra._internal import config_loader_impl, defaults_list
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
-from hydra._internal.config_repository import CachingConfigRepository, ConfigRepository
+from hydra._internal.config_repository import ConfigRepository
 from hydra.core.override_parser import overrides_parser
 from hydra.errors import HydraException
 from omegaconf import (
@@ -53,7 +53,6 @@ def as_users_do(monkeypatch):
         with monkeypatch.context() as patch:
             for owner, name in (
                 (ConfigRepository, "load_config"),
-                (CachingConfigRepository, "__init__"),
                 (config_loader_impl, "create_defaults_list"),
                 (ConfigLoaderImpl, "_load_single_config"),
                 (ConfigLoaderImpl, "_compose_config_from_defaults_list"),

@@ -14,11 +14,7 @@ from typing import Any, NamedTuple
 
 from hydra._internal import config_loader_impl, defaults_list
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
-from hydra._internal.config_repository import (
-    CachingConfigRepository,
-    ConfigRepository,
-    IConfigRepository,
-)
+from hydra._internal.config_repository import ConfigRepository, IConfigRepository
 from hydra._internal.hydra import Hydra
 from hydra.core.plugins import Plugins
 
@@ -40,18 +36,6 @@ def compose_once() -> None:
     _keep_defaults()
     _keep_merged()
     _know_mode()
-    _copy_less()
-
-
-def _copy_less() -> None:
-    """Copy where files are looked for, and not all that it refers to."""
-    init = CachingConfigRepository.__init__
-
-    @wraps(init)
-    def shallow(self: CachingConfigRepository, delegate: IConfigRepository) -> None:
-        self.delegate, self.cache = copy(delegate), {}
-
-    CachingConfigRepository.__init__ = shallow
 
 
 def _know_mode() -> None:
