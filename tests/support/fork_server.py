@@ -3,6 +3,7 @@
 The forks share the import of a few slow libraries. Never import fedlocal or the tests here.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -27,9 +28,11 @@ def run_script(argv, folder, logs, env):
 if __name__ == "__main__":
     import pandas  # noqa: F401
     import sklearn  # noqa: F401
-    import torch  # noqa: F401
+    import torch._dynamo  # noqa: F401
 
     gc.freeze()
+    # Otherwise extension modules report their frozen objects as leaks when a program exits.
+    atexit.register(gc.unfreeze)
     for request in sys.stdin:
         if not (child := os.fork()):
             run_script(*json.loads(request))
