@@ -7,9 +7,8 @@ import torch
 from torch import nn
 
 from fedlocal.data import digits, extract_features
-from tests.support.paths import ROOT
+from tests.support.real_data import find_real_data
 
-SHARED = ROOT.parent / "shared/data"
 SPEAKERS = ("ANNA", "BEN", "CLEO")
 # Every character follows from the one before.
 PLAY = "\n\n".join(f"{name}:\n{'abcdef' * 20}" for name in SPEAKERS)
@@ -88,11 +87,8 @@ def test_news_that_can_be_told_apart(summary, here):
     assert found["test_accuracy"] > 0.9
 
 
-@pytest.mark.skipif(
-    not (SHARED / "heart_disease").is_dir(), reason=f"needs heart_disease in {SHARED}"
-)
 def test_four_hospitals(summary):
-    given = ("dataset=heart_disease", f"dataset.path={SHARED / 'heart_disease'}", "lr=0.05")
+    given = ("dataset=heart_disease", f"dataset.path={find_real_data('heart_disease')}", "lr=0.05")
     for more in (("K=4",), ("K=6", "partition=dirichlet")):
         # The more frequent class is 102 of 185.
         assert summary(*given, "H=5", "rounds=20", *more)["test_accuracy"] > 0.7

@@ -14,10 +14,9 @@ from fedlocal.report import write
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.lines import save_png
 from fedlocal.runs.results.predictions_file import load_predictions
-from tests.support.paths import ROOT
+from tests.support.real_data import find_real_data
 from tests.support.report.folders import cells
 
-HEART = ROOT.parent / "shared/data/heart_disease"
 QUICK = ("device=cpu", "H=2", "steps=4")
 TABLE = ("dataset=csv", "dataset.path=t.csv", "dataset.client=site", "model=logistic")
 
@@ -72,9 +71,9 @@ def test_a_fold_has_whole_groups_and_no_say_in_the_inputs(table, here):
     assert weight.mean == pytest.approx(table.weight[train].mean(), rel=1e-12)
 
 
-@pytest.mark.skipif(not HEART.exists(), reason="needs the files of UCI")
 def test_the_hospitals_fit_their_inputs_without_the_fold():
-    cfg = compose(f"dataset=heart_disease dataset.path={HEART} dataset.folds=5 dataset.fold=2").cfg
+    heart = find_real_data("heart_disease")
+    cfg = compose(f"dataset=heart_disease dataset.path={heart} dataset.folds=5 dataset.fold=2").cfg
     data = build_dataset(cfg)
     assert (len(data.y_train), len(data.y_test)) == (736, 184)
     assert abs(data.x_train[:, 0].mean()) < 1e-6 < 1e-3 < abs(data.x_test[:, 0].mean())

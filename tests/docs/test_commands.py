@@ -13,10 +13,10 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from tests.support.real_data import find_real_data
 from tests.support.run_folders import find_warnings
 
 DOCS = Path(__file__).parents[2] / "docs"
-SHARED = DOCS.parents[1] / "shared/data"
 ELSEWHERE = {"paper.md", "study.md", "reproduce.md"}
 COMMAND = re.compile(r"(?:^    |\| `)(fedlocal(?:-report|-runs)?(?: (?:\\\n|[^`\n])*|$))", re.M)
 PAGES = [
@@ -60,10 +60,9 @@ def test_page(path, run_as_user, tmp_path):
         assert find_warnings(tmp_path) == []
 
 
-@pytest.mark.skipif(not (SHARED / "MNIST").is_dir(), reason="needs the files of MNIST")
 def test_the_readmes_recipe_gives_no_warning(cli, here):
     (raw := here / "data/MNIST/raw").mkdir(parents=True)
-    for file in SHARED.glob("MNIST/raw/*.gz"):
+    for file in find_real_data("MNIST").glob("raw/*.gz"):
         (raw / file.stem).write_bytes(gzip.decompress(file.read_bytes()))
     lines = re.findall(r"^fedlocal (.*experiment=.*)", PAGES[0].read_text(), re.M)
     assert len(lines) == 2

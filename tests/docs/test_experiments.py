@@ -14,14 +14,14 @@ import torch
 import fedlocal
 import strategies
 from fedlocal.data import digits
+from tests.support.real_data import find_real_data
 
 FOLDER = Path(__file__).parents[2] / "docs/experiments"
-DATA = Path(__file__).parents[2].parent / "shared/data"
 # Files of the data sets that no package has, by the argument that names them on a page.
 FILES = {
-    "dataset.path=w8a": DATA / "w8a/w8a.gz",
-    "dataset.path=input.txt": DATA / "tinyshakespeare/input.txt.gz",
-    "dataset.root=DIR": DATA,
+    "dataset.path=w8a": "w8a/w8a.gz",
+    "dataset.path=input.txt": "tinyshakespeare/input.txt.gz",
+    "dataset.root=DIR": ".",
 }
 # Parts of the sweeps that take hours, with all runs that the findings compare.
 RANKED = ("strategy=local_sgd,feddyn,vrl_sgd,scaffold", "seed=0,1,2")
@@ -196,14 +196,12 @@ def test_a_column_of_theory_has_no_best_row(build):
 @pytest.mark.slow  # minutes each
 @pytest.mark.parametrize("name", sorted(path.stem for path in (FOLDER / "results").glob("*.csv")))
 def test_the_command_gives_the_results_again(build, name, tmp_path):
-    if name == "scale_accuracy" and not (DATA / "FashionMNIST").exists():
-        pytest.skip(f"needs Fashion-MNIST in {DATA}")
+    if name == "scale_accuracy":
+        find_real_data("FashionMNIST")
     for number, command in enumerate(build.commands(name)):
         for place, argument in enumerate(command):
             if file := FILES.get(argument):
-                if not file.exists():
-                    pytest.skip(f"needs {file}")
-                command[place] = f"{argument.partition('=')[0]}={file}"
+                command[place] = f"{argument.partition('=')[0]}={find_real_data(file)}"
         if "-m" in command:
             command += [*PARTS.get(name, ()), f"hydra.sweep.dir={name}/{number}"]
         subprocess.run([sys.executable, "-m", *command], cwd=tmp_path, check=True)

@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.real_data import find_real_data
+
 DOCS = Path(__file__).parents[2] / "docs"
-HEART = DOCS.parent.parent / "shared/data/heart_disease"
 WRITE = bool(os.environ.get("WRITE_GOLDEN"))
 
 pytestmark = pytest.mark.slow
@@ -62,9 +63,8 @@ def test_from_a_sweep_to_a_paper(tmp_path):
     assert "Overfull" not in (tmp_path / "paper.log").read_text()
 
 
-@pytest.mark.skipif(not HEART.exists(), reason="needs the files of UCI")
 def test_four_hospitals(tmp_path):
-    shutil.copytree(HEART, tmp_path / "heart")
+    shutil.copytree(find_real_data("heart_disease"), tmp_path / "heart")
     figure = "fedlocal-report study --figure roc.svg --y roc"
     run_page("study.md", tmp_path, {"hospitals": "hospitals.md"}, figure)
     assert len([*tmp_path.glob("study/*/coefficients.csv")]) == 20

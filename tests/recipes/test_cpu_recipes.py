@@ -18,19 +18,12 @@ from fedlocal.data import mnist
 from fedlocal.models import lenet5
 from partitions import niid_bench
 from tests.support.paths import ROOT
-
-DATA = ROOT.parent / "shared/data"
-
-
-def data(name):
-    if not (DATA / name).exists():
-        pytest.skip(f"needs {DATA / name}")
-    return DATA / name
+from tests.support.real_data import find_real_data
 
 
 @pytest.mark.slow
 def test_flamby_heart_is_within_the_published_spread(cli, here):
-    path = f"dataset.path={data('heart_disease')}"
+    path = f"dataset.path={find_real_data('heart_disease')}"
     outcome = cli("-m", "experiment=flamby_heart", path, "device=cpu", "hydra.sweep.dir=s")
     assert outcome.code == 0, outcome.err
     with (here / "s/published.csv").open() as file:
@@ -43,7 +36,9 @@ def test_flamby_heart_is_within_the_published_spread(cli, here):
 
 
 def test_mcmahan_mnist_has_the_papers_split_and_network(cli, here):
-    given = f"experiment=mcmahan_mnist dataset.root={data('MNIST').parent} partition=shards"
+    given = (
+        f"experiment=mcmahan_mnist dataset.root={find_real_data('MNIST').parent} partition=shards"
+    )
     job = build(compose(given).cfg)
     assert len(job.simulation.start) == 199_210
     held = [job.labels[np.concatenate(chunks)] for chunks in job.partition.chunks]
@@ -63,7 +58,7 @@ def test_mcmahan_mnist_is_not_comparable():
 
 
 def test_mnist_is_resized_as_in_the_code_of_vrl_sgd():
-    root = data("MNIST").parent
+    root = find_real_data("MNIST").parent
     packed = (root / "MNIST/raw/t10k-images-idx3-ubyte.gz").read_bytes()
     images = np.frombuffer(gzip.decompress(packed), np.uint8, offset=16).reshape(-1, 28, 28)
     resized = torch.stack([to_tensor(resize(to_pil_image(x), [32, 32])) for x in images[:50]])
@@ -78,7 +73,7 @@ def test_an_invalid_size_is_refused(size):
 
 @pytest.mark.slow
 def test_vrl_sgd_paper_begins_with_its_warm_start(cli, here):
-    root = f"dataset.root={data('MNIST').parent}"
+    root = f"dataset.root={find_real_data('MNIST').parent}"
     assert cli("experiment=vrl_sgd_paper_start", root, "rounds=1").code == 0
     run = compose(f"experiment=vrl_sgd_paper {root}")
     job, weights = build(run.cfg), load_file(here / "vrl_sgd_paper_start/model.safetensors")
@@ -93,7 +88,7 @@ def test_vrl_sgd_paper_begins_with_its_warm_start(cli, here):
 
 
 def test_niid_bench_has_the_client_sizes_of_the_published_split():
-    expected = np.bincount(np.load(data("niid_bench_cifar10_clients.npy")))
+    expected = np.bincount(np.load(find_real_data("niid_bench_cifar10_clients.npy")))
     split = niid_bench(np.repeat(range(10), 5000), 10, seed=2020)
     assert [*map(len, split)] == expected.tolist()
 

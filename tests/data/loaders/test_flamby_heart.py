@@ -9,11 +9,9 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.privacy_leaks import find_preprocessing_privacy_costs
 from fedlocal.data import flamby_heart
-from tests.support.paths import ROOT
+from tests.support.real_data import find_real_data
 
-HEART = ROOT.parent / "shared/data/heart_disease"
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
-published = pytest.mark.skipif(not HEART.exists(), reason="needs the files of UCI")
 
 
 @pytest.fixture
@@ -65,9 +63,8 @@ def test_made_up_hospitals(made_up):
     assert cost.epsilon == np.inf and cost.instead.startswith("dataset=heart_disease")
 
 
-@published
 def test_the_published_files():
-    data = assert_as_flamby(HEART)
+    data = assert_as_flamby(find_real_data("heart_disease"))
     assert data.input_shape == (13,)
     assert np.bincount(data.client_ids).tolist() == [199, 172, 30, 85]
     assert np.bincount(data.test_client_ids).tolist() == [104, 89, 16, 45]

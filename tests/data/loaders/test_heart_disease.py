@@ -6,10 +6,7 @@ import torch
 
 from fedlocal.data import heart_disease
 from fedlocal.data.loaders.heart_disease import HOSPITALS
-from tests.support.paths import ROOT
-
-SHARED = ROOT.parent / "shared/data/heart_disease"
-real = pytest.mark.skipif(not SHARED.is_dir(), reason=f"needs {SHARED}")
+from tests.support.real_data import find_real_data
 
 HEADER = "age,sex,cp,trestbps,chol,fbs,restecg,thalach,exang,oldpeak,slope,ca,thal,target\n"
 CLEVELAND = """\
@@ -88,28 +85,27 @@ def test_nothing_is_fitted_on_test_examples(folder):
     assert not torch.equal(before.x_test, after.x_test)
 
 
-@real
 def test_published_counts_and_split():
-    every = heart_disease(SHARED, test_fraction=0)
+    folder = find_real_data("heart_disease")
+    every = heart_disease(folder, test_fraction=0)
     assert np.bincount(every.client_ids).tolist() == [303, 294, 123, 200]
     sick = torch.zeros(4, dtype=torch.int64).index_add(
         0, torch.from_numpy(every.client_ids), every.y_train
     )
     assert sick.tolist() == [139, 106, 115, 149]
-    data = heart_disease(SHARED)
+    data = heart_disease(folder)
     # A fifth of each, rounded up.
     assert np.bincount(data.client_ids).tolist() == [303 - 61, 294 - 59, 123 - 25, 200 - 40]
     assert data.x_test.shape == (185, 22)
     assert data.y_test[:61].sum() == 28  # of 139 / 303 * 61 = 27.98
     assert data.x_train[:, 0].mean().abs() < 1e-6
     assert data.x_train[:, 0].std(correction=0) == pytest.approx(1, abs=1e-6)
-    again = heart_disease(SHARED, seed=1)
+    again = heart_disease(folder, seed=1)
     assert not torch.equal(again.x_test, data.x_test)
 
 
-@real
 def test_cholesterol_of_zero_is_no_measurement():
-    told = heart_disease(SHARED, test_fraction=0, indicators=True)
+    told = heart_disease(find_real_data("heart_disease"), test_fraction=0, indicators=True)
     switzerland = told.x_train[told.client_ids == 2]
     assert (switzerland[:, 22 + 1] == 1).all()
     assert (switzerland[:, 7] == switzerland[0, 7]).all()

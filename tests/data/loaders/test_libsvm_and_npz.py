@@ -8,9 +8,7 @@ import torch
 
 from fedlocal.data import libsvm, npz
 from fedlocal.data.loaders.nodes.local_files import load_local_tensors
-from tests.support.paths import ROOT
-
-SHARED = ROOT.parent / "shared/data"
+from tests.support.real_data import find_real_data
 
 GOOD = """\
 # a comment line
@@ -142,9 +140,8 @@ def test_libsvm_missing(tmp_path):
         libsvm(tmp_path / "no")
 
 
-@pytest.mark.skipif(not (SHARED / "w8a").is_dir(), reason=f"needs w8a in {SHARED}")
 def test_libsvm_w8a():
-    data = libsvm(SHARED / "w8a/w8a.gz", test_fraction=0)
+    data = libsvm(find_real_data("w8a/w8a.gz"), test_fraction=0)
     assert data.x_train.shape == (49_749, 300)
     assert set(data.x_train.unique().tolist()) == {0.0, 1.0}
     # As the LIBSVM page counts: 1,479 positives.

@@ -10,10 +10,8 @@ import torch
 
 from fedlocal.data import text, tiny_shakespeare
 from fedlocal.data.loaders.text.characters import group_text_by_speaker
-from tests.support.paths import ROOT
+from tests.support.real_data import find_real_data
 
-SHARED = ROOT.parent / "shared/data"
-FILE = SHARED / "tinyshakespeare/input.txt.gz"
 PLAY = """\
 ANNA:
 abcdefghij
@@ -142,11 +140,11 @@ def test_another_text_is_not_tiny_shakespeare(play):
         tiny_shakespeare(play, 4)
 
 
-@pytest.mark.skipif(not FILE.is_file(), reason=f"needs {FILE}")
 def test_tiny_shakespeare():
-    content = gzip.decompress(FILE.read_bytes()).decode()
+    file = find_real_data("tinyshakespeare/input.txt.gz")
+    content = gzip.decompress(file.read_bytes()).decode()
     assert (len(content), len(set(content))) == (1_115_394, 65)
-    usual = tiny_shakespeare(FILE)
+    usual = tiny_shakespeare(file)
     assert usual.num_tokens == usual.num_classes == 65
     assert len(set(usual.client_ids)) == 247
     assert usual.x_train.shape == (80_147, 80)
@@ -154,7 +152,7 @@ def test_tiny_shakespeare():
     alphabet = sorted(set(content))
     first = "".join(alphabet[token] for token in usual.x_train[0])
     assert first.startswith("Before we proceed any further, hear me speak.\nYou are all resolved")
-    assert len(group_text_by_speaker(content, FILE)) == 299
+    assert len(group_text_by_speaker(content, file)) == 299
 
 
 @pytest.mark.slow

@@ -14,18 +14,17 @@ import pytest
 import torch
 
 from fedlocal.data import cifar10, cifar100, emnist, fashion_mnist, imagefolder, kmnist, mnist, svhn
-from tests.support.paths import ROOT
+from tests.support.real_data import find_real_data
 
-SHARED = ROOT.parent / "shared/data"
 # A warning of a library on its first import is that library's affair, not the loaders'.
 datasets = pytest.importorskip("torchvision").datasets
 
 
-@pytest.mark.skipif(not (SHARED / "MNIST/raw").is_dir(), reason=f"needs MNIST in {SHARED}")
 def test_mnist_from_gzip_without_writing():
-    before = sorted(SHARED.rglob("*"))
-    data = mnist(SHARED)
-    assert sorted(SHARED.rglob("*")) == before
+    root = find_real_data("MNIST").parent
+    before = sorted(root.rglob("*"))
+    data = mnist(root)
+    assert sorted(root.rglob("*")) == before
     assert data.x_train.shape == (60_000, 1, 28, 28)
     assert data.x_test.shape == (10_000, 1, 28, 28)
     train = [5923, 6742, 5958, 6131, 5842, 5421, 5918, 6265, 5851, 5949]
