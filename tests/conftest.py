@@ -32,11 +32,11 @@ pytest.register_assert_rewrite("tests.support")
 pytest_plugins = ["tests.support.commands", "tests.support.devices", "tests.support.systems"]
 
 from fedlocal.utils.run_warnings import pop_pre_run_warnings
+from tests.support.choices import thin_cross_products
 from tests.support.shortcuts.composed_once import compose_once
 from tests.support.shortcuts.hydra_shortcuts import install_shortcuts
 from tests.support.shortcuts.omegaconf_shortcuts import install_node_shortcuts
 from tests.support.shortcuts.tried_once import try_once
-from tests.tiers import check_marks, is_left_out, mark_extended, select_first_tier
 
 # absl, which dp-accounting brings, keeps the stderr of its import and closes it when logging is
 # configured. That must not be the one of pytest.
@@ -52,6 +52,10 @@ settings.register_profile("fixed", max_examples=30, derandomize=True, database=N
 settings.register_profile("search", max_examples=300, deadline=None)
 settings.load_profile("fixed")
 
+BOTH_TIERS = "not slow and not integration"
+# The default, which pyproject.toml sets.
+FIRST_TIER = f"{BOTH_TIERS} and not extended"
+
 compose_once()
 install_shortcuts()
 install_node_shortcuts()
@@ -59,18 +63,15 @@ try_once()
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    select_first_tier(config)
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    # None leaves the decision to pytest's other rules.
-    return is_left_out(collection_path, config) or None
+    """Run the second tier too if a path or `-k` selects the tests, and no `-m` is given."""
+    has_paths = config.args_source is pytest.Config.ArgsSource.ARGS
+    if (has_paths or config.option.keyword) and config.option.markexpr == FIRST_TIER:
+        config.option.markexpr = BOTH_TIERS
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    check_marks(items)
-    mark_extended(items)
+    thin_cross_products(items)
 
 
 def pytest_collection_finish() -> None:

@@ -19,7 +19,7 @@ def test_every_package_has_a_folder_of_tests():
 
 
 def test_every_test_is_in_the_folder_of_a_package_or_a_suite():
-    assert {path.name for path in TESTS.glob("*.py")} == {"conftest.py", "tiers.py"}
+    assert {path.name for path in TESTS.glob("*.py")} == {"conftest.py"}
     for folder in {path.parent.relative_to(TESTS) for path in TESTS.rglob("test_*.py")}:
         is_known = folder.parts[0] in SUITES or (PACKAGE / folder).is_dir()
         assert is_known, f"tests/{folder} is not in SUITES, and there is no fedlocal/{folder}"

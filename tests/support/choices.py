@@ -1,6 +1,7 @@
 """Run fewer test items for the same `parametrize` marks.
 
-The decorators must stand above all marks of a test.
+`sample` and the marker `each_value` make the other cases `slow`. The decorators `in_one_item` and
+`every_pair` must stand above all marks of a test.
 """
 
 import functools
@@ -8,7 +9,8 @@ import hashlib
 import inspect
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import combinations, product
 from math import ceil
 from typing import Any
@@ -46,17 +48,57 @@ def in_one_item(test: Callable[..., None]) -> Callable[..., None]:
     return every
 
 
-def sample(values: Iterable[Any], every: int) -> list[Any]:
+def sample(values: Iterable[Any], every: int, keep: Collection[str] = ()) -> list[Any]:
     """Return the values; one in `every` runs by default, and the others with `-m slow` only.
 
     For families whose members run the same code, so that any member finds a wrong line. The values
     with the smallest hashes of their names are chosen, so a new member displaces at most one other.
+    `keep` names further values, which reach code or find a fault that the chosen ones do not.
     """
     values = list(values)
+    names = [_name(value) for value in values]
+    assert {*keep} <= {*names}, f"keep names no value of {names}"
     candidates = [i for i, value in enumerate(values) if not _is_slow(value)]
-    candidates.sort(key=lambda i: hashlib.sha256(_name(values[i]).encode()).digest())
+    candidates.sort(key=lambda i: _hash(names[i]))
     chosen = set(candidates[: ceil(len(values) / every)])
+    chosen |= {i for i, name in enumerate(names) if name in keep}
     return [value if i in chosen else _slow(value) for i, value in enumerate(values)]
+
+
+def thin_cross_products(items: list[pytest.Item]) -> None:
+    """Apply the marker `each_value(keep=())` to the collected cases.
+
+    Of a test with several `parametrize` marks or parametrized fixtures, only so many combinations
+    run by default that each value is in one of them. `keep` has the ids of further combinations.
+    """
+    cases_by_test = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("each_value") and not item.get_closest_marker("slow"):
+            cases_by_test[item.path, item.originalname].append(item)
+    for cases in cases_by_test.values():
+        keep = cases[0].get_closest_marker("each_value").kwargs.get("keep", ())
+        # The list has one id for each mark or fixture.
+        rows = {case.callspec.id: case.callspec._idlist for case in cases}
+        chosen = {*cover_values(rows), *keep}
+        for case in cases:
+            if case.callspec.id not in chosen:
+                case.add_marker(pytest.mark.slow)
+
+
+def cover_values(rows: dict[str, list[str]]) -> list[str]:
+    """Return the names of a few rows that together have every value of every column."""
+    values = {name: set(enumerate(rows[name])) for name in sorted(rows, key=_hash)}
+    missing = set().union(*values.values())
+    chosen = []
+    while missing:
+        best = max(values, key=lambda name: len(values[name] & missing))
+        missing -= values[best]
+        chosen.append(best)
+    return chosen
+
+
+def _hash(name: str) -> bytes:
+    return hashlib.sha256(name.encode()).digest()
 
 
 def _name(value: Any) -> str:
