@@ -18,6 +18,7 @@ TABLE = (
 )
 
 
+@pytest.mark.each_value(keep=["sigmoid-fedlocal.Method", "softmax-fedlocal.Method"])
 @pytest.mark.parametrize("strategy", ["fedavg", "fedlocal.Method"])
 @pytest.mark.parametrize("last", LAYERS)
 def test_against_scikit_learn_on_the_saved_model(summary, here, last, strategy):

@@ -43,7 +43,9 @@ def test_each_model_has_the_loss_that_the_summary_states(cli, here, capsys):
     assert "the model of the last round predicts; best=True uses the best model, of round 1" in line
 
 
-@pytest.mark.parametrize(("strategy", "client"), [("fedavg", None), ("ditto", 1)])
+@pytest.mark.parametrize(
+    ("strategy", "client"), [pytest.param("fedavg", None, marks=pytest.mark.slow), ("ditto", 1)]
+)
 def test_the_best_model_of_an_unfinished_run(cli, stopped, capsys, strategy, client):  # noqa: F811
     given = *RUN, f"strategy={strategy}"
     stopped(*given, *FIRST, "hydra.run.dir=stopped")

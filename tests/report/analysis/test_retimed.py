@@ -9,7 +9,10 @@ import pytest
 from fedlocal.report.command import main as report
 from fedlocal.report.units import parse_bandwidth, parse_seconds
 from fedlocal.rounds.ledger import REGION_BYTES, RegionRecord, load_ledger, save_ledger
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
+
+pytestmark = pytest.mark.usefixtures("no_drawing")
 
 
 def seconds_in(folder):

@@ -17,7 +17,10 @@ from fedlocal.report.analysis.uncertainty import (
 )
 from fedlocal.report.command import main as report
 from fedlocal.report.runs import Repeat
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, method_folder
+
+pytestmark = pytest.mark.usefixtures("no_drawing")
 
 RNG = np.random.default_rng(0)
 RESULTS = {
@@ -226,6 +229,7 @@ def test_a_baseline_that_does_not_fit_is_refused(tmp_path, capsys, options, says
     assert says in capsys.readouterr().err
 
 
+@pytest.mark.each_value(keep=["6-float32", "5-float32"])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("seeds", [2, 5, 6])
 def test_a_few_equal_differences_are_not_significant(tmp_path, seeds, dtype):

@@ -98,12 +98,12 @@ def test_a_search_over_real_numbers_is_no_heat_map(tmp_path):
 
 
 def test_a_very_large_picture_has_fewer_pixels(tmp_path, monkeypatch):
-    monkeypatch.setattr(lines, "MAX_PIXELS", 1e6)
+    monkeypatch.setattr(lines, "MAX_PIXELS", 1e5)
     draw_heat_maps(
-        [HeatMap("", "K", "H", ["a " * 9999], ["1"], [[None]])], "loss", tmp_path / "a.png"
+        [HeatMap("", "K", "H", ["a " * 999], ["1"], [[None]])], "loss", tmp_path / "a.png"
     )
     height, width, _ = imread(tmp_path / "a.png").shape
-    assert 9e5 < height * width <= 1e6
+    assert 9e4 < height * width <= 1e5
 
 
 def test_the_path_of_an_option_is_no_further_key(tmp_path):

@@ -14,6 +14,7 @@ from fedlocal.report.figures.panels import Curve, Plot
 from fedlocal.report.figures.sweep_plots import build_metric_plot, draw_paper_figure
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, run_folder
 
 SETTINGS = [
@@ -128,6 +129,7 @@ def test_colours_are_methods_and_dashes_the_rest():
         figure_of(curves()[:2], "x", "y", "K")
 
 
+@pytest.mark.each_value(keep=["ends0-3.3"])
 @pytest.mark.parametrize("width", [3.3, 7.0])
 @pytest.mark.parametrize("ends", [(20000.0, 30000.0), (0.003, 0.04), (10.0, 900.0), (1.0, 1e6)])
 def test_many_lines_get_panels_whose_ticks_do_not_touch(width, ends):
@@ -183,6 +185,7 @@ def test_every_value_of_a_setting_is_marked(tmp_path, monkeypatch):
     assert [figure.axes[0].get_lines()[0].get_markevery() for figure in drawn] == [(0, 1), None]
 
 
+@pytest.mark.usefixtures("no_drawing")
 def test_the_command(tmp_path, capsys):
     folder = tmp_path / "runs"
     for steps in (5, 20):

@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 
 from fedlocal.report.command import main as report
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells, method_folder
+
+pytestmark = pytest.mark.usefixtures("no_drawing")
 
 SWEEP = ("-m", "model=logistic", "K=2", "H=3", "partition=iid", "hydra.sweep.dir=sweep")
 GOAL = {"goal": {"stop": True, "target": 0.8, "metric": "test_accuracy"}}
@@ -50,12 +53,23 @@ def grown(cli, here):
 @pytest.mark.parametrize(
     ("given", "first", "kept"),
     [
-        ("rate=cosine", "local_sgd", "rate.rounds=2"),
-        ("rate=warmup_cosine rate.steps=2", "local_sgd", "rate.rate.rounds=2"),
-        ("rate=step", "local_sgd", "rate.at=[1,2]"),
+        pytest.param("rate=cosine", "local_sgd", "rate.rounds=2", marks=pytest.mark.slow),
+        pytest.param(
+            "rate=warmup_cosine rate.steps=2",
+            "local_sgd",
+            "rate.rate.rounds=2",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param("rate=step", "local_sgd", "rate.at=[1,2]", marks=pytest.mark.slow),
         ("rate=inverse_time", "local_sgd", "rate.shift=6"),
-        ("outer_rate=cosine", "diloco", "outer_rate.rounds=2"),
-        ("period=switch", "local_sgd", "period.at=1"),
+        pytest.param("outer_rate=cosine", "diloco", "outer_rate.rounds=2", marks=pytest.mark.slow),
+        pytest.param("period=switch", "local_sgd", "period.at=1", marks=pytest.mark.slow),
+        ("rate=step period=switch", "local_sgd", "period.at=1 rate.at=[1,2]"),
+        (
+            "rate=warmup_cosine rate.steps=2 outer_rate=cosine",
+            "diloco",
+            "rate.rate.rounds=2 outer_rate.rounds=2",
+        ),
         ("seed=0", "post_local_sgd", "strategy.switch_round=1"),
     ],
 )
@@ -67,8 +81,10 @@ def test_an_extended_schedule_is_kept_apart(grown, capsys, given, first, kept):
     capsys.readouterr()
     with pytest.raises(SystemExit):
         pairs(sweep, "strategy")
-    assert kept in (err := capsys.readouterr().err) and "--compare strategy,scheduled_for" in err
-    assert len(pairs(sweep, f"strategy,{kept.partition('=')[0]}")) == 1
+    err = capsys.readouterr().err
+    assert all(one in err for one in kept.split()) and "--compare strategy,scheduled_for" in err
+    keys = [one.partition("=")[0] for one in kept.split()]
+    assert len(pairs(sweep, ",".join(["strategy", *keys]))) == 1
 
 
 def test_names_and_missing_records_do_not_hide_a_schedule(grown):

@@ -8,8 +8,11 @@ import pytest
 from fedlocal.report.command import main as report
 from fedlocal.report.printing import DEFAULT_NAMES, read_strategy_display_names
 from fedlocal.report.tabular.paper_table import build_setting_columns, build_table_from_means
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells, method_folder, run_folder
 from tests.support.strategies_in_conf import FILES
+
+pytestmark = pytest.mark.usefixtures("no_drawing")
 
 
 @pytest.fixture

@@ -44,11 +44,17 @@ hydra:
 """
 
 
-@pytest.fixture
-def recipe(here):
-    (here / "mine/experiment").mkdir(parents=True)
-    (here / "mine/experiment/paper.yaml").write_text(RECIPE)
-    return ["experiment=paper", f"hydra.searchpath=[file://{here}/mine]"]
+def write_recipe(folder, text=RECIPE):
+    """Write a recipe, and return the overrides that choose it."""
+    (folder / "mine/experiment").mkdir(parents=True)
+    (folder / "mine/experiment/paper.yaml").write_text(text)
+    return ["experiment=paper", f"hydra.searchpath=[file://{folder}/mine]"]
+
+
+@pytest.fixture(scope="module")
+def recipe(tmp_path_factory):
+    """The unchanged recipe in one folder, since the tests cache compositions by their paths."""
+    return write_recipe(tmp_path_factory.mktemp("recipe"))
 
 
 def record(recipe, typed=""):
@@ -57,7 +63,7 @@ def record(recipe, typed=""):
 
 def state_shape(here, shape):
     stated = RECIPE.replace("  deviations:", f"  examples: {shape}\n  deviations:")
-    (here / "mine/experiment/paper.yaml").write_text(stated)
+    return write_recipe(here, stated)
 
 
 def table(folder):
@@ -88,7 +94,7 @@ def test_a_sweep_ends_with_the_published_values_and_the_differences(cli, here, r
 
 
 def test_a_comparison_that_predates_new_runs_is_named(cli, recipe, capsys):
-    assert "older" not in cli("-m", *recipe, "rounds=1", "hydra.sweep.dir=s").err
+    assert "older" not in cli("-m", *recipe, "seed=0", "rounds=1", "hydra.sweep.dir=s").err
     report(["s", "--compare", "strategy"])
     assert "older" not in capsys.readouterr().err
     assert "comparison.* are older than some of the runs" in cli("resume=s", "rounds=2").err
@@ -101,9 +107,9 @@ def test_a_changed_setting_replaces_the_difference(cli, here, recipe):
     assert "changed: H=3" in outcome.out
 
 
-def test_a_deviation_of_unknown_size_replaces_the_difference(cli, here, recipe):
+def test_a_deviation_of_unknown_size_replaces_the_difference(cli, here):
     stated = "  incomparable: [strategy=fedprox: Its mu is unknown.]\n  sources:"
-    (here / "mine/experiment/paper.yaml").write_text(RECIPE.replace("  sources:", stated))
+    recipe = write_recipe(here, RECIPE.replace("  sources:", stated))
     outcome = cli("-m", *recipe, "seed=0", "hydra.sweep.dir=s")
     *same, other = table(here / "s")
     assert all(row["difference"] and not row["incomparable"] for row in same)
@@ -132,10 +138,10 @@ def test_stored_runs_show_no_misleading_difference(cli, here, recipe, name, vers
     assert row["ours"] and bool(row["difference"]) == comparable != bool(row["incomparable"])
 
 
-def test_compare_uses_the_metric_of_the_recipe(cli, here, recipe):
+def test_compare_uses_the_metric_of_the_recipe(cli, here):
     stated = RECIPE.replace("statistic: best", "metric: train_loss")
-    (here / "mine/experiment/paper.yaml").write_text(stated)
-    cli("-m", *recipe, "hydra.sweep.dir=s")
+    recipe = write_recipe(here, stated)
+    cli("-m", *recipe, "seed=0", "hydra.sweep.dir=s")
     for flags, metric in ([], "train_loss"), (["--columns", "test_loss"], "test_loss"):
         report(["s", "--compare", "strategy", *flags])
         with (here / "s/comparison.csv").open() as file:
@@ -166,8 +172,8 @@ def test_what_counts_as_a_change(recipe, typed, changed):
 
 
 @pytest.mark.parametrize("count", [1438, 1500])
-def test_files_with_other_examples_are_a_change(summary, here, recipe, count):
-    state_shape(here, [count, 64])
+def test_files_with_other_examples_are_a_change(summary, here, count):
+    recipe = state_shape(here, [count, 64])
     run = summary(*recipe)
     held = round(sum(run["client_weights"]))
     other = f"the training examples ([{held}, 64] in place of [{count}, 64])"
@@ -182,8 +188,9 @@ def test_the_settings_select_the_result(recipe):
     assert values("partition.alpha=2") == values("strategy=scaffold") == []
 
 
-def test_an_experiment_that_extends_a_recipe_is_compared_with_the_recipe(here, recipe):
+def test_an_experiment_that_extends_a_recipe_is_compared_with_the_recipe(here):
     longer = "# @package _global_\ndefaults: [paper]\nH: 7\n"
+    recipe = write_recipe(here)
     (here / "mine/experiment/longer.yaml").write_text(longer)
     assert record(["experiment=longer", recipe[1]])["changed"] == ["H=7"]
 
@@ -192,8 +199,8 @@ def test_an_experiment_that_extends_a_recipe_is_compared_with_the_recipe(here, r
     ("count", "text"),
     [(30, "with 7 test images"), (31, "changed: the training examples ([31, 1, 8, 8] in place")],
 )
-def test_images_from_an_npz_file(cli, here, recipe, count, text):
-    state_shape(here, [30, 1, 8, 8])
+def test_images_from_an_npz_file(cli, here, count, text):
+    recipe = state_shape(here, [30, 1, 8, 8])
     x, y = np.random.default_rng(0).random((count + 7, 1, 8, 8)), np.arange(count + 7) % 3
     np.savez("a.npz", x_train=x[:count], y_train=y[:count], x_test=x[count:], y_test=y[count:])
     outcome = cli(*recipe, "dataset=npz", "dataset.path=a.npz")
@@ -231,8 +238,8 @@ def test_statistics(options, expected):
         ("  recipe: paper\n", "", "recipe must be the name"),
     ],
 )
-def test_a_malformed_block_is_refused(here, recipe, old, new, message):
-    (here / "mine/experiment/paper.yaml").write_text(RECIPE.replace(old, new))
+def test_a_malformed_block_is_refused(here, old, new, message):
+    recipe = write_recipe(here, RECIPE.replace(old, new))
     with pytest.raises(ConfigError, match=f"the block published of the experiment: .*{message}"):
         record(recipe)
 
@@ -244,10 +251,10 @@ def test_other_runs_have_no_published_results(cli, here):
     assert not (here / "s/published.csv").exists() and "difference" not in outcome.out
 
 
-def test_a_deviation_may_belong_to_one_method(here, recipe):
+def test_a_deviation_may_belong_to_one_method(here):
     entries = "[{strategy=fedprox: Another mu.}, {Of all: full batches.}, "
     text = RECIPE.replace("deviations: [", f"deviations: {entries}")
-    (here / "mine/experiment/paper.yaml").write_text(text)
+    recipe = write_recipe(here, text)
     shared = ["Of all: full batches.", "Batches are <b>shuffled</b> differently."]
     assert record(recipe)["deviations"] == shared
     assert record(recipe, "strategy=fedprox")["deviations"] == ["Another mu.", *shared]

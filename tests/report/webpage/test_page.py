@@ -12,6 +12,7 @@ import pytest
 from fedlocal.report.command import main as report
 from fedlocal.utils.escaping import escape_control_characters
 from partitions import Partition
+from tests.support.report.drawing import skip_drawing
 from tests.support.report.folders import run_folder
 from tests.support.report.texts import TEXTS
 
@@ -164,7 +165,9 @@ def drawn(tmp_path_factory):
     if browser is None:
         pytest.skip(f"needs a browser, one of {', '.join(BROWSERS)}: apt-get install chromium")
     place = tmp_path_factory.mktemp("pages")
-    pages = [make(place / make.__name__).as_uri() for make in PAGES]
+    with pytest.MonkeyPatch.context() as patch:
+        skip_drawing(patch)
+        pages = [make(place / make.__name__).as_uri() for make in PAGES]
     script = FRAMES.replace("PAGES", json.dumps(pages))
     script = script.replace("PHONE", str(PHONE)).replace("A4", str(A4))
     (place / "frames.html").write_text(script)
