@@ -67,6 +67,7 @@ ADAM, ADAMW, MOMENTUM = (
 PLAIN_SERVER = "strategy.outer_lr=1 strategy.outer_momentum=0"
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 @pytest.mark.parametrize(
     ("line", "optimizer_of", "resets"),

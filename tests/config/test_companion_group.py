@@ -32,6 +32,7 @@ LOCAL_STEPS = {
 }
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("companion", ["ditto", "apfl"])
 @pytest.mark.parametrize("line", LOCAL_STEPS)
 def test_own_models_beside_a_method_take_the_steps_of_its_clients(line, companion):

@@ -115,6 +115,13 @@ LOADERS = [
     *(table, tables, npz, huggingface, huggingface_class_label, imagefolder, leaf),
     *(instructions, text, tiny_shakespeare, tokens, heart_disease),
 ]
+MIXED = "to use them, set partition=natural and K=4"
+# Each has the partition, the number of clients and the warning that it leads to.
+SETTINGS = {
+    "partition=iid": ("iid", 4, MIXED),
+    "partition=dirichlet partition.alpha=9 K=5": ("dirichlet", 5, MIXED),
+    "K=2": ("natural", 2, "K=2 merges the 4 clients of"),
+}
 
 
 def split_of(line):
@@ -123,24 +130,21 @@ def split_of(line):
     return build_run_metadata(composed)["choices"]["partition"], sorted(map(len, job.partition))
 
 
+@pytest.mark.each_value
+@pytest.mark.parametrize("given", SETTINGS)
 @pytest.mark.parametrize("loader", LOADERS)
-def test_named_clients_decide_and_other_settings_warn(loader, here, caplog):
+def test_named_clients_decide_and_other_settings_warn(loader, given, here, caplog):
     line = f"{loader()} dataset.path=data"
     scheme, sizes = split_of(line)
     assert (scheme, sizes[:3], len(sizes)) == ("natural", [COUNT] * 3, 4)
     assert sizes[3] >= 2 * COUNT and "K=" not in caplog.text
-    mixed = "to use them, set partition=natural and K=4"
-    for given, scheme, count, warning in [
-        ("partition=iid", "iid", 4, mixed),
-        ("partition=dirichlet partition.alpha=9 K=5", "dirichlet", 5, mixed),
-        ("K=2", "natural", 2, "K=2 merges the 4 clients of"),
-    ]:
-        caplog.clear()
-        found, sizes = split_of(f"{line} {given}")
-        assert (found, len(sizes)) == (scheme, count) and warning in caplog.text, given
+    scheme, count, warning = SETTINGS[given]
+    caplog.clear()
+    found, sizes = split_of(f"{line} {given}")
+    assert (found, len(sizes)) == (scheme, count) and warning in caplog.text
     caplog.clear()
     if loader in (npz, imagefolder):
-        assert split_of(f"{line} K=5")[0] == "dirichlet" and mixed in caplog.text
+        assert split_of(f"{line} K=5")[0] == "dirichlet" and MIXED in caplog.text
     else:
         # These choose partition=natural by a setting or by default.
         with pytest.raises(ConfigError, match="K=4 gives each id a client"):

@@ -21,11 +21,12 @@ per_strategy:
 """
 
 
-@pytest.fixture
-def recipe(here):
-    (here / "mine/experiment").mkdir(parents=True)
-    (here / "mine/experiment/tuned.yaml").write_text(RECIPE)
-    return f"experiment=tuned hydra.searchpath=[file://{here}/mine]"
+@pytest.fixture(scope="module")
+def recipe(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("mine")
+    (folder / "experiment").mkdir()
+    (folder / "experiment/tuned.yaml").write_text(RECIPE)
+    return f"experiment=tuned hydra.searchpath=[file://{folder}]"
 
 
 def summaries(folder):

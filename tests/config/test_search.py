@@ -30,7 +30,11 @@ def test_a_grid_search_ends_with_a_refused_trial(cli, here, monkeypatch):
 
 @pytest.mark.parametrize(
     ("name", "column", "best"),
-    [("hits", "test_hits", max), ("f1", "test_f1", min), ("hits", "client_hits_mean", max)],
+    [
+        pytest.param("hits", "test_hits", max, marks=pytest.mark.slow),
+        ("f1", "test_f1", min),
+        ("hits", "client_hits_mean", max),
+    ],
 )
 def test_a_search_takes_the_direction_that_its_metric_declares(cli, here, name, column, best):
     (here / "mine.py").write_text(METRIC.format(larger=best is max))

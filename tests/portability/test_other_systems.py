@@ -1,5 +1,6 @@
 """What Windows lacks, left out here: the command and `simulate` run without it."""
 
+import os
 import subprocess
 import sys
 
@@ -28,9 +29,10 @@ GIVEN = "K=2 H=1 rounds=2 dataset=synthetic model=logistic hydra.run.dir=run"
 
 @pytest.mark.integration
 def test_a_run_without_what_windows_lacks(tmp_path):
+    paths = os.pathsep.join([str(ROOT), str(ROOT / "tests/support/startup")])
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, *GIVEN.split()], cwd=tmp_path, text=True, check=False,
-        env={"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"},
+        env={"PYTHONPATH": paths, "OMP_NUM_THREADS": "1"},
         capture_output=True,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr

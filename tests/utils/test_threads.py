@@ -51,6 +51,7 @@ def trained(runtime, strategy, data=None):
     )  # fmt: skip
 
 
+@pytest.mark.each_value(keep=["fedavg-3-recorded", "fedavg-None-direct"])
 @pytest.mark.parametrize("program", ["direct", "recorded"])
 @pytest.mark.parametrize("size", [None, 3, 1])
 @pytest.mark.parametrize(
