@@ -8,6 +8,7 @@ from pathlib import Path
 import networkx
 
 from fedlocal.utils import run_layout
+from tests.architecture.sources import list_nodes, parse_file
 from tests.support.paths import ROOT
 from tests.support.strategies_in_conf import ALIASES
 
@@ -82,14 +83,9 @@ HYDRA = (
 
 
 @cache
-def parsed(path: Path) -> ast.Module:
-    return ast.parse(path.read_text())
-
-
-@cache
 def imported(path: Path) -> set[str]:
     """Modules and names that a file imports, but not those for type checkers."""
-    return names_in(_run(parsed(path)))
+    return names_in(_run(parse_file(path)))
 
 
 def _run(tree: ast.Module) -> Iterable[ast.AST]:
@@ -136,7 +132,7 @@ def test_heavy_libraries_stay_in_their_rooms():
         assert "flwr" not in found or file.startswith("fedlocal/flower/"), file
         assert not found & SERVICES or file.startswith("fedlocal/tracking/"), file
         # Only in functions: not everybody has them, and nobody waits for what he does not use.
-        assert not roots_of(names_in(parsed(path).body)) & SERVICES, file
+        assert not roots_of(names_in(parse_file(path).body)) & SERVICES, file
         assert "hydra" not in found or file in HYDRA, file
 
 
@@ -191,7 +187,7 @@ def test_no_algorithm_is_named_outside_its_file():
             continue
         compared = {
             node.value
-            for compare in ast.walk(parsed(path))
+            for compare in list_nodes(path)
             if isinstance(compare, ast.Compare)
             for node in ast.walk(compare)
             if isinstance(node, ast.Constant)
@@ -220,6 +216,6 @@ def test_one_module_names_the_files_of_a_run():
     names = {name for key, name in vars(run_layout).items() if key.isupper() and "." in name}
     assert not imported(layout) and "summary.json" in names
     for file, path in FILES.items():
-        nodes = ast.walk(parsed(path))
+        nodes = list_nodes(path)
         spelled = {node.value for node in nodes if isinstance(node, ast.Constant)} & names
         assert path == layout or not spelled, file

@@ -9,6 +9,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from tests.architecture.private_apis import CHECKS
+from tests.architecture.sources import parse_file
 from tests.support.paths import ROOT
 from tests.support.undocumented import OURS, uses
 
@@ -18,7 +19,7 @@ DECISION = ROOT / "docs/decisions/0012-private-apis.md"
 def files():
     for package in OURS:
         for path in sorted((ROOT / package).rglob("*.py")):
-            yield path.relative_to(ROOT).as_posix(), ast.parse(path.read_text())
+            yield path.relative_to(ROOT).as_posix(), parse_file(path)
 
 
 def rows():
