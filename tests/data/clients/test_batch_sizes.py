@@ -67,6 +67,7 @@ CASES = {
 }
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 @pytest.mark.parametrize("case", CASES)
 def test_unequal_batches_equal_a_plain_loop(case, runtime):

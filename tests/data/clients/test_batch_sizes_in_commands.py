@@ -18,7 +18,6 @@ from tests.support.problems.batch_sizes import BY_BATCH, assert_close, train_pla
 
 DATA = "dataset=digits K=3"
 RUN = f"{DATA} H=2 rounds=3 dtype=float64 device=cpu model=mlp model.hidden=[3]"
-both_kinds = pytest.mark.parametrize("method", ["fedavg", "fedlocal.Method"])
 
 
 def assert_plain(folder, sizes):
@@ -39,7 +38,7 @@ def test_a_stacked_sweep_equals_plain_loops(cli, here):
     assert protocol["weights"] == "batch_size"
 
 
-@pytest.mark.parametrize("weights", ["uniform", "batch_size"])
+@pytest.mark.parametrize("weights", [pytest.param("uniform", marks=pytest.mark.slow), "batch_size"])
 def test_a_report_compares_the_weights_of_equally_large_clients(summary, weights):
     given = *RUN.split(), "partition=iid", "batch_size=[4,8]"
     summary(*given, "strategy=fedavg", name="s/0")
@@ -56,7 +55,9 @@ def test_a_resumed_command_equals_a_plain_loop(cli, summary, here):
     assert_plain(here / "run", [4, 8, 32])
 
 
-@both_kinds
+@pytest.mark.parametrize(
+    "method", [pytest.param("fedavg", marks=pytest.mark.slow), "fedlocal.Method"]
+)
 def test_a_resumed_run_on_flower_equals_a_plain_loop(tmp_path, method):
     (lab := Lab(tmp_path)).share_data(DATA)
     for rounds in (1, 3):
@@ -64,7 +65,9 @@ def test_a_resumed_run_on_flower_equals_a_plain_loop(tmp_path, method):
     assert_plain(lab.folder, [4, 8, 32])
 
 
-@both_kinds
+@pytest.mark.parametrize(
+    "method", ["fedavg", pytest.param("fedlocal.Method", marks=pytest.mark.slow)]
+)
 def test_the_server_knows_the_batches_of_sites_with_their_own_rows(tmp_path, method):
     listed, full = Lab(tmp_path / "listed"), Lab(tmp_path / "full")
     listed.run(f"strategy={method} rounds=1 batch_size=[99,200] strategy.weights=batch_size")

@@ -14,10 +14,15 @@ from tests.support.data.streamed_sets import simulate
 from tests.support.methods.problem import TEST
 
 WARNING = "changes stored values in place. Such changes accumulate"
-pytestmark = [
-    pytest.mark.parametrize("kind", [fedavg, Method]),
-    pytest.mark.parametrize("copies", [False, True]),
-]
+pytestmark = pytest.mark.parametrize(
+    ("kind", "copies"),
+    [
+        (fedavg, False),
+        (fedavg, True),
+        (Method, False),
+        pytest.param(Method, True, marks=pytest.mark.slow),
+    ],
+)
 
 
 def cut_out(x):

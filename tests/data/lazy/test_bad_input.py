@@ -37,6 +37,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.each_value(keep=["differs from the dataset's list of labels-0"])
 @pytest.mark.parametrize("workers", [0, 1])
 @pytest.mark.parametrize("message", DAMAGES)
 def test_a_bad_example_is_named_when_it_is_read(message, workers):

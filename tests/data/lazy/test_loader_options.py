@@ -91,6 +91,7 @@ def test_a_custom_sampler_sets_the_length_of_an_epoch(kind):
     assert run(kind(epochs=1), [loader]).history[-1]["local_steps"] == 7
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(("size", "drops", "steps"), [(4, True, 6), (4, False, 7), (20, True, 2)])
 def test_drop_last_shortens_epochs_and_no_evaluation(kind, size, drops, steps):
     loader = DataLoader(PAIRS, size, drop_last=drops)
@@ -149,6 +150,7 @@ def test_a_batch_that_a_worker_cannot_send_is_read_here(kind, monkeypatch, caplo
     assert first.params.equal(second.params) and "--shm-size" in caplog.text
 
 
+@pytest.mark.each_value(keep=["default_rng-Method"])
 @pytest.mark.parametrize("create", [None, np.random.default_rng, np.random.RandomState])
 def test_the_seed_fixes_loaded_transforms_for_every_method(kind, create, caplog):
     def train(kind, seed):
@@ -160,6 +162,7 @@ def test_the_seed_fixes_loaded_transforms_for_every_method(kind, create, caplog)
     assert "drawn only once" in caplog.text
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("name", ["test", "validation", "client_test", "evaluate"])
 def test_an_augmented_evaluation_set_is_named(kind, name, stream, caplog):
@@ -170,6 +173,7 @@ def test_an_augmented_evaluation_set_is_named(kind, name, stream, caplog):
     assert warning.startswith(name)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("create", [np.random.default_rng, np.random.RandomState, random.Random])
 def test_generators_that_start_equal_stay_equal(kind, create):
     def transform(generators, row):
@@ -194,6 +198,7 @@ class LateGenerator:
         return mask_inputs(examples, self.generator)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "create", [LateGenerator, lambda: partial(mask_inputs, generator=torch.Generator())]
 )
@@ -227,6 +232,7 @@ def test_class_lists_are_compared_behind_wrappers(kind, caplog):
     assert "class 0 is 'ant' in part 0 of client 0, but 'bee'" in caplog.text
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("change", ["label", "period", "drop_last"])
 def test_another_run_does_not_resume(kind, change, tmp_path):
     def train(change):

@@ -78,7 +78,9 @@ def test_examples_without_labels_name_the_partitions_that_need_none(cli):
     assert "partition=iid and partition=quantity need none" in cli(*SCANS[:-1]).err
 
 
-@pytest.mark.parametrize("method", ["scaffold", "fedlocal.Method"])
+@pytest.mark.parametrize(
+    "method", ["scaffold", pytest.param("fedlocal.Method", marks=pytest.mark.slow)]
+)
 def test_a_resume_and_flower_give_the_whole_run(cli, summary, here, monkeypatch, method):
     monkeypatch.syspath_prepend(here)
     run = *SCANS, f"strategy={method}", "runtime=loop"

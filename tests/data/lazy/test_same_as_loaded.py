@@ -33,9 +33,9 @@ def assert_same_runs(strategy, pairs=None, test=TEST, lists_labels=False, worker
 SPECIAL = ["vrl_sgd", "per_fedavg", "mime", "fedsam", "ditto"]
 
 
-@pytest.mark.parametrize("name", SPECIAL + sample(sorted({*ANY_MODEL} - {*SPECIAL}), 20))
+@pytest.mark.parametrize("name", SPECIAL + sample(sorted({*ANY_MODEL} - {*SPECIAL}), 50))
 def test_every_strategy(name):
-    assert_same_runs(strategy_of(name, "lr=0.1"), workers=2 * (name in SPECIAL))
+    assert_same_runs(strategy_of(name, "lr=0.1"), workers=int(name in SPECIAL))
 
 
 OPTIONS = {
@@ -61,7 +61,8 @@ def test_compiled_steps():
     assert_same_runs(strategies.fedavg(lr=0.2, period=3), runtime=Vmapped(program="compiled"))
 
 
-def test_images_are_augmented_and_trained_in_threads(monkeypatch):
+@pytest.mark.parametrize("workers", [pytest.param(0, marks=pytest.mark.slow), 2])
+def test_images_are_augmented_and_trained_in_threads(monkeypatch, workers):
     monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 1)
     monkeypatch.setattr(execution_plan, "choose_threaded_group_size", lambda *_: 1)
     layers = nn.Conv2d(3, 2, 3), nn.Flatten(), nn.Linear(2 * 4 * 4, 3)
@@ -70,10 +71,9 @@ def test_images_are_augmented_and_trained_in_threads(monkeypatch):
     given["runtime"] = Vmapped(program="recorded")
     torch.set_num_threads(2)
     try:
-        for workers in (0, 2):
-            strategy = strategies.fedavg(lr=0.01, period=4)
-            result = assert_same_runs(strategy, pairs, pairs[1], workers=workers, **given)
-            assert "in parallel threads" in result.executor
+        strategy = strategies.fedavg(lr=0.01, period=4)
+        result = assert_same_runs(strategy, pairs, pairs[1], workers=workers, **given)
+        assert "in parallel threads" in result.executor
     finally:
         torch.set_num_threads(1)
 
@@ -88,7 +88,7 @@ def test_clients_with_large_images_run_one_at_a_time():
     assert result.executor.startswith("sequential")
 
 
-@pytest.mark.parametrize("name", ["fedavg", "fedsam"])
+@pytest.mark.parametrize("name", [pytest.param("fedavg", marks=pytest.mark.slow), "fedsam"])
 def test_a_model_may_overwrite_its_inputs_and_a_batch_is_read_once(name):
     model = nn.Sequential(nn.Hardswish(inplace=True), nn.Linear(5, 3)).double()
     strategy, given = getattr(strategies, name)(lr=0.2, period=50), {"runtime": "loop"}
@@ -120,7 +120,7 @@ def test_a_hugging_face_dataset():
 
 
 def test_only_batches_reach_a_gpu():
-    pairs, strategy = [(x.float(), y) for x, y in draw_clients()], strategies.fedavg(lr=0.2)
+    pairs, strategy = [(x.float(), y) for x, y in draw_clients()], strategies.fedavg(0.2, 2)
     given = {"device": "gpu", "dtype": "float32", "runtime": Vmapped(program="recorded")}
     with fake_cuda.present():
         sets = [Noisy(*pair) for pair in pairs]

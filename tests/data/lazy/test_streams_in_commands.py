@@ -3,7 +3,9 @@
 import json
 import os
 import signal
+import sys
 import time
+from multiprocessing import get_context
 
 import psutil
 import pytest
@@ -150,23 +152,26 @@ def test_flower_gives_the_simulation(summary, here, monkeypatch):
 
 
 def test_sites_stream_their_own_folders(here):
-    sites = [{"data": str(write_images(here / f"site{k}", 2 + k, seed=k))} for k in range(3)]
+    sites = [{"data": str(write_images(here / f"site{k}", 2 + k, seed=k))} for k in range(2)]
     run = "dataset=on_nodes dataset.input_shape=[3,12,10] dataset.num_classes=3".split()
-    run += [*RUN, "dataset.test=images", "evaluate.clients=true"]
+    run += [*RUN, "K=2", "dataset.test=images", "evaluate.clients=true"]
     streamed = run_flower(here / "streamed", [*run, *STREAM], sites)
     assert are_equal(streamed, run_flower(here / "loaded", run, sites))
     assert read_metrics(here / "streamed") == read_metrics(here / "loaded")
 
 
 @pytest.mark.integration
-def test_a_signal_to_all_processes_ends_the_run_after_its_round(start, here):
-    run = start(*FOLDER, *STREAM, "rounds=100000", "hydra.run.dir=run")
+def test_a_signal_to_all_processes_ends_the_run_after_its_round(cli, here, request):
+    endless = *FOLDER, *STREAM, "rounds=100000", "hydra.run.dir=run"
+    run = get_context("fork").Process(target=lambda: sys.exit(cli(*endless).code))
+    run.start()
+    request.addfinalizer(run.kill)
     while not (here / "run/metrics.csv").exists():
-        assert run.poll() is None
+        assert run.is_alive()
         time.sleep(0.1)
     workers = psutil.Process(run.pid).children()
     for pid in (*(one.pid for one in workers), run.pid):
         os.kill(pid, signal.SIGTERM)
-    run.communicate(timeout=60)
-    assert workers and run.returncode == 128 + signal.SIGTERM
+    run.join(60)
+    assert workers and run.exitcode == 128 + signal.SIGTERM
     assert any((here / "run/checkpoint").iterdir()) and not psutil.wait_procs(workers, 10)[1]

@@ -57,7 +57,7 @@ def train_plain_loop(sets):
     return nn.utils.parameters_to_vector(model.parameters())
 
 
-@pytest.mark.parametrize("kind", [Noisy, Rolled])
+@pytest.mark.parametrize("kind", [pytest.param(Noisy, marks=pytest.mark.slow), Rolled])
 def test_every_read_draws_its_transforms_as_a_plain_loop_does(kind):
     expected = train_plain_loop(create_sets(kind))
     runs = [(FEDAVG, runtime) for runtime in ("loop", Vmapped(program="recorded"))]
@@ -77,8 +77,8 @@ def test_workers_and_a_resume_change_no_bit(strategy, tmp_path):
         return result
 
     before = {*multiprocessing.active_children()}
-    whole, _ = run(4, 0), run(2, 2, tmp_path / "run")
-    resumed = run(4, 1, tmp_path / "run")
+    whole, _ = run(3, 0), run(1, 2, tmp_path / "run")
+    resumed = run(3, 1, tmp_path / "run")
     assert resumed.params.equal(whole.params) and drop_times(resumed) == drop_times(whole)
     assert {*multiprocessing.active_children()} <= before
 
@@ -137,8 +137,9 @@ def test_generators_that_a_dataset_holds_are_seeded_too():
     def run(strategy, **given):
         return simulate(strategy, create_sets(WithGenerators), stream=True, **given).params
 
-    assert run(FEDAVG).equal(run(FEDAVG, workers=2))
-    torch.testing.assert_close(run(FEDAVG), run(Method(0.2, 3)), rtol=0, atol=1e-13)
+    expected = run(FEDAVG)
+    assert expected.equal(run(FEDAVG, workers=2))
+    torch.testing.assert_close(expected, run(Method(0.2, 3)), rtol=0, atol=1e-13)
 
 
 def test_transforms_that_ignore_the_seed_are_refused():

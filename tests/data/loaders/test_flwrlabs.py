@@ -184,6 +184,6 @@ def test_a_run_on_shakespeare_equals_one_on_leaf_files(summary, here, plays):
     ],
 )
 def test_random_windows_of_shakespeare_get_a_warning(plays, caplog, given, key):
-    build(compose(f"dataset=shakespeare dataset.path={plays} model.hidden=4 {given}").cfg)
+    build(compose(f"dataset=shakespeare dataset.path={plays} model=text_cnn {given}").cfg)
     warned = [line.split()[0] for line in caplog.messages if "overlap the training" in line]
     assert warned == [key] * bool(key)

@@ -219,6 +219,7 @@ def test_values_that_are_mostly_below_a_limit_are_named_in_few_columns(tmp_path,
     assert caplog.text.count("'<0.1' in line 3 and 1 more") == 5 and "2 more columns" in caplog.text
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(("separator", "decimal"), [(",", "."), (";", ","), ("\t", ",")])
 @pytest.mark.parametrize("at_once", [0, parsing.MAX_UNCHUNKED_BYTES])
 def test_a_wide_table(tmp_path, monkeypatch, separator, decimal, at_once):

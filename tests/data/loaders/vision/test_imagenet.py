@@ -123,7 +123,7 @@ def test_a_run_on_bytes_is_the_run_on_numbers(tiny):
     for i, pixels in enumerate(val):
         write(root / f"folder/test/{WNIDS[2 - i]}/val_{i}.png", pixels)
     (root / "folder/train").symlink_to(root / "train")
-    options = ("model=resnet20_gn", "K=2", "H=2", "rounds=2", "partition=iid", "batch_size=3")
+    options = ("model=cnn", "K=2", "H=2", "rounds=2", "partition=iid", "batch_size=3")
     results = []
     for dataset in (
         ("dataset=tiny_imagenet", f"dataset.root={root}", "dataset.size=8"),

@@ -347,6 +347,7 @@ def test_a_file_larger_than_the_free_memory_is_refused_at_once(tmp_path):
         read_frame(path)
 
 
+@pytest.mark.each_value(keep=["\\t-4,5,6,,\\n1,2,b\\n-line 80002: 5 cells, and 3"])
 @pytest.mark.parametrize(
     ("end", "message"),
     [
