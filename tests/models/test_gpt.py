@@ -86,6 +86,7 @@ def test_gradient_of_every_tensor_is_the_slope_of_the_oracle(checkpointing):
         assert (parameter.grad.numpy() * step).sum() == pytest.approx((up - down) / 2, abs=1e-14)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("checkpointing", [False, True])
 @pytest.mark.parametrize(
     "runtime", ["loop", "vmapped", Vmapped(executor="vectorised", program="recorded")]

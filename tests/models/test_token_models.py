@@ -68,7 +68,15 @@ def test_vmap_over_stacked_parameters_equals_looping(case):
 
 
 @pytest.mark.parametrize(
-    ("case", "dtype"), [("text_cnn", torch.float32), *((case, torch.float64) for case in CASES)]
+    ("case", "dtype"),
+    [
+        ("text_cnn", torch.float32),
+        *(
+            # The GRU with two layers runs all the code of that with one.
+            pytest.param(case, torch.float64, marks=pytest.mark.slow if case == "char_gru" else ())
+            for case in CASES
+        ),
+    ],
 )
 def test_runtimes_agree_and_tokens_stay_integers(case, dtype):
     seen = set()

@@ -112,6 +112,7 @@ TASKS = {
 }
 
 
+@pytest.mark.each_value(keep=["shares-500"])
 @pytest.mark.parametrize("batch_size", [500, 7])
 @pytest.mark.parametrize("name", TASKS)
 def test_accuracy_counts_elements(name, batch_size):

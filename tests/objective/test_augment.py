@@ -139,7 +139,12 @@ def test_a_run_sees_crops_of_its_own_pictures():
 
 
 @pytest.mark.parametrize(
-    "name", sample(one_of_each("inner", "correction", "uplink", among=ANY_MODEL), 3)
+    "name",
+    sample(
+        one_of_each("inner", "correction", "uplink", among=ANY_MODEL),
+        12,
+        keep=[NAMES[0], "mime", "fedsam"],
+    ),
 )
 def test_runtimes_agree_beside_every_strategy(name):
     options = {"augment": CropFlip(2), "clip_norm": 0.5, "rounds": 2}
@@ -163,6 +168,7 @@ def test_groups_and_resuming_change_nothing(augment):
     assert largest_difference(advanced(sim, halfway, sim.rounds - 1), loop) == 0
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("nodes", [1, 2])
 @pytest.mark.parametrize("make", [local_sgd, mime])
 def test_nodes_see_the_same_pictures(make, nodes):

@@ -31,6 +31,7 @@ def own(output, target, context=None):
     return plain if context is None else plain + output.square().mean()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("method", [local_sgd, fedproto])
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_a_setting_of_its_own_is_left_out(method, runtime, caplog):

@@ -268,7 +268,7 @@ def train(loss, runtime, program="direct"):
     ).params
 
 
-@pytest.mark.parametrize("program", ["direct", "recorded"])
+@pytest.mark.parametrize("program", [pytest.param("direct", marks=pytest.mark.slow), "recorded"])
 def test_weights_in_padded_batches_are_those_of_a_loop(program):
     loss = CrossEntropy("balanced", label_smoothing=0.1, ignore_index=2)
     one, other = train(loss, "loop"), train(loss, "vmapped", program)

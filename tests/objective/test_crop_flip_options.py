@@ -86,13 +86,14 @@ def test_angles_are_uniform_and_crops_have_their_probability():
     assert stats.chisquare(counts, len(draws) * chances.ravel()).pvalue > 0.01
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("padding", [{"padding_mode": "reflect"}, {"fill": [-2.0, -1.5]}])
-def test_batched_and_traced_steps_equal_the_loop(padding):
+@pytest.mark.parametrize("program", ["direct", "recorded"])
+def test_batched_and_traced_steps_equal_the_loop(padding, program):
     strategy, augment = fedavg(0.1, epochs=2), CropFlip(2, rotation=20, **padding)
     loop = final(simulation(strategy, Loop(), augment=augment))
-    for program in ("direct", "recorded"):
-        batched = final(simulation(strategy, Vmapped(program=program), augment=augment))
-        assert largest_difference(batched, loop) < 1e-12
+    batched = final(simulation(strategy, Vmapped(program=program), augment=augment))
+    assert largest_difference(batched, loop) < 1e-12
     assert largest_difference(final(simulation(strategy, augment=CropFlip(2))), loop) > 1e-4
 
 

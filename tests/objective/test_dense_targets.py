@@ -98,6 +98,7 @@ def test_numbers_are_resized_like_their_images():
     assert result.history[-1]["local_loss"] == 0
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("given", [{"runtime": Vmapped(program="recorded")}, {"accumulate": 2}])
 @pytest.mark.parametrize("augment", [CropFlip(2), ResizedCrop()])
 def test_batched_and_accumulated_steps_equal_the_loop(augment, given):

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from copy import deepcopy
-from itertools import product
 from typing import Any
 
 import pytest
@@ -14,7 +13,6 @@ from torch.nn.utils.parametrizations import weight_norm
 from fedlocal import simulate
 from fedlocal.objective.losses import MOON
 from strategies import local_sgd
-from tests.support.choices import sample
 from tests.support.usercode import plain
 from tests.support.usercode.context import (
     RUNTIMES,
@@ -94,7 +92,9 @@ MODELS = {
 }
 
 
-@pytest.mark.parametrize(("kind", "runtime"), sample(product(MODELS, RUNTIMES), 2))
+@pytest.mark.each_value
+@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize("kind", MODELS)
 def test_the_context_is_that_of_plain_models(kind, runtime):
     make, personal = MODELS[kind]
     model = plain.seeded(make)

@@ -27,7 +27,6 @@ from fedlocal.runtime import Loop, Vmapped
 from partitions import dirichlet
 from partitions.statistics import credit
 from strategies import fedavg, fedprox, local_sgd, mime, scaffold
-from tests.support.choices import every_pair
 from tests.support.problems import ragged
 from tests.support.problems.least_squares import (
     RUNTIMES,
@@ -68,7 +67,7 @@ def test_clipped_before_the_correction(runtime, mu):
     np.testing.assert_allclose(found.numpy(), x, rtol=0, atol=1e-13)
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", [Loop(), Vmapped()])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("strategy", [local_sgd(0.1, 3), fedavg(0.1, epochs=2), mime(0.1, 3)])

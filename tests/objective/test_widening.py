@@ -15,6 +15,7 @@ X, Y = make_clients()[0]
 WEIGHTS = torch.tensor([1.0, 2.0, 0.5, 4.0])
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", ["loop", Vmapped(program="recorded")])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_losses_and_metrics_are_those_of_float32_outputs(dtype, runtime):

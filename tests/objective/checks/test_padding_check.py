@@ -142,7 +142,7 @@ OTHERS = {
 @pytest.mark.parametrize("name", OTHERS)
 def test_others_are_not(name):
     make, loss = OTHERS[name]
-    rate = {"rounds": 10} if "sum" not in name else {}
+    rate = {"rounds": 10, "evaluate": Evaluate(every=10)} if "sum" not in name else {}
     assert "differ in size" in compared(make, classes(4), loss, **rate)
 
 

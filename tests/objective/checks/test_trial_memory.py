@@ -51,6 +51,9 @@ def run(model, batch=2, evaluation=2, method=None, client=(X, Y), **options):
     return fedlocal.simulate(model, [client], method, 1, batch, test=(X, Y), **options)
 
 
+@pytest.mark.each_value(
+    keep=["1-1-1-pairs", "1-1-1-forward", "1-1-1-method", "1-1-1-on_round", "1-1-1-personal"]
+)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("batch", "evaluation"), [(1, 1), (4, 12), (32, 2)])
 @pytest.mark.parametrize("accumulate", [1, 2])

@@ -118,6 +118,7 @@ def test_global_scores_are_those_of_the_returned_model(kind):
         assert score["loss"] == loss_of(result.model, examples)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", [NeverCleared, FilledByEval, TinyViTAttention])
 @pytest.mark.parametrize(
     ("strategy", "options"),

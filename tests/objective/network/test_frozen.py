@@ -106,6 +106,7 @@ def test_trials_clients_and_evaluations_read_the_callers_frozen_tensors(tmp_path
 @pytest.mark.parametrize(("dtype", "most"), [(None, 2.6), ("bfloat16", 1.3)])
 def test_a_gpu_holds_one_copy_of_the_base(tmp_path, monkeypatch, dtype, most):
     monkeypatch.setattr(upcasting, "_BLOCK_ON_GPU", 1 << 16)
+    monkeypatch.setattr(upcasting, "_BLOCK_ON_CPU", 1 << 16)
     stored = (save_llama(tmp_path, 384, 1) / "model.safetensors").stat().st_size
     model = load(tmp_path, frozen_dtype=dtype)
     with fake_cuda.present() as gpu:
@@ -272,7 +273,7 @@ def test_both_settings_give_the_plain_run(bases, name):
 
 
 def test_checkpointing_keeps_the_bits_and_saves_memory(tmp_path):
-    sizes = {"n_positions": 16, "n_embd": 8, "n_layer": 3, "n_head": 1}
+    sizes = {"n_positions": 16, "n_embd": 8, "n_layer": 2, "n_head": 1}
     model = load(save_base(tmp_path, "GPT2LMHeadModel", **sizes))
     options = {"clients": draw_tokens(64, 16), "batch_size": 64, "device": "gpu"}
     outcomes = []

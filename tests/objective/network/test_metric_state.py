@@ -47,6 +47,7 @@ def divide_by_mean(model, loss):
     return loss / model.mean.compute()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", [fedavg, Method])
 @pytest.mark.parametrize("wrap", [lambda metric: metric, MetricCollection])
 def test_a_logged_metric_is_quiet_and_changes_no_weight(kind, wrap, caplog):

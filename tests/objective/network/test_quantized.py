@@ -84,6 +84,7 @@ def train_plainly(model):
     return model.eval()
 
 
+@pytest.mark.each_value(keep=["{'accumulate': 2}-WholeStates-8"])
 @BITS
 @pytest.mark.parametrize("kind", [fedavg, fedlocal.Method, WholeStates])
 @pytest.mark.parametrize("options", [{}, {"forward": None}, {"accumulate": 2}], ids=str)
@@ -102,6 +103,7 @@ def test_a_run_equals_a_plain_loop(bits, kind, options, tmp_path, caplog):
     assert not [one.message for one in caplog.records if one.name.startswith("fedlocal")]
 
 
+@pytest.mark.each_value
 @BITS
 @pytest.mark.parametrize("kind", [fedavg, fedlocal.Method, KeepsModels, KeepsMessages])
 def test_a_resume_is_exact(bits, kind, tmp_path):
@@ -122,6 +124,7 @@ def count_storages(like):
     return len(addresses)
 
 
+@pytest.mark.each_value(keep=["KeepsReplies-8"])
 @BITS
 @pytest.mark.parametrize(
     "kind", [fedavg, fedlocal.Method, KeepsModels, KeepsMessages, KeepsReplies]

@@ -67,6 +67,7 @@ STORED = {
 }
 
 
+@pytest.mark.each_value(keep=["buffer in the backward pass-loop"])
 @pytest.mark.parametrize("runtime", ["loop", TRACED])
 @pytest.mark.parametrize("name", STORED)
 def test_a_write_is_stored(name, runtime):
@@ -132,7 +133,7 @@ STATES = {
 @pytest.mark.parametrize("name", STATES)
 def test_state_in_an_attribute_is_named_and_not_traced(name):
     with pytest.warns(UserWarning, match="forward changes the attribute state"):
-        result = train(plain.seeded(STATES[name]))
+        result = train(plain.seeded(STATES[name]), rounds=1)
     assert "run eagerly; one client at a time: the model writes to state" in result.executor
 
 

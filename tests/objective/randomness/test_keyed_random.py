@@ -170,17 +170,17 @@ def test_every_runtime_draws_the_same(name):
     assert loop.history[-1]["train_loss"] == pytest.approx(whole, rel=1e-13)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", UNKEYED)
-def test_other_functions_draw_from_seeded_generators(name, tmp_path):
+@pytest.mark.parametrize("runtime", RUNTIMES)
+def test_other_functions_draw_from_seeded_generators(name, runtime, tmp_path):
     make, function = UNKEYED[name]
     before = torch.get_rng_state()
     loop = trained(make, "loop")
     assert torch.equal(torch.get_rng_state(), before)
-    for chosen in RUNTIMES.values():
-        assert torch.equal(trained(make, chosen).params, loop.params)
+    assert torch.equal(trained(make, RUNTIMES[runtime]).params, loop.params)
     says = f"one client at a time: the random numbers of {function} come from torch's own generator"
-    assert says in trained(make, "vmapped").executor
-    trained(make, "vmapped", rounds=1, resume=tmp_path)
+    assert says in trained(make, "vmapped", rounds=1, resume=tmp_path).executor
     torch.rand(1)
     assert torch.equal(trained(make, "vmapped", resume=tmp_path).params, loop.params)
 

@@ -34,6 +34,16 @@ FLATTENED = ("flattened_tags_with_negative_padding", "padding_with_zero_weight")
 WITH_NAN = "assays_with_nan"
 
 
+@pytest.mark.each_value(
+    keep=[
+        "binary dice sigmoid integers-method",
+        "fractions-method",
+        "softmax_dice_with_one_hot_volumes-method",
+        "traffic_with_zero_for_missing-method",
+        "sigmoid_autoencoder-method",
+        "cox_survival-method",
+    ]
+)
 @pytest.mark.parametrize("kind", METHODS)
 @pytest.mark.parametrize(
     "name", [name for name in PAIRS if name not in (*WARNED, *FLATTENED, WITH_NAN)]
@@ -48,6 +58,7 @@ def test_scores_are_right_without_a_statement(name, kind, tmp_path, caplog):
     assert not list_warnings(caplog)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", METHODS)
 @pytest.mark.parametrize("name", WARNED)
 def test_other_pairs_get_a_warning(name, kind, caplog):

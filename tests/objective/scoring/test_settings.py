@@ -126,6 +126,17 @@ CONFLICTS = {
 pytestmark = pytest.mark.parametrize("kind", METHODS)
 
 
+@pytest.mark.each_value(
+    keep=[
+        "two sigmoids-method",
+        "two softmaxes-method",
+        "least squares on labels-method",
+        "a regression on zeros and ones-method",
+        "soft labels-method",
+        "smoothed binary labels-method",
+        "a mean and a variance-method",
+    ]
+)
 @pytest.mark.parametrize("name", CONFLICTS)
 def test_a_conflict_names_the_setting_that_settles_it(name, kind, caplog):
     pair, scoring = CONFLICTS[name]
@@ -190,6 +201,7 @@ def test_smoothed_training_labels_leave_the_test_set_its_accuracy_and_goal(kind)
     assert len(result.history) == 1
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "name", ["binary focal sigmoid floats", "multiclass dice softmax one_hot", "void pixels"]
 )
@@ -211,6 +223,7 @@ class Reduced(nn.Module):
         return x.bfloat16()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("layer", ["logit", "sigmoid"])
 def test_batch_norm_frozen_layers_and_bfloat16(kind, layer, caplog):
     pair = PAIRS[f"binary weighted {layer} column"]

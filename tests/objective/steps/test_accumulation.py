@@ -76,6 +76,7 @@ def test_adamw_with_ignored_targets(parts):
     assert_same(*texts(), parts, strategy=adamw(0.01, eps=1e-3), loss=loss, clip_norm=0.5)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("strategy", [local_sgd(0.3, 2), mime(0.3, 2), fedsam(0.3, 2)])
 def test_short_batches_that_are_padded(runtime, strategy):

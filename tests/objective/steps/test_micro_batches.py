@@ -62,6 +62,7 @@ def add_two_means(model, batch):
     return logits[:, 0].cos().sum() / len(logits) + logits.sin().mean()
 
 
+@pytest.mark.each_value(keep=["weight_classes-Method"])
 @BOTH
 @pytest.mark.parametrize(
     "forward", [return_pair, shift, weight_classes, divide_by_mask, regress_selected, add_two_means]

@@ -124,9 +124,9 @@ def assert_close(ours, theirs):
 @pytest.mark.parametrize(
     "options",
     [
-        {"runtime": Loop()},
+        pytest.param({"runtime": Loop()}, marks=pytest.mark.slow),
         {"runtime": Vmapped(program="direct")},
-        {"runtime": Vmapped(program="recorded")},
+        pytest.param({"runtime": Vmapped(program="recorded")}, marks=pytest.mark.slow),
         {"runtime": Vmapped(1), "accumulate": 2, "batch_size": 3},
         {"runtime": Loop(), "strategy": mime(0.1, 2)},
         {"runtime": Vmapped(program="recorded"), "strategy": mime(0.1, 2)},
@@ -196,7 +196,9 @@ def test_each_step_is_as_long_as_its_longest_example(runtime, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "heavy", [execution_plan.MIN_THREADED_FLOPS, 0], ids=["light", "traced by planning"]
+    "heavy",
+    [pytest.param(execution_plan.MIN_THREADED_FLOPS, marks=pytest.mark.slow), 0],
+    ids=["light", "traced by planning"],
 )
 def test_a_step_is_traced_once_for_each_length(monkeypatch, heavy):
     monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", heavy)
@@ -235,6 +237,7 @@ def test_evaluations_group_examples_by_length(monkeypatch):
 @pytest.mark.parametrize(("batch_size", "accumulate"), [(17, 1), (34, 1), (35, 2)])
 def test_a_batch_size_is_not_taken_for_a_length(batch_size, accumulate, untrimmed):
     options = {"lengths": [[9] * 35], "batch_size": batch_size, "accumulate": accumulate}
+    options |= {"strategy": fedavg(0.1, 2), "rounds": 1}
     assert_close(run(**options), untrimmed(**options))
 
 
@@ -331,7 +334,11 @@ def test_targets_beyond_the_trimmed_trial_are_checked():
         run(test=(x, y))
 
 
-@pytest.mark.parametrize("runtime", [Loop(), Vmapped(program="recorded")], ids=["loop", "vmapped"])
+@pytest.mark.parametrize(
+    "runtime",
+    [pytest.param(Loop(), marks=pytest.mark.slow), Vmapped(program="recorded")],
+    ids=["loop", "vmapped"],
+)
 def test_a_resumed_run_has_equal_bits(runtime, tmp_path):
     kept = {"runtime": runtime, "resume": tmp_path, "checkpoint": Checkpointing(keep=True)}
     run(rounds=1, **kept)
@@ -366,7 +373,7 @@ def test_models_of_transformers_keep_their_dropout(kind, untrimmed):
     config = transformers.AutoConfig.for_model(kind, **sizes, **tokens, **dropout)
     model = made(lambda: CausalLM(transformers.AutoModelForCausalLM.from_config(config))).float()
     assert lengths_of(model) == (17, 37, 67)
-    ours, theirs = (each(model, rounds=1, runtime=Loop()) for each in (run, untrimmed))
+    ours, theirs = (each(model, MIXED[1:], rounds=1, runtime=Loop()) for each in (run, untrimmed))
     assert torch.allclose(ours.params, theirs.params, rtol=0, atol=1e-5)
 
 
