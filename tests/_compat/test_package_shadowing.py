@@ -33,13 +33,13 @@ def python(folder, program):
 
 
 @pytest.fixture
-def project(tmp_path):
-    (tmp_path / "strategies.py").write_text(MINE)
+def project(here):
+    (here / "strategies.py").write_text(MINE)
     for name in ("partitions", "conf"):
-        (tmp_path / name).mkdir()
-        (tmp_path / name / "__init__.py").write_text("mine = 1\n")
-    (tmp_path / "conf/config.yaml").write_text("mine: 1\n")
-    return tmp_path
+        (here / name).mkdir()
+        (here / name / "__init__.py").write_text("mine = 1\n")
+    (here / "conf/config.yaml").write_text("mine: 1\n")
+    return here
 
 
 def test_a_user_finds_both(project):
@@ -59,12 +59,21 @@ print(type(dirichlet([0, 1] * 20, 2, 0)).__name__, vrl_sgd.__module__)
     assert done.stdout.splitlines() == ["True 1", "Partition fedlocal.strategies.vrl_sgd"], done
 
 
+# Like `python -W error::FutureWarning -m fedlocal`: the project comes first on the path.
+AS_MODULE = """
+import runpy, warnings
+warnings.simplefilter("error", FutureWarning)
+runpy.run_module("fedlocal", run_name="__main__", alter_sys=True)
+"""
+
+
 @pytest.mark.integration
-def test_the_command_finds_ours_and_runs_theirs(project):
-    given = "K=2 H=1 rounds=1 dataset=synthetic model=logistic hydra.run.dir=run"
-    theirs = "strategy=own strategy._target_=strategies.mine"
-    done = python(project, ["-m", "fedlocal", *given.split(), *theirs.split()])
-    assert done.returncode == 0, done.stderr
+def test_the_command_finds_ours_and_runs_theirs(project, run_script):
+    (script := project / "command.py").write_text(AS_MODULE)
+    given = "K=2 H=1 rounds=1 dataset=synthetic model=logistic".split()
+    theirs = "strategy=own", "strategy._target_=strategies.mine"
+    done = run_script(*given, *theirs, "hydra.run.dir=run", script=script)
+    assert done.code == 0, done.err
     assert '"strategies.py"' in (project / "run/origin.json").read_text()
-    ours = python(project, ["-m", "fedlocal", *given.split()[:-1], "hydra.run.dir=ours"])
-    assert ours.returncode == 0, ours.stderr
+    ours = run_script(*given, "hydra.run.dir=ours", script=script)
+    assert ours.code == 0, ours.err

@@ -4,7 +4,7 @@ import json
 import signal
 import socket
 import sys
-import time
+from functools import partial
 
 import numpy as np
 import pytest
@@ -12,8 +12,8 @@ import torch
 from torch.nn import functional as F
 
 from fedlocal.utils.run_layout import CHECKSUMS
+from tests.support import forks
 from tests.support.choices import sample
-from tests.support.forks import fedlocal, killed_when
 
 TOKENS = np.random.default_rng(0).integers(0, 50, 400).astype("<u2")
 RUN = (
@@ -47,7 +47,11 @@ def loss_by_peft(folder) -> float:
     from transformers import AutoModelForCausalLM
 
     name = PeftConfig.from_pretrained(folder).base_model_name_or_path
-    model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(name), folder)
+    base = AutoModelForCausalLM.from_pretrained(name)
+    return compute_test_loss(PeftModel.from_pretrained(base, folder))
+
+
+def compute_test_loss(model) -> float:
     tokens = torch.from_numpy(TOKENS[:81].astype(np.int64))
     with torch.no_grad():
         logits = model(input_ids=tokens[:-1].view(10, 8)).logits
@@ -71,11 +75,14 @@ def loss_by_peft(folder) -> float:
     ids=lambda given: given[0],
 )
 def test_peft_loads_what_was_tested(summary, here, given):
+    from transformers import AutoModelForCausalLM
+
     found = summary(*RUN, *given, "checkpoint.best=test_loss")
     assert loss_by_peft(here / "run/adapter") == pytest.approx(found["test_loss"], abs=1e-6)
     best = loss_by_peft(here / "run/adapter.best")
     assert best == pytest.approx(found["best_test_loss"], abs=1e-6)
-    assert abs(found["test_loss"] - summary(*RUN, "lr=1e-9", name="still")["test_loss"]) > 1e-3
+    untrained = compute_test_loss(AutoModelForCausalLM.from_pretrained("base"))
+    assert abs(found["test_loss"] - untrained) > 1e-3
     assert not list((here / "run").glob("model*"))
     assert "adapter/adapter_model.safetensors" in (here / "run" / CHECKSUMS).read_text()
 
@@ -136,9 +143,10 @@ def test_checkpoints_do_not_hold_the_base(summary, here):
 
 
 def test_what_cannot_be_loaded_by_its_name_is_stored_whole(summary, here):
-    assert summary(*RUN, "model.lora=null", "lr=0.1")["num_parameters"] > 20_000
+    whole = *RUN, "model.lora=null", "rounds=1"
+    assert summary(*whole, "lr=0.1")["num_parameters"] > 20_000
     assert (here / "run/model.safetensors").exists() and not (here / "run/adapter").exists()
-    summary(*RUN, "model.lora=null", "model.initial_weights=run/model.safetensors", name="on")
+    summary(*whole, "model.initial_weights=run/model.safetensors", name="on")
 
 
 @pytest.mark.parametrize(
@@ -196,40 +204,51 @@ def test_few_tokens_are_doubted(cli, here):
     assert "the data have 3: if the data's tokens are characters" in said
 
 
+# The Hub's client reads its address at import, and pauses between its retries.
+WITHOUT_PAUSES = """
+import sys, time
+assert "huggingface_hub" not in sys.modules
+time.sleep = lambda _: None
+from fedlocal.cli.main import main
+main()
+"""
+
+
 @pytest.mark.integration
-def test_a_hub_out_of_reach_is_one_line(shell, here):
+def test_a_hub_out_of_reach_is_one_line(run_script, here):
+    (script := here / "command.py").write_text(WITHOUT_PAUSES)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         hub = {"HF_ENDPOINT": f"http://127.0.0.1:{closed.getsockname()[1]}", "NO_PROXY": "*"}
-        # The Hub's client reads its address at import, and pauses between its retries.
-        program = (
-            "import time; time.sleep = lambda _: None; from fedlocal.cli.main import main; main()"
-        )
-        given = "-c", program, *RUN, "model.name=some/model"
-        outcome = shell(*given, command=sys.executable, HF_HOME=str(here), no_proxy="*", **hub)
+        given = *RUN, "model.name=some/model"
+        outcome = run_script(*given, script=script, HF_HOME=str(here), no_proxy="*", **hub)
     assert "or a name on Hugging Face if the Hub is reachable" in outcome.refused
+
+
+KILLING = """
+import os, signal
+from fedlocal import Callback
+
+class KillOnce(Callback):
+    def on_round(self, run):
+        if run.round == 3 and os.path.exists("kill"):
+            os.remove("kill")
+            os.kill(os.getpid(), signal.SIGKILL)
+"""
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", [*sample(["fedavg", "ffa_lora", "flex_lora"], 3), "flora"])
-def test_a_killed_run_resumes(start, cli, summary, here, name):
-    given = *RUN, f"strategy={name}", "model.lora.r=2", "rounds=40", "checkpoint.every=2"
+def test_a_killed_run_resumes(run_script, cli, summary, here, name):
+    (here / "killing.py").write_text(KILLING)
+    given = *RUN, f"strategy={name}", "model.lora.r=2", "rounds=5", "checkpoint.every=2"
+    given += ("+callbacks.kill._target_=killing.KillOnce",)
     summary(*given)
-
-    def has_checkpoint():
-        return any((here / "killed/checkpoint").glob("[!.]*"))
-
-    # A new interpreter imports for many seconds; one shows that its other hash seed is harmless.
-    if name == "flora":
-        process = start(*given, "hydra.run.dir=killed")
-        while not has_checkpoint():
-            assert process.poll() is None, process.communicate()
-            time.sleep(0.01)
-        process.kill()
-        process.communicate()
-    else:
-        ended = killed_when(has_checkpoint, fedlocal, *given, "hydra.run.dir=killed")
-        assert ended.code == -signal.SIGKILL, ended
+    (here / "kill").touch()
+    # Another interpreter imports for many seconds; one shows that its other hash seed is harmless.
+    run = run_script if name == "flora" else partial(forks.run, forks.fedlocal)
+    ended = run(*given, "hydra.run.dir=killed")
+    assert ended.code == -signal.SIGKILL, ended
     assert not (here / "killed/summary.json").exists()
     assert "resuming after round" in cli("resume=killed").out
     first, second = (here / f"{run}/adapter/adapter_model.safetensors" for run in ("killed", "run"))

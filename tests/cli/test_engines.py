@@ -100,8 +100,8 @@ def test_a_search_goes_on_after_a_refused_first_trial(cli, here, space):
 
 
 @pytest.mark.integration
-def test_jobs_of_submitit_that_are_all_refused_have_their_lines(shell):
-    outcome = shell("-m", *QUICK, "lr=-1,-2", "hydra/launcher=submitit_local")
+def test_jobs_of_submitit_that_are_all_refused_have_their_lines(cli):
+    outcome = cli("-m", *QUICK, "lr=-1,-2", "hydra/launcher=submitit_local")
     assert outcome.code == 2 and outcome.err.count("lr must be positive") == 2
 
 

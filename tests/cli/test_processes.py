@@ -12,6 +12,7 @@ from fedlocal.cli.processes import run_in_processes
 from fedlocal.runtime import thread_count
 from fedlocal.utils.interrupt import Interrupted
 from hydra_plugins.fedlocal_sweeps import LocalLauncher
+from tests.support import forks
 from tests.support.run_folders import left
 
 SWEEP = ("-m", "dataset=synthetic", "K=3", "H=2", "rounds=3", "checkpoint.every=1")
@@ -44,9 +45,9 @@ def act(here, what):
 
 
 @pytest.mark.integration
-def test_jobs_at_once_leave_what_they_leave_one_after_another(cli, shell, here):
+def test_jobs_at_once_leave_what_they_leave_one_after_another(cli, run_script, here):
     lr = "lr=0.1,-1,0.2,0.05"
-    outcome = shell(*SWEEP, lr, *act(here, "die"), TWO, "hydra.sweep.dir=two")
+    outcome = run_script(*SWEEP, lr, *act(here, "die"), TWO, "hydra.sweep.dir=two")
     assert outcome.code == 1 and outcome.out.count(" -> ") == 3
     refused = "job 1 (lr=-1): lr must be positive, got -1.0; for example lr=0.1"
     killed = "job 2 (lr=0.2): interrupted: its process was killed, perhaps for lack of memory"
@@ -62,9 +63,9 @@ def test_jobs_at_once_leave_what_they_leave_one_after_another(cli, shell, here):
 
 
 @pytest.mark.integration
-def test_a_signal_ends_all_after_their_rounds_and_they_go_on(cli, shell, here):
+def test_a_signal_ends_all_after_their_rounds_and_they_go_on(cli, here):
     sweep = (*SWEEP, "lr=0.1,0.2,0.3,0.4")
-    outcome = shell(*sweep, *act(here, "stop"), TWO, "hydra.sweep.dir=cut")
+    outcome = forks.run(forks.fedlocal, *sweep, *act(here, "stop"), TWO, "hydra.sweep.dir=cut")
     assert outcome.code == 128 + signal.SIGTERM
     first, last = outcome.err.splitlines()
     assert first == "fedlocal: stopping after this round; interrupt again to stop immediately"

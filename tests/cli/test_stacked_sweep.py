@@ -86,11 +86,10 @@ def test_a_job_that_is_refused_leaves_the_others(cli, here):
 @pytest.mark.parametrize(
     "few", ["jobs_at_once=2", pytest.param("n_jobs=2", marks=pytest.mark.integration)]
 )
-def test_few_at_once(cli, shell, here, few):
+def test_few_at_once(cli, here, few):
     # Seeds have other data, and would not share a batch.
     sweep = (*SWEEP[:-2], "strategy.mu=0.1,0.2,0.3,0.4", "hydra.sweep.dir=few")
-    # Torch refuses to train in a fork of a process that has trained, as this one has.
-    outcome = (shell if few == "n_jobs=2" else cli)(*sweep, STACKED, f"hydra.launcher.{few}")
+    outcome = cli(*sweep, STACKED, f"hydra.launcher.{few}")
     assert outcome.code == 0, outcome.err
     summaries = [here / "few" / job / "summary.json" for job in "0123"]
     told = [json.loads(path.read_text())["executor"] for path in summaries]

@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -15,6 +16,7 @@ import pytest
 from fedlocal.cli.main import main
 from fedlocal.jobs import run_files
 from fedlocal.report import write
+from tests.support.paths import ROOT
 
 
 class Outcome(NamedTuple):
@@ -89,15 +91,19 @@ def summary(cli, here):
     return run
 
 
+def _build_environment(home: Path) -> dict[str, str]:
+    kept = {k: v for k, v in os.environ.items() if not k.startswith(("WANDB", "HYDRA"))}
+    # So imports stay cached; and one core, as everywhere in these tests.
+    kept.pop("PYTHONDONTWRITEBYTECODE", None)
+    return kept | {"HOME": str(home), "NETRC": str(home / "netrc"), "OMP_NUM_THREADS": "1"}
+
+
 @pytest.fixture
 def start(here, tmp_path):
     """The real command in a process of its own, with a home of its own."""
     home = tmp_path / "home"
     home.mkdir()
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(("WANDB", "HYDRA"))}
-    # So imports stay cached; and one core, as everywhere in these tests.
-    kept.pop("PYTHONDONTWRITEBYTECODE", None)
-    kept |= {"HOME": str(home), "NETRC": str(home / "netrc"), "OMP_NUM_THREADS": "1"}
+    kept = _build_environment(home)
 
     def begin(*arguments: str, command: str = "fedlocal", **env: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
@@ -121,5 +127,35 @@ def shell(start):
         process = start(*arguments, **options)
         out, err = process.communicate(timeout=120)
         return Outcome(process.returncode, out, err)
+
+    return run
+
+
+@pytest.fixture(scope="session")
+def script_server(tmp_path_factory) -> Iterator[subprocess.Popen[str]]:
+    """The parent of the processes of `run_script`."""
+    if sys.platform != "linux":
+        pytest.skip("a fork after the import of torch is safe only on Linux")
+    env = _build_environment(tmp_path_factory.mktemp("home"))
+    command, pipe = [sys.executable, "-P", ROOT / "tests/support/fork_server.py"], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=env, text=True) as server:
+        yield server
+        # Forks of the test process may keep its stdin open.
+        server.kill()
+
+
+@pytest.fixture
+def run_script(script_server, here, tmp_path_factory):
+    """Like `shell`, in a process that has imported torch and nothing of fedlocal or the tests.
+
+    `script` is the name of an installed command, or the absolute path of a Python file.
+    """
+
+    def run(*arguments: str, script: str | Path = "fedlocal", **env: str) -> Outcome:
+        logs = tmp_path_factory.mktemp("command")
+        argv = [str(Path(sysconfig.get_path("scripts"), script)), *arguments]
+        print(json.dumps([argv, str(here), str(logs), env]), file=script_server.stdin, flush=True)
+        code = int(script_server.stdout.readline())
+        return Outcome(code, *((logs / name).read_text("utf-8") for name in ("out", "err")))
 
     return run
