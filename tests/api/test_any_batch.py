@@ -36,6 +36,7 @@ def assert_close(found, expected):
     torch.testing.assert_close(found, expected, atol=1e-12, rtol=0)
 
 
+@pytest.mark.each_value(keep=["graphs-vrl_sgd-shares1"])
 @pytest.mark.parametrize(("kind", "shares"), [(fedavg, SIZES), (vrl_sgd, (1, 1))])
 @pytest.mark.parametrize("name", tasks.EXACT)
 def test_model_and_test_loss_equal_a_plain_loop(name, kind, shares):
@@ -56,6 +57,7 @@ def test_fedavg_equals_the_default_method(name):
     assert row == pytest.approx(dict.fromkeys(row) | drop_times(theirs)[-1], abs=1e-12)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("method", ["fedprox", "scaffold", "vrl_sgd", "double_compression"])
 @pytest.mark.parametrize("name", tasks.NAMES)
 def test_other_methods_train_and_save_the_unwrapped_model(name, method, tmp_path):
@@ -70,6 +72,7 @@ def test_other_methods_train_and_save_the_unwrapped_model(name, method, tmp_path
     assert (row["test_accuracy"] is None) == (name in ("vae", "detection"))
 
 
+@pytest.mark.each_value
 @BOTH
 @pytest.mark.parametrize("name", ["vae", "segmentation"])
 def test_random_runs_resume_exactly_with_any_workers(name, kind, tmp_path):
@@ -187,6 +190,7 @@ def test_a_wrong_class_that_no_trial_reads_is_named(kind):
         run(task, kind(), 1, test=None)
 
 
+@pytest.mark.each_value
 @BOTH
 @pytest.mark.parametrize("name", ["two_inputs", "segmentation"])
 def test_an_emulated_gpu_gives_the_numbers_of_the_cpu(kind, name, gpu):

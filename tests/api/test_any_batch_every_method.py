@@ -44,7 +44,13 @@ def assert_equal_runs(name, **options):
     assert drop_times(found)[-1] == pytest.approx(drop_times(expected)[-1], abs=1e-10)
 
 
-@pytest.mark.parametrize("name", sample([name for name in ANY_MODEL if name != "fedproto"], 2))
+# These read batches or schedule their clients in ways of their own.
+DISTINCT = ("d_psgd", "ditto", "fedala", "fedbuff", "fedsam", "ifca", "minibatch_sgd")
+
+
+@pytest.mark.parametrize(
+    "name", sample([name for name in ANY_MODEL if name != "fedproto"], 12, keep=DISTINCT)
+)
 def test_method(name):
     assert_equal_runs(name)
 

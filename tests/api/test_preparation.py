@@ -170,12 +170,22 @@ def select_scores(result):
     return {key: value for key, value in result.history[-1].items() if key.startswith("test_")}
 
 
+# The method for each form. Both lists together give all combinations.
+METHODS = {"even": [fedavg, fedlocal.Method] * 2, "odd": [fedlocal.Method, fedavg] * 2}
+# Each method and form checks its inputs by itself, so the refusals run in all combinations.
+REFUSALS = [
+    f"{name}-run_in_python-{half}" for name in CASES if CASES[name].refusal for half in METHODS
+]
+
+
+@pytest.mark.each_value(keep=REFUSALS)
+@pytest.mark.parametrize("half", METHODS)
 @pytest.mark.parametrize(
     ("name", "run"),
     [*product(CASES, [run_in_python]), *sample(product(CASES, [run_as_command]), 4)],
 )
-def test_all_combinations_have_one_outcome(name, run):
-    for method, form in product((fedavg, fedlocal.Method), FORMS):
+def test_all_combinations_have_one_outcome(name, run, half):
+    for method, form in zip(METHODS[half], FORMS, strict=True):
         if CASES[name].refusal:
             with pytest.raises((ValueError, ConfigError), match=CASES[name].refusal):
                 run(name, method, form)

@@ -19,13 +19,15 @@ from tests.support.paths import ROOT
 from tests.support.strategies_in_conf import ALIASES, FILES, NAMES, SETTINGS
 
 REFERENCES = bibtexparser.parse_file(str(ROOT / "strategies/references.bib"))
-RULES = [name for name in read_citable_option_targets() if name not in FILES]
+TARGETS = read_citable_option_targets()
+RULES = [name for name in TARGETS if name not in FILES]
 REQUIRED = {"inproceedings": {"booktitle"}, "article": {"journal"}, "misc": {"howpublished"}}
+LATEX = LatexNodes2Text()
 
 
 def plain(text: str) -> str:
     """Without LaTeX, accents and line breaks."""
-    unaccented = unicodedata.normalize("NFKD", LatexNodes2Text().latex_to_text(text))
+    unaccented = unicodedata.normalize("NFKD", LATEX.latex_to_text(text))
     return " ".join("".join(c for c in unaccented if not unicodedata.combining(c)).split())
 
 
@@ -37,11 +39,8 @@ def parsed(*names: str) -> list:
 
 def sources(name: str) -> str:
     """The lines that name its papers, of its file or of the class of an attack or a loss."""
-    target = locate(read_citable_option_targets()[name])
-    if (
-        "attacks" in read_citable_option_targets()[name]
-        or "losses" in read_citable_option_targets()[name]
-    ):
+    target = locate(TARGETS[name])
+    if "attacks" in TARGETS[name] or "losses" in TARGETS[name]:
         return plain(inspect.getdoc(target))
     text = Path(inspect.getfile(inspect.unwrap(target))).read_text()
     lines = (ast.get_docstring(ast.parse(text)) or "").splitlines()

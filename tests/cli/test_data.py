@@ -13,6 +13,8 @@ SPEAKERS = ("ANNA", "BEN", "CLEO")
 # Every character follows from the one before.
 PLAY = "\n\n".join(f"{name}:\n{'abcdef' * 20}" for name in SPEAKERS)
 SHORT = ("dataset.sequence_length=6", "dataset.stride=1", "K=3", "H=5", "rounds=12")
+# For tests that read only the last scores.
+AT_END = ("evaluate.every=100", "checkpoint.every=0")
 MODELS = {
     "char_gru": ("lr=2", "model.embedding=6", "model.hidden=12"),
     "char_transformer": ("lr=0.5", "model.width=16", "model.layers=1"),
@@ -27,7 +29,7 @@ def play(here):
 @pytest.mark.parametrize("model", MODELS)
 def test_a_text_that_can_be_learnt(summary, play, model):
     given = ("dataset=text", "dataset.path=play.txt", f"model={model}", *MODELS[model], *SHORT)
-    found = summary(*given)
+    found = summary(*given, *AT_END)
     # The most frequent character is a sixth.
     assert found["test_accuracy"] > 0.9
     assert found["choices"]["partition"] == "natural"
@@ -83,7 +85,7 @@ def news(folder):
 def test_news_that_can_be_told_apart(summary, here):
     news(here)
     given = ("dataset=text_csv", "dataset.path=news.csv", "dataset.length=10", "model.filters=8")
-    found = summary(*given, "model.embedding=8", "K=3", "H=5", "rounds=30", "lr=0.5")
+    found = summary(*given, *AT_END, "model.embedding=8", "K=3", "H=5", "rounds=30", "lr=0.5")
     assert found["test_accuracy"] > 0.9
 
 
@@ -91,7 +93,7 @@ def test_four_hospitals(summary):
     given = ("dataset=heart_disease", f"dataset.path={find_real_data('heart_disease')}", "lr=0.05")
     for more in (("K=4",), ("K=6", "partition=dirichlet")):
         # The more frequent class is 102 of 185.
-        assert summary(*given, "H=5", "rounds=20", *more)["test_accuracy"] > 0.7
+        assert summary(*given, *AT_END, "H=5", "rounds=20", *more)["test_accuracy"] > 0.7
 
 
 @pytest.mark.parametrize("model", ["linear", "logistic", "mlp"])
@@ -100,7 +102,7 @@ def test_features_of_a_backbone(summary, here, model):
     backbone = nn.Sequential(nn.Conv2d(1, 6, 3), nn.BatchNorm2d(6), nn.ReLU(), nn.MaxPool2d(2))
     extract_features(backbone, digits(flat=False), here / "features.npz")
     given = ("dataset=npz", "dataset.path=features.npz", f"model={model}", "partition=iid")
-    assert summary(*given, "K=3", "H=10", "rounds=10", "lr=0.1")["test_accuracy"] > 0.6
+    assert summary(*given, *AT_END, "K=3", "H=10", "rounds=10", "lr=0.1")["test_accuracy"] > 0.6
 
 
 @pytest.mark.parametrize("model", MODELS)

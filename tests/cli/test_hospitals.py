@@ -57,7 +57,12 @@ def test_a_folder_has_its_clients_however_it_is_written(cli, here, hospitals, mo
     ("swept", "found"),
     [
         (["dataset.path=h_0,h_1"], [("natural", 2), ("dirichlet", 8)]),
-        (["dataset.path=h_${seed}", "seed=0,1"], [("natural", 2), ("dirichlet", 8)]),
+        # The next case has this interpolation too.
+        pytest.param(
+            ["dataset.path=h_${seed}", "seed=0,1"],
+            [("natural", 2), ("dirichlet", 8)],
+            marks=pytest.mark.slow,
+        ),
         (
             ["dataset.path=${hydra:runtime.cwd}/h_${seed}", "seed=1,0"],
             [("dirichlet", 8), ("natural", 2)],

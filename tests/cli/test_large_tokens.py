@@ -38,6 +38,8 @@ RUN = (
 WINDOWS = 80_000
 DIGESTS = "runs.checkpoints.fingerprint"
 CLIENTS = "evaluate.clients=true evaluate.client_fraction=0.001"
+PART = "dataset.validation_fraction=0.001 dataset.train_limit=70000"
+BALANCED = "loss=cross_entropy loss.class_weights=balanced"
 WITH_FLWR_DATASETS = [
     pytest.mark.skipif(find_spec("flwr_datasets") is None, reason="an extra"),
     pytest.mark.filterwarnings("ignore::FutureWarning"),
@@ -60,6 +62,10 @@ def loss(output, target):
 def with_counts(output, target, context):
     return loss(output if context is None else output + context.label_counts.log(), target)
 """
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 def write(path, windows, context=8):
@@ -99,21 +105,26 @@ def simulation(more=""):
 @pytest.mark.parametrize(
     "more",
     [
-        "runtime=loop",
-        "runtime.program=recorded strategy=diloco partition=iid",
+        f"runtime=loop {PART} {CLIENTS} metrics=[top_k]",
+        "attack=label_flip runtime.program=recorded strategy=diloco partition=iid"
+        f" {BALANCED} loss.ignore_index=3",
         "accumulate=2 loss=cross_entropy loss.label_smoothing=0.1",
         "loss=cross_entropy loss.ignore_index=3 partition=quantity dataset.context=24",
-        "loss=own loss._target_=own_loss.loss",
-        "dataset.validation_fraction=0.001 dataset.train_limit=70000",
-        "evaluate.clients=true evaluate.client_fraction=0.001 metrics=[top_k]",
-        "loss=own loss._target_=own_loss.with_counts",
         "loss=own loss._target_=own_loss.loss privacy=example privacy.delta=1e-9",
-        "attack=label_flip runtime.program=recorded",
         "attack=own attack._target_=own_loss.Reversed",
         "attack=label_flip attack.source=3 attack.target=5 dataset.validation_fraction=0.001",
         "attack=label_flip loss=own loss._target_=own_loss.with_counts",
-        "loss=cross_entropy loss.class_weights=balanced loss.ignore_index=3",
-        pytest.param("runtime.program=compiled", marks=pytest.mark.slow),
+        # The cases above combine these.
+        slow("runtime=loop"),
+        slow("runtime.program=recorded strategy=diloco partition=iid"),
+        slow("loss=own loss._target_=own_loss.loss"),
+        slow(PART),
+        slow(f"{CLIENTS} metrics=[top_k]"),
+        slow("loss=own loss._target_=own_loss.with_counts"),
+        slow("attack=label_flip runtime.program=recorded"),
+        slow(f"{BALANCED} loss.ignore_index=3"),
+        # The compiler takes long.
+        slow("runtime.program=compiled"),
     ],
 )
 def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_loaded, more):
@@ -144,10 +155,16 @@ def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_l
             ("K=1 evaluate.clients=true evaluate.client_fraction=0.001", 1),
             ("privacy=example privacy.delta=1e-9 dataset.vocabulary=20", 1),
             ("attack=label_flip", 1),
-            ("loss=cross_entropy loss.class_weights=balanced", 1),
+            (BALANCED, 1),
+            (f"dataset.limit=1900000 {BALANCED}", 1),
             pytest.param("partition=flwr", 1, marks=WITH_FLWR_DATASETS),
         ],
-        3,
+        16,
+        keep=[
+            "K=1 accumulate=2-1",
+            "partition=redundant-1.75",
+            f"dataset.limit=1900000 {BALANCED}-1",
+        ],
     ),
 )
 def test_a_run_allocates_at_most_32_bytes_a_window(
@@ -156,7 +173,7 @@ def test_a_run_allocates_at_most_32_bytes_a_window(
     assert bytes_a_window(cli, here, monkeypatch, more, 2_000_000) <= 32 * copies
 
 
-@pytest.mark.parametrize("more", ["K=1", "metrics=[top_k]"])
+@pytest.mark.parametrize("more", ["K=1 metrics=[top_k]", slow("K=1"), slow("metrics=[top_k]")])
 def test_a_validation_set_and_tests_of_clients_fit_together(
     cli, here, monkeypatch, never_loaded, more
 ):
@@ -190,11 +207,13 @@ def bytes_a_window(cli, here, monkeypatch, more, windows):
 @pytest.mark.parametrize(
     "more",
     [
-        "evaluate.clients=true evaluate.client_fraction=0.5 evaluate.train_examples=0",
+        "evaluate.clients=true evaluate.client_fraction=0.5 sampling=power_of_choice"
+        " participation=0.67",
+        slow("evaluate.clients=true evaluate.client_fraction=0.5 evaluate.train_examples=0"),
         "batch_size=0 accumulate=4 K=1",
         "batch_size=0 accumulate=4 strategy=adamw runtime.program=recorded",
         "strategy=mime K=1 runtime.program=direct",
-        "sampling=power_of_choice participation=0.67",
+        slow("sampling=power_of_choice participation=0.67"),
     ],
 )
 def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more):
@@ -293,8 +312,8 @@ def small_micro_batches(here, monkeypatch):
 @pytest.mark.parametrize(
     "more",
     [
-        "batch_size=0",
-        "batch_size=0 partition=quantity K=2 loss=cross_entropy loss.class_weights=balanced",
+        "batch_size=0 H=1",
+        f"batch_size=0 H=1 partition=quantity K=2 {BALANCED}",
         "strategy=mime runtime=loop loss=cross_entropy loss.ignore_index=3",
         "strategy=fedlin accumulate=2 loss=own loss._target_=own_loss.loss",
     ],

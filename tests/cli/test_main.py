@@ -228,7 +228,14 @@ GIVEN = {
 }
 
 
-@pytest.mark.parametrize("option", sample(options(*BUILT), 3))
+@pytest.mark.parametrize(
+    "option",
+    [
+        *sample(options(*(group for group in BUILT if group != "strategy")), 3),
+        # The golden runs build every strategy.
+        *sample(options("strategy"), 12),
+    ],
+)
 def test_every_option_builds(option, tmp_path, monkeypatch):
     from fedlocal.config.build import build
 

@@ -249,7 +249,9 @@ def test_the_result_of_a_held_out_site_is_that_on_the_site(table, cli, here, cap
     assert head == ["method", "east", "west"] and ["east alone", "-"] in [row[:2] for row in rows]
 
 
-def test_runs_on_a_table_that_has_changed_stay_apart(table, cli, here, capsys):
+def test_runs_on_a_table_that_has_changed_stay_apart(table, cli, here, capsys, monkeypatch):
+    monkeypatch.setattr(write, "render_figure", lambda *_: None)
+    monkeypatch.setattr(write, "draw_client_metric_cdf", lambda groups, path, *_: path.touch())
     sweep = "-m", *TABLE, *QUICK, "seed=0,1", "evaluate.clients=true", "hydra.sweep.dir=s"
     assert cli(*sweep).code == cli(*sweep, "strategy=fedavg").code == 0
     report(["s", "--compare", "strategy"])

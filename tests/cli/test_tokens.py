@@ -63,7 +63,7 @@ def test_other_runs_have_no_column_of_tokens(cli, here):
 def test_own_tokens_with_positions_that_do_not_count(cli, here):
     (here / "own_tokens.py").write_text(OWN)
     own = ("dataset=own", "dataset._target_=own_tokens.make", "model=gpt")
-    ended = cli(*own, *SMALL, "rounds=20", "lr=0.3")
+    ended = cli(*own, *SMALL, "rounds=20", "lr=0.3", "evaluate.every=20", "checkpoint.every=0")
     assert ended.code == 0 and "token windows have no class" in ended.out
     assert pd.read_csv(here / "run/metrics.csv").test_accuracy.iloc[-1] == 1
 

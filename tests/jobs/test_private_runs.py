@@ -88,8 +88,13 @@ def test_adapters_with_a_guarantee_load_in_peft(tmp_path):
     PeftModel.from_pretrained(second, tmp_path)
 
 
+@pytest.mark.each_value(keep=["private-local", "private-stacked"])
 @pytest.mark.parametrize("launcher", ["local", "stacked"])
-@pytest.mark.parametrize(("settings", "text", "mode"), [(PRIVATE, SEED, 0o600), (PLAIN, "", 0o644)])
+@pytest.mark.parametrize(
+    ("settings", "text", "mode"),
+    [(PRIVATE, SEED, 0o600), (PLAIN, "", 0o644)],
+    ids=["private", "plain"],
+)
 def test_only_private_runs_hide_their_seed(cli, here, launcher, settings, text, mode):
     assert cli(*settings, "tracking=tensorboard").code == 0
     cli("-m", *settings, "lr=0.1,0.2,-1", f"hydra/launcher={launcher}", "hydra.sweep.dir=sweep")

@@ -36,7 +36,8 @@ IN_PROCESS = [name for name, case in CASES.items() if case not in (COMPILED, FLO
 
 def marked(name, float64):
     is_quick = float64 and (
-        name in SAMPLE or re.search("idiom|bf16|loss._target_|Auto|frozen_|stream=", name)
+        name in SAMPLE
+        or re.search("idiom|(uplink|precision)=bf16|loss._target_|Auto|frozen_|stream=", name)
     )
     return pytest.param(name, float64, marks=() if is_quick else pytest.mark.slow)
 
@@ -160,6 +161,8 @@ def test_the_report_of_a_working_device(check, gpu, device):
 
 
 def test_a_device_with_wrong_convolutions_fails(check, gpu, monkeypatch):
+    monkeypatch.setattr(report, "WORKLOADS", ())
+    monkeypatch.setattr(report, "REPRODUCIBILITY_CASES", ())
     gpu.jitter = True
     monkeypatch.setattr(fake_cuda, "_jittered", lambda t: t * 1.0001)
     code, text = check("gpu", CASES["model=lenet5"], CASES["strategy=fedavg"])
@@ -168,6 +171,7 @@ def test_a_device_with_wrong_convolutions_fails(check, gpu, monkeypatch):
 
 
 def test_runs_with_other_bits_are_reported(check, gpu, monkeypatch):
+    monkeypatch.setattr(report, "WORKLOADS", ())
     gpu.jitter, jittered = 1e-6, fake_cuda._jittered
     # Only the gradients of the first layer's weights, as with atomic additions.
     monkeypatch.setattr(
@@ -183,6 +187,7 @@ def test_tf32_is_off_in_comparisons(here):
 
 
 def test_a_refusal_is_a_failure_and_a_missing_extra_a_skip(check, monkeypatch):
+    monkeypatch.setattr(report, "WORKLOADS", ())
     monkeypatch.setattr(cases, "find_spec", lambda name: None)
     code, text = check("cpu", DeviceTestCase("lr=-1"), CASES["privacy=client"])
     assert code == 1 and "0 passed, 1 failed, 1 skipped" in text
