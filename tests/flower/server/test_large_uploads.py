@@ -43,7 +43,7 @@ def run_in_folder(rig, folder):
 
 
 @pytest.mark.parametrize(
-    "name", ["fedavg", "scaffold", "ifca", "async_diloco", "power_sgd", *sample(NAMES, 8)]
+    "name", sample(NAMES, 24, keep=["fedavg", "scaffold", "ifca", "async_diloco", "power_sgd"])
 )
 def test_sums_equal_the_simulation(name, tmp_path):
     sim = simulation(strategy_of(name), rounds=3)

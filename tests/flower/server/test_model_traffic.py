@@ -76,7 +76,8 @@ def read_advice(capsys):
     [
         "choco_sgd",
         "overlap_local_sgd",
-        *(f"{name} strategy.on_clients=true" for name in ("beer", "moniqua", "noloco")),
+        *(f"{name} strategy.on_clients=true" for name in ("beer", "moniqua")),
+        *mark_slow("noloco strategy.on_clients=true"),
         *mark_slow("squarm_sgd", "sparq_sgd", "cser", "cocod_sgd", "d_psgd", "d_pasgd", "d2"),
         *mark_slow("k_gt", "sgp", "slowmo_sgp", "qg_dsgdm", "relay_sgd", "ad_psgd"),
     ],

@@ -52,7 +52,7 @@ from tests.support.runtime.stacked import (
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
 
-@pytest.mark.parametrize("name", sample(NAMES, 4))
+@pytest.mark.parametrize("name", sample(NAMES, 10, keep=["qg_dsgdm"]))
 def test_seeds_of_every_strategy(name):
     batcher = assert_same([simulation(strategy_of(name), seed) for seed in (1, 2)])
     if not strategy_of(name).timing.value == "asynchronous":

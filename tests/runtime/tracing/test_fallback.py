@@ -101,6 +101,7 @@ def test_a_small_tensor_does_not_hide_behind_a_large_change():
     assert "0.num_batches_tracked" in result.executor
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("cohort", [nullcontext, as_if_large])
 @pytest.mark.parametrize("threads", [1, 2])
 def test_the_graph_of_a_later_group_is_checked(monkeypatch, request, cohort, threads):

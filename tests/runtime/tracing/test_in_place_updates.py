@@ -216,7 +216,14 @@ def test_a_masked_scan_keeps_the_state_of_finished_steps(overwritten):
     assert sum(overwritten) == 2 * STEPS
 
 
-@pytest.mark.parametrize("name", sample(one_of_each("inner", "correction", "companion"), 4))
+@pytest.mark.parametrize(
+    "name",
+    sample(
+        one_of_each("inner", "correction", "companion"),
+        12,
+        keep=["per_fedavg", "muloco", "fedsam", "marina"],
+    ),
+)
 def test_every_kind_of_step_gives_the_bits_of_new_memory(monkeypatch, overwritten, name):
     monkeypatch.setattr(large_updates, "BLOCK_SIZE", 13)
 

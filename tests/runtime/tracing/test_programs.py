@@ -28,7 +28,14 @@ from tests.support.runs import advanced, final, largest_difference, served
 from tests.support.strategies_in_conf import one_of_each, strategy_of
 
 
-@pytest.mark.parametrize("name", sample(one_of_each("inner", "correction", "uplink"), 2))
+@pytest.mark.parametrize(
+    "name",
+    sample(
+        one_of_each("inner", "correction", "uplink"),
+        7,
+        keep=["adamw", "mime", "scaffold", "double_compression"],
+    ),
+)
 def test_recorded_steps_give_the_same_bits(name):
     direct, recorded = (
         final(ragged.simulation(strategy_of(name), Vmapped(program=program), rounds=2, every=1))
@@ -72,6 +79,7 @@ def test_pictures_with_the_channels_last():
     assert torch.allclose(loop, recorded, rtol=0, atol=1e-12)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     ("strategy", "clip_norm"),
     [
