@@ -24,7 +24,7 @@ import sys
 import threading
 import weakref
 from collections import Counter
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import cache, partial
 from types import SimpleNamespace
 from unittest import mock
@@ -50,6 +50,8 @@ NUMBERS = {"fill_", "masked_fill", "masked_fill_", "index_fill", "index_fill_"}
 PRODUCTS = {"mm", "bmm", "addmm", "mv", "dot", "baddbmm", "addmv"}
 FACTORIES = ("empty.memory_format", "empty_strided", "arange", "arange.start", "arange.start_step")
 FACTORIES += ("eye", "eye.m", "linspace", "randperm", "scalar_tensor")
+# Types of arguments that contain no tensor.
+PLAIN = {int, float, bool, type(None)}
 
 
 class Gpu:
@@ -102,6 +104,7 @@ class _Thread(threading.local):
 
 gpu, _thread = Gpu(), _Thread()
 _sizes, _drawn, _own_generators = {}, {}, {}
+_device = cache(torch.device)
 
 
 def _place():
@@ -134,9 +137,9 @@ class GpuTensor(Tensor):
     @staticmethod
     def __new__(cls, held, index):
         _check_dtype(held.dtype)
-        layout = {"strides": held.stride(), "storage_offset": held.storage_offset()}
+        layout = held.shape, held.stride(), held.storage_offset()
         made = Tensor._make_wrapper_subclass(
-            cls, held.shape, **layout, dtype=held.dtype, device=torch.device(NAME, index)
+            cls, *layout, dtype=held.dtype, device=_device(NAME, index)
         )
         made.held = held
         gpu.touched.add(index)
@@ -187,17 +190,36 @@ class GpuTensor(Tensor):
 def _each(function, value, kind=Tensor):
     if isinstance(value, kind):
         return function(value)
+    if isinstance(value, (list, tuple)):
+        return [one if type(one) in PLAIN else _each(function, one, kind) for one in value]
     if isinstance(value, dict):
         return {key: _each(function, one, kind) for key, one in value.items()}
-    if isinstance(value, list | tuple):
-        return [_each(function, one, kind) for one in value]
     return value
 
 
 def _tensors(value):
+    if isinstance(value, Tensor):
+        return [value]
     found = []
     _each(found.append, value)
     return found
+
+
+@cache
+def _describe(operation):
+    """Return the facts of an operation's schema, which torch converts anew at every access."""
+    arguments = enumerate(operation._schema.arguments)
+    name = operation.overloadpacket.__name__
+    return SimpleNamespace(
+        name=name,
+        written=[(position, one.name) for position, one in arguments if one.is_write],
+        has_kernel=not (
+            operation.is_view or name.startswith(("empty", "new_empty", "_unsafe_view"))
+        ),
+        is_pointwise=torch.Tag.pointwise in operation.tags,
+        is_random=torch.Tag.nondeterministic_seeded in operation.tags,
+        is_inplace_view=torch.Tag.inplace_view in operation.tags,
+    )
 
 
 def _held(tensor):
@@ -211,13 +233,12 @@ def _check_dtype(dtype):
 
 def _check(operation, name, args, kwargs, tensors):
     """Refuse what CUDA refuses, and count waits and copies."""
-    host = [t for t in tensors if not isinstance(t, GpuTensor)]
     if name == "_to_copy":
         _check_dtype(kwargs.get("dtype"))
         if torch.device(kwargs.get("device") or NAME).type == "cpu":
             gpu.note("to host", args[0].nbytes)
     elif name == "copy_":
-        if host and args[1].numel():
+        if not all(isinstance(t, GpuTensor) for t in tensors) and args[1].numel():
             _check_dtype(args[0].dtype)
             gpu.note("to host" if args[0].is_cpu else "to device", args[0].nbytes)
     elif name in INDEXING:
@@ -230,10 +251,10 @@ def _check(operation, name, args, kwargs, tensors):
             elif index.dtype == torch.bool and not fills:
                 gpu.note("wait")
     else:
-        single = name in NUMBERS or torch.Tag.pointwise in operation.tags
-        devices = {str(t.device) for t in tensors if not (t.is_cpu and single and t.dim() == 0)}
+        single = name in NUMBERS or _describe(operation).is_pointwise
+        devices = {t.device for t in tensors if not (t.is_cpu and single and t.dim() == 0)}
         if len(devices) > 1:
-            found = " and ".join(sorted(devices))
+            found = " and ".join(sorted(map(str, devices)))
             raise RuntimeError(f"Expected all tensors to be on one device: {found} ({operation})")
         if name in WAITS or (name == "repeat_interleave" and "output_size" not in kwargs):
             gpu.note("wait")
@@ -278,9 +299,10 @@ def _on_host(operation, name, index, is_tf32, given, named):
         sums = operation(*given[:3], 0, given[4])[0].flatten(1).sum(1)
         weight = operation(*given)[1]
         return sum(sums[torch.randperm(len(sums), generator=JITTER)]) / weight, weight
-    draws = torch.Tag.nondeterministic_seeded in operation.tags
-    with _generator(index) if draws else nullcontext():
-        return operation(*given, **named)
+    if _describe(operation).is_random:
+        with _generator(index):
+            return operation(*given, **named)
+    return operation(*given, **named)
 
 
 def _lstm_cell(input_gates, hidden_gates, cell, *biases):
@@ -307,15 +329,16 @@ def _jittered(t):
 
 def _written(operation, given, named):
     """Return the tensors that an operation writes to."""
-    values = dict(zip((one.name for one in operation._schema.arguments), given, strict=False))
-    arguments = (one for one in operation._schema.arguments if one.is_write)
-    return _tensors([(values | named).get(one.name) for one in arguments])
+    written = _describe(operation).written
+    return _tensors([given[i] if i < len(given) else named.get(name) for i, name in written])
 
 
-def _work(operation, name, given, named, result):
-    """Return the kernels of an operation, and the bytes that they read and write."""
-    if operation.is_view or name.startswith(("empty", "new_empty", "_unsafe_view")):
-        return Counter()
+def _count_work(count, operation, given, named, result):
+    """Add the kernels of an operation, and the bytes that they read and write, to a counter."""
+    facts = _describe(operation)
+    if not facts.has_kernel:
+        return
+    name = facts.name
     written = _written(operation, given, named) or _tensors(result)
     # `new_zeros` and the like read only the dtype and device of their first argument.
     skips_first = name in {"copy_", *GATHERING} or name.startswith("new_")
@@ -327,8 +350,8 @@ def _work(operation, name, given, named, result):
         bias = [result, result]
     elif name == "convolution_backward" and given[-1][2]:
         bias = [given[0]]
-    nbytes = sum(min(t.nbytes, t.untyped_storage().nbytes()) for t in moved + bias)
-    return Counter(kernels=1 + bool(bias), bytes=nbytes)
+    count["kernels"] += 1 + bool(bias)
+    count["bytes"] += sum(min(t.nbytes, t.untyped_storage().nbytes()) for t in moved + bias)
 
 
 def _launched(operation, call, index, given, named):
@@ -337,15 +360,20 @@ def _launched(operation, call, index, given, named):
     if graph is not None and graph.index == index:
         return graph.add(operation, call, given, named)
     result = call(given, named)
-    gpu.count.update(_work(operation, operation.overloadpacket.__name__, given, named, result))
+    _count_work(gpu.count, operation, given, named, result)
     return result
 
 
 def _computed(operation, args, kwargs):
-    name, tensors = operation.overloadpacket.__name__, _tensors((args, kwargs))
-    given, named = _each(_held, (args, kwargs))
+    facts, tensors = _describe(operation), []
+
+    def unwrap(tensor):
+        tensors.append(tensor)
+        return _held(tensor)
+
+    name, given, named = facts.name, _each(unwrap, args), _each(unwrap, kwargs) if kwargs else {}
     _check(operation, name, args, kwargs, tensors)
-    place = torch.device(kwargs.get("device") or NAME)
+    place = _device(kwargs.get("device") or NAME)
     index = next(t.device.index for t in tensors if isinstance(t, GpuTensor))
     index = index if place.index is None else place.index
     if "device" in named:
@@ -357,11 +385,11 @@ def _computed(operation, args, kwargs):
         # Never the device's own memory.
         return _each(torch.clone, call(given, named))
     result = _launched(operation, call, index, given, named)
-    if torch.Tag.inplace_view in operation.tags:
+    if facts.is_inplace_view:
         # The tensor itself takes another shape.
         with torch._C._DisableTorchDispatch():
             return operation(*args, **kwargs)
-    known = {id(_held(t)): t for t in tensors} if operation._schema.is_mutable else {}
+    known = {id(_held(t)): t for t in tensors} if facts.written else {}
     return _each(lambda t: known[id(t)] if id(t) in known else GpuTensor(t, index), result)
 
 
@@ -423,7 +451,7 @@ class Graph:
         arguments = _each(self._slot_of, (given, named))
         result = call(given, named)
         self.steps.append((call, arguments, [self._new(t) for t in _tensors(result)]))
-        self.work += _work(operation, operation.overloadpacket.__name__, given, named, result)
+        _count_work(self.work, operation, given, named, result)
         return result
 
     def undo(self):
