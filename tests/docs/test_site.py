@@ -6,6 +6,7 @@ import re
 import runpy
 import subprocess
 import sys
+from functools import cache
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
@@ -218,14 +219,20 @@ def test_design_and_measurements_are_in_neither_search_nor_menu(site, pages):
 
 
 def test_links_lead_somewhere(site, pages):
+    # The pages of a folder share the links of the menu.
+    @cache
+    def find_file(folder, name):
+        target = (folder / unquote(name)).resolve()
+        target = target / "index.html" if target.is_dir() else target
+        return target if target.is_file() and target.is_relative_to(site.resolve()) else None
+
     for path, page in pages.items():
         for link in page.links:
             parts = urlsplit(link)
             if parts.scheme or parts.netloc or path.name == "404.html":
                 continue
-            target = (path.parent / unquote(parts.path)).resolve() if parts.path else path
-            target = target / "index.html" if target.is_dir() else target
-            assert target.is_file() and target.is_relative_to(site.resolve()), (path, link)
+            target = find_file(path.parent, parts.path or path.name)
+            assert target is not None, (path, link)
             if parts.fragment and target in pages:
                 assert unquote(parts.fragment) in pages[target].ids, (path, link)
 

@@ -3,7 +3,7 @@
 import gc
 import logging
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from math import ceil
 
 import numpy as np
@@ -41,7 +41,7 @@ DEVICES = "gpu", "cpu"
 # CI runs two basic methods, and a sample of the other kinds of local steps.
 BASIC = "fedavg", "scaffold"
 KINDS = one_of_each("inner", "correction", "companion")
-METHODS = [*BASIC, *sample((one for one in KINDS if one.id not in BASIC), 20)]
+METHODS = [*BASIC, *sample((one for one in KINDS if one.id not in BASIC), 50, keep=["ditto"])]
 
 
 def captured(step, device="gpu:0"):
@@ -165,8 +165,9 @@ def by_layer(monkeypatch):
     return split
 
 
+@pytest.mark.each_value(keep=["fedavg-1"])
 @pytest.mark.parametrize("size", [1, None])
-@pytest.mark.parametrize("name", sample(METHODS, 3))
+@pytest.mark.parametrize("name", sample(METHODS, 50, keep=BASIC))
 def test_an_update_by_layer_has_the_numbers_of_the_cpu(gpu, by_layer, name, size):
     runtime = Vmapped(size, program="recorded")
     ours, theirs = (ragged.simulation(strategy_of(name), runtime, 2, device=d) for d in DEVICES)
@@ -268,7 +269,7 @@ def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatc
     shares = np.random.default_rng(0).dirichlet([alpha] * 100, 10)
     sizes = np.maximum((shares.sum(0) * 5000).astype(int), 10)
     clients = [(torch.randn(n, 8), torch.randint(10, (n,))) for n in sizes]
-    # The default plan of a long run, of which 30 rounds are counted.
+    # The default plan of a long run, of which the first rounds are counted.
     method = Algorithm(strategies.fedavg(epochs=1), 1000, 50, 0.1, 0)
     environment = Environment(Vmapped(executor=executor), "gpu")
     sim = prepare(Problem(nn.Linear(8, 10), clients), method, environment, Observation())
@@ -282,7 +283,8 @@ def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatc
 
     monkeypatch.setattr(fake_cuda, "_on_host", counting)
     state = init_run_state(sim)
-    for _ in range(30):
+    # Only batches of several clients have widths and padding that vary from round to round.
+    for _ in range(30 if executor == "auto" else 5):
         state, _, record = run_single_round(sim, state)
         counted += record.steps.sum()
     assert 1 <= gpu.count["captures"] <= (3 if executor == "auto" else 1)
@@ -364,15 +366,19 @@ def test_only_what_can_be_captured_is(gpu, name, caplog):
     assert "CUDA graph" not in caplog.text
 
 
+def run_epochs():
+    strategy = replace(strategies.scaffold(0.1, momentum=0.5), period=Epochs(3))
+    sim = ragged.simulation(strategy, RECORDED, device="gpu")
+    return [t.cpu() for t in leaves(held(final(sim)))], sim.runner.about
+
+
+run_epochs_once = cache(run_epochs)
+
+
 @pytest.mark.parametrize("fails_at", [1, 2])
 @pytest.mark.parametrize("error", sample([AssertionError, torch.OutOfMemoryError], 2))
 def test_a_failed_capture_warns_once_and_changes_no_bit(gpu, monkeypatch, caplog, error, fails_at):
-    def run():
-        strategy = replace(strategies.scaffold(0.1, momentum=0.5), period=Epochs(3))
-        sim = ragged.simulation(strategy, RECORDED, device="gpu")
-        return [t.cpu() for t in leaves(held(final(sim)))], sim.runner.about
-
-    expected, add = run()[0], fake_cuda.Graph.add
+    expected, add = run_epochs_once()[0], fake_cuda.Graph.add
 
     def failing(graph, *given):
         # After the state was written to.
@@ -383,7 +389,7 @@ def test_a_failed_capture_warns_once_and_changes_no_bit(gpu, monkeypatch, caplog
     gpu.reset()
     monkeypatch.setattr(fake_cuda.Graph, "add", failing)
     with caplog.at_level(logging.WARNING):
-        found, about = run()
+        found, about = run_epochs()
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
     assert gpu.count["captures"] == fails_at and gc.isenabled()
     assert caplog.text.count("could not be captured as a CUDA graph") == 1

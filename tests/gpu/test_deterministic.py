@@ -106,7 +106,14 @@ def test_a_command_that_added_the_key_still_runs(cli, here):
     assert cli("resume=run", "rounds=3").code == 0
 
 
-@pytest.mark.parametrize("values", ["true", "false", "true,false", "false,true"])
+@pytest.mark.parametrize(
+    "values",
+    [
+        *(pytest.param(one, marks=pytest.mark.slow) for one in ("true", "false")),
+        "true,false",
+        "false,true",
+    ],
+)
 def test_stacked_jobs_of_different_lengths(cli, values):
     swept = f"deterministic={values}", "rounds=1,3", "+model.tagged=true"
     outcome = cli("-m", "hydra/launcher=stacked", *SMALL[:4], *SMALL[5:], *swept)

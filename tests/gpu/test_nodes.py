@@ -75,6 +75,7 @@ def method_on_the_cpu(name):
     return in_process(ragged_run(strategy_of(name), "cpu"))
 
 
+@pytest.mark.each_value
 @WIDTHS
 @pytest.mark.parametrize("name", quick(NAMES, "scaffold", "double_compression", "async_local_sgd"))
 def test_every_method(name, float64):
@@ -98,6 +99,7 @@ def option_on_the_cpu(line):
     return in_process(option_run(line, "cpu"))
 
 
+@pytest.mark.each_value
 @WIDTHS
 @pytest.mark.parametrize("line", quick(OPTIONS, "downlink=qsgd", "model.batch_norm=true"))
 def test_every_option(line, float64, here):

@@ -93,7 +93,15 @@ def test_a_large_convolutional_network_costs_what_plain_pytorch_does(gpu, make):
 
 
 @pytest.mark.parametrize(
-    "make", sample([models.cnn, models.dropout_cnn, models.lenet5, models.mlp, models.logistic], 3)
+    "make",
+    [
+        models.lenet5,
+        models.logistic,
+        *(
+            pytest.param(one, marks=pytest.mark.slow)
+            for one in (models.cnn, models.dropout_cnn, models.mlp)
+        ),
+    ],
 )
 def test_a_small_model_is_batched(gpu, make):
     # The trial of vmap fails for rare draws of weights and images.

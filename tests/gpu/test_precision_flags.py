@@ -96,7 +96,7 @@ def flags_after_contexts():
     return flags()
 
 
-@pytest.mark.parametrize("first", sample(SETTINGS, 3))
+@pytest.mark.parametrize("first", sample(SETTINGS, 11, keep=["cudnn.allow_tf32 = False"]))
 def test_every_pair_of_settings_is_restored(first):
     for lines in product([first], SETTINGS):
         assert after(lines, flags_after_contexts) == after(lines, flags), lines

@@ -43,7 +43,7 @@ def simulate(name, device, model=None, clients=None, **given):
     return fedlocal.simulate(model, clients, strategy, device=device, progress=False, **given)
 
 
-@pytest.mark.parametrize("name", sample(one_of_each("mixing", "uplink"), 6))
+@pytest.mark.parametrize("name", sample(one_of_each("mixing", "uplink"), 12))
 def test_every_strategy(name):
     ours, theirs = simulate(name, "gpu"), simulate(name, "cpu")
     assert ours.params.device == torch.device("gpu:0")
