@@ -65,6 +65,9 @@ def test_the_period_does_not_change_the_weights_of_one_client(kind, order):
         np.testing.assert_allclose(result.params, expected, rtol=0, atol=1e-14)
 
 
+@pytest.mark.each_value(
+    keep=["replacement-length1-options1-Method", "epoch-length3-options3-Method"]
+)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("order", "length", "options"),

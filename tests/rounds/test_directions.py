@@ -7,12 +7,19 @@ import pytest
 import fedlocal
 import strategies
 from fedlocal.objective.metrics import TopK
+from fedlocal.report import write
 from fedlocal.report.analysis.final_metrics import get_metric_direction
 from fedlocal.report.command import main as report
 from fedlocal.rounds.directions import infer_higher_is_better
 from fedlocal.rounds.goal import is_larger_better
 from tests.support.problems import ragged
 from tests.support.report.folders import run_folder
+
+
+@pytest.fixture(autouse=True)
+def skip_drawing(monkeypatch):
+    """These tests read only the tables of a report."""
+    monkeypatch.setattr(write, "draw_training_curves", lambda groups, path, *_: path.touch())
 
 
 def best(folder, *options):

@@ -25,6 +25,7 @@ def model(p: float) -> nn.Module:
     return nn.Sequential(nn.Linear(4, 6), nn.Dropout(p), nn.Linear(6, 3)).double()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(), nn.CrossEntropyLoss(reduction="sum")])
 @pytest.mark.parametrize("p", [0.0, 0.4])
 def test_runtimes_agree_on_large_clients_and_random_models(loss, p):

@@ -33,7 +33,6 @@ from strategies.fedavg import fedavg
 from strategies.local_sgd import local_sgd
 from strategies.qsparse_local_sgd import qsparse_local_sgd
 from strategies.vrl_sgd import vrl_sgd
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import half_squared_error, simulate, two_layers
 
 ROUNDS, SEED = 8, 3
@@ -130,7 +129,7 @@ TAKING_PART = {
 }
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("options", TAKING_PART.values())
 @pytest.mark.parametrize("strategy", STRATEGIES.values())

@@ -29,6 +29,7 @@ from fedlocal.utils import buffer_pool
 from fedlocal.utils.buffer_pool import BufferPool, remap_if_all_zero
 from fedlocal.vectors.trees import leaves, tree_map
 from strategies.scaffold import ControlVariates
+from tests.support.choices import sample
 from tests.support.large_cohorts import PeakBytes, as_if_large
 from tests.support.problems import ragged
 from tests.support.strategies_in_conf import ANY_MODEL, one_of_each, strategy_of
@@ -66,7 +67,12 @@ def test_the_methods_that_hold_a_stack():
     assert sorted({*SYNCHRONOUS} - {*SUMMING}) == STACKED.split()
 
 
-@pytest.mark.parametrize("name", one_of_each("mixing", "correction", "companion", among=SUMMING))
+METHODS = one_of_each("mixing", "correction", "companion", among=SUMMING)
+# A sum of gradients, control variates, a second model, an exchange before the steps, and regions.
+KINDS = "anytime_minibatch", "scaffold", "ditto", "mime", "hierarchical_fedavg"
+
+
+@pytest.mark.parametrize("name", sample(METHODS, 12, keep=KINDS))
 def test_a_client_adds_its_state(name, tmp_path):
     added, state = per_client(strategy_of(name, "H=2"), tmp_path)
     assert state - 0.5 < added <= state + 0.5
@@ -82,7 +88,7 @@ def test_a_client_adds_its_state(name, tmp_path):
         (strategies.scaffold(0.1, 1), {"guard": Guard(factor=100)}, 1),
         (strategies.hierarchical_fedavg(0.1, 1, global_every=1), {"runtime": Vmapped(2)}, 0),
         (replace(strategies.hierarchical_fedavg(0.1, 1), uplink=ErrorFeedback(TopK(0.5))), {}, 1),
-        (strategies.ifca(0.1, 1, spread=0.1), {}, 0),
+        pytest.param(strategies.ifca(0.1, 1, spread=0.1), {}, 0, marks=pytest.mark.slow),
         (strategies.ifca(0.1, 1, spread=0.1), {"runtime": Vmapped(2)}, 0),
         (strategies.fedavg(0.1, 1), {"privacy": ClientPrivacy(noise=0.01)}, 0),
         (strategies.scaffold(0.1, 1), {"privacy": ClientPrivacy(noise=0.01, clip="adaptive")}, 1),

@@ -75,6 +75,7 @@ def follow_events(name, events):
     return x, np.reshape(ages, (ROUNDS, K)).mean(axis=1)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(("seed", "runtime"), [(0, "loop"), (1, "vmapped")])
 @pytest.mark.parametrize("name", ["async_local_sgd", "fedasync", "fedbuff"])
 def test_a_stored_order_equals_a_plain_loop(tmp_path, name, seed, runtime):

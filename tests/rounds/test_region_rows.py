@@ -59,6 +59,7 @@ class OwnConsensus(MeansOfRegions):
         return super().consensus(state, anchor)
 
 
+@pytest.mark.each_value(keep=["reader1-0.4"])
 @pytest.mark.parametrize("participation", [1.0, 0.4])
 @pytest.mark.parametrize(
     "reader",

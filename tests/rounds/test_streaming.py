@@ -33,6 +33,7 @@ from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Oort
 from fedlocal.vectors.trees import leaves, weighted_mean
 from tests.support import fake_cuda
+from tests.support.choices import sample
 from tests.support.flower import rig
 from tests.support.large_cohorts import as_if_large
 from tests.support.problems import ragged
@@ -79,12 +80,21 @@ def check_paths(make, block):
     assert (streamed.uplink_bytes, streamed.sim_seconds) == (small.uplink_bytes, small.sim_seconds)
 
 
-@pytest.mark.parametrize("name", one_of_each("mixing", "correction", "inner", "uplink"))
+METHODS = one_of_each("mixing", "correction", "inner", "uplink")
+# Their components read the sums in ways of their own.
+READERS = """afl anytime_minibatch decoupled_diloco demo des_loc diana fedacg fedcm fedlin fednova
+fedsmoo hierarchical_fedavg marina mime qffl scaffold scallion"""
+# An optimizer with buffers, asynchronous rounds, and adapters.
+KINDS = "adamw", "fedbuff", "flora"
+
+
+@pytest.mark.parametrize("name", sample(METHODS, 16, keep=[*READERS.split(), *KINDS]))
 def test_every_method(name):
     runtime, block = ((Loop(), 1), (Vmapped(2), TWO), (Vmapped(), 1))[NAMES.index(name) % 3]
     check_paths(lambda: ragged.simulation(strategy_of(name), runtime), block)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("block", [1, TWO])
 @pytest.mark.parametrize("name", ["fedavg", "scaffold", "fednova", "fedcm"])
 def test_sampled_clients_with_unequal_steps_and_batch_norm(name, block):
@@ -99,6 +109,7 @@ def test_sampled_clients_with_unequal_steps_and_batch_norm(name, block):
     check_paths(make, block)
 
 
+@pytest.mark.each_value(keep=["1-runtime0-1"])
 @pytest.mark.parametrize(("runtime", "block"), [(Loop(), 1), (Vmapped(2), TWO)])
 @pytest.mark.parametrize("clusters", [1, 3])
 def test_clients_that_choose_a_model(clusters, runtime, block):
@@ -117,6 +128,7 @@ def test_an_outer_optimizer_reads_the_models_that_clients_chose():
     check_paths(lambda: ragged.simulation(strategy), 1)
 
 
+@pytest.mark.each_value(keep=["<class 'fedlocal.slots.mixing.private.AdaptivelyClippedMean'>-114"])
 @pytest.mark.parametrize("block", [1, TWO])
 @pytest.mark.parametrize(
     "mean", [PrivateMean, AdaptivelyClippedMean, MeanOfNoisyChanges, TreeMean], ids=str
@@ -236,7 +248,16 @@ def test_personal_parameters():
     )
 
 
-@pytest.mark.parametrize("name", ["scaffold", "qsparse_local_sgd", "adamw", "mime", "sparta"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "scaffold",
+        "qsparse_local_sgd",
+        "adamw",
+        pytest.param("mime", marks=pytest.mark.slow),
+        "sparta",
+    ],
+)
 def test_on_another_device(name):
     with as_if_large(TWO), fake_cuda.present(float64=False):
         ours = simulate(strategy_of(name), 2, device="gpu").params.cpu()

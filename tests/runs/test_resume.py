@@ -100,6 +100,7 @@ def compute_epsilon(rounds):
     return PLDAccountant().compose(GaussianDpEvent(NOISE), rounds).get_epsilon(DELTA)
 
 
+@pytest.mark.each_value(keep=["command-private restart", "simulate-private restart"])
 @pytest.mark.parametrize(
     ("is_upgrade", "is_private", "has_same_bits", "charged_rounds"),
     [
@@ -131,6 +132,7 @@ def test_a_killed_run_resumes(
         assert resumed["epsilon"] == pytest.approx(compute_epsilon(charged_rounds), rel=1e-3)
 
 
+@pytest.mark.each_value(keep=["simulate-True"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_run_keeps_its_number_of_threads(train, interrupt, threads, clone, restarts):  # noqa: F811
     interrupt(is_private=restarts)

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from fedlocal.rounds.attacks import ALIE, IPM, Gaussian, LabelFlip, Mimic, MinMax, SignFlip
+from tests.support.choices import sample
 from tests.support.rounds.attacked_runs import simulation
 from tests.support.runs import final, largest_difference
 from tests.support.slots.mixing_rules import RULES
@@ -17,7 +18,12 @@ OTHERS = [Gaussian((1, 3), std=0.1), ALIE((1, 3)), IPM((1, 3)), MinMax((1, 3))]
 REFUSAL = r"attack=\w+ needs: .+; (mixing|uplink|timing)=.+ breaks that\. Use attack=label_flip"
 
 
-@pytest.mark.parametrize("name", one_of_each("mixing", "uplink"))
+@pytest.mark.parametrize(
+    "name",
+    sample(
+        one_of_each("mixing", "uplink"), 8, keep=["muloco", "fedbuff", "flora", "sgp", "sign_sgd"]
+    ),
+)
 @pytest.mark.parametrize("attacks", [FEW, pytest.param(OTHERS, marks=pytest.mark.slow)], ids=len)
 def test_attacks(name, attacks):
     strategy = strategy_of(name)

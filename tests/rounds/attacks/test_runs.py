@@ -77,25 +77,29 @@ def reading(attack):
     return Reads(**vars(attack))
 
 
-@pytest.mark.parametrize("attack", [Gaussian((1, 3)), *ATTACKS[2:5]], ids=str)
-def test_attackers_rest_where_nobody_reads_what_they_train(attack):
-    # Momentum and control variates stay with the clients, which may be alone in a later round.
-    methods = {
-        LOCAL_SGD: {1, 3},
-        replace(LOCAL_SGD, uplink=QSGD(4)): {1, 3},
-        local_sgd(0.2, 3, momentum=0.9): set(),
-        scaffold(0.2, 3): set(),
-    }
-    for strategy, resting in methods.items():
-        given = attack, reading(attack)
-        at_work, everyone = (simulation(one, strategy=strategy) for one in given)
-        state = init_run_state(at_work)
-        plan = plan_round(at_work, state)
-        members = at_work.find(ByzantineAttack).train(at_work, state, plan).members
-        assert set(plan.members) - set(members) == resting & set(plan.members)
-        ends = final(at_work), final(everyone)
-        assert largest_difference(*ends) == 0
-        assert ends[0].uplink_bytes == ends[1].uplink_bytes
+# Momentum and control variates stay with the clients, which may be alone in a later round.
+RESTING = {
+    "plain": (LOCAL_SGD, {1, 3}),
+    "compressed": (replace(LOCAL_SGD, uplink=QSGD(4)), {1, 3}),
+    "momentum": (local_sgd(0.2, 3, momentum=0.9), set()),
+    "scaffold": (scaffold(0.2, 3), set()),
+}
+
+
+@pytest.mark.each_value(keep=["Gaussian-plain", "ALIE-plain", "Mimic-plain", "MinMax-plain"])
+@pytest.mark.parametrize(("strategy", "resting"), RESTING.values(), ids=RESTING)
+@pytest.mark.parametrize(
+    "attack", [Gaussian((1, 3)), *ATTACKS[2:5]], ids=lambda attack: type(attack).__name__
+)
+def test_attackers_rest_where_nobody_reads_what_they_train(attack, strategy, resting):
+    at_work, everyone = (simulation(one, strategy=strategy) for one in (attack, reading(attack)))
+    state = init_run_state(at_work)
+    plan = plan_round(at_work, state)
+    members = at_work.find(ByzantineAttack).train(at_work, state, plan).members
+    assert set(plan.members) - set(members) == resting & set(plan.members)
+    ends = final(at_work), final(everyone)
+    assert largest_difference(*ends) == 0
+    assert ends[0].uplink_bytes == ends[1].uplink_bytes
 
 
 def test_an_attacker_sends_what_the_uplink_can_carry():

@@ -74,7 +74,7 @@ def samples(clients, steps, seeds, mean=0.5):
     return np.array([clock.seconds(cohort, seed) for seed in range(seeds)])
 
 
-@pytest.mark.parametrize("clients", [1, 2, 5, 16])
+@pytest.mark.parametrize("clients", [1, 2, 5, pytest.param(16, marks=pytest.mark.slow)])
 def test_the_slowest_of_exponential_steps(clients):
     """E max of n exponentials is the n-th harmonic number; its variance is sum of 1 / i^2."""
     index, count = np.arange(1, clients + 1), 2000
@@ -83,7 +83,9 @@ def test_the_slowest_of_exponential_steps(clients):
     assert abs(drawn.mean() - 0.5 * (1 / index).sum()) < 5 * error
 
 
-@pytest.mark.parametrize(("clients", "steps"), [(1, 10), (4, 5), (8, 20)])
+@pytest.mark.parametrize(
+    ("clients", "steps"), [(1, 10), (4, 5), pytest.param(8, 20, marks=pytest.mark.slow)]
+)
 def test_the_slowest_of_sums_of_exponential_steps(clients, steps):
     rng = np.random.default_rng(1)
     theory = 0.5 * rng.exponential(size=(20_000, clients, steps)).sum(2).max(1)

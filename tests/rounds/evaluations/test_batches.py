@@ -55,6 +55,7 @@ def record_sizes(kind, model, clients, **options):
     return run(kind, model, clients, 2, callbacks=[Recorder()], **options), rounds[-1]
 
 
+@pytest.mark.each_value(keep=["500-6-None-fedavg", "500-6-None-Method"])
 @KINDS
 @pytest.mark.parametrize("call", [None, forward, flatten, compute_loss])
 @pytest.mark.parametrize(("batch_size", "largest"), [(500, 6), (4, 4)])
@@ -94,6 +95,7 @@ def test_counts_and_class_weights_do_not_gather_all_logits(call, monkeypatch):
     assert row["test_f1"] == pytest.approx(f1_score(targets, output.argmax(1), average="macro"))
 
 
+@pytest.mark.each_value(keep=["50-1-None-fedavg", "50-1-forward-Method"])
 @KINDS
 @pytest.mark.parametrize("call", [None, forward])
 @pytest.mark.parametrize(("batch_size", "warnings"), [(500, 0), (50, 1)])
@@ -113,6 +115,7 @@ class Squeezed(nn.Linear):
         return super().forward(x).squeeze()
 
 
+@pytest.mark.each_value(keep=["1-None-fedavg", "1-forward-Method"])
 @KINDS
 @pytest.mark.parametrize("call", [None, forward])
 @pytest.mark.parametrize("width", [1, 3])
@@ -269,6 +272,7 @@ def run_ragged(kind, size, **options):
     return run(kind, model, [train], test=test, forward=forward, **options), rows
 
 
+@pytest.mark.each_value(keep=["compute_token_loss-5-Method"])
 @KINDS
 @pytest.mark.parametrize("size", [1, 5, 24])
 @pytest.mark.parametrize("loss", [None, compute_token_loss])

@@ -58,6 +58,7 @@ def compute_nll(model, batches):
     return total / sum(len(y) for _, y in batches)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", [strategies.vrl_sgd, fedlocal.Method, OwnEvaluation])
 @pytest.mark.parametrize("forward", [None, compute_loss])
 def test_scores_are_those_of_the_trained_model(kind, forward):

@@ -62,6 +62,7 @@ class NeedsLayout(Convolving):
         return x.flatten(1)
 
 
+@pytest.mark.each_value(keep=["ReadsStrides-1"])
 @pytest.mark.parametrize("channels", [1, 3])
 @pytest.mark.parametrize("kind", [Convolving, ByView, WritesThroughView, ReadsStrides, NeedsLayout])
 def test_metrics_are_those_of_the_model(kind, channels):

@@ -69,6 +69,7 @@ def over_nodes(sim):
         return finished(rig.over_nodes())
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", [Loop(), Vmapped()])
 @pytest.mark.parametrize("make", [local_sgd, vrl_sgd, scaffold, mime, choco_sgd, async_local_sgd])
 def test_a_bad_client_ends_the_run_and_is_named(make, runtime):

@@ -43,7 +43,7 @@ def saved(folder, name: str) -> Checkpoint:
     return checkpoint
 
 
-@pytest.mark.parametrize("name", sample(NAMES, 4))
+@pytest.mark.parametrize("name", sample(NAMES, 8))
 def test_every_state_comes_back(tmp_path, name):
     checkpoint = saved(tmp_path, name)
     loaded = load_checkpoint(tmp_path, CPU)

@@ -178,6 +178,20 @@ CASES = [
     for name, entry, kind in product(EDITS, ENTRIES, ("slots", "hooks"))
     if not (entry == "sweep" and EDITS[name].file == "settings.txt")
 ]
+# Samples of edits that another sampled case makes, too.
+REPEATED = [
+    ("unrelated file", "script", "slots"),
+    ("loss", "sweep", "slots"),
+    ("helper of the loss", "sweep", "hooks"),
+    ("unused function", "simulate", "slots"),
+    ("batch size", "flower", "slots"),
+    ("batch size", "flower", "hooks"),
+    ("seed", "command", "slots"),
+]
+SAMPLED = [
+    pytest.param(*case, marks=pytest.mark.slow) if case in REPEATED else case
+    for case in sample(CASES, 12)
+]
 
 
 @pytest.fixture
@@ -237,7 +251,7 @@ def expect_effect(edit, entry):
     return "warns" if entry == "simulate" else "refused", edit.entry
 
 
-@pytest.mark.parametrize(("name", "entry", "kind"), sample(CASES, 12))
+@pytest.mark.parametrize(("name", "entry", "kind"), SAMPLED)
 def test_an_edit_between_two_runs(project, here, monkeypatch, name, entry, kind):
     assert project(entry, kind, 1)[0] == ""
     apply_edit(EDITS[name])

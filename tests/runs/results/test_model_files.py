@@ -78,7 +78,7 @@ def assert_reproduced(folder):
 @pytest.mark.parametrize(
     "given",
     [
-        "strategy=fedavg",
+        pytest.param("strategy=fedavg", marks=pytest.mark.slow),
         "model.frozen=[second.weight] model.buffers=frozen",
         "model.personal=[second.weight]",
         "strategy=fedbn",

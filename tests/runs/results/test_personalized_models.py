@@ -85,6 +85,7 @@ def test_each_client_has_the_model_that_was_evaluated(name, model, options):
 ALONE = [name for name in ANY_MODEL if strategy_of(name).companion is None]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", sample(ALONE, 6))
 @pytest.mark.parametrize("companion", [ditto().companion, apfl().companion, Adapted()])
 def test_a_companion_stands_beside_any_method(name, companion):

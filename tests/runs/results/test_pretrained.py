@@ -18,6 +18,7 @@ X = torch.from_numpy(DATA[0][0])
 pytestmark = pytest.mark.filterwarnings("ignore:Already found a `peft_config`:UserWarning")
 
 
+@pytest.mark.each_value(keep=["config1-flora"])
 @pytest.mark.parametrize("name", ["fedavg", "ffa_lora", "flex_lora", "flora"])
 @pytest.mark.parametrize("config", [{}, {"use_rslora": True, "rank_pattern": {"0": 2}}])
 def test_peft_loads_the_trained_model(tmp_path, caplog, name, config):

@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import chdir
+from functools import cache
 from typing import Any
 
 import pytest
@@ -35,6 +36,7 @@ def simulate(resume):
     return space["simulate"]
 
 
+@cache
 def is_epsilon_of(noise: float, releases: int, probability: float = 1.0) -> Any:
     event = dp.GaussianDpEvent(noise)
     event = event if probability == 1 else dp.PoissonSampledDpEvent(probability, event)
