@@ -53,7 +53,15 @@ def test_every_kind_of_value_has_its_size():
     assert count_payload_bytes(content) == expected
 
 
-@pytest.mark.parametrize("overrides", ["evaluate.clients=true", METHOD, f"{SECURE} {PRIVATE}"])
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        pytest.param("evaluate.clients=true", marks=pytest.mark.slow),
+        pytest.param(METHOD, marks=pytest.mark.slow),
+        f"{METHOD} evaluate.clients=true",
+        f"{SECURE} {PRIVATE}",
+    ],
+)
 def test_all_messages_are_counted_across_a_stop(lab, capsys, caplog, overrides):
     if SECURE in overrides:
         lab.pin_keys()

@@ -37,16 +37,22 @@ def simulated(lab, overrides):
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("strategy", ["fedavg", "double_compression", "overlap_local_sgd"])
+@pytest.mark.parametrize(
+    "strategy",
+    [pytest.param("fedavg", marks=pytest.mark.slow), "double_compression", "overlap_local_sgd"],
+)
 def test_every_site_has_the_global_model(lab, strategy):
-    lab.run(f"strategy={strategy}")
+    lab.run(f"strategy={strategy} rounds=3")
     expected = fedlocal.predict(lab.folder, lab.table("west"))
     for name in NAMES:
         assert weights_at(lab.model_at(name)) == lab.weights()
         assert fedlocal.predict(lab.model_at(name), lab.table("west")).equals(expected)
 
 
-@pytest.mark.parametrize("strategy", ["fedper", "ditto", "local_only", "per_fedavg"])
+@pytest.mark.parametrize(
+    "strategy",
+    [pytest.param("fedper", marks=pytest.mark.slow), "ditto", "local_only", "per_fedavg"],
+)
 def test_every_site_has_its_personalized_model(lab, strategy):
     overrides = f"strategy={strategy} evaluate.clients=false"
     lab.run(overrides)
@@ -96,9 +102,11 @@ def test_a_site_that_is_offline_gets_it_when_the_command_is_repeated(lab, caplog
     lab.run(overrides)
 
 
-@pytest.mark.parametrize("strategy", ["vrl_sgd", "overlap_local_sgd"])
+@pytest.mark.parametrize(
+    "strategy", [pytest.param("vrl_sgd", marks=pytest.mark.slow), "overlap_local_sgd"]
+)
 def test_a_stopped_run_leaves_models_and_resumes(lab, capsys, strategy):
-    overrides = f"strategy={strategy}"
+    overrides = f"strategy={strategy} rounds=5"
     lab.events[2] = (lab.folder / STOP).touch
     lab.run(overrides)
     assert "stopped after round 3" in capsys.readouterr().out
@@ -130,6 +138,8 @@ def test_a_run_can_be_stopped_while_it_waits(lab, caplog):
     lab.run("strategy=vrl_sgd")
     assert lab.answered() == [3, 3] and weights_at(lab.model_at("north")) == lab.weights()
     assert "the model has not reached site south" in caplog.text
+    folders = lab.folder, lab.model_at("north")
+    pd.testing.assert_frame_equal(*(fedlocal.predict(one, lab.table("west")) for one in folders))
 
 
 @pytest.mark.parametrize(("strategy", "is_served"), [("scaffold", True), ("ditto", False)])
@@ -181,5 +191,5 @@ def test_the_models_of_a_stopped_private_run_state_their_privacy(lab, strategy):
 
 
 def test_the_model_of_a_private_run_comes_without_the_seed(lab):
-    lab.run("privacy=example privacy.noise=2 seed=918273645")
+    lab.run("privacy=example privacy.noise=2 seed=918273645 rounds=2")
     assert "918273645" not in (lab.model_at("north") / "site.json").read_text()

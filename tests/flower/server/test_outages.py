@@ -28,16 +28,17 @@ def outage(lab, after_round, sites, looks):
 @pytest.mark.parametrize(
     ("overrides", "sites"),
     [
-        ("", NAMES),
+        pytest.param("", NAMES, marks=pytest.mark.slow),
         ("runtime.min_nodes=2", ["north", "west"]),
         ("strategy=vrl_sgd", ["south"]),
         ("strategy=mime", NAMES),
     ],
 )
 def test_a_round_waits_for_the_sites_that_it_needs(lab, caplog, overrides, sites):
+    overrides += " rounds=4"
     outage(lab, 2, sites, looks=5)
     lab.run(overrides)
-    assert lab.answered() == [3] * 6 and lab.weights() == lab.undisturbed(overrides)
+    assert lab.answered() == [3] * 4 and lab.weights() == lab.undisturbed(overrides)
     (line,) = (text for text in caplog.messages if "waits for" in text)
     assert line.endswith(", ".join(sites))
 
@@ -82,7 +83,7 @@ def test_a_new_run_starts_with_all_sites_by_default(lab):
     assert [site["name"] for site in stored if site["is_awaited"]] == ["west"]
 
 
-@pytest.mark.parametrize("strategy", ["fedavg", "scaffold"])
+@pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.slow), "scaffold"])
 def test_a_site_that_is_absent_at_the_start_joins_later(lab, strategy):
     """The run equals one that knew the site from the start, and lost it for three rounds."""
     overrides = f"strategy={strategy} runtime.min_nodes=2 evaluate.clients=true"

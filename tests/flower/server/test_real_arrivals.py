@@ -35,6 +35,8 @@ from tests.support.flower.lab import Lab
 
 REAL = "runtime=flower runtime.arrivals=real"
 PLAIN = "strategy=async_local_sgd"
+FEDASYNC = "strategy=fedasync strategy.mu=0.1 strategy.epochs=1 uplink=qsgd"
+OWN_STATISTICS = "model.batch_norm=true model.buffers=personal evaluate.clients=true"
 MOMENTUM = f"{PLAIN} strategy.momentum=0.9 uplink=topk rate=cosine"
 # Its buffer is half full at most checkpoints.
 BUFFERED = "strategy=fedbuff strategy.buffer_size=4 strategy.server_momentum=0.5 uplink=topk"
@@ -67,12 +69,14 @@ def count_updates(lab):
 @pytest.mark.parametrize(
     "overrides",
     [
-        MOMENTUM,
-        BUFFERED,
-        "strategy=fedasync strategy.mu=0.1 strategy.epochs=1 uplink=qsgd",
+        # The tests of kills compare these two with their simulations as well.
+        pytest.param(MOMENTUM, marks=pytest.mark.slow),
+        pytest.param(BUFFERED, marks=pytest.mark.slow),
+        f"{FEDASYNC} {OWN_STATISTICS}",
+        pytest.param(FEDASYNC, marks=pytest.mark.slow),
         "strategy=ad_psgd",
         "strategy=easgd strategy.timing=asynchronous",
-        f"{PLAIN} model.batch_norm=true model.buffers=personal evaluate.clients=true",
+        pytest.param(f"{PLAIN} {OWN_STATISTICS}", marks=pytest.mark.slow),
     ],
 )
 def test_fast_sites_do_not_wait_for_a_slow_one(shared, monkeypatch, overrides):
@@ -132,8 +136,15 @@ def test_a_late_update_is_abandoned_and_its_site_joins_again(shared, monkeypatch
     check_simulation(shared, MOMENTUM)
 
 
-@pytest.mark.parametrize("keeps_state", [True, False])
-@pytest.mark.parametrize("overrides", [MOMENTUM, BUFFERED])
+@pytest.mark.parametrize(
+    ("overrides", "keeps_state"),
+    [
+        (MOMENTUM, True),
+        (BUFFERED, False),
+        pytest.param(MOMENTUM, False, marks=pytest.mark.slow),
+        pytest.param(BUFFERED, True, marks=pytest.mark.slow),
+    ],
+)
 def test_a_killed_site_returns(shared, monkeypatch, overrides, keeps_state):
     def restart():
         shared.down.clear()
@@ -202,6 +213,7 @@ def test_a_site_that_keeps_failing_stops_the_run(lab, monkeypatch):
         lab.run(PLAIN, REAL)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("overrides", [MOMENTUM, BUFFERED])
 @pytest.mark.parametrize("place", ["site", "before event", "after event", "checkpoint"])
 def test_a_killed_server_keeps_its_order(shared, monkeypatch, overrides, place):
@@ -254,7 +266,7 @@ def test_the_remedy_for_a_damaged_update_works(shared):
     check_simulation(shared, MOMENTUM)
 
 
-@pytest.mark.parametrize("overrides", [MOMENTUM, BUFFERED])
+@pytest.mark.parametrize("overrides", [pytest.param(MOMENTUM, marks=pytest.mark.slow), BUFFERED])
 def test_a_fast_site_keeps_its_state_at_a_resume_in_simulated_order(lab, caplog, overrides):
     overrides += " clock.seconds_per_step=[0.01,0.5,0.7]"
     kill_at_update(lab, 8)

@@ -52,7 +52,9 @@ def rehearse(lab, settings, monkeypatch):
     return weights, files["train", "0"], files["train", "1"]
 
 
-@pytest.mark.parametrize("method", ["strategy=vrl_sgd", METHOD])
+@pytest.mark.parametrize(
+    "method", ["strategy=vrl_sgd", pytest.param(METHOD, marks=pytest.mark.slow)]
+)
 def test_a_damaged_file_stops_the_run_until_it_is_replaced(study, method, monkeypatch):
     settings = f"{method} rounds=2"
     expected, used, damaged = rehearse(study, settings, monkeypatch)
@@ -79,7 +81,9 @@ def test_a_damaged_file_stops_the_run_until_it_is_replaced(study, method, monkey
     assert study.weights() == expected and not study.summary()["sites"][0]["data_changes"]
 
 
-@pytest.mark.parametrize("method", ["strategy=fedavg", METHOD])
+@pytest.mark.parametrize(
+    "method", [pytest.param("strategy=fedavg", marks=pytest.mark.slow), METHOD]
+)
 def test_only_an_explicit_min_nodes_continues_without_the_site(study, method, monkeypatch):
     read = ImageFiles.__getitem__
 
@@ -139,11 +143,13 @@ def test_another_error_is_lasting_in_its_third_consecutive_round(lab, monkeypatc
     assert lab.rounds_done() == 8
 
 
-@pytest.mark.parametrize("method", ["strategy=vrl_sgd", METHOD])
+@pytest.mark.parametrize(
+    "method", [pytest.param("strategy=vrl_sgd", marks=pytest.mark.slow), METHOD]
+)
 def test_a_test_image_of_another_size_stops_the_scoring_until_it_is_replaced(study, method):
     for name in NAMES:
-        for part in ("train", "test"):
-            shutil.copytree(study.home / name / "images", study.home / name / "split" / part)
+        shutil.copytree(study.home / name / "images", study.home / name / "split/test")
+        shutil.copytree(study.home / "west/images", study.home / name / "split/train")
         study.configs[name]["data"] = str(study.home / name / "split")
     file = study.home / "north/split/test/b/patient333.png"
     settings = f"{method} rounds=2 evaluate.every=2 evaluate.clients=true dataset.workers=1"
