@@ -70,7 +70,14 @@ class Once(Callback):
 @pytest.mark.integration
 def test_a_run_that_torchrun_starts_again_goes_on(tmp_path):
     (tmp_path / "dies.py").write_text(DIES)
-    given = *JOB, "rounds=5", "+callbacks.once._target_=dies.Once"
+    given = (
+        *JOB,
+        "dataset=synthetic",
+        "model=logistic",
+        "H=2",
+        "rounds=5",
+        "+callbacks.once._target_=dies.Once",
+    )
     run = torchrun("--max-restarts", "1", "-m", "fedlocal", *given, cwd=tmp_path)
     output, _ = run.communicate()
     assert run.returncode == 0 and "resuming after round 2" in output, output

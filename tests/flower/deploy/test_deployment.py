@@ -10,7 +10,7 @@ import ssl
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -119,20 +119,20 @@ def test_a_run_with_tls_and_authentication(tmp_path, place):
     config = {key: str(place / key) for key in ("worker", "state")}
     with LocalDeployment(tmp_path / "d", 1, [config]) as deployment:
         mark = deployment.mark
-        strangers_are_refused(deployment, tmp_path)
-        only_this_machine_gets_beyond_the_nodes_interface(deployment)
-        assert all(check.ok for check in diagnose_folder(deployment.folder / "superlink"))
-        assert all(check.ok for check in examine_node(deployment))
-        assert "/v1/fleet/activate-node" in deployment.logs()
+        with expect_refusal_of_strangers(deployment, tmp_path):
+            only_this_machine_gets_beyond_the_nodes_interface(deployment)
+            assert all(check.ok for check in diagnose_folder(deployment.folder / "superlink"))
+            assert all(check.ok for check in examine_node(deployment))
+            assert "/v1/fleet/activate-node" in deployment.logs()
 
-        # The run is that in one process.
-        folder = tmp_path / "a run"
-        app = parity.app(folder, parity.FEW)
-        elsewhere = tmp_path / "elsewhere and apart"
-        lines = list(deployment.run(app, {"folder": str(elsewhere)}))
-        assert f"run folder: {elsewhere}" in lines
-        expected = parity.here(tmp_path, "vmapped", parity.FEW)
-        parity.assert_same(parity.there(elsewhere, parity.FEW), expected, parity.FEW)
+            # The run is that in one process.
+            folder = tmp_path / "a run"
+            app = parity.app(folder, parity.FEW)
+            elsewhere = tmp_path / "elsewhere and apart"
+            lines = list(deployment.run(app, {"folder": str(elsewhere)}))
+            assert f"run folder: {elsewhere}" in lines
+            expected = parity.here(tmp_path, "vmapped", parity.FEW)
+            parity.assert_same(parity.there(elsewhere, parity.FEW), expected, parity.FEW)
         assert find_processes_by_env_tag(mark)
         if PROC.is_dir():
             a_node_ends_gracefully_with_its_worker(deployment, config["worker"])
@@ -155,7 +155,12 @@ print([os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids])
 """
 
 
-def strangers_are_refused(deployment, tmp_path):
+@contextmanager
+def expect_refusal_of_strangers(deployment, tmp_path):
+    """Let strangers try to connect during the block, and check afterwards that all were refused.
+
+    A SuperLink that has just started tells them to retry for more than a minute.
+    """
     create_deployment(tmp_path / "other", ["127.0.0.1"], 1, port=8000, days=30)
     other, node = tmp_path / "other/nodes/0", deployment.folder / "nodes/0"
     settings = replace(load_node_settings(node), superlink=deployment.address)
@@ -184,8 +189,14 @@ def strangers_are_refused(deployment, tmp_path):
         | programs.build_flower_env(tmp_path / "home")
         | {MARKER_VARIABLE: deployment.mark}
     )
-    ran = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True)
-    assert ran.stdout == "[1, 1, 1, 1]\n"
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield
+            codes, _ = process.communicate()
+        finally:
+            # After a failure, the end of the deployment takes the strangers with it.
+            process.kill()
+    assert (process.returncode, codes) == (0, "[1, 1, 1, 1]\n")
     unregistered, keyless, misled, second = outputs = [
         Path(log).read_text() for _, log in strangers
     ]

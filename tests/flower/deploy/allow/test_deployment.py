@@ -20,6 +20,8 @@ from tests.support.deploy.marker_apps import (
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:`verify=<str>`")]
 
+# Without scikit-learn, which every ServerApp would import for the digits.
+JOB = "dataset=synthetic K=2 rounds=1"
 METHOD = """
 def method(lr, period):
     import strategies
@@ -48,6 +50,7 @@ def test_a_node_runs_only_what_its_site_allows(place, monkeypatch):
     (installed / "searched").mkdir()
     (installed / "searched/__init__.py").write_text(MARK)
     monkeypatch.setenv("PYTHONPATH", str(installed), prepend=os.pathsep)
+    monkeypatch.setenv("FLWR_SUPEREXEC_TASK_POLL_INTERVAL", "1")
     create_deployment(place / "d", ["127.0.0.1"], 1, port=8000, days=1)
     superlink, node = place / "d/superlink", place / "d/nodes/0"
     with (node / "node.toml").open("a") as file:
@@ -57,7 +60,7 @@ def test_a_node_runs_only_what_its_site_allows(place, monkeypatch):
 
         def run(source, name, overrides=""):
             store_app(source, place / "stored")
-            line = f"runtime=flower runtime.patience_seconds=120 K=2 rounds=2 {overrides}"
+            line = f"runtime=flower runtime.patience_seconds=120 {JOB} {overrides}"
             config = {"folder": str(place / "runs" / name), "overrides": line}
             return "\n".join(deployment.run(place / "stored", config))
 
