@@ -155,6 +155,13 @@ INTERRUPTED_RUNS_SINCE_0_7 = {
     "method_objects": f"{_SYNTHETIC} strategy=text.study.Damped inner=adam participation=0.5",
     "structured_batches": f"{_RECORDS} strategy=vrl_sgd",
 }
+INTERRUPTED_RUNS_SINCE_0_8 = {
+    "epoch_order": f"{_SYNTHETIC} batch_order=epoch rate=linear rate.warmup_steps=3",
+    "stated_scoring": f"{_SYNTHETIC} scoring.ignore_index=0 model.l2=0.1",
+    "gossip_on_clients": f"{_SYNTHETIC} strategy=beer strategy.on_clients=true uplink=topk",
+    "compressed_drift": f"{_SYNTHETIC} strategy=vrl_sgd uplink=topk uplink.compressor.ratio=0.25",
+    "unequal_copies": f"{_SYNTHETIC} strategy=ri_sgd partition=dirichlet partition.alpha=0.1",
+}
 STUDY = """import torch
 from torch.utils.data import TensorDataset
 
@@ -359,6 +366,8 @@ def store_interrupted_runs(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
     if (tree / "fedlocal/methods/protocol.py").exists():
         (here / "text/study.py").write_text(STUDY)
         runs = runs | INTERRUPTED_RUNS_SINCE_0_7
+    if (tree / "conf/rate/linear.yaml").exists():
+        runs = runs | INTERRUPTED_RUNS_SINCE_0_8
     for name, settings in runs.items():
         run, folder = f"{settings} {INTERRUPTED_LENGTH}".split(), f"unfinished/{name}"
         _finish(_start(tree, here, *run, "hydra.run.dir=whole"))

@@ -1,0 +1,13 @@
+- dataset=synthetic
+- model=logistic
+- K=4
+- H=3
+- steps=60
+- dtype=float64
+- device=cpu
+- evaluate.every=60
+- checkpoint.every=1
+- strategy=fedavg
+- inner=adam
+- lr=0.01
+- evaluate.clients=true

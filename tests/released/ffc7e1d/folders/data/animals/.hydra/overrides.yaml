@@ -1,0 +1,11 @@
+- dataset=imagefolder
+- dataset.path=files/animals
+- partition=iid
+- model=logistic
+- K=2
+- H=2
+- batch_size=4
+- device=cpu
+- evaluate.every=2
+- checkpoint.keep=true
+- rounds=2

@@ -1,0 +1,12 @@
+- dataset=text
+- dataset.path=files/play.txt
+- dataset.sequence_length=5
+- model.hidden=2
+- model.embedding=2
+- K=2
+- H=2
+- batch_size=4
+- device=cpu
+- evaluate.every=2
+- checkpoint.keep=true
+- rounds=2

@@ -1,0 +1,15 @@
+- dataset=text_csv
+- dataset.path=files/texts.csv
+- dataset.word_vectors=files/words.npz
+- dataset.length=5
+- partition=iid
+- model.word_vectors=files/words.npz
+- model.embedding=2
+- model.filters=2
+- K=2
+- H=2
+- batch_size=4
+- device=cpu
+- evaluate.every=2
+- checkpoint.keep=true
+- rounds=2

@@ -1,0 +1,10 @@
+- dataset=synthetic
+- model=logistic
+- K=4
+- H=3
+- dtype=float64
+- device=cpu
+- rounds=40
+- evaluate.every=40
+- checkpoint.every=1
+- strategy=scaffold

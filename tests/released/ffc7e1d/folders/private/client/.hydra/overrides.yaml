@@ -1,0 +1,12 @@
+- dataset=synthetic
+- model=logistic
+- K=6
+- H=2
+- batch_size=8
+- rounds=16
+- dtype=float64
+- device=cpu
+- checkpoint.every=4
+- participation=0.5
+- privacy=client
+- privacy.epsilon=8

@@ -1,0 +1,13 @@
+- dataset=csv
+- dataset.path=files/patients.csv
+- dataset.client=hospital
+- strategy=ditto
+- model=logistic
+- H=2
+- batch_size=4
+- dtype=float64
+- device=cpu
+- rounds=40
+- evaluate.every=40
+- checkpoint.every=1
+- partition=natural

@@ -1,0 +1,10 @@
+- dataset=csv
+- dataset.path=files/numbered.csv
+- model=logistic
+- rounds=2
+- K=2
+- H=2
+- batch_size=4
+- device=cpu
+- evaluate.every=2
+- checkpoint.keep=true

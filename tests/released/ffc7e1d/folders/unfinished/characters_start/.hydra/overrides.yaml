@@ -1,0 +1,15 @@
+- dataset=tokens
+- dataset.context=8
+- K=2
+- model.layers=1
+- model.heads=2
+- model.width=4
+- dataset.path=text/input.txt
+- dataset.max_tokens=200
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1

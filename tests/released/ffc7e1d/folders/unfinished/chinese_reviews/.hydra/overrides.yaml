@@ -1,0 +1,14 @@
+- dataset=text_csv
+- dataset.path=text/reviews.csv
+- dataset.length=5
+- K=2
+- partition=iid
+- model.embedding=2
+- model.filters=2
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1

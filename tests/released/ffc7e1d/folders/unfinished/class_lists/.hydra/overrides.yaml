@@ -1,0 +1,12 @@
+- dataset=huggingface
+- dataset.path=text/shards
+- model=logistic
+- K=2
+- partition=iid
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1

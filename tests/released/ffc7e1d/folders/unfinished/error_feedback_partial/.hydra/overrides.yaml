@@ -1,0 +1,17 @@
+- dataset=synthetic
+- model=logistic
+- K=4
+- strategy.lr=0.01
+- strategy=fedavg
+- strategy.momentum=0.9
+- participation=0.5
+- uplink=topk
+- uplink.error_feedback=true
+- uplink.compressor.ratio=0.1
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1

@@ -1,0 +1,17 @@
+- dataset=instructions
+- dataset.path=text/chats.jsonl
+- dataset.client=site
+- dataset.context=48
+- model=causal_lm
+- model.name=text/model
+- model.lora.r=2
+- model.lora.dropout=0.1
+- strategy=fedavg
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1
+- partition=natural

@@ -1,0 +1,14 @@
+- dataset=npz
+- dataset.path=text/images.npz
+- model=logistic
+- augment=crop_flip
+- augment.padding=1
+- augment.rotation=20
+- strategy=fedavg
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1

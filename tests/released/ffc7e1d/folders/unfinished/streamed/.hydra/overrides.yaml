@@ -1,0 +1,14 @@
+- dataset=imagefolder
+- dataset.path=text/images
+- partition=iid
+- K=2
+- model=logistic
+- ++dataset.stream=true
+- strategy=vrl_sgd
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1

@@ -1,0 +1,14 @@
+- dataset=own
+- dataset._target_=text.study.load_records
+- model=logistic
+- partition=iid
+- K=2
+- ++model.forward=text.study.classify
+- strategy=vrl_sgd
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1

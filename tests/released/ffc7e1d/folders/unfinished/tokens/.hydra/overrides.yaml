@@ -1,0 +1,16 @@
+- dataset=tokens
+- dataset.context=8
+- K=2
+- model.layers=1
+- model.heads=2
+- model.width=4
+- dataset.path=text/all.bin
+- dataset.test_windows=2
+- strategy=diloco
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1

@@ -1,0 +1,13 @@
+- dataset=synthetic
+- model=logistic
+- K=4
+- strategy.lr=0.01
+- strategy=vrl_sgd
+- runtime.program=recorded
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1
