@@ -1,5 +1,5 @@
 # This workflow passes actionlint, but has not run on GitHub. Its commands have never run on macOS
-# or Windows. Tests that need the datasets in ../shared are skipped.
+# or Windows. Tests that need real datasets are skipped.
 name: CI
 
 on:
@@ -18,7 +18,7 @@ jobs:
   test:
     name: ${{ matrix.resolution }} versions
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
@@ -27,7 +27,7 @@ jobs:
             command: .ci/run
           # Both tiers. Lint and types are checked with the newest tools only.
           - resolution: lowest-direct
-            command: uv run pytest && uv run pytest -m "extended and not integration and not slow"
+            command: uv run pytest -m "not integration and not slow"
     env:
       # Set for the whole job, because each `uv run` without it would install the newest versions.
       UV_RESOLUTION: ${{ matrix.resolution }}
