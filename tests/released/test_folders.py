@@ -28,12 +28,61 @@ from tests.released.stored import (
     write_files,
 )
 from tests.support.large_cohorts import as_if_large
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.run_folders import (
     digests,
 )
 
-STATES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/folders"))
-UNFINISHED = sorted(Path(__file__).parent.glob("*/folders/unfinished/*"))
+RELEASED = Path(__file__).parent
+
+
+def read_version(state: str) -> Version:
+    return Version(load_origin(RELEASED / state / "folders/finished").versions["fedlocal"])
+
+
+# The oldest is first.
+STATES = sorted(sorted(path.parent.name for path in RELEASED.glob("*/folders")), key=read_version)
+
+
+def list_states_with(run: str) -> list[str]:
+    return [state for state in STATES if (RELEASED / state / "folders" / run).exists()]
+
+
+def make_case(*values, id: str, is_slow: bool):
+    return pytest.param(*values, id=id, marks=[pytest.mark.slow] * is_slow)
+
+
+def use_oldest_and_newest(run: str):
+    """Give `stored` the states that have a run; slow are all but the oldest and the newest."""
+    states = list_states_with(run)
+    cases = [make_case(one, id=one, is_slow=one in states[1:-1]) for one in states]
+    return pytest.mark.parametrize("stored", cases, indirect=True)
+
+
+def list_unfinished_cases():
+    """Yield the unfinished runs. The oldest of a kind needs the most migration."""
+    for run in sorted(RELEASED.glob("*/folders/unfinished/*")):
+        state, oldest = run.parts[-4], list_states_with(f"unfinished/{run.name}")[0]
+        name = f"{state}-{run.name}"
+        # The named one reaches code that the oldest and the newest of its kind do not.
+        is_kept = state in (oldest, STATES[-1]) or name == "78d0e80-instructions"
+        yield make_case(run, id=name, is_slow=not is_kept)
+
+
+def list_data_cases():
+    """Yield the runs on files. Each reading of each kind of file is in a case that is not slow."""
+    for data in DATA_RUNS:
+        readings = {
+            state: load_origin(RELEASED / state / "folders/data" / data).config["dataset"][
+                "reading"
+            ]
+            for state in list_states_with(f"data/{data}")
+        }
+        seen = {readings[STATES[-1]]}
+        for state, reading in readings.items():
+            is_slow = reading in seen and state != STATES[-1]
+            yield make_case(state, data, id=f"{state}-{data}", is_slow=is_slow)
+            seen.add(reading)
 
 
 @pytest.fixture(params=STATES)
@@ -58,7 +107,7 @@ def test_an_interrupted_run_goes_on(stored, cli):
     assert "was started" not in cli("resume=interrupted").err
 
 
-@pytest.mark.parametrize("run", UNFINISHED, ids=lambda path: f"{path.parts[-4]}-{path.name}")
+@pytest.mark.parametrize("run", [*list_unfinished_cases()])
 def test_a_run_resumes_with_its_states_and_data(here, cli, run):
     if run.name == "instructions":
         pytest.importorskip("peft")
@@ -91,6 +140,7 @@ def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):
     assert len(saved.progress.state.server.anchor.distinct) == 2
 
 
+@use_oldest_and_newest("sweep")
 def test_a_sweep_goes_on(stored, cli):
     before = digests(stored / "sweep/0")
     assert cli("resume=sweep").code == 0 and not (stored / "sweep/failed.txt").exists()
@@ -109,6 +159,7 @@ def test_a_sweep_resumes_with_the_baselines_that_it_began_with(here, cli):
         assert end_of(here / job) == pytest.approx(ends[job], rel=1e-10)
 
 
+@use_oldest_and_newest("finished")
 def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):
     before = digests(stored)
     assert "(finished before)" in cli("resume=finished").out
@@ -119,6 +170,7 @@ def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):
     assert digests(stored) == before
 
 
+@use_oldest_and_newest("finished")
 def test_a_finished_run_becomes_longer(stored, cli):
     assert cli("resume=finished", "rounds=5").code == 0
     whole = (*load_origin(stored / "finished").overrides, "hydra.run.dir=whole")
@@ -126,10 +178,8 @@ def test_a_finished_run_becomes_longer(stored, cli):
     assert end_of(stored / "finished") == pytest.approx(end_of(stored / "whole"), rel=1e-12)
 
 
-@pytest.mark.parametrize("data", DATA_RUNS)
+@pytest.mark.parametrize(("stored", "data"), [*list_data_cases()], indirect=["stored"])
 def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):
-    if not (stored / "data").exists():
-        pytest.skip("this state reads files as the one before")
     write_files(stored / "files")
     reading = load_origin(stored / "data" / data).config["dataset"]["reading"]
     outcome = cli(f"resume=data/{data}", "rounds=4")
@@ -140,9 +190,8 @@ def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):
     assert cli(f"resume=data/{data}", "rounds=5").code == 0
 
 
+@use_oldest_and_newest("table")
 def test_a_run_on_a_table_goes_on_and_answers(stored, cli):
-    if not (stored / "table").exists():
-        pytest.skip("this state reads no tables")
     write_files(stored / "files")
     assert cli("resume=table/interrupted").code == 0
     then, whole = pd.read_csv("table/answers.csv"), end_of(stored / "table/finished")
@@ -178,15 +227,16 @@ def test_all_jobs_of_a_sweep_read_alike(here, cli):
     assert load_origin(here / "sweep/1").config["dataset"]["reading"] == 1
 
 
+@pytest.mark.usefixtures("no_drawing")
+@use_oldest_and_newest("finished")
 def test_a_report_under_another_clock(stored, monkeypatch, capsys):
     monkeypatch.setattr("sys.argv", ["fedlocal-report", "finished", "--latency=5ms", "--out=new"])
     report()
     assert "clock cannot be built" not in "".join(capsys.readouterr())
 
 
+@use_oldest_and_newest("python")
 def test_a_run_from_python_goes_on(stored):
-    if not (stored / "python").exists():
-        pytest.skip("this state kept no checkpoints of runs from Python")
     space: dict = {}
     exec(SIMULATE, space)
     whole, longer = space["simulate"](6, None), space["simulate"](6, "python")

@@ -33,7 +33,10 @@ def test_jobs_that_begin_in_a_resumed_sweep_are_split_like_the_first(ends, cli):
     assert end_of(Path("sweep/1"), KEYS) == ends[1]
 
 
-@pytest.mark.parametrize("added", ["lr=0.1,0.2", "K=4,8", "partition=iid,dirichlet"])
+@pytest.mark.parametrize(
+    "added",
+    [pytest.param("lr=0.1,0.2", marks=pytest.mark.slow), "K=4,8", "partition=iid,dirichlet"],
+)
 def test_a_sweep_gains_a_setting_and_resumes_its_run(ends, cli, added):  # noqa: F811
     sweep = "-m", *RUN, added, "hydra.sweep.dir=sweep"
     done = cli(*sweep)

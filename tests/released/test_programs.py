@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.initial_weights import portable_weights  # noqa: F401 - fixture
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 
 PROGRAMS = sorted(Path(__file__).parent.glob("*/programs/*.py"))
 NUMBER = re.compile(r"-?\d+\.\d+(?:e[-+]?\d+)?")
 
 
-@pytest.mark.usefixtures("portable_weights")
+@pytest.mark.usefixtures("portable_weights", "no_drawing")
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parts[-3]}-{path.stem}")
 def test_program(program, capsys, monkeypatch, tmp_path):
     if "from peft import" in program.read_text():

@@ -52,6 +52,12 @@ def released(state):
     return json.loads((Path(__file__).parent / state / "surface.json").read_text())
 
 
+@cache
+def read_today(read_part):
+    """Return a part of today's surface, which is the same for every state."""
+    return read_part(ROOT)
+
+
 @pytest.fixture(autouse=True)
 def _former_names_warn():
     with warnings.catch_warnings(action="ignore"):
@@ -109,7 +115,7 @@ def lost(name, was, function, former):
 def test_released_tuples_gain_no_fields(state):
     offered = {name for each in STATES for name in released(each)["names"]}
     frozen = select_frozen(released(state)["tuples"], offered)
-    gained = [*gained_fields(frozen, surface.tuples_of(ROOT))]
+    gained = [*gained_fields(frozen, read_today(surface.tuples_of))]
     assert not gained, f"released tuples gain no fields; use a new type for {', '.join(gained)}"
 
 
@@ -120,7 +126,7 @@ def test_stored_tuples_are_found_by_their_released_names(state):
 
 
 def test_only_offered_and_stored_tuples_are_frozen():
-    assert {*STORED} <= surface.tuples_of(ROOT).keys()
+    assert {*STORED} <= read_today(surface.tuples_of).keys()
     frozen = select_frozen(released("f736fdd")["tuples"], ["fedlocal.RoundPlan"])
     names = {name.rpartition(".")[2] for name in frozen}
     assert {"RoundPlan", "RunState", "FeedbackState", "DriftState"} <= names
@@ -157,7 +163,7 @@ def test_a_gained_field_is_found(tmp_path, module, fields, gained):
 
 @pytest.mark.parametrize("state", STATES)
 def test_configuration(state):
-    now, lacking = surface.conf_of(ROOT), []
+    now, lacking = read_today(surface.conf_of), []
     for name, keys in released(state)["conf"].items():
         if name not in now:
             lacking.append(name)
@@ -170,7 +176,10 @@ def test_configuration(state):
 
 @pytest.mark.parametrize("state", STATES)
 def test_commands_and_files(state):
-    for part, now in (("flags", surface.flags_of(ROOT)), ("files", surface.files_of(ROOT))):
+    for part, now in (
+        ("flags", read_today(surface.flags_of)),
+        ("files", read_today(surface.files_of)),
+    ):
         for name, was in released(state)[part].items():
             assert [one for one in was if one not in now.get(name, ())] == [], name
 

@@ -10,6 +10,7 @@ import pytest
 import fedlocal
 from fedlocal.report.command import main as report
 from tests.released.stored import write_files
+from tests.support.choices import sample
 from tests.support.large_cohorts import as_if_large
 from tests.support.paths import ROOT
 from tests.support.report.folders import cells
@@ -21,19 +22,25 @@ from tests.support.report.stopped_runs import (
 
 RELEASED = ROOT / "tests/released"
 STORED = [
-    path.parent
+    path.parent.relative_to(RELEASED).as_posix()
     for path in sorted(RELEASED.glob("*/folders/**/origin.json"))
     if not path.with_name("summary.json").exists()
+]
+# A run of each release, and the kinds of run whose reports differ.
+REPORTED = [
+    *(name for name in STORED if name.endswith("/folders/interrupted")),
+    "05d290d/folders/table/interrupted",
+    "409c62e/folders/baselines/1",
+    "5e9bdec/folders/unfinished/regions",
+    "5e9bdec/folders/unfinished/tokens",
+    "78d0e80/folders/unfinished/method_own_models",
+    *(name for name in STORED if name.startswith("5e9bdec/folders/private/")),
 ]
 
 
 def rows(path: Path) -> list[dict[str, str]]:
     with path.open(newline="") as file:
         return [*csv.DictReader(file)]
-
-
-def name_of(path: Path) -> str:
-    return path.relative_to(RELEASED).as_posix()
 
 
 @pytest.fixture
@@ -76,8 +83,9 @@ def test_the_cost_of_a_choice_counts_unfinished_private_runs(stopped, here):  # 
     assert f"an epsilon of {spent:.3g} " in (here / "sweep/summary.md").read_text()
 
 
-@pytest.mark.parametrize("run", STORED, ids=name_of)
-def test_an_interrupted_run_of_a_release_is_reported(cli, here, run):
+@pytest.mark.parametrize("name", sample(STORED, 16, keep=REPORTED))
+def test_an_interrupted_run_of_a_release_is_reported(cli, here, name):
+    run = RELEASED / name
     report([str(run), "--out", "report"])
     (shown,), last = rows(here / "report/summary.csv"), rows(run / "metrics.csv")[-1]
     assert shown["unfinished"] == f"round {last['round']}"
@@ -87,7 +95,7 @@ def test_an_interrupted_run_of_a_release_is_reported(cli, here, run):
 @pytest.mark.parametrize(
     ("method", "client"),
     [
-        ("strategy=fedavg", None),
+        pytest.param("strategy=fedavg", None, marks=pytest.mark.slow),
         ("strategy=d_psgd", None),
         ("strategy=ditto", "Ost"),
         ("strategy=per_fedavg", 1),
@@ -151,8 +159,16 @@ def test_an_unfinished_run_has_the_metrics_of_its_method(stopped, here):  # noqa
     assert shown == [False, False, True, True]
 
 
-@pytest.mark.parametrize("run", [one for one in STORED if one.parent.name == "table"], ids=name_of)
-def test_an_interrupted_run_of_a_release_predicts(cli, here, run):
+@pytest.mark.parametrize(
+    "name",
+    sample(
+        [name for name in STORED if "/table/" in name],
+        8,
+        keep=["05d290d/folders/table/interrupted"],
+    ),
+)
+def test_an_interrupted_run_of_a_release_predicts(cli, here, name):
+    run = RELEASED / name
     write_files(here / "files")
     answers = fedlocal.predict(run, ROWS, client="Ost")
     shutil.copytree(run, here / "ended")
