@@ -49,9 +49,14 @@ OPTIONS = {
     "server's examples": {"mixing": FLTrust(root_examples=5), "validation": TEST},
     "float32": {"dtype": "float32"},
 }
+COMBINED = "loop", "accumulated", "flipped labels", "float32"
+OPTIONS["combined"] = {key: value for name in COMBINED for key, value in OPTIONS[name].items()}
 
 
-@pytest.mark.parametrize("option", OPTIONS)
+@pytest.mark.parametrize(
+    "option",
+    [pytest.param(name, marks=pytest.mark.slow if name in COMBINED else ()) for name in OPTIONS],
+)
 def test_options(option):
     assert_same_runs(strategies.fedavg(lr=0.2, epochs=1), **OPTIONS[option])
 

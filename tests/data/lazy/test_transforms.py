@@ -66,7 +66,11 @@ def test_every_read_draws_its_transforms_as_a_plain_loop_does(kind):
         torch.testing.assert_close(result.params, expected, rtol=0, atol=1e-13)
 
 
-@pytest.mark.parametrize("strategy", [FEDAVG, Method(0.2, 3)], ids=["built-in", "own"])
+@pytest.mark.parametrize(
+    "strategy",
+    [pytest.param(FEDAVG, marks=pytest.mark.slow), Method(0.2, 3)],
+    ids=["built-in", "own"],
+)
 def test_workers_and_a_resume_change_no_bit(strategy, tmp_path):
     def run(rounds, workers, folder=None):
         sets, test = create_sets(Rolled), Rolled(*TEST, noise=0.3)

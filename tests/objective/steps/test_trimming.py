@@ -125,7 +125,7 @@ def assert_close(ours, theirs):
     "options",
     [
         pytest.param({"runtime": Loop()}, marks=pytest.mark.slow),
-        {"runtime": Vmapped(program="direct")},
+        pytest.param({"runtime": Vmapped(program="direct")}, marks=pytest.mark.slow),
         pytest.param({"runtime": Vmapped(program="recorded")}, marks=pytest.mark.slow),
         {"runtime": Vmapped(1), "accumulate": 2, "batch_size": 3},
         {"runtime": Loop(), "strategy": mime(0.1, 2)},
