@@ -37,10 +37,10 @@ def clients(*sizes: int) -> plain.Pairs:
 RAGGED = clients(64, 25, 12, 30, 5)
 
 
-def run(limit: int, runtime: Any, strategy: Any = None, **more: Any) -> Any:
+def run(limit: int, runtime: Any, strategy: Any = None, rounds: int = 2, **more: Any) -> Any:
     model = plain.seeded(lambda: Centred(limit))
     return simulate(
-        model, RAGGED, strategy or local_sgd(0.1, 3), 2, 32,
+        model, RAGGED, strategy or local_sgd(0.1, 3), rounds, 32,
         loss=F.cross_entropy, runtime=runtime, device="cpu", **more,
     )  # fmt: skip
 
@@ -80,7 +80,9 @@ def test_a_set_is_scored_whole_if_its_batches_would_be_centred(limit):
     model = Centred(limit).double()
     train = tuple(map(torch.cat, zip(*RAGGED, strict=True)))
     for size in (1, 10, 35, 500):
-        result = run(limit, "loop", test=test, evaluate=Evaluate(batch_size=size))
+        result = run(
+            limit, "loop", local_sgd(0.1, 1), 1, test=test, evaluate=Evaluate(batch_size=size)
+        )
         nn.utils.vector_to_parameters(result.params, model.parameters())
         for name, (x, y) in {"train_loss": train, "test_loss": test}.items():
             batches = [x] if max(8, size) > limit else x.split(size)

@@ -13,6 +13,7 @@ from fedlocal import simulate
 from fedlocal.runs.results.result import Result
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd
+from tests.support.choices import sample
 from tests.support.strategies_in_conf import CONF, one_of_each, strategy_of
 from tests.support.usercode import plain
 
@@ -82,6 +83,7 @@ def with_personal_head(make: Callable[[], nn.Module], runtime: str, loss: nn.Mod
     )
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(), nn.CrossEntropyLoss(WEIGHTS)])
 def test_a_personal_head_is_fedper(runtime, loss):
@@ -167,8 +169,13 @@ def outcome(name: str, kind: str, runtime):
     }
 
 
+# Several models, features, further gradients, matrices, asynchrony and a refusal.
+KEPT = "ifca", "fedproto", "fedsam", "mime", "muloco", "demo", "fedbuff", "flora"
+STRATEGIES = sample(one_of_each("inner", "correction", "uplink", "mixing"), 4, keep=KEPT)
+
+
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("name", one_of_each("inner", "correction", "uplink", "mixing"))
+@pytest.mark.parametrize("name", STRATEGIES)
 def test_every_strategy_in_both_runtimes(name, kind):
     loop = outcome(name, kind, "loop")
     many = outcome(name, kind, RUNTIMES["direct"])

@@ -117,6 +117,7 @@ def test_a_checkpoint_changes_nothing(runtime):
     assert float((once - again).abs().max()) <= 1e-14
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("make", [Tied, Assigns])
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_tied_weights_and_replaced_buffers(runtime, make):
