@@ -1,8 +1,13 @@
 """Fixtures that remove waits and pictures from the tests of this folder."""
 
+import pickle
+
 import pytest
 
+from fedlocal.config.compose import compose
+from fedlocal.flower import node_models
 from fedlocal.flower.client import handlers, node_build, site_split
+from fedlocal.flower.server import node_overrides, server_run
 from fedlocal.jobs import run_files
 from tests.support.flower.fixtures import (
     lab,  # noqa: F401
@@ -25,8 +30,30 @@ def cache_is_temporary(monkeypatch, tmp_path_factory):
     monkeypatch.setattr(site_split, "find_cache_folder", lambda: folder)
 
 
+@pytest.fixture
+def machines_compose_once(monkeypatch):
+    """Compose each line once in a run, and give every machine of this process a copy.
+
+    Each site composes it for the handshake, and again when it writes the final model.
+    """
+    kept = dict[str, bytes]()
+
+    def copy_composed(line):
+        if line not in kept:
+            kept[line] = pickle.dumps(compose(line))
+        return pickle.loads(kept[line])
+
+    def compose_anew(line):
+        kept.clear()
+        return copy_composed(line)
+
+    monkeypatch.setattr(server_run, "compose", compose_anew)
+    for module in (node_build, node_models, node_overrides):
+        monkeypatch.setattr(module, "compose", copy_composed)
+
+
 @pytest.fixture(autouse=True)
-def sites_keep_their_nodes(monkeypatch):
+def sites_keep_their_nodes(monkeypatch, machines_compose_once):
     """Keep a site that starts a run from discarding the nodes that other sites have just built.
 
     In a deployment each site has a cache of its own. Here they share one, which a site needs to

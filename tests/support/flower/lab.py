@@ -1,7 +1,10 @@
 """Named sites with tables of their own, on an in-process grid where nodes come and go."""
 
 import json
+import re
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import pandas as pd
@@ -36,6 +39,17 @@ def write_table(path: Path, rows: int, seed: int) -> None:
     table.to_csv(path, index=False)
 
 
+@cache
+def describe_tables(sizes: tuple[tuple[str, int], ...]) -> tuple[dict[str, bytes], str]:
+    """Return the content of each site's table, and of their shared columns.json."""
+    with TemporaryDirectory() as folder:
+        file, tables, descriptions = Path(folder, "train.csv"), {}, {}
+        for seed, (name, rows) in enumerate(sizes):
+            write_table(file, rows, seed)
+            tables[name], descriptions[name] = file.read_bytes(), describe_table(file, "outcome")
+    return tables, build_shared_preprocessing(descriptions).to_json()
+
+
 class Lab:
     """A deployment whose ServerApp can be run several times.
 
@@ -54,13 +68,11 @@ class Lab:
         self.down, self.events, self.waiting, self.messages = set(), {}, lambda: None, []
         self.assigned, self.model = self.names, "model=mlp model.hidden=[3]"
         self.carry = lambda message: (message,)
-        for seed, (name, rows) in enumerate(sizes.items()):
+        tables, columns = describe_tables((*sizes.items(),))
+        for name, content in tables.items():
             (home / name).mkdir(parents=True)
-            write_table(self.table(name), rows, seed)
-        columns = build_shared_preprocessing(
-            {name: describe_table(self.table(name), "outcome") for name in self.names}
-        )
-        (home / "columns.json").write_text(columns.to_json())
+            self.table(name).write_bytes(content)
+        (home / "columns.json").write_text(columns)
         self.configs = {
             name: {
                 "data": str(self.table(name)),
@@ -94,6 +106,12 @@ class Lab:
         for name in self.names:
             install_trusted_roster(self.home / name, superlink / "roster.json")
             self.configs[name] |= load_node_settings(self.home / name).node_config
+
+    def use_only(self, *names: str) -> None:
+        """Leave the other sites out of all runs; each site takes its time to build a run."""
+        self.names = self.assigned = [*names]
+        self.configs = {name: self.configs[name] for name in names}
+        self.data = re.sub(r"\bK=\d+", f"K={len(names)}", self.data)
 
     def share_data(self, data: str) -> None:
         """Use a dataset that all machines have, in place of the sites' tables."""

@@ -1,7 +1,5 @@
 """Run with masks, and pick out messages of the protocol."""
 
-from tests.support.flower.lab import NAMES
-
 SECURE = "runtime.secure_aggregation=true"
 
 
@@ -15,7 +13,7 @@ def run(lab, overrides, folder="masked", secure=True):
 def site_of(lab, message):
     about = message.metadata
     node = about.src_node_id if about.reply_to_message_id else about.dst_node_id
-    return NAMES[[*lab.grid._nodes].index(node)]
+    return lab.names[[*lab.grid._nodes].index(node)]
 
 
 def step_of(lab, message):
