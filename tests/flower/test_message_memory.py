@@ -13,12 +13,12 @@ class Message:
 
 gc.disable()
 start_garbage_collector_thread()
-for size in (20_000_000, 60_000_000):
+for size, pause in ((20_000_000, 2), (60_000_000, 0)):
     freed = threading.Event()
     weakref.finalize(Message(size), freed.set)
     assert freed.wait(60)
     # Let the collecting thread measure the process without a message.
-    threading.Event().wait(2)
+    threading.Event().wait(pause)
 """
 
 

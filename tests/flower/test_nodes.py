@@ -24,7 +24,7 @@ from tests.support.strategies_in_conf import NAMES, one_of_each, strategy_of
 # Two nodes and one for each client are below.
 # The initial state of PowerSGD is stored column by column, which changes the rounding of products.
 @pytest.mark.parametrize(
-    ("name", "nodes"), [("power_sgd", 2), *sample(zip(NAMES, cycle([1, 3, 7]), strict=False), 4)]
+    ("name", "nodes"), [("power_sgd", 2), *sample(zip(NAMES, cycle([1, 3, 7]), strict=False), 8)]
 )
 def test_every_strategy(name, nodes):
     sim = simulation(strategy_of(name), rounds=3)
@@ -89,7 +89,13 @@ def test_sampled_and_dropped_clients(make):
     assert 0 < sum(answered) < 8 * 3
 
 
-@pytest.mark.parametrize("name", one_of_each("correction", "uplink", "mixing"))
+# Residuals, surveys, no links, encoded links and relayed links.
+LEDGERS = ["double_compression", "mime", "local_only", "moniqua", "choco_sgd"]
+
+
+@pytest.mark.parametrize(
+    "name", sample(one_of_each("correction", "uplink", "mixing"), 5, keep=LEDGERS)
+)
 def test_the_ledger_counts_what_travels(name):
     # One client on each node: then nothing is shared on the way. The second round sends changes.
     sim = simulation(strategy_of(name), rounds=2)

@@ -267,7 +267,7 @@ EMPTY = ("train_loss", "test_loss", "test_accuracy")
     "options",
     sample(
         [
-            {},
+            pytest.param({}, marks=pytest.mark.slow),
             {"buffers": "frozen"},
             {"buffers": "personal"},
             {"personal": ["head"]},
@@ -275,7 +275,7 @@ EMPTY = ("train_loss", "test_loss", "test_accuracy")
             {"layers": ["inputs"]},
             {"layers": ["dropout"], "frozen": ["body.1"], "l2": 0.1},
         ],
-        2,
+        3,
     ),
     ids=str,
 )

@@ -136,7 +136,7 @@ def list_sent_texts(lab):
 @pytest.mark.parametrize(
     "overrides",
     [
-        STATEFUL,
+        pytest.param(STATEFUL, marks=pytest.mark.slow),
         f"{STATEFUL} strategy.mu=0.1 participation=0.4 faults=dropout evaluate.clients=true",
         f"strategy={MINE}.Beside {OWN_NETS} evaluate.clients=true dtype=float64",
         f"strategy={MINE}.Public ++dataset.validation_fraction=0.2 dataset.public_examples=5"
@@ -248,6 +248,7 @@ def test_an_error_in_a_hook_ends_the_run_with_its_place(nodes, capsys):
     ids=lambda text: text[:8],
 )
 def test_the_text_of_an_error_stays_at_a_site_with_its_own_data(sites, capsys, mistake, place):
+    sites.use_only("north", "south")
     with pytest.raises(ConfigError, match=f"^at site {place}; the site's own log gives"):
         sites.run(f"strategy={MINE}.Failing strategy.mistake={mistake} evaluate.clients=true")
     assert "it failed with" in (sent := str(list_sent_texts(sites))) and "Smith" not in sent
@@ -340,6 +341,7 @@ def test_a_run_on_the_sites_tables_starts_only_with_all_sites(sites):
 
 
 def test_a_change_of_a_sites_data_stops_the_run(sites):
+    sites.use_only("north", "south")
     sites.events[1] = lambda: sites.replace_data("south", 25)
     with pytest.raises(ConfigError, match=r"site south.* a state .* so the run stops"):
         sites.run(f"strategy={MINE}.Plain")

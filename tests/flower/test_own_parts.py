@@ -1,5 +1,6 @@
 """Buffers, random layers, personal heads and weighted losses on nodes: the run in one process."""
 
+from functools import partial
 from itertools import cycle
 
 import numpy as np
@@ -35,6 +36,7 @@ from tests.support.flower.rig import Rig
 from tests.support.problems.ragged import SIZES, ragged_clients, with_options
 
 NODES = 3
+slow = partial(pytest.param, marks=pytest.mark.slow)
 EMPTY = ("train_loss", "test_loss", "test_accuracy")
 
 WEIGHTS = [0.5, 2.0, 1.0]
@@ -140,14 +142,15 @@ def trained_and_moved(sim: Simulation, here) -> None:
         assert part == () or all(not torch.equal(row, start) for row in part)
 
 
-def in_turn(*strategies):
-    """Each kind with one of the two by default, in turn."""
-    others = zip(KINDS, cycle(reversed(strategies)), strict=False)
+def in_turn(*strategies, kinds=KINDS):
+    """Each of `kinds` with one of the two by default, in turn."""
+    usual = dict(zip(kinds, cycle(strategies), strict=False))
     return pytest.mark.parametrize(
         ("kind", "strategy"),
         [
-            *zip(KINDS, cycle(strategies), strict=False),
-            *(pytest.param(*pair, marks=pytest.mark.slow) for pair in others),
+            (kind, strategy) if usual.get(kind) is strategy else slow(kind, strategy)
+            for kind in KINDS
+            for strategy in strategies
         ],
     )
 
@@ -161,6 +164,7 @@ def test_nodes_do_what_one_process_does(kind, strategy):
     assert_same_run(rig, over, here)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", ["all", "all_personal"])
 @pytest.mark.parametrize("nodes", [1, len(SIZES)])
 def test_any_number_of_nodes(kind, nodes):
@@ -169,7 +173,7 @@ def test_any_number_of_nodes(kind, nodes):
     assert_same_run(rig, over_nodes(rig), run_to_completion(sim, initial_progress(sim)))
 
 
-@pytest.mark.parametrize("kind", ["averaged", "all", "all_personal"])
+@pytest.mark.parametrize("kind", [slow("averaged"), "all", "all_personal"])
 def test_vmapped_on_every_node(kind):
     sim = simulation(kind, local_sgd(0.1, 3), runtime=Vmapped())
     rig = Rig(sim, 2)
@@ -181,7 +185,7 @@ def test_vmapped_on_every_node(kind):
 @pytest.mark.parametrize(
     ("kind", "strategy"),
     [
-        ("averaged", double_compression(0.1, 3)),
+        slow("averaged", double_compression(0.1, 3)),
         ("all", local_sgd(0.1, 3, momentum=0.9)),
         ("all_personal", double_compression(0.1, 3)),
     ],
@@ -202,7 +206,7 @@ def test_diagnostics(kind):
     assert_same_run(rig, over_nodes(rig), run_to_completion(sim, initial_progress(sim)))
 
 
-@pytest.mark.parametrize("kind", ["all", "all_personal"])
+@pytest.mark.parametrize("kind", ["all", slow("all_personal")])
 def test_late_clients(kind):
     clock = Clock("exponential", (0.01, 0.02, 0.05), 0.05, spread=0.3)
     sim = simulation(kind, local_sgd(0.1, 4), rounds=6)
@@ -213,7 +217,7 @@ def test_late_clients(kind):
     assert len({len(record.clients) for record in over.records}) > 1
 
 
-@pytest.mark.parametrize("kind", ["all", "all_personal"])
+@pytest.mark.parametrize("kind", [slow("all"), "all_personal"])
 def test_a_lost_reply_rolls_back_what_the_client_keeps(kind, caplog):
     strategy = local_sgd(0.1, 3, momentum=0.9)
     rig = Rig(simulation(kind, strategy), len(SIZES), carry=lost_reply(2, 1), timeout_seconds=3)
@@ -233,7 +237,7 @@ def test_nobody_waits_for_the_others():
     assert [row["local_loss"] for row in over.history] == [r["local_loss"] for r in here.history]
 
 
-@pytest.mark.parametrize("kind", ["personal_head", "personal_buffers", "all_personal"])
+@pytest.mark.parametrize("kind", [slow("personal_head"), slow("personal_buffers"), "all_personal"])
 def test_surveys_of_gradients(kind):
     sim = simulation(kind, mime(0.1, 3))
     rig = Rig(sim, NODES)
@@ -246,7 +250,11 @@ def test_surveys_have_no_averaged_buffers():
         check_flower_supports_strategy(simulation("averaged", mime(0.1, 3)))
 
 
-@in_turn(local_sgd(0.1, 3), double_compression(0.1, 3))
+@in_turn(
+    local_sgd(0.1, 3),
+    double_compression(0.1, 3),
+    kinds=["averaged", "all", "frozen_layer", "all_personal", "frozen_buffers"],
+)
 def test_the_ledger_counts_what_travels(kind, strategy):
     # One client on each node: then nothing is shared on the way. The second round sends changes.
     sim = simulation(kind, strategy, rounds=2)
@@ -273,7 +281,7 @@ def test_personal_parts_are_in_no_message():
         assert sum(leaf.numel() for leaf in leaves(each.sample)) == body + buffers
 
 
-@pytest.mark.parametrize("kind", ["all", "all_personal"])
+@pytest.mark.parametrize("kind", ["all", slow("all_personal")])
 def test_a_server_goes_on_from_its_checkpoint(tmp_path, kind):
     sim = simulation(kind, local_sgd(0.1, 3, momentum=0.9), rounds=6)
     rig = Rig(sim, NODES)
@@ -306,7 +314,7 @@ def test_personal_parts_that_are_gone_end_the_run(kind):
     assert "\n" not in str(e.value)
 
 
-@pytest.mark.parametrize("kind", ["all", "all_personal"])
+@pytest.mark.parametrize("kind", [slow("all"), "all_personal"])
 def test_a_folder_keeps_personal_parts(tmp_path, kind, caplog):
     sim = simulation(kind, local_sgd(0.1, 3))
     rig = Rig(sim, len(SIZES), state_folder=str(tmp_path))

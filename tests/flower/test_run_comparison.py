@@ -81,12 +81,13 @@ def test_a_site_that_rounds_differently_joins_and_survives_a_restart(lab, monkey
         return answer(message, context)
 
     lab.pin_keys()
+    settings += " rounds=4"
     lab.run(settings)
     expected, lab.folder, restarts = lab.weights(), lab.home / "mixed", []
     answer, lab.app = lab.app, forget_comparison
     scale_weights_at_west(monkeypatch, 1 + 2e-7)
     lab.run(settings)
-    assert restarts and lab.answered() == [3] * 6 and lab.weights() == expected
+    assert restarts and lab.answered() == [3] * 4 and lab.weights() == expected
 
 
 def test_a_site_with_its_own_noise_may_round_differently(lab, monkeypatch):

@@ -23,6 +23,7 @@ from fedlocal.flower.records import RunSpec
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.run import run_job
 from tests.support.code_blocks import BLOCK
+from tests.support.flower.lab import NAMES
 from tests.support.flower.ruled_lab import RuledLab, write_budget
 from tests.support.flower.site_examples import create_sets
 from tests.support.flower.site_files import MODULE, read_scores, write_function, write_images
@@ -34,11 +35,12 @@ METHOD = "strategy=fedlocal.Method"
 
 
 def give_functions(lab, form, settings=PLAIN):
-    for site, name in enumerate(lab.names):
+    for name in lab.names:
+        site = NAMES.index(name)
         data = write_function(lab.home / name, f"return create_sets({form!r}, [{site}])")
         lab.configs[name] |= {"data": data, "columns": ""}
     lab.data, lab.model = (
-        f"dataset=on_nodes K=3 {settings}",
+        f"dataset=on_nodes K={len(lab.names)} {settings}",
         f"model=own model._target_={MODULE}.Net",
     )
 
@@ -46,8 +48,8 @@ def give_functions(lab, form, settings=PLAIN):
 @pytest.mark.parametrize(
     ("form", "stated", "settings"),
     [
-        ("arrays", PLAIN, ""),
-        ("loader", PLAIN, "strategy=vrl_sgd"),
+        pytest.param("arrays", PLAIN, "", marks=pytest.mark.slow),
+        pytest.param("loader", PLAIN, "strategy=vrl_sgd", marks=pytest.mark.slow),
         ("loader", PLAIN, METHOD),
         # A simulation joins the clients' test sets, and a product's rounding depends on its shape.
         ("vectors", "dataset.structured=true", "model.buffers=frozen evaluate.batch_size=1"),
@@ -85,6 +87,7 @@ def test_a_study_equals_its_simulation(lab, form, stated, settings):
     ],
 )
 def test_a_run_that_the_server_cannot_plan_is_refused(lab, form, settings, reason):
+    lab.use_only("south", "west")
     give_functions(lab, form, settings.replace("HOME", str(lab.home)))
     with pytest.raises(NodesMissing, match=reason):
         lab.run()
@@ -92,6 +95,7 @@ def test_a_run_that_the_server_cannot_plan_is_refused(lab, form, settings, reaso
 
 @pytest.mark.parametrize("error", ["ValueError", "SystemExit"])
 def test_errors_stay_at_the_site(lab, capsys, error):
+    lab.use_only("south", "west")
     give_functions(lab, "arrays")
     data = write_function(lab.home / "west", f"raise {error}('Jane Doe')")
     with pytest.raises(NodesMissing, match=r"cannot read its data: .*own log gives the reason"):
@@ -105,6 +109,7 @@ def test_errors_stay_at_the_site(lab, capsys, error):
 @pytest.mark.parametrize("rules", ['preparation = "public.json"', write_budget(8)])
 def test_a_pinned_preparation_refuses_a_function(tmp_path, rules):
     lab = RuledLab(tmp_path)
+    lab.use_only("west")
     lab.set_rules(rules)
     lab.configs["west"]["data"] = write_function(tmp_path, "raise NotImplementedError")
     with pytest.raises(NodesMissing, match=r"site west: .* need a table"):
@@ -131,6 +136,7 @@ def test_only_the_site_chooses_the_code(lab, monkeypatch):
 
 
 def test_a_changed_example_stops_a_method_with_state(lab):
+    lab.use_only("west")
     give_functions(lab, "triples", STRUCTURED)
     np.save(file := lab.home / "x.npy", x := np.ones((200, 3)))
     write_function(lab.home / "west", f"return Rows([(x, x, 0) for x in np.load({str(file)!r})])")
@@ -149,6 +155,7 @@ def test_a_changed_example_stops_a_method_with_state(lab):
     ("held", "reason"), [("bc", "but 'b' in site west"), ("1", "class_to_idx")]
 )
 def test_sites_must_number_their_classes_alike(lab, held, reason):
+    lab.use_only("north", "west")
     give_functions(lab, "arrays")
     for name, classes in (("north", "ab"), ("west", held)):
         folder = write_images(lab.home / name / "images", classes)
@@ -159,6 +166,7 @@ def test_sites_must_number_their_classes_alike(lab, held, reason):
 
 
 def test_a_loss_that_rejects_the_targets_refuses_the_run(lab):
+    lab.use_only("west")
     give_functions(lab, "vectors", "dataset.structured=true dataset.input_shape=[3]")
     lab.model = "model=mlp"
     with pytest.raises(NodesMissing, match=r"cannot build the run: .*own log gives the reason"):
@@ -166,6 +174,7 @@ def test_a_loss_that_rejects_the_targets_refuses_the_run(lab):
 
 
 def test_a_run_resumes_after_a_damaged_file_is_restored(lab):
+    lab.use_only("south", "west")
     give_functions(lab, "arrays", f"{PLAIN} dataset.stream=true")
     for number in range(6):
         (file := lab.home / f"scans/{number % 2}/{number}.npy").parent.mkdir(0o700, True, True)
@@ -218,6 +227,7 @@ def test_the_template_of_a_node_names_functions(tmp_path):
 
 
 def test_a_changed_test_set_is_named_as_a_possible_cause(lab):
+    lab.use_only("south", "west")
     give_functions(lab, "arrays")
     body = "train, (x, y) = create_sets('arrays', [2]); return train, (x, 1 - y)"
     lab.events[1] = lambda: (write_function(lab.home / "west", body), clear_node_caches())
@@ -226,6 +236,7 @@ def test_a_changed_test_set_is_named_as_a_possible_cause(lab):
 
 
 def test_an_error_that_is_its_own_cause_is_reported(lab):
+    lab.use_only("south", "west")
     give_functions(lab, "arrays")
     write_function(lab.home / "west", "error = ValueError('Jane Doe'); raise error from error")
     with pytest.raises(NodesMissing, match="cannot read its data: it failed with ValueError"):
@@ -248,6 +259,7 @@ def test_sites_train_with_the_example_loader(lab):
 
 
 def test_the_manual_rebuilds_the_delivered_model(lab):
+    lab.use_only("north")
     give_functions(lab, "arrays")
     lab.model = "model=mlp model.hidden=[32]"
     lab.run("rounds=1 evaluate.clients=true")

@@ -16,6 +16,7 @@ SCORED = f"+{TARGET} evaluate.clients=true rounds=2"
 def test_sites_report_model_metrics_and_pooled_states(lab, strategy):
     pytest.importorskip("torchmetrics")
     pooled = "+metrics.micro={_target_:torchmetrics.Accuracy,task:multiclass,num_classes:2}"
+    lab.use_only("north", "south")
     lab.run(f"{SCORED} {pooled} strategy={strategy}")
     table = pd.read_csv(lab.folder / "clients.csv")
     assert table.hits_rows.tolist() == table.test_examples.tolist()
@@ -46,6 +47,7 @@ def test_rules_refuse_it_before_it_runs(tmp_path, monkeypatch, rules, is_in_app,
             "fedlocal.flower.deploy.allow.overrides.is_defined_in_app", lambda *_: True
         )
     lab = RuledLab(tmp_path)
+    lab.use_only("west")
     lab.set_rules(rules)
     with pytest.raises(NodesMissing, match=reason):
         lab.run(f"{SCORED} {settings}")

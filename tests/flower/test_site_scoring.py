@@ -23,7 +23,9 @@ def test_the_server_and_the_sites_predict_with_probabilities(tmp_path, strategy,
     assert "scoring" not in caplog.text.replace(str(tmp_path), "")
 
 
-@pytest.mark.parametrize("strategy", ["fedavg", "fedlocal.Method"])
+@pytest.mark.parametrize(
+    "strategy", [pytest.param("fedavg", marks=pytest.mark.slow), "fedlocal.Method"]
+)
 def test_sites_that_decide_differently_are_told_the_setting(tmp_path, strategy, caplog):
     lab = Lab(tmp_path)
     for name, grades in zip(lab.names, (4, 4, 2), strict=True):

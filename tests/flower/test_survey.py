@@ -13,6 +13,7 @@ from tests.support.problems.ragged import simulation
 MIME = mime(0.1, 3)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("strategy", [mime(0.1, 3, lite=True), scaffold(0.1, 3, option="I")])
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_full_gradients_travel_with_the_upload(strategy, nodes):

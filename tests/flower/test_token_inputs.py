@@ -36,6 +36,7 @@ def simulation(name, dtype):
     )
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", MODELS)
 def test_nodes_do_what_one_process_does(name, dtype):

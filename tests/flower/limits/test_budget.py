@@ -80,7 +80,7 @@ def test_three_runs_with_a_kill_between_record_and_reply(lab, monkeypatch):
     assert f"epsilon {expected:.4g} of 8 is spent at delta 1e-05 (runs: 3, steps: 26" in found
 
 
-@pytest.mark.parametrize("masks", ["", SECURE])
+@pytest.mark.parametrize("masks", ["", pytest.param(SECURE, marks=pytest.mark.slow)])
 def test_the_run_ends_with_the_last_model_that_the_budget_allows(lab, masks, caplog, capsys):
     settings = f"{PRIVATE} H=10 {masks} evaluate.every=100 dataset.test={lab.table('north')}"
     lab.run(settings)
@@ -147,6 +147,7 @@ def test_a_budget_that_changes_during_a_run_applies_at_once(lab, budget, steps):
     ],
 )
 def test_other_runs_are_refused_before_anything_is_charged(lab, settings, reason):
+    lab.use_only("south", "west")
     (lab.home / "other.json").write_text(json.dumps(PUBLIC | {"columns": {"age": [0, 100]}}))
     with pytest.raises(NodesMissing, match=f"site west: .*{reason}"):
         lab.run(settings.replace("HOME", str(lab.home)))
@@ -159,7 +160,7 @@ def test_other_runs_are_refused_before_anything_is_charged(lab, settings, reason
         ({"steps": [7]}, 7),
         ({"steps": [-7]}, 0),
         ({"steps": [1, 7]}, 0),
-        ({"members": [2, 2], "steps": [1, 1]}, 0),
+        ({"members": [0, 0], "steps": [1, 1]}, 0),
         ({"gradients_only": True}, 0),
         ({"scores": True}, 0),
         ({"overrides": "model.batch_norm=true"}, 0),
@@ -179,8 +180,9 @@ def test_the_node_judges_the_request_that_it_receives(lab, change, charged):
         return (message,)
 
     lab.carry = carry
-    with suppress(ConfigError):
-        lab.run(f"{PRIVATE} rounds=1")
+    lab.use_only("west")
+    with suppress(ConfigError, NodesMissing):
+        lab.run(f"{PRIVATE} rounds=1 runtime.patience_seconds=0")
     assert f"steps: {charged}," in describe_spent_privacy_budget(
         load_site_allowlist(lab.home / "west").limits
     )
@@ -190,6 +192,7 @@ def test_the_node_judges_the_request_that_it_receives(lab, change, charged):
 
 
 def test_only_charged_steps_can_read_the_rows(lab, monkeypatch):
+    lab.use_only("west")
     train, calls = Node.train, []
     monkeypatch.setattr(Node, "train", lambda *given: calls.append(given) or train(*given))
     lab.run(f"{PRIVATE} rounds=1")
@@ -201,6 +204,8 @@ def test_only_charged_steps_can_read_the_rows(lab, monkeypatch):
 
 
 def test_the_handshake_does_not_depend_on_the_values(lab):
+    lab.use_only("west")
+
     def greet():
         lab.messages.clear()
         with pytest.raises(ConfigError, match="less than a round"):
@@ -223,17 +228,18 @@ def test_a_row_whose_gradient_fails_counts_as_zero(lab, monkeypatch, failure, re
 
     def train_west(node, *arguments):
         with monkeypatch.context() as patch:
-            if node.clients[0] == 2:
-                patch.setattr(Objective, "gradient_on", fail_for_ill)
+            patch.setattr(Objective, "gradient_on", fail_for_ill)
             return train(node, *arguments)
 
+    lab.use_only("west")
     monkeypatch.setattr(Node, "train", train_west)
     assert np.isfinite(lab.run_in("1", f"{PRIVATE} rounds=1 batch_size=0")).all()
-    assert lab.answered() == [3] and not lab.list_refusals()
+    assert lab.answered() == [1] and not lab.list_refusals()
     assert any("counts as zero" in str(one.message) for one in recwarn) == (failure is None)
 
 
 def test_an_app_with_code_is_refused_even_if_it_is_listed(lab, tmp_path):
+    lab.use_only("west")
     (tmp_path / "app").mkdir()
     (tmp_path / "app/mine.py").write_text("")
     lab.bundle = Bundle(build_bundle(tmp_path / "app"))
@@ -243,6 +249,7 @@ def test_an_app_with_code_is_refused_even_if_it_is_listed(lab, tmp_path):
 
 
 def test_statistics_of_rows_cannot_be_pinned(lab, monkeypatch):
+    lab.use_only("west")
     (lab.home / "west/public.json").write_text((lab.home / "columns.json").read_text())
     check = examine_west(lab, monkeypatch)["preparation"]
     assert not check.ok and "a budget needs public knowledge" in check.text

@@ -45,7 +45,9 @@ def read_charged_noises(lab, name):
     return {one["noise"] for one in record["charges"]}
 
 
-@pytest.mark.parametrize(("call", "masks"), [(3, ""), (6, SECURE)])
+@pytest.mark.parametrize(
+    ("call", "masks"), [pytest.param(3, "", marks=pytest.mark.slow), (6, SECURE)]
+)
 def test_the_run_and_a_repeated_round_fit_at_one_noise(lab, monkeypatch, call, masks):
     draw, drawn = SiteGradients.draw_gradient, set()
     monkeypatch.setattr(
@@ -63,12 +65,13 @@ def test_the_run_and_a_repeated_round_fit_at_one_noise(lab, monkeypatch, call, m
 
 
 def test_a_run_that_began_with_calibrated_noise_keeps_it(lab, monkeypatch):
+    lab.use_only("west")
     with monkeypatch.context() as before:
         before.setattr(step_record, "fit_noise_to_budgets", lambda *_: {})
-        interrupt(lab, monkeypatch, f"{RUN} H=1 rounds=9", 4)
+        interrupt(lab, monkeypatch, f"{RUN} H=1 rounds=9", 2)
     (noise,) = read_charged_noises(lab, "west")
     lab.run(f"{RUN} H=1 rounds=9")
-    assert lab.summary()["privacy"]["sites"][2]["noise"] == noise and 1 < lab.rounds_done() < 9
+    assert lab.summary()["privacy"]["sites"][0]["noise"] == noise and 1 < lab.rounds_done() < 9
 
 
 def test_more_than_twice_the_noise_is_refused_before_any_charge(lab):

@@ -22,7 +22,7 @@ def check_run(lab, settings, reason):
     lab.folder, lab.messages = lab.folder.with_name(f"{lab.folder.name}+"), []
     if not reason:
         lab.run(f"rounds=1 {settings}")
-        assert lab.answered() == [3]
+        assert lab.answered() == [len(lab.names)]
         return
     with pytest.raises((ConfigError, NodesMissing), match=re.escape(reason)):
         lab.run(f"rounds=1 {settings}")
@@ -81,15 +81,19 @@ def check_run(lab, settings, reason):
     ],
 )
 def test_a_rule_decides_on_a_run(lab, rules, settings, reason):
+    # Masks need three sites, and a list has a batch size for each of them.
+    if SECURE not in settings and "batch_size=[" not in settings:
+        lab.use_only("west")
     for name in lab.names if rules == METHOD else ["west"]:
         lab.set_rules(rules, name)
     check_run(lab, settings, reason)
 
 
 def test_a_pinned_description_is_the_only_preprocessing(lab):
+    lab.use_only("west")
     lab.set_rules('preparation = "../columns.json"')
     check_run(lab, f"dataset.preparation={lab.home}/columns.json", "file as dataset.columns")
-    lab.data = lab.described
+    lab.data = f"{lab.described} K=1"
     check_run(lab, "", "")
     check_run(lab, "dataset.missing=[age:0] dataset.reading=1", "omit dataset.missing")
 
@@ -115,6 +119,7 @@ def test_masks_do_not_cancel_between_sites_with_different_settings(lab, caplog):
 
 
 def test_another_client_app_cannot_ignore_the_limits(lab, tmp_path):
+    lab.use_only("west")
     (app := tmp_path / "app").mkdir()
     (app / "mine.py").write_text("app = None")
     components = '[tool.flwr.app.components]\nserverapp = "mine:app"\nclientapp = "mine:app"'

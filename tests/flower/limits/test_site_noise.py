@@ -110,6 +110,7 @@ def test_a_step_is_the_clipped_sum_over_the_expected_size(lab, uploads, monkeypa
 
 
 def test_the_keys_decide_the_result_and_the_seed_does_not(lab, keys):
+    lab.use_only("west")
     lab.model, settings = "model=logistic", f"{PRIVATE} batch_size=1 rounds=3"
     first, repeated = lab.run_in("1", settings), lab.run_in("2", settings)
     keys.seed(0)
@@ -168,6 +169,7 @@ def stop_in_round_3(lab):
 
 
 def test_a_stop_costs_nothing_and_its_models_state_their_epsilon(lab):
+    lab.use_only("west")
     stop_in_round_3(lab)
     for folder in (lab.folder, lab.model_at("west")):
         assert read_dp_guarantee(folder / "model.safetensors") == (is_epsilon_of(2, 6, 0.4), 1e-5)
@@ -176,6 +178,7 @@ def test_a_stop_costs_nothing_and_its_models_state_their_epsilon(lab):
 
 
 def test_a_site_whose_noise_has_fallen_refuses(lab, monkeypatch):
+    lab.use_only("west")
     stop_in_round_3(lab)
     calibrate = SiteAccount.calibrate
     monkeypatch.setattr(SiteAccount, "calibrate", lambda *x: calibrate(*x)._replace(noise=1.5))
@@ -185,6 +188,7 @@ def test_a_site_whose_noise_has_fallen_refuses(lab, monkeypatch):
 
 def test_a_run_without_reports_and_record_resumes_with_a_warning(lab, caplog):
     """Version 0.5 stored neither."""
+    lab.use_only("west")
     stop_in_round_3(lab)
     (lab.folder / "requested_steps.json").unlink()
     with pytest.raises(ConfigError, match="is missing, and epsilon is unknown without it"):
@@ -200,6 +204,7 @@ def test_a_run_without_reports_and_record_resumes_with_a_warning(lab, caplog):
 
 
 def test_statistics_that_are_given_as_public_knowledge_get_a_warning(lab, caplog):
+    lab.use_only("west")
     for name, config in lab.configs.items():
         config["data"] = str(lab.table(name).rename(lab.home / name / "renamed.csv"))
     lab.run(f"{PRIVATE} rounds=1 dataset.preparation={lab.home}/columns.json")
@@ -219,6 +224,7 @@ def images(lab):
 
 
 def test_streamed_and_loaded_images_with_dropout_and_augmentation(lab, images, keys):
+    lab.use_only("west")
     lab.model, settings = "model=dropout_cnn", f"{PRIVATE} augment=crop_flip rounds=1 H=1"
     loaded = lab.run_in("loaded", settings)
     keys.seed(0)
@@ -229,8 +235,9 @@ def test_streamed_and_loaded_images_with_dropout_and_augmentation(lab, images, k
 
 @pytest.mark.parametrize("stream", ["", "dataset.stream=true"])
 def test_file_names_stay_at_the_site(lab, images, capsys, stream):
+    lab.use_only("west")
     Image.new("RGB", (9, 8)).save(images)
     with pytest.raises(NodesMissing):
-        lab.run(f"{stream} batch_size=0 runtime.min_nodes=3 runtime.patience_seconds=0")
+        lab.run(f"{stream} batch_size=0 runtime.patience_seconds=0")
     assert "MRN37" in capsys.readouterr().err and lab.list_refusals()
     assert "MRN" not in str(lab.list_refusals())

@@ -1,6 +1,8 @@
 """A fault at any step of the protocol ends in the right sum, or in a stop that can be resumed."""
 
 import shutil
+from functools import partial
+from itertools import product
 from math import nan
 
 import pytest
@@ -16,6 +18,7 @@ from tests.support.flower.traffic import masked_payloads, payload, run, site_of,
 # Both sides keep a state, and broadcasts are changes.
 RUN = "strategy=scaffold downlink=qsgd rounds=3"
 STEPS = ["request for an offer", "offer", "terms", "masked reply"]
+slow = partial(pytest.param, marks=pytest.mark.slow)
 
 
 class Killed(BaseException):
@@ -64,16 +67,25 @@ def assert_masks_are_fresh(payloads):
     assert len({*masks}) == len(masks) >= 9
 
 
+DISTURBANCES = [
+    *product(STEPS, ("late", "twice", "node killed", "node killed, delivered")),
+    *product(STEPS[1::2], ["damaged"]),
+]
+# Every step and every fault.
+USUAL = [
+    ("request for an offer", "late"),
+    ("offer", "damaged"),
+    ("offer", "node killed, delivered"),
+    ("terms", "twice"),
+    ("masked reply", "late"),
+    ("masked reply", "node killed"),
+    ("masked reply", "damaged"),
+]
+
+
 @pytest.mark.parametrize(
     ("step", "fault"),
-    [
-        *(
-            (s, f)
-            for s in STEPS
-            for f in ("late", "twice", "node killed", "node killed, delivered")
-        ),
-        *((step, "damaged") for step in STEPS[1::2]),
-    ],
+    [pair if pair in USUAL else slow(*pair) for pair in DISTURBANCES],
 )
 def test_a_disturbed_message_changes_no_bit(lab, expected, step, fault):
     hit = disturb(lab, step, fault)
@@ -81,7 +93,7 @@ def test_a_disturbed_message_changes_no_bit(lab, expected, step, fault):
     assert_masks_are_fresh(masked_payloads(lab))
 
 
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("step", [*map(slow, STEPS[::2]), *STEPS[1::2]])
 def test_a_killed_server_resumes_with_new_masks(lab, expected, step):
     disturb(lab, step, "server killed")
     with pytest.raises(Killed):

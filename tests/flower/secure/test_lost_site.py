@@ -79,7 +79,7 @@ def train_in_numpy(lab, method, names, model, rounds):
     ("method", "lost"),
     [
         ("fedavg", "east"),
-        ("scaffold", "east"),
+        pytest.param("scaffold", "east", marks=pytest.mark.slow),
         ("scaffold strategy.weights=examples", "west"),
         ("vrl_sgd", "south"),
         ("feddyn", "east"),
@@ -127,7 +127,7 @@ def test_a_node_refuses_a_round_that_it_has_answered(lab, monkeypatch, has_recor
 
 
 def test_a_new_run_needs_another_seed(lab):
-    lose(lab, "east")
+    lose(lab, "east", after=1)
     pin(lab)
     lab.folder = lab.home / "new"
     with pytest.raises(ConfigError, match="the same first round together with site east"):
@@ -141,7 +141,7 @@ def test_a_new_run_needs_another_seed(lab):
 
 @pytest.mark.parametrize("settings", ["batch_size=0", "batch_size=20", "strategy=mime"])
 def test_full_batches_are_refused_by_the_server_and_by_the_nodes(lab, monkeypatch, settings):
-    lose(lab, "east", settings)
+    lose(lab, "east", settings, after=1)
     pin(lab)
     with pytest.raises(ConfigError, match="the run has lost site east: a run with full gradients"):
         lab.run(f"{RUN} {settings}")

@@ -53,9 +53,10 @@ def test_a_masked_run_has_the_numbers_of_the_plain_run(lab, name):
         "strategy=fednova period=epochs model.batch_norm=true",
         "strategy=scaffold strategy.option=I strategy.weights=examples",
         "strategy=scaffold strategy.form=niid_bench strategy.momentum=0.9",
-        "strategy=fednova strategy.form=flower period=epochs",
+        "strategy=fednova strategy.form=flower period=epochs downlink=qsgd",
+        pytest.param("strategy=fednova strategy.form=flower period=epochs", marks=pytest.mark.slow),
         "strategy=adamw batch_size=0 clip_norm=0.01",
-        "downlink=qsgd",
+        pytest.param("downlink=qsgd", marks=pytest.mark.slow),
         "strategy=scaffold rate=cosine rate.rounds=1 rate.last=0",
     ],
 )

@@ -25,6 +25,7 @@ from fedlocal.flower.user_app.corrected_steps import StepSizeLog
 from fedlocal.slots.compress import Natural
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import FLTrust, Median
+from tests.support.choices import sample
 from tests.support.flower import user_loop
 from tests.support.flower.user_loop import (
     LR,
@@ -55,7 +56,7 @@ def ours(method, rounds=3, model=None, **options):
     return fedlocal.simulate(model or net(), data(), method, rounds, **(settings | options))
 
 
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", sample(METHODS, 3, keep=["fedexp"]))
 def test_the_same_bits_as_our_own_clients(name):
     assert torch.equal(params(app(METHODS[name])), ours(METHODS[name]).params)
 
