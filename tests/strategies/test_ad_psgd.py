@@ -4,7 +4,6 @@ import pytest
 from fedlocal.vectors.rng import Purpose, create_generator
 from strategies.ad_psgd import ad_psgd
 from tests.oracles.ad_psgd import ad_psgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away
 
@@ -21,7 +20,7 @@ def on_a_ring(seed: int):
     return neighbour
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("clock", CLOCKS, ids=["constant", "exponential"])
 @pytest.mark.parametrize(("period", "seed"), [(1, 0), (3, 7)])
 def test_pairs_meet_on_a_ring(clock, period, seed):

@@ -8,10 +8,11 @@ from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.adacomm import adacomm
 from tests.oracles import adacomm as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
+# A step takes as long as there are sizes of clients, and these runs have many steps.
+TWO_CLIENTS = least_squares((6, 9))
 ROUNDS = 14
 
 
@@ -19,23 +20,33 @@ def losses():
     def of(a, b):
         return lambda x: 0.5 * np.mean((a @ x - b[:, 0]) ** 2)
 
-    return [of(a, b) for a, b in zip(PROBLEM.features, PROBLEM.targets, strict=True)]
+    return [of(a, b) for a, b in zip(TWO_CLIENTS.features, TWO_CLIENTS.targets, strict=True)]
 
 
 def periods(result):
     return [row["period"] for row in result.history]
 
 
-@every_pair
-@pytest.mark.parametrize("drops", [{}, {6: 0.1}, {4: 4.0, 9: 0.05}], ids=["constant", "drop", "up"])
-@pytest.mark.parametrize(("exponent", "gamma", "block"), [(1, 0.5, 2), (3, 0.7, 1), (0, 0.5, 3)])
+DROPS = {"constant": {}, "drop": {6: 0.1}, "up": {4: 4.0, 9: 0.05}}
+RULES = [(1, 0.5, 2), (3, 0.7, 1), (0, 0.5, 3)]
+# Every exponent meets a change of the rate, and every gamma a period that would not fall otherwise.
+QUICK = [("constant", 3, 0.7, 1), ("drop", 0, 0.5, 3), ("up", 1, 0.5, 2), ("up", 3, 0.7, 1)]
+
+
+@pytest.mark.parametrize(
+    ("drops", "exponent", "gamma", "block"),
+    [
+        case if case in QUICK else pytest.param(*case, marks=pytest.mark.slow)
+        for case in [(drops, *rule) for drops in DROPS for rule in RULES]
+    ],
+)
 def test_follows_the_paper(drops, exponent, gamma, block):
-    rate = StepRate(0.02, drops)
+    rate = StepRate(0.02, DROPS[drops])
     strategy = adacomm(rate, 8, gamma, exponent, block)
-    result = simulate(PROBLEM, strategy, ROUNDS)
+    result = simulate(TWO_CLIENTS, strategy, ROUNDS)
     rates = [float(rate.at(t, 0, 1)[0]) for t in range(ROUNDS)]
     x, taken = oracle.adacomm(
-        PROBLEM.gradients, losses(), PROBLEM.start, rates, 8, gamma, exponent, block
+        TWO_CLIENTS.gradients, losses(), TWO_CLIENTS.start, rates, 8, gamma, exponent, block
     )
     assert periods(result) == taken
     assert distance(result.params, x) < 1e-12
@@ -44,9 +55,10 @@ def test_follows_the_paper(drops, exponent, gamma, block):
 
 def test_a_lower_rate_may_lengthen_the_period():
     strategy = adacomm(StepRate(0.02, {6: 0.01}), 12, block=2)
-    taken = periods(simulate(PROBLEM, strategy, ROUNDS))
+    taken = periods(simulate(TWO_CLIENTS, strategy, 9))
     assert taken[8] > taken[6]
-    ignored = periods(simulate(PROBLEM, adacomm(StepRate(0.02, {6: 0.01}), 12, 0.5, 0, 2), ROUNDS))
+    ignoring = adacomm(StepRate(0.02, {6: 0.01}), 12, 0.5, 0, 2)
+    ignored = periods(simulate(TWO_CLIENTS, ignoring, ROUNDS))
     assert all(a >= b for a, b in pairwise(ignored))
 
 

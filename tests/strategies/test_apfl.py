@@ -25,6 +25,7 @@ def test_worked_example():
     assert distance(shares, (0.29375, 0.75)) < 1e-12
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("learns", [True, False])
 def test_follows_the_paper(runtime, learns):

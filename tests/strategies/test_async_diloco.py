@@ -16,6 +16,7 @@ SECONDS = [0.1, 0.13, 0.2, 0.37, 0.9]
 CLOCK = Clock("exponential", SECONDS, latency_seconds=0.01, bandwidth_bytes=1e4)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(
     ("size", "activation", "by_speed", "grace"),

@@ -13,7 +13,6 @@ from fedlocal.slots.outer import OuterSGD
 from strategies.async_local_sgd import async_local_sgd
 from strategies.local_sgd import local_sgd
 from tests.oracles.async_local_sgd import async_local_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.problems.ragged import simulation
 from tests.support.runs import advanced, largest_difference
@@ -24,9 +23,11 @@ K = len(PROBLEM.sizes)
 ROUNDS = 6
 
 
-@every_pair
+@pytest.mark.each_value(keep=["3-0.9-exponential"])
 @pytest.mark.parametrize("clock", CLOCKS, ids=["constant", "exponential"])
-@pytest.mark.parametrize(("period", "momentum"), [(1, 0.0), (4, 0.0), (3, 0.9)])
+@pytest.mark.parametrize(
+    ("period", "momentum"), [(1, 0.0), pytest.param(4, 0.0, marks=pytest.mark.slow), (3, 0.9)]
+)
 def test_is_algorithm_2(clock, period, momentum):
     strategy = async_local_sgd(0.02, period, momentum=momentum)
     result = simulate(PROBLEM, strategy, ROUNDS, clock=clock)

@@ -18,6 +18,7 @@ from strategies.local_adam import local_adam
 from strategies.sparse_loco import sparse_loco
 from tests.oracles import authors_rules as oracle
 from tests.oracles.compressors import top_k
+from tests.support.choices import sample
 from tests.support.large_cohorts import as_if_large
 from tests.support.problems.least_squares import (
     RUNTIMES,
@@ -40,6 +41,7 @@ OPTIONS = {
 }
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("weights", ["uniform", "examples"])
 def test_sparse_loco_averages_over_senders(runtime, weights):
@@ -49,6 +51,7 @@ def test_sparse_loco_averages_over_senders(runtime, weights):
     assert distance(simulate(PROBLEM, ours, 8, runtime=runtime).params, x) < 1e-12
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("chunk", "k"), [(64, 4), (3, 2)])
 def test_demo_averages_over_senders(runtime, chunk, k):
@@ -91,7 +94,7 @@ def test_local_adam_without_bias_correction(runtime):
     assert distance(simulate(PROBLEM, ours, 5, runtime=runtime).params, x) < 1e-12
 
 
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize("runtime", sample(RUNTIMES, 2))
 def test_ef21_sends_its_first_gradient_whole(runtime):
     rate, rates = StepRate(0.05, {6: 0.3}), [0.05] * 6 + [0.015] * 6
     one_way = ef21(rate, TopK(0.3), first_message="whole")

@@ -3,15 +3,14 @@ import pytest
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.bmuf import bmuf
 from tests.oracles import bmuf as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 6
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("nesterov", [False, True])
 @pytest.mark.parametrize(("zeta", "eta"), [(1.0, 0.9), (0.7, 0.5)])
 def test_follows_the_paper(period, nesterov, zeta, eta):

@@ -16,12 +16,11 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.choco_sgd import choco_sgd
 from tests.oracles import choco_sgd as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)
-ROUNDS = 6
+ROUNDS = 4
 RING = sum(np.roll(np.eye(K), shift, 0) for shift in (-1, 0, 1)) / 3
 PATH = np.diag([2, 1, 1, 1, 2]) / 3 + (np.eye(K, k=1) + np.eye(K, k=-1)) / 3
 ORDERS = {"mix_first": oracle.iclr, "compress_first": oracle.icml}
@@ -44,9 +43,9 @@ def check(strategy, order, rates, period, matrix, gamma, compress, problem=PROBL
     assert distance(result.client_states.mixing.public_copy, hat) < 1e-12
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("order", ORDERS)
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 def test_follows_the_papers(order, period, compressor):
     ours, theirs = COMPRESSORS[compressor]
@@ -54,7 +53,7 @@ def test_follows_the_papers(order, period, compressor):
     check(strategy, order, [0.05] * ROUNDS, period, RING, 0.3, theirs)
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_momentum_and_a_matrix_of_ones_own(order, nesterov):

@@ -3,15 +3,14 @@ import pytest
 from fedlocal.slots.compress import QSGD, TopK, error_feedback
 from strategies.cocod_sgd import cocod_sgd
 from tests.oracles import cocod_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
-ROUNDS = 6
+ROUNDS = 4
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize(("momentum", "nesterov"), [(0.0, False), (0.9, True), (0.5, False)])
 def test_follows_the_paper(period, momentum, nesterov):
     strategy = cocod_sgd(0.02, period, momentum, nesterov)

@@ -8,7 +8,6 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.slots.outer import OuterSGD
 from strategies.cooperative_sgd import cooperative_sgd
 from tests.oracles import cooperative_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
@@ -32,8 +31,8 @@ def anchor_matrix(alpha):
     return matrix
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("order", ["adapt_then_combine", "combine_then_adapt"])
 @pytest.mark.parametrize("auxiliary", [0, 1, 3])
 def test_follows_the_paper(period, order, auxiliary):

@@ -5,7 +5,6 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.cser import cser
 from tests.oracles import cser as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
@@ -28,8 +27,8 @@ def check(strategy, rates, period, resets, reset, step, beta=0.0, problem=PROBLE
     assert distance(result.server_state.anchor[0], (x - e)[0]) < 1e-12
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("resets", [1, 3])
 @pytest.mark.parametrize(
     ("step", "reset"),

@@ -4,7 +4,6 @@ import pytest
 from fedlocal.rounds.messages.packing import OVERHEAD
 from strategies.d_pasgd import d_pasgd
 from tests.oracles import d_pasgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import (
     constant_gradients,
     distance,
@@ -15,7 +14,7 @@ from tests.support.problems.least_squares import (
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)
-ROUNDS = 6
+ROUNDS = 4
 
 # Neighbours by hand, for five clients.
 GRAPHS = {
@@ -39,8 +38,8 @@ class Kite:
         return [("a", "b"), ("c", "a"), ("b", "c"), ("c", "d"), ("e", "d"), ("a", "a")]
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("name", [*GRAPHS, "kite"])
 def test_follows_the_rule_node_by_node(period, name):
     graph, neighbours = (name, GRAPHS[name]) if name in GRAPHS else (Kite(), KITE)

@@ -11,6 +11,7 @@ THIRDS = [[0, 1, 2], [3, 4, 5], [6]]
 CLOCK = Clock(seconds_per_step=[1, 2, 3, 4, 20], latency_seconds=0.25, bandwidth_bytes=np.inf)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("delay", "seconds"), [(0, [7.5, 13.5]), (1, [7, 13]), (2, [7, 13])])
 def test_follows_the_paper_while_the_fastest_client_fails_and_returns(runtime, delay, seconds):
@@ -23,7 +24,7 @@ def test_follows_the_paper_while_the_fastest_client_fails_and_returns(runtime, d
     assert result.history[-1]["sim_seconds"] == 6 * seconds[0] + 4 * seconds[1]
 
 
-@pytest.mark.parametrize("delay", [0, 1, 3])
+@pytest.mark.parametrize("delay", [0, pytest.param(1, marks=pytest.mark.slow), 3])
 def test_equal_clients_are_streaming_diloco(delay):
     ours, theirs = (
         simulate(PROBLEM, strategy, 7, batch_size=3)

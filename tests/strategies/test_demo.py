@@ -22,6 +22,7 @@ from tests.support.strategies_in_conf import composed
 PROBLEM, SHAPES = two_layers(), [(3, 7), (1, 3)]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("chunk", "k", "beta", "decay"), [(64, 4, 0.999, 0.0), (3, 2, 0.7, 0.3)])
 def test_follows_the_paper(runtime, chunk, k, beta, decay):

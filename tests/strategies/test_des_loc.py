@@ -21,6 +21,7 @@ PROBLEM = least_squares()
 LR, H = 0.05, 4
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("first", "second"), [(3, 6), (3, 2)])
 def test_averages_each_with_its_own_period(runtime, first, second):

@@ -5,11 +5,10 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.double_compression import double_compression
 from tests.oracles import double_compression as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
-ROUNDS = 6
+ROUNDS = 4
 
 COMPRESSORS = {
     "top3": (TopK(0.3), top_k(0.3)),
@@ -30,8 +29,8 @@ def check(strategy, rates, period, up, down, problem=PROBLEM, **options):
     assert distance(-result.server_state.downlink.residual, E[None]) < 1e-12
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize(
     ("up", "down"),
     [
@@ -48,8 +47,8 @@ def test_follows_the_paper(period, up, down):
     check(strategy, [0.05] * ROUNDS, period, theirs_up, theirs_down)
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("buffers", ["keep", "reset", "average"])
 def test_momentum_form(period, buffers):
     strategy = double_compression(

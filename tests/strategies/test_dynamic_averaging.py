@@ -9,7 +9,6 @@ from fedlocal.slots.strategy import Strategy
 from strategies.dynamic_averaging import dynamic_averaging
 from strategies.scaffold import scaffold
 from tests.oracles import dynamic_averaging as oracle
-from tests.support.choices import every_pair
 from tests.support.problems import ragged
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
@@ -24,8 +23,8 @@ def expected(period, threshold, momentum=0.0, nesterov=False, lr=0.02):
     )
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("threshold", [0.0, 0.05, 0.4, 1e9])
 @pytest.mark.parametrize(("momentum", "nesterov"), [(0.0, False), (0.5, True)])
 def test_follows_the_paper(period, threshold, momentum, nesterov):
@@ -45,7 +44,7 @@ def test_the_thresholds_above_average_always_sometimes_and_never():
     assert {int(alarms.sum()) for alarms in rounds[1]} >= {0, 1}
 
 
-@pytest.mark.parametrize("threshold", [0.0, 0.05, 0.4, 1e9])
+@pytest.mark.parametrize("threshold", [pytest.param(0.0, marks=pytest.mark.slow), 0.05, 0.4, 1e9])
 def test_bytes_are_those_of_the_words_and_models_that_the_protocol_sends(threshold):
     result = simulate(PROBLEM, dynamic_averaging(0.02, 4, threshold), ROUNDS)
     word, model = OVERHEAD + 1, OVERHEAD + 8 * SIZE

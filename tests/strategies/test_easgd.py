@@ -5,7 +5,6 @@ import torch
 from fedlocal.rounds.clock import Clock
 from strategies.easgd import easgd
 from tests.oracles import easgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away
 
@@ -14,8 +13,8 @@ K = len(PROBLEM.sizes)
 ROUNDS = 6
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("alpha", [2 / (K + 2), 0.05])
 @pytest.mark.parametrize(("momentum", "nesterov"), [(0.0, True), (0.9, True), (0.5, False)])
 def test_is_the_cooperative_matrix(period, alpha, momentum, nesterov):

@@ -7,7 +7,6 @@ from fedlocal.vectors.trees import ParamSpec
 from strategies.ef_sign_sgd import ef_sign_sgd
 from strategies.qsparse_local_sgd import qsparse_local_sgd
 from tests.oracles import ef_sign_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, simulate, two_layers
 
 PROBLEM = two_layers()
@@ -23,8 +22,8 @@ def check(strategy, rates, period, sizes=SIZES, **options):
     assert distance(-result.client_states.uplink.residual, e) < 1e-12
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_follows_the_paper(period, momentum):
     strategy = ef_sign_sgd(0.02, period, momentum=momentum)

@@ -34,6 +34,7 @@ def test_worked_example():
     assert state.weights.item() == 0 and companion.start(state, vector(1.0)).item() == 2
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("steps", "last_tensors", "first"), [(1, 0, 0), (3, 1, 21)])
 def test_follows_the_paper(runtime, steps, last_tensors, first):

@@ -5,7 +5,6 @@ from strategies.fedasync import ModelMixing, fedasync
 from strategies.fedbuff import fedbuff
 from strategies.local_sgd import local_sgd
 from tests.oracles.fedbuff import fedasync as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away
 
@@ -19,7 +18,7 @@ TRUST = {
 }
 
 
-@every_pair
+@pytest.mark.each_value(keep=["0.0-constant-constant"])
 @pytest.mark.parametrize("clock", CLOCKS, ids=["constant", "exponential"])
 @pytest.mark.parametrize("staleness", TRUST)
 @pytest.mark.parametrize("mu", [0.0, 0.5])

@@ -12,8 +12,8 @@ PROBLEM = least_squares()
 ROUNDS = 5
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 6])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 6])
 @pytest.mark.parametrize("weights", ["examples", "uniform"])
 def test_follows_the_paper(period, weights):
     strategy = fedavg(0.05, period, weights=weights)

@@ -10,7 +10,6 @@ from strategies.fedavg import fedavg
 from strategies.fedbuff import BufferedMean, fedbuff
 from strategies.fedopt import fedopt
 from tests.oracles.fedbuff import fedbuff as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away
 
@@ -19,7 +18,7 @@ K = len(PROBLEM.sizes)
 ROUNDS = 6
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("clock", CLOCKS, ids=["constant", "exponential"])
 @pytest.mark.parametrize(("size", "momentum"), [(1, 0.0), (2, 0.0), (3, 0.9), (7, 0.0)])
 def test_is_the_paper(clock, size, momentum):

@@ -6,15 +6,14 @@ from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean
 from strategies.feddyn import feddyn
 from tests.oracles import feddyn as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 6
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 5])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 5])
 @pytest.mark.parametrize("alpha", [0.05, 1.0])
 @pytest.mark.parametrize("participation", [1.0, 0.4])
 def test_follows_the_paper(period, alpha, participation):

@@ -25,6 +25,7 @@ def test_two_clients_of_the_reference():
     assert distance(simulate(toy, fedlin(0.1, 2), 1).params, [1.19]) < 1e-12
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("weights", ["uniform", "examples"])
 def test_follows_the_paper(runtime, weights):

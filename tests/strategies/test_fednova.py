@@ -11,7 +11,6 @@ from fedlocal.slots.inner.sgd import Momentum
 from strategies.fednova import NormalisedMean, fednova
 from strategies.slowmo import SlowMomentum
 from tests.oracles import fednova as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, repeated_rows, simulate
 
 # Every mini-batch is the whole client, so that clients may differ in their numbers of steps.
@@ -20,7 +19,7 @@ ROUNDS = 5
 TAU = [math.ceil(2 * n / 4) for n in PROBLEM.sizes]
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("weights", ["examples", "uniform"])
 @pytest.mark.parametrize(
     ("momentum", "mu", "server_momentum"),

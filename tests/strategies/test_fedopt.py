@@ -3,7 +3,6 @@ import pytest
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.fedopt import fedopt
 from tests.oracles import fedopt as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
@@ -11,8 +10,8 @@ ROUNDS = 8
 OPTIMISERS = {"sgd": 0.5, "adam": 0.1, "yogi": 0.1, "adagrad": 0.1}
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("weights", ["examples", "uniform"])
 @pytest.mark.parametrize("optimiser", OPTIMISERS)
 def test_follows_the_paper(period, weights, optimiser):
@@ -37,7 +36,7 @@ def test_follows_the_paper(period, weights, optimiser):
     assert distance(result.params, x) < 1e-12
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("optimiser", OPTIMISERS)
 @pytest.mark.parametrize("v0", [0.0, 0.01])
 def test_every_hyperparameter_counts(optimiser, v0):

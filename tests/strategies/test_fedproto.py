@@ -84,6 +84,7 @@ def linear() -> nn.Module:
     return model
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("weights", "momentum"), [("uniform", 0.9), ("examples", 0.0)])
 def test_follows_the_paper(runtime, weights, momentum):

@@ -4,15 +4,14 @@ import pytest
 
 from strategies.fedprox import fedprox
 from tests.oracles import fedprox as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 5
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 6])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 6])
 @pytest.mark.parametrize("mu", [0.0, 0.1, 1.0])
 @pytest.mark.parametrize("weights", ["examples", "uniform"])
 def test_follows_the_paper(period, mu, weights):

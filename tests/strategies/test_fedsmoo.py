@@ -9,6 +9,7 @@ PROBLEM = two_layers()
 LR, H = 0.05, 4
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("decay", "in_sam"), [(0.0, True), (0.1, True), (0.1, False)])
 def test_follows_the_authors_code(runtime, decay, in_sam):

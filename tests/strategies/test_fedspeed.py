@@ -11,6 +11,7 @@ PROBLEM = two_layers()
 LR, H = 0.05, 4
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("share", [1.0, 0.3])
 def test_follows_the_paper(runtime, share):

@@ -30,6 +30,7 @@ def paper(records, rates, server_lr=1.0, expected=None):
     return x, y
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("server_lr", [1.0, 0.6])
 def test_follows_the_paper(runtime, server_lr):

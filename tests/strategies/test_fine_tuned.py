@@ -24,6 +24,7 @@ def losses_after(steps, lr, x):
     return np.mean(found)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("steps", "own_lr"), [(0, None), (3, None), (5, 0.02)])
 def test_clients_take_steps_before_they_are_evaluated(runtime, steps, own_lr):

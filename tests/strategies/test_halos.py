@@ -19,6 +19,7 @@ CLOCK = RegionClock("exponential", [0.1, 0.13, 0.2, 0.37, 0.9], 0.01, 1e4)
 FREE = {"region_latency_seconds": 0.0, "region_bandwidth_bytes": inf}
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(
     ("regions", "every", "merge", "latencies", "bandwidth"),

@@ -26,6 +26,7 @@ def column(result, name):
     return [row[name] for row in result.history]
 
 
+@pytest.mark.each_value(keep=["2-listed0-examples-0.4-vmapped"])
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("participation", [1.0, 0.4])
 @pytest.mark.parametrize(
@@ -46,6 +47,7 @@ def test_is_means_of_means(runtime, participation, regions, listed, weights):
         assert column(result, name) == [t // 3 * len(models) * SIZE for t in range(1, 9)]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("participation", [1.0, 0.6])
 @pytest.mark.parametrize(("regions", "every"), [(1, 3), (3, 1)])
 def test_one_region_or_a_global_mean_in_every_round_is_fedavg(participation, regions, every):

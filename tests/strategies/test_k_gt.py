@@ -15,6 +15,7 @@ from tests.support.strategies.decentralized import PROBLEM, from_the_minimum, se
 from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("graph", ["ring", "star", "one_peer_exponential"])
 def test_follows_the_paper(runtime, graph):
@@ -25,7 +26,13 @@ def test_follows_the_paper(runtime, graph):
     assert distance(result.server_state.correction.value, corrections) < 1e-12
 
 
-@pytest.mark.parametrize("base", [{}, {"momentum": 0.6, "nesterov": True, "weight_decay": 0.1}])
+@pytest.mark.parametrize(
+    "base",
+    [
+        pytest.param({}, marks=pytest.mark.slow),
+        {"momentum": 0.6, "nesterov": True, "weight_decay": 0.1},
+    ],
+)
 def test_on_the_complete_graph_it_is_vrl_sgd(base):
     assert gap(PROBLEM, k_gt(0.02, 4, "complete", **base), vrl_sgd(0.02, 4, **base)) < EXACT
     assert gap(PROBLEM, k_gt(0.02, 4, "ring", **base), vrl_sgd(0.02, 4, **base)) > DIFFERENT

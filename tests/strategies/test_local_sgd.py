@@ -3,7 +3,6 @@ import pytest
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.local_sgd import local_sgd
 from tests.oracles import local_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
@@ -15,8 +14,8 @@ def expected(problem=PROBLEM, p=PROBLEM.uniform, rates=(0.05,) * ROUNDS, period=
     return oracle.local_sgd(problem.gradients, problem.start, p, rates, periods, **options)
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 3, 10])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [1, 3, pytest.param(10, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("weights", ["uniform", "examples"])
 def test_follows_the_paper(period, weights):
     result = simulate(PROBLEM, local_sgd(0.05, period, weights=weights), ROUNDS)
@@ -27,10 +26,10 @@ def test_follows_the_paper(period, weights):
     assert distance(result.client_params, [x] * len(PROBLEM.sizes)) < 1e-12
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("buffers", ["keep", "reset", "average"])
 @pytest.mark.parametrize("nesterov", [False, True])
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 def test_momentum_and_what_a_synchronisation_does_to_it(buffers, nesterov, period):
     strategy = local_sgd(0.02, period, momentum=0.9, nesterov=nesterov, buffers=buffers)
     result = simulate(PROBLEM, strategy, ROUNDS)

@@ -8,7 +8,6 @@ from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from strategies.mime import mime
 from tests.oracles import mime as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import (
     distance,
     least_squares,
@@ -41,7 +40,7 @@ def data():
     return PROBLEM.features, PROBLEM.targets
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("lite", [False, True])
 @pytest.mark.parametrize(
     ("momentum", "server_lr", "weights"),

@@ -3,13 +3,12 @@ import pytest
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.minibatch_sgd import minibatch_sgd
 from tests.oracles import minibatch_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("weights", ["uniform", "examples"])
 @pytest.mark.parametrize(
     "momentum", [{}, {"momentum": 0.9}, {"momentum": 0.9, "nesterov": True}], ids=repr

@@ -12,6 +12,7 @@ from tests.support.strategies_in_conf import composed
 PROBLEM, SHAPES = two_layers(), [(3, 7), (1, 3)]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("beta", "mu", "nesterov"), [(0.9, 0.9, False), (0.5, 0.7, True)])
 def test_follows_the_paper(runtime, beta, mu, nesterov):

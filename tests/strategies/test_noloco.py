@@ -14,6 +14,7 @@ from tests.support.problems.least_squares import RUNTIMES, distance, least_squar
 PROBLEM = least_squares()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("count", [1, 4, 5])
 def test_follows_the_paper(runtime, count):
@@ -33,7 +34,7 @@ def test_two_clients_are_diloco_with_plain_momentum():
     assert distance(*(simulate(pair, one, 6).params for one in (noloco(0.03, 4), theirs))) < 1e-12
 
 
-@pytest.mark.parametrize("count", [2, 3, 6, 7])
+@pytest.mark.parametrize("count", [2, 3, pytest.param(6, marks=pytest.mark.slow), 7])
 def test_all_pairs_are_equally_likely(count):
     graph = as_graph("random_pairs:1")
     matrices = np.stack([graph.matrix(t, count) for t in range(600)])

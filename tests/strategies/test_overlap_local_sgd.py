@@ -5,7 +5,6 @@ from fedlocal import Clock
 from fedlocal.slots.compress import QSGD, Identity, TopK, error_feedback
 from strategies.overlap_local_sgd import overlap_local_sgd
 from tests.oracles import overlap_local_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
@@ -13,8 +12,8 @@ K = len(PROBLEM.sizes)
 ROUNDS = 6
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("alpha", [0.6, 0.1])
 @pytest.mark.parametrize("momentum", [0.0, 0.7])
 @pytest.mark.parametrize(("local_momentum", "nesterov"), [(0.0, True), (0.9, True), (0.5, False)])
@@ -34,6 +33,7 @@ def test_follows_the_paper(period, alpha, momentum, local_momentum, nesterov):
     assert distance(z, coming) > 1e-4
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("period", [1, 4])
 @pytest.mark.parametrize("alpha", [0.6, 0.1])
 def test_without_momentum_the_coming_anchor_is_the_mean(period, alpha):

@@ -43,6 +43,7 @@ def pairs(client, steps, size, t):
         yield first, second, 2 * a[halves[0]].T @ a[halves[0]] / len(halves[0])
 
 
+@pytest.mark.each_value(keep=["5-difference-vmapped"])
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("form", ["first_order", "difference"])
 @pytest.mark.parametrize("size", [1, 5, None])

@@ -21,6 +21,7 @@ def test_worked_example(server_lr, expected):
     assert distance(result.params, [expected]) < 1e-12
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("weight_decay", [0.0, 0.1])
 def test_follows_the_paper(runtime, weight_decay):

@@ -2,14 +2,13 @@ import pytest
 
 from strategies.post_local_sgd import post_local_sgd
 from tests.oracles import post_local_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 7
 
 
-@every_pair
+@pytest.mark.each_value(keep=["{'momentum': 0.9, 'nesterov': True}-3"])
 @pytest.mark.parametrize("switch_round", [0, 3, ROUNDS])
 @pytest.mark.parametrize(
     "momentum", [{}, {"momentum": 0.9}, {"momentum": 0.9, "nesterov": True}], ids=repr

@@ -5,7 +5,6 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.minibatch_sgd import minibatch_sgd
 from strategies.power_sgd import power_sgd
 from tests.oracles import power_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate
 from tests.support.problems.matrices import SHAPES, many_outputs
 
@@ -20,8 +19,8 @@ def follow(strategy, rates, period, rank, momentum):
     return result, x, e
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("rank", [1, 2, 3])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_follows_the_paper(period, rank, momentum):

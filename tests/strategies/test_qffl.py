@@ -19,6 +19,7 @@ PROBLEM = least_squares()
 K = len(PROBLEM.sizes)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("period", "q"), [(1, 1.0), (4, 0.1), (4, 5.0)])
 def test_is_algorithm_2(period, q, runtime):

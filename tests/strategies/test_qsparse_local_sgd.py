@@ -5,7 +5,6 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.qsparse_local_sgd import qsparse_local_sgd
 from tests.oracles import qsparse_local_sgd as oracle
 from tests.oracles.compressors import per_layer, scaled_sign, top_k
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
@@ -22,8 +21,8 @@ def check(strategy, rates, period, compress, problem=PROBLEM, **options):
     assert distance(-result.client_states.uplink.residual, memory) < 1e-12
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize(
     ("ours", "theirs"),

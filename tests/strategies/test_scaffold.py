@@ -16,7 +16,7 @@ PROBLEM = least_squares()
 ROUNDS = 6
 
 
-@every_pair
+@pytest.mark.each_value(keep=["0.4-4-0.6-II"])
 @pytest.mark.parametrize("option", ["I", "II"])
 @pytest.mark.parametrize(("period", "server_lr"), [(1, 1.0), (4, 1.0), (4, 0.6)])
 @pytest.mark.parametrize("participation", [1.0, 0.4])
@@ -64,6 +64,7 @@ def test_option_two_sends_nothing_but_the_model():
     assert both.downlink_bytes == one.downlink_bytes
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("option", ["I", "II"])
 @pytest.mark.parametrize("link", ["uplink", "downlink"])
 def test_c_stays_the_mean_behind_a_lossy_link(option, link):

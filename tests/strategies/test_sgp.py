@@ -6,7 +6,6 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.slots.mixing import as_graph
 from strategies.sgp import sgp
 from tests.oracles import sgp as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import (
     constant_gradients,
     distance,
@@ -41,8 +40,8 @@ def check(result, numerators, weights, x):
     assert distance(result.params, x.mean(0)) < 1e-12
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 3])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 3])
 @pytest.mark.parametrize("momentum", [0.0, 0.8])
 def test_one_peer_at_a_time(period, momentum):
     strategy = sgp(0.03, period, momentum=momentum)
@@ -52,8 +51,8 @@ def test_one_peer_at_a_time(period, momentum):
     assert distance(result.server_state.mixing.weights, np.ones(K)) < 1e-12
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 3])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 3])
 @pytest.mark.parametrize("momentum", [0.0, 0.8])
 def test_weights_where_senders_are_not_heard_equally(period, momentum):
     strategy = sgp(0.03, period, PUSH, momentum=momentum)

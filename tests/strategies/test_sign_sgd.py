@@ -10,7 +10,6 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.sign_sgd import sign_sgd
 from strategies.vrl_sgd import DriftCorrection
 from tests.oracles import sign_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
@@ -25,7 +24,7 @@ def check(strategy, rates, problem=PROBLEM, **options):
     return result
 
 
-@every_pair
+@pytest.mark.each_value(keep=["ScaledSign(toss=True)-even-0.9"])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("problem", [PROBLEM, EVEN], ids=["odd", "even"])
 @pytest.mark.parametrize("uplink", [ScaledSign(toss=True), ScaledSign(), Identity()], ids=repr)

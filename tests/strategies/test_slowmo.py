@@ -3,7 +3,6 @@ import pytest
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.slowmo import slowmo
 from tests.oracles import slowmo as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
@@ -17,7 +16,7 @@ def check(strategy, *arguments, **options):
     assert distance(result.client_params, [x] * 5) < 1e-12
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("period", [1, 4])
 @pytest.mark.parametrize(("alpha", "beta"), [(1.0, 0.5), (0.6, 0.8)])
 def test_follows_the_paper(period, alpha, beta):
@@ -25,8 +24,8 @@ def test_follows_the_paper(period, alpha, beta):
     check(strategy, [0.02] * ROUNDS, period, alpha, beta)
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("buffers", ["reset", "keep", "average"])
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_base_momentum_and_line_two(period, buffers, nesterov):

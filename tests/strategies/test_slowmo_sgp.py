@@ -17,6 +17,7 @@ from tests.support.strategies.decentralized import PROBLEM, RATE, sent
 from tests.support.strategies.gaps import EXACT, client_gap, gap
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("graph", ["one_peer_exponential", "erdos_renyi:0.4:2:directed"])
 @pytest.mark.parametrize(("momentum", "buffers"), [(0.0, "reset"), (0.6, "reset"), (0.6, "keep")])
 def test_follows_the_paper(graph, momentum, buffers):

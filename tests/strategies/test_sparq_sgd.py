@@ -15,7 +15,6 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.sparq_sgd import sparq_sgd
 from tests.oracles import sparq_sgd as oracle
 from tests.oracles.compressors import identity, scaled_sign, top_k
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
@@ -51,8 +50,8 @@ def check(strategy, etas, period, compress, c):
     return result, np.array(sent)
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 @pytest.mark.parametrize("c", [0.0, 300.0])
 def test_follows_the_paper(period, compressor, c):

@@ -14,6 +14,7 @@ from tests.support.strategies_in_conf import composed
 PROBLEM, SHAPES = two_layers(), [(3, 7), (1, 3)]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("chunk", "beta", "alpha"), [(64, 0.95, 1.0), (3, 0.6, 0.7)])
 def test_follows_the_paper(runtime, chunk, beta, alpha):

@@ -6,7 +6,6 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.squarm_sgd import squarm_sgd
 from tests.oracles import squarm_sgd as oracle
 from tests.oracles.compressors import identity, scaled_sign, top_k
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
@@ -32,7 +31,7 @@ def check(strategy, etas, compress, beta, c=0.0, gamma=0.3):
     assert distance(result.server_state.mixing.public_copies, hat) < 1e-12
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 @pytest.mark.parametrize("beta", [0.5, 0.9])
 @pytest.mark.parametrize("threshold", [0.0, 1000.0])

@@ -15,6 +15,7 @@ from fedlocal.slots.mixing.partial import PartialMean, restrict_to_mask
 from fedlocal.slots.period import ConstantPeriod
 from strategies import diloco, scaffold, streaming_diloco
 from tests.oracles import streaming as oracle
+from tests.support.choices import sample
 from tests.support.problems.least_squares import (
     RUNTIMES,
     distance,
@@ -27,6 +28,7 @@ PROBLEM = least_squares()
 THIRDS = [[0, 1, 2], [3, 4, 5], [6]]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(
     ("period", "parts", "stripes", "delay", "mix"),
@@ -47,7 +49,7 @@ def test_follows_the_paper(runtime, period, parts, stripes, delay, mix):
     assert distance(result.params, x) < 1e-12 and distance(result.client_params, models) < 1e-12
 
 
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize("runtime", sample(RUNTIMES, 2))
 def test_one_fragment_without_delay_is_diloco_to_the_bit(runtime):
     whole, streamed = (
         simulate(two_layers(), strategy, 5, batch_size=3, runtime=runtime)
@@ -64,7 +66,10 @@ def test_a_message_is_one_fragment_once_clients_have_the_model():
     assert [int(one.downlink_bytes.max()) - OVERHEAD for one in records] == [24 * 8] + [48] * 5
 
 
-@pytest.mark.parametrize(("delay", "seconds"), [(0, 10 + 3), (1, 9 + 3), (3, 10), (9, 10)])
+@pytest.mark.parametrize(
+    ("delay", "seconds"),
+    [(0, 10 + 3), (1, 9 + 3), (3, 10), pytest.param(9, 10, marks=pytest.mark.slow)],
+)
 def test_the_delay_hides_as_much_travel_as_its_steps_take(delay, seconds, tmp_path):
     clock = Clock(seconds_per_step=1.0, latency_seconds=1.5, bandwidth_bytes=np.inf)
     result = simulate(PROBLEM, streaming_diloco(0.03, 20, 2, delay), 4, clock=clock)

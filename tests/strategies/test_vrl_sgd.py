@@ -8,7 +8,6 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.slots.inner.sgd import Momentum
 from strategies.vrl_sgd import vrl_sgd
 from tests.oracles import vrl_sgd as oracle
-from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
@@ -30,7 +29,7 @@ def check(strategy, rates, periods, reach=None, **options):
     assert drift.abs().max() > 1e-2
 
 
-@pytest.mark.parametrize("period", [1, 4, 11])
+@pytest.mark.parametrize("period", [1, 4, pytest.param(11, marks=pytest.mark.slow)])
 def test_follows_the_paper(period):
     check(vrl_sgd(0.05, period), [0.05] * ROUNDS, [period] * ROUNDS)
 
@@ -46,8 +45,8 @@ def test_the_drift_uses_the_rate_of_its_own_round(warmup):
     check(vrl_sgd(StepRate(0.05, {3: 0.1}), 4, warmup=warmup), rates, periods)
 
 
-@every_pair
-@pytest.mark.parametrize("period", [1, 4])
+@pytest.mark.each_value
+@pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("nesterov", [False, True])
 @pytest.mark.parametrize("buffers", ["reset", "average"])
 def test_momentum_divides_by_the_effective_step(period, nesterov, buffers):
