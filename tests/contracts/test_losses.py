@@ -13,12 +13,23 @@ from tests.support.strategies_in_conf import NAMES, strategy_of
 
 LOSSES = {"moon": MOON, "fedntd": FedNTD, "fedlc": FedLC, "fedrs": FedRS, "feddecorr": FedDecorr}
 ONE_EACH = [*zip(NAMES, cycle(LOSSES), strict=False)]
+# These reach code of their own, and one of them is refused.
+KEPT = [
+    "fedala-fedlc",
+    "fedproto-moon",
+    "streaming_diloco-fedntd",
+    "mime-feddecorr",
+    "des_loc-feddecorr",
+]
 OTHERS = [pair for pair in product(NAMES, LOSSES) if pair not in ONE_EACH]
 
 
 @pytest.mark.parametrize(
     ("strategy", "loss"),
-    [*sample(ONE_EACH, 4), *(pytest.param(*pair, marks=pytest.mark.slow) for pair in OTHERS)],
+    [
+        *sample(ONE_EACH, 16, keep=KEPT),
+        *(pytest.param(*pair, marks=pytest.mark.slow) for pair in OTHERS),
+    ],
 )
 def test_strategies_and_losses(strategy, loss):
     method, given = strategy_of(strategy), {"rounds": 2, "loss": LOSSES[loss]()}

@@ -80,7 +80,9 @@ def test_training_moves_the_model(reference):
     assert float((end.server.anchor[0] - sim.start).abs().max()) > 1e-4
 
 
-@pytest.mark.parametrize("name", one_of_each("correction", "mixing"), indirect=True)
+@pytest.mark.parametrize(
+    "name", sample(one_of_each("correction", "mixing"), 6, keep=["scaffold", "mime"]), indirect=True
+)
 def test_grouping_changes_nothing(name, reference):
     # Groups of two leave one client over; other sizes take their turn.
     clients_per_batch = (2, 1, 2, 3)[NAMES.index(name) % 4]
@@ -88,7 +90,13 @@ def test_grouping_changes_nothing(name, reference):
     assert largest_difference(groups, reference[1][-1]) < 1e-12
 
 
-@pytest.mark.parametrize("name", one_of_each("correction", "uplink", "mixing"), indirect=True)
+@pytest.mark.parametrize(
+    "name",
+    sample(
+        one_of_each("correction", "uplink", "mixing"), 4, keep=["scaffold", "feddyn", "fedvarp"]
+    ),
+    indirect=True,
+)
 def test_loop_and_vmapped_agree_on_sampled_clients(name):
     try:
         strategy_of(name).check_participation(0.5)
@@ -120,7 +128,7 @@ def test_nothing_handed_in_is_changed_and_no_shape_or_dtype(name):
     check_rounds(simulation(name, dtype=torch.float32))
 
 
-@pytest.mark.parametrize("name", sample(NAMES, 4), indirect=True)
+@pytest.mark.parametrize("name", sample(NAMES, 10), indirect=True)
 def test_nothing_handed_in_is_changed_in_the_loop(name):
     check_rounds(simulation(name, Loop(), dtype=torch.float32))
 
@@ -134,7 +142,9 @@ def test_a_pickled_run_goes_on_to_the_same_bits(reference):
     assert resumed.sim_seconds == straight.sim_seconds
 
 
-@pytest.mark.parametrize("name", one_of_each("correction", "uplink", "mixing"), indirect=True)
+@pytest.mark.parametrize(
+    "name", sample(one_of_each("correction", "uplink", "mixing"), 5), indirect=True
+)
 def test_identical_clients_stay_identical(name):
     if name == "halos":
         pytest.skip("its servers step between arrivals of one instant")
@@ -158,6 +168,9 @@ def test_identical_clients_stay_identical(name):
     assert sim.population.collect_models(sim, state).shape == (4, len(sim.start))
 
 
+@pytest.mark.parametrize(
+    "name", sample(NAMES, 8, keep=["fedbuff", "fedproto", "flora"]), indirect=True
+)
 def test_result_is_what_the_api_promises(name):
     strategy = strategy_of(name)
     result = fedlocal.simulate(

@@ -41,7 +41,7 @@ from strategies.slowmo import slowmo
 from strategies.sparq_sgd import sparq_sgd
 from strategies.squarm_sgd import squarm_sgd
 from strategies.vrl_sgd import vrl_sgd
-from tests.support.choices import every_pair, sample
+from tests.support.choices import sample
 from tests.support.problems.least_squares import distance, least_squares, points, simulate
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
@@ -78,7 +78,8 @@ VARIANTS = [("scaffold", ("strategy.option=I",)), ("mime", ("strategy.lite=true"
 
 
 @pytest.mark.parametrize(
-    ("name", "options"), [*VARIANTS, *sample([(name, ()) for name in NAMES], 5)]
+    ("name", "options"),
+    [*VARIANTS, *sample([(name, ()) for name in NAMES], 31, keep=["flora-", "noloco-"])],
 )
 def test_weight_decay_is_an_l2_term_of_the_loss(name, options):
     none, some = (strategy_of(name, *options, f"strategy.weight_decay={w}") for w in (0.0, 0.1))
@@ -102,7 +103,7 @@ def options_of(name):
 
 
 @pytest.mark.parametrize(
-    ("name", "option"), sample([(n, o) for n in NAMES for o in options_of(n)], 7)
+    ("name", "option"), sample([(n, o) for n in NAMES for o in options_of(n)], 21)
 )
 def test_an_option_that_is_given_counts_or_is_refused(name, option):
     momenta = [key for key in options_of(name) if key.endswith("momentum")]
@@ -161,6 +162,7 @@ def test_effective_steps_are_what_a_constant_direction_makes(momentum, nesterov)
 # Limits.
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("base", BASES)
 @pytest.mark.parametrize("seed", [0, 7])
 def test_without_their_own_term_they_are_fedavg(base, seed):
@@ -183,7 +185,7 @@ def test_block_momentum_is_slow_momentum_on_any_base(base):
         assert gap(PROBLEM, blocks, slowmo(LR, H, 0.8, 0.5, **base, **options)) < EXACT
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("base", BASES)
 @pytest.mark.parametrize("weights", ["uniform", "examples"])
 @pytest.mark.parametrize("buffers", ["keep", "reset", "average"])
@@ -197,6 +199,7 @@ def test_compressed_methods_are_local_sgd_where_nothing_is_lost(base, weights, b
     assert gap(PROBLEM, every, double_squeeze(LR, whole, whole, **options)) < EXACT
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("weights", ["uniform", "examples"])
 @pytest.mark.parametrize("base", BASES)
 def test_schedules_and_slow_steps_weigh_as_local_sgd_does(base, weights):
@@ -242,6 +245,7 @@ def test_row_4_one_step_is_synchronous_momentum_with_averaged_buffers(base):
     assert gap(PROBLEM, vrl_sgd(LR, 1, **base), minibatch_sgd(LR, **base)) > DIFFERENT
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("base", BASES)
 @pytest.mark.parametrize("seed", [0, 7])
 def test_row_5_holds_on_any_base(base, seed):
@@ -273,7 +277,7 @@ CORRECTED = {
 }
 
 
-@pytest.mark.parametrize("name", CORRECTED)
+@pytest.mark.parametrize("name", sample(CORRECTED, 6, keep=["vrl", "scaffold", "feddyn"]))
 def test_corrected_methods_arrive_at_the_regularised_optimum(name):
     end = simulate(APART, CORRECTED[name], ROUNDS, evaluate=AT_THE_END).params
     assert distance(end, optimum(APART, APART.uniform, 0.1)) < 1e-8
@@ -299,7 +303,7 @@ def two_quadratics():
     return replace(problem, features=features, targets=targets, start=np.array([5.0])), 1.5
 
 
-@every_pair
+@pytest.mark.each_value
 @pytest.mark.parametrize("nesterov", [False, True])
 @pytest.mark.parametrize("make", [vrl_sgd, scaffold])
 def test_small_steps_with_momentum_do_not_diverge(make, nesterov):

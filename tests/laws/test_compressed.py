@@ -28,6 +28,7 @@ from strategies.power_sgd import power_sgd
 from strategies.qsparse_local_sgd import qsparse_local_sgd
 from strategies.sign_sgd import sign_sgd
 from tests.laws.domain import ROUNDS, crowds, law, momenta, periods, rates, runtimes, seeds
+from tests.support.choices import sample
 from tests.support.problems.least_squares import (
     RUNTIMES,
     constant_gradients,
@@ -311,7 +312,7 @@ EVERYONE = {
 }
 
 
-@pytest.mark.parametrize("name", EVERYONE)
+@pytest.mark.parametrize("name", sample(EVERYONE, 3))
 def test_permuting_clients_permutes_their_states(name):
     problem, order = many_outputs(), [3, 0, 4, 1, 2]
     shuffled = replace(

@@ -38,6 +38,7 @@ from tests.laws.domain import (
     runtimes,
     seeds,
 )
+from tests.support.choices import sample
 from tests.support.problems.least_squares import (
     Problem,
     distance,
@@ -360,7 +361,7 @@ def test_rounds_without_a_barrier_are_refused(name):
         replace(CONTROLLED[name], timing=Timing.ASYNCHRONOUS)
 
 
-@pytest.mark.parametrize("name", CONTROLLED)
+@pytest.mark.parametrize("name", sample(CONTROLLED, 3))
 def test_permuting_clients_changes_nothing(name):
     problem, order = least_squares(), [3, 0, 4, 1, 2]
     shuffled = replace(

@@ -227,6 +227,7 @@ def test_one_client_has_nobody_to_mix_with(lr, period, graph, beta, seed):
         assert simulate(problem, strategy, 1).ledger.uplink_bytes == 0
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("make", [d_pasgd, sgp])
 @pytest.mark.parametrize("graph", ["ring", "exponential", "one_peer_exponential"])
 def test_turning_a_circle_turns_the_models(make, graph):

@@ -173,6 +173,7 @@ def test_row_15_no_round_mixes_the_mean_away(problem, compressor, graph, step, t
     assert distance(result.params, result.client_states.mixing.own.mean(0)) < EXACT
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
 @pytest.mark.parametrize("order", ["mix_first", "compress_first"])
 def test_row_15_on_curved_losses_round_by_round(compressor, order):
@@ -287,6 +288,7 @@ def disagreement(step, compressor, graph, num_clients, rounds=80) -> list[float]
     return found
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("graph", ["ring", "complete"])
 @pytest.mark.parametrize("rule", [ChocoStep, SparqStep])
 @pytest.mark.parametrize("compressor", [TopK(0.1), ScaledSign(), Identity()], ids=str)

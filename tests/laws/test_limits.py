@@ -52,6 +52,7 @@ from tests.laws.domain import (
 )
 from tests.oracles.lookahead import lookahead
 from tests.oracles.scaffold import scaffold
+from tests.support.choices import sample
 from tests.support.problems.least_squares import (
     constant_gradients,
     distance,
@@ -286,7 +287,7 @@ COMPRESSORS = {
 }
 
 
-@pytest.mark.parametrize("name", COMPRESSORS)
+@pytest.mark.parametrize("name", sample(COMPRESSORS, 3, keep=["top"]))
 def test_row_17_error_feedback_loses_nothing(name):
     # x + mean_i e_i + E moves by the mean gradient alone, whatever was sent. Residuals here are
     # "what is still owed to the model", the negative of the papers' before - after.
@@ -518,7 +519,7 @@ EVERYONE = {
 }
 
 
-@pytest.mark.parametrize("name", EVERYONE)
+@pytest.mark.parametrize("name", sample(EVERYONE, 3, keep=["vrl_sgd", "double_compression"]))
 def test_permuting_clients_permutes_their_states(name):
     problem, order = least_squares(), [3, 0, 4, 1, 2]
     shuffled = replace(
@@ -547,7 +548,7 @@ STATELESS = {
 }
 
 
-@pytest.mark.parametrize("name", STATELESS)
+@pytest.mark.parametrize("name", sample(STATELESS, 4, keep=["slowmo", "fedopt"]))
 def test_any_cohort_of_identical_clients_gives_the_same_model(name):
     problem, strategy = identical_clients(), STATELESS[name]
     everyone = simulate(problem, strategy, 4, runtime="loop").params
