@@ -190,7 +190,11 @@ def table(here):
 
 @pytest.mark.parametrize(
     ("own", "builtin", "by_clients"),
-    [("Mine", "fedavg", False), ("Mine", "fedavg", True), ("Alone", "local_only", True)],
+    [
+        pytest.param("Mine", "fedavg", False, marks=pytest.mark.slow),
+        ("Mine", "fedavg", True),
+        ("Alone", "local_only", True),
+    ],
 )
 def test_stored_predictions_are_those_of_built_in_methods(own, builtin, by_clients, summary, table):
     for name in (f"mine.{own}", builtin):

@@ -1,7 +1,7 @@
 """The contexts of fedlocal, of `aggregate` and of the caller do not change what a hook computes."""
 
 from contextlib import contextmanager, nullcontext
-from functools import partial
+from functools import cache, partial
 
 import pytest
 import torch
@@ -20,6 +20,11 @@ MODES = {
     "autocast": partial(torch.autocast, "cpu"),
     "disabled autocast": partial(torch.autocast, "cpu", enabled=False),
 }
+
+
+@cache
+def train_default(rounds):
+    return run(Method(), rounds=rounds).model.state_dict()
 
 
 def take_mixed_steps(model):
@@ -138,7 +143,7 @@ def test_a_dispatch_mode_sees_the_clients_only_if_the_caller_entered_it():
     ],
 )
 def test_the_default_method_warns_of_a_missing_private_name(name, monkeypatch):
-    expected = run(Method(), rounds=1).model.state_dict()
+    expected = train_default(1)
     monkeypatch.delattr(name)
     with pytest.warns(UserWarning, match=f"lacks {name.rpartition('.')[2]}, so"):
         found = run(Method(), rounds=1).model.state_dict()
@@ -148,7 +153,7 @@ def test_the_default_method_warns_of_a_missing_private_name(name, monkeypatch):
 @pytest.mark.parametrize("name", ["_version", "_post_accumulate_grad_hooks"])
 @pytest.mark.filterwarnings("ignore:torch .* lacks")
 def test_the_default_method_runs_without_a_private_attribute_of_tensors(name, monkeypatch):
-    expected = run(Method()).model.state_dict()
+    expected = train_default(3)
     missing = property(lambda tensor: tensor.renamed, lambda tensor, value: None)
     monkeypatch.setattr(torch.Tensor, name, missing)
     assert_close(run(Method()).model.state_dict(), expected, atol=0)

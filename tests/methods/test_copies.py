@@ -54,6 +54,7 @@ LAYERS = {
 }
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("mode", ["stop", "skip"])
 @pytest.mark.parametrize("layer", LAYERS)
 def test_the_bits_are_those_of_hooks_that_get_copies(layer, mode):

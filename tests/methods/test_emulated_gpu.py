@@ -20,7 +20,12 @@ from tests.support.methods.problem import (
 
 
 @pytest.mark.parametrize(
-    ("name", "kind"), [("scaffold_method", "Scaffold"), ("fd", "FD"), ("feddf", "FedDF")]
+    ("name", "kind"),
+    [
+        ("scaffold_method", "Scaffold"),
+        pytest.param("fd", "FD", marks=pytest.mark.slow),
+        ("feddf", "FedDF"),
+    ],
 )
 def test_the_numbers_are_those_of_the_cpu(name, kind, gpu):
     method = getattr(load_example(name), kind)(0.2, 2)

@@ -90,9 +90,13 @@ def assert_same_run(found, expected):
         assert {key: ours.get(key) for key in theirs} == pytest.approx(theirs, abs=1e-10)
 
 
+# Together they draw every condition, optimizer and rate.
+QUICK_SEEDS = 3, 11, 54, 103, 137, 143, 184, 240, 281, 292
+
+
 @pytest.mark.filterwarnings("ignore:.*unused")
 @pytest.mark.parametrize(
-    "seed", [*range(24), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(24, 300))]
+    "seed", [n if n in QUICK_SEEDS else pytest.param(n, marks=pytest.mark.slow) for n in range(300)]
 )
 def test_random_protocols(seed, tmp_path):
     rng = random.Random(seed)
@@ -167,7 +171,10 @@ def test_recipes(recipe):
     )
 
 
-@pytest.mark.parametrize("uplink", ["topk", "qtopk uplink.compressor.sparsifier.ratio=0.1"])
+@pytest.mark.parametrize(
+    "uplink",
+    ["topk", pytest.param("qtopk uplink.compressor.sparsifier.ratio=0.1", marks=pytest.mark.slow)],
+)
 def test_top_k_with_ties(uplink):
     """The digits have constant pixels, whose weights get equal updates."""
     compare_commands(f"K=10 rounds=12 uplink={uplink}")

@@ -186,6 +186,7 @@ def move_clients(monkeypatch):
     return lambda: monkeypatch.setattr(ClientRunner, "train", train)
 
 
+@pytest.mark.each_value(keep=["closure-Built", "shared state-Built"])
 @pytest.mark.parametrize("kind", [Built, Kept])
 @pytest.mark.parametrize("case", SETUPS)
 def test_a_setup_holds_as_in_a_plain_loop(kind, case, tmp_path, move_clients):

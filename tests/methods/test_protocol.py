@@ -48,7 +48,7 @@ def train_alone(self, client, message):
     return take_steps(client, torch.optim.SGD(client.model.parameters(), self.lr))
 
 
-@pytest.mark.parametrize("nesterov", [False, True])
+@pytest.mark.parametrize("nesterov", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_the_gallerys_scaffold_equals_the_built_in_one(nesterov):
     options = {"momentum": 0.8, "nesterov": nesterov, "weight_decay": 0.05}
     settings = {"model": create_mlp(nn.BatchNorm1d(8)), "clip_norm": 0.5, "participation": 0.5}

@@ -50,6 +50,7 @@ class Bypassing(fedlocal.Method):
         return model.state_dict()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("is_manual", [False, True])
 @pytest.mark.parametrize(
     ("settings", "expected"),

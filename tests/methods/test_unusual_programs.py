@@ -48,6 +48,7 @@ def compute_half_square(output, target):
     return (output - target).square().sum(-1).mean() / 2
 
 
+@pytest.mark.each_value(keep=["one-hot-list"])
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(
     "targets",
@@ -88,6 +89,7 @@ RAW_PAIRS = {
 }
 
 
+@pytest.mark.each_value(keep=["missing targets-loader"])
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("name", RAW_PAIRS)
 def test_streamed_values_reach_a_model_that_handles_them(name, form, caplog):

@@ -38,7 +38,9 @@ def counts_of(labels, num_clients, seed, alpha, min_size=10):
     return label_histogram(dirichlet(labels, num_clients, seed, alpha, min_size, True), labels)
 
 
-@pytest.mark.parametrize(("num_clients", "alpha"), [(10, 0.5), (16, 0.1), (20, 0.1)])
+@pytest.mark.parametrize(
+    ("num_clients", "alpha"), [(10, 0.5), pytest.param(16, 0.1, marks=pytest.mark.slow), (20, 0.1)]
+)
 def test_the_statistics_are_those_of_the_published_rule(num_clients, alpha):
     rng = np.random.default_rng(0)
     ours = np.array([summary(counts_of(CIFAR, num_clients, s, alpha)) for s in range(DRAWS)])

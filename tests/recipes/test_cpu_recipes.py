@@ -4,6 +4,7 @@ import csv
 import gzip
 import json
 import re
+import struct
 
 import numpy as np
 import pytest
@@ -57,12 +58,20 @@ def test_mcmahan_mnist_is_not_comparable():
     assert "learning rates" in record["incomparable"][0]
 
 
-def test_mnist_is_resized_as_in_the_code_of_vrl_sgd():
+def test_mnist_is_resized_as_in_the_code_of_vrl_sgd(tmp_path):
     root = find_real_data("MNIST").parent
     packed = (root / "MNIST/raw/t10k-images-idx3-ubyte.gz").read_bytes()
     images = np.frombuffer(gzip.decompress(packed), np.uint8, offset=16).reshape(-1, 28, 28)
     resized = torch.stack([to_tensor(resize(to_pil_image(x), [32, 32])) for x in images[:50]])
-    torch.testing.assert_close(mnist(root, size=32).x_test[:50], (resized - 0.1307) / 0.3081)
+    # A folder with these images alone, since the loader resizes all that it finds.
+    (raw := tmp_path / "MNIST/raw").mkdir(parents=True)
+    for part in ("train", "t10k"):
+        header = struct.pack(">4i", 2051, 50, 28, 28)
+        (raw / f"{part}-images-idx3-ubyte").write_bytes(header + images[:50].tobytes())
+        (raw / f"{part}-labels-idx1-ubyte").write_bytes(
+            struct.pack(">2i", 2049, 50) + bytes(range(10)) * 5
+        )
+    torch.testing.assert_close(mnist(tmp_path, size=32).x_test, (resized - 0.1307) / 0.3081)
 
 
 @pytest.mark.parametrize("size", [0, 31.5, "32", True, 10_000])

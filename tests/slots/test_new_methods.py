@@ -21,6 +21,7 @@ from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
 from strategies import local_sgd, vrl_sgd
+from tests.support.choices import sample
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()
@@ -94,7 +95,7 @@ def test_a_method_from_elsewhere_does_what_it_says(runtime):
     assert result.server_state.mixing.turn.flatten().tolist() == [i == ROUNDS % K for i in range(K)]
 
 
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize("runtime", sample(RUNTIMES, 2))
 def test_shipped_pieces_fill_its_other_slots(runtime):
     lossy = replace(MEDIAN, uplink=ErrorFeedback(TopK(0.5)))
     result = simulate(PROBLEM, lossy, ROUNDS, runtime=runtime)

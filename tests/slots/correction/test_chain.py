@@ -85,11 +85,9 @@ ALONE = {
 @pytest.mark.parametrize("name", ALONE)
 def test_a_part_gives_the_same_numbers_as_alone_to_the_bit(name):
     alone = ALONE[name]
+    one = simulate(PROBLEM, alone, 4, batch_size=2)
     for chain in (Chain(alone.correction), Chain(NoCorrection(), alone.correction, NoCorrection())):
-        one, other = (
-            simulate(PROBLEM, replace(alone, correction=correction), 4, batch_size=2)
-            for correction in (alone.correction, chain)
-        )
+        other = simulate(PROBLEM, replace(alone, correction=chain), 4, batch_size=2)
         assert torch.equal(one.params, other.params)
         states = [
             [*leaves((result.client_states.correction, result.server_state.correction))]
@@ -209,6 +207,7 @@ def test_the_command_line_puts_one_before_the_strategys_own(strategy, correction
     assert chosen.correction == Chain(*parts)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(
     "strategy", ["anytime_minibatch", "fedcm", "mime", "scaffold", *sample(OTHERS, len(OTHERS))]

@@ -48,6 +48,7 @@ def average(kept, shift):
     return np.einsum("t,ktp->p", weights, kept) / (len(kept) * weights.sum())
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("shift", [0.0, 1.0, 100.0])
 def test_is_the_average_of_stichs_theorem(runtime, shift):
@@ -63,6 +64,7 @@ def test_is_the_average_of_stichs_theorem(runtime, shift):
         assert distance(mine, average(theirs[None], shift)) < 1e-12
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("buffers", ["keep", "reset", "average"])
 def test_what_becomes_of_buffers_does_not_touch_the_sums(runtime, buffers):

@@ -23,6 +23,7 @@ METHODS = {
 }
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 @pytest.mark.parametrize("name", METHODS)
 def test_both_forms_reach_the_same_models(name, runtime):

@@ -252,6 +252,7 @@ def test_what_it_stands_and_what_not(rule):
         assert moved(8, 1e9) > 1e6 or isinstance(rule, Krum)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("rule", [Median, TrimmedMean, GeometricMedian, Krum, MultiKrum, Bulyan])
 @pytest.mark.parametrize("size", [2, 3])
 def test_groups_of_unequal_size_stand_as_many(rule, size):

@@ -2,6 +2,7 @@
 
 import warnings
 from dataclasses import dataclass, replace
+from functools import cache
 
 import numpy as np
 import pytest
@@ -122,25 +123,31 @@ class Normalised(nn.Sequential):
         super().__init__(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
 
 
+def train_normalised(rule):
+    """Return the normalization layer. Inputs of the liar are a thousand times as large."""
+    clients = [(x * (1 if k < 6 else 1000), y) for k, (x, y) in enumerate(seven_clients())]
+    torch.manual_seed(0)
+    given = Normalised(), clients, local_sgd(0.01, 2), 3
+    options = {"loss": nn.MSELoss(), "progress": False, "device": "cpu"}
+    return fedlocal.simulate(*given, mixing=rule, **options).model[1]
+
+
+@cache
+def measure_plain_variance():
+    return train_normalised(None).running_var.max()
+
+
 @pytest.mark.parametrize(
     "rule", [*RULES, FLTrust(root=next(seven_clients()))], ids=lambda rule: type(rule).__name__
 )
 def test_running_statistics_are_medians(rule):
-    """Inputs of the liar are a thousand times as large."""
-    clients = [(x * (1 if k < 6 else 1000), y) for k, (x, y) in enumerate(seven_clients())]
-    torch.manual_seed(0)
-    model = Normalised()
-    given = clients, local_sgd(0.01, 2), 3
-    options = {"loss": nn.MSELoss(), "progress": False, "device": "cpu"}
-    result = fedlocal.simulate(model, *given, mixing=rule, **options)
-    norm = result.model[1]
+    norm = train_normalised(rule)
     assert norm.num_batches_tracked == 6
     assert 0 < norm.running_var.min() and norm.running_var.max() < 10
-    plain = fedlocal.simulate(model, *given, **options)
-    assert plain.model[1].running_var.max() > 1000
+    assert measure_plain_variance() > 1000
 
 
-@pytest.mark.parametrize("runtime", ["loop", "vmapped"])
+@pytest.mark.parametrize("runtime", [pytest.param("loop", marks=pytest.mark.slow), "vmapped"])
 def test_a_rule_that_drops_nobody_is_the_mean(runtime):
     problem = least_squares()
     expected = simulate(problem, local_sgd(0.05, 3), 4, runtime=runtime).params
