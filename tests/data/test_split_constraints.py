@@ -55,7 +55,7 @@ def sets_of(line, name):
     "more",
     [
         "dataset.client=site",
-        "partition=iid K=3",
+        pytest.param("partition=iid K=3", marks=pytest.mark.slow),
         "K=3 partition.min_size=3 dataset.limit=300",
         "K=2 partition=iid dataset.target=day dataset.drop=[outcome] model=linear",
         "K=3 partition=iid dataset.preparation=public.json",

@@ -42,7 +42,9 @@ both_kinds = pytest.mark.parametrize("method", [FEDAVG, fedlocal.Method(lr=LR, p
 
 
 def run(method, batch_size=SIZES, clients=PAIRS, rounds=ROUNDS, layer=nn.Identity, **options):
-    given = create_model(layer), clients, method, rounds, batch_size
+    model = create_model(layer)
+    model.tried_once = layer is nn.Identity
+    given = model, clients, method, rounds, batch_size
     return fedlocal.simulate(*given, device="cpu", progress=False, **options)
 
 

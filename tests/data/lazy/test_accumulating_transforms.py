@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from functools import partial
+from itertools import product
 
 import numpy as np
 import pytest
@@ -14,15 +15,15 @@ from tests.support.data.streamed_sets import simulate
 from tests.support.methods.problem import TEST
 
 WARNING = "changes stored values in place. Such changes accumulate"
-pytestmark = pytest.mark.parametrize(
-    ("kind", "copies"),
-    [
-        (fedavg, False),
-        (fedavg, True),
-        (Method, False),
-        pytest.param(Method, True, marks=pytest.mark.slow),
-    ],
-)
+
+
+def vary_kinds(*kept):
+    """Return a mark with both kinds of method, with and without a copy; all but `kept` are slow."""
+    rows = [
+        pytest.param(*row, marks=() if row in kept else pytest.mark.slow)
+        for row in product([fedavg, Method], [False, True])
+    ]
+    return pytest.mark.parametrize(("kind", "copies"), rows)
 
 
 def cut_out(x):
@@ -62,12 +63,14 @@ def collate(transform, examples):
     return default_collate([(transform(x), y) for x, y in examples])
 
 
+@vary_kinds((fedavg, False), (fedavg, True))
 @pytest.mark.parametrize("name", TRANSFORMS)
 def test_each_transform(name, kind, copies, caplog):
     simulate(kind(period=1), [Stored(TRANSFORMS[name], copies)], stream=True)
     assert caplog.text.count(WARNING) == (not copies)
 
 
+@vary_kinds((Method, False))
 @pytest.mark.parametrize("form", ["loaded", "workers", "loader", "test set"])
 def test_each_form_of_a_set(form, kind, copies, caplog):
     examples = Stored(cut_out, copies)
@@ -81,6 +84,8 @@ def test_each_form_of_a_set(form, kind, copies, caplog):
     assert caplog.text.count(WARNING) == (not copies)
 
 
+@pytest.mark.each_value(keep=["0-fedavg-False", "0-fedavg-True", "1-fedavg-False"])
+@vary_kinds((fedavg, False), (fedavg, True), (Method, False))
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_collate_fn(workers, kind, copies, caplog):
     examples = Stored(torch.as_tensor, copies)
@@ -92,6 +97,7 @@ def test_a_collate_fn(workers, kind, copies, caplog):
     assert caplog.text.count(WARNING) == (not copies)
 
 
+@vary_kinds((fedavg, False), (fedavg, True), (Method, False))
 def test_a_write_that_replaces_the_last_one_is_harmless(kind, copies, caplog):
     def redraw(x):
         x[0] = torch.rand(())

@@ -17,7 +17,9 @@ import fedlocal
 from fedlocal import Evaluate, Method
 from strategies import fedavg, mime
 
-pytestmark = pytest.mark.parametrize("kind", [fedavg, Method])
+both_kinds = pytest.mark.parametrize("kind", [fedavg, Method])
+# For tests of the workers, which serve both kinds alike and are slow to start.
+one_kind = pytest.mark.parametrize("kind", [pytest.param(fedavg, marks=pytest.mark.slow), Method])
 X, Y = torch.eye(13, dtype=torch.float64), torch.arange(13) % 2
 PAIRS = TensorDataset(X, Y)
 
@@ -50,6 +52,8 @@ def add_noise(held, row):
     return X[row] + torch.rand(13) + np.random.rand() + random.random()
 
 
+@pytest.mark.each_value
+@both_kinds
 @pytest.mark.parametrize(
     "options",
     [
@@ -71,6 +75,8 @@ class Oversampler:
         return (random.choice([1, 1, 1, 4, 7, 10]) for _ in range(self.length))
 
 
+@pytest.mark.each_value
+@both_kinds
 @pytest.mark.parametrize(
     "options",
     [
@@ -86,12 +92,14 @@ def test_a_custom_sampler_only_selects_the_rows_and_is_named(kind, options, capl
     assert [*options][-1] in warning and "only selects" in warning
 
 
+@both_kinds
 def test_a_custom_sampler_sets_the_length_of_an_epoch(kind):
     loader = DataLoader(PAIRS, 2, sampler=Oversampler(14))
     assert run(kind(epochs=1), [loader]).history[-1]["local_steps"] == 7
 
 
 @pytest.mark.each_value
+@both_kinds
 @pytest.mark.parametrize(("size", "drops", "steps"), [(4, True, 6), (4, False, 7), (20, True, 2)])
 def test_drop_last_shortens_epochs_and_no_evaluation(kind, size, drops, steps):
     loader = DataLoader(PAIRS, size, drop_last=drops)
@@ -100,6 +108,7 @@ def test_drop_last_shortens_epochs_and_no_evaluation(kind, size, drops, steps):
     assert (row["local_steps"], row["test_count"]) == (steps, 13)
 
 
+@both_kinds
 def test_weights_set_draws_and_epoch_but_not_the_weight_of_the_client(kind):
     sampler = data.WeightedRandomSampler([3, 1, *[0] * 11], 2000)
     other = DataLoader(PAIRS, 3, sampler=data.SubsetRandomSampler([2, 3, 4]))
@@ -111,12 +120,14 @@ def test_weights_set_draws_and_epoch_but_not_the_weight_of_the_client(kind):
         run(mime(), [DataLoader(PAIRS, 4, sampler=sampler)])
 
 
+@both_kinds
 def test_weights_without_replacement_repeat_no_example_in_an_epoch(kind):
     sampler = data.WeightedRandomSampler([100, *[1] * 12], 6, replacement=False)
     shares = count_draws(kind, DataLoader(PAIRS, 2, sampler=sampler), epochs=1)
     assert Counter(shares) == {0.5: 6, 0.0: 7}
 
 
+@both_kinds
 def test_pinned_memory_and_a_distributed_sampler_are_quiet(kind, caplog):
     sampler = data.DistributedSampler(PAIRS, num_replicas=3, rank=1)
     shares = count_draws(kind, DataLoader(PAIRS, 1, sampler=sampler, pin_memory=True), epochs=1)
@@ -124,6 +135,7 @@ def test_pinned_memory_and_a_distributed_sampler_are_quiet(kind, caplog):
     assert caplog.messages == []
 
 
+@both_kinds
 @pytest.mark.parametrize("option", [{"in_order": False}, {"generator": torch.Generator()}])
 def test_an_unused_option_is_named_once(kind, option, caplog):
     run(kind(period=1), [DataLoader(PAIRS, 4, shuffle=True, **option)] * 2)
@@ -131,6 +143,7 @@ def test_an_unused_option_is_named_once(kind, option, caplog):
     assert next(iter(option)) in warning
 
 
+@one_kind
 def test_workers_call_the_loaders_init_function(kind):
     def open_file(worker):
         data.get_worker_info().dataset.held = X
@@ -141,6 +154,7 @@ def test_workers_call_the_loaders_init_function(kind):
     assert found.params.equal(run(kind(period=2), [PAIRS], batch_size=4).params)
 
 
+@one_kind
 def test_a_batch_that_a_worker_cannot_send_is_read_here(kind, monkeypatch, caplog):
     def fail(*given, **named):
         raise RuntimeError("No space left on device")
@@ -151,6 +165,7 @@ def test_a_batch_that_a_worker_cannot_send_is_read_here(kind, monkeypatch, caplo
 
 
 @pytest.mark.each_value(keep=["default_rng-Method"])
+@both_kinds
 @pytest.mark.parametrize("create", [None, np.random.default_rng, np.random.RandomState])
 def test_the_seed_fixes_loaded_transforms_for_every_method(kind, create, caplog):
     def train(kind, seed):
@@ -163,6 +178,7 @@ def test_the_seed_fixes_loaded_transforms_for_every_method(kind, create, caplog)
 
 
 @pytest.mark.each_value
+@both_kinds
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("name", ["test", "validation", "client_test", "evaluate"])
 def test_an_augmented_evaluation_set_is_named(kind, name, stream, caplog):
@@ -174,6 +190,7 @@ def test_an_augmented_evaluation_set_is_named(kind, name, stream, caplog):
 
 
 @pytest.mark.each_value
+@both_kinds
 @pytest.mark.parametrize("create", [np.random.default_rng, np.random.RandomState, random.Random])
 def test_generators_that_start_equal_stay_equal(kind, create):
     def transform(generators, row):
@@ -199,6 +216,7 @@ class LateGenerator:
 
 
 @pytest.mark.each_value
+@both_kinds
 @pytest.mark.parametrize(
     "create", [LateGenerator, lambda: partial(mask_inputs, generator=torch.Generator())]
 )
@@ -210,6 +228,7 @@ def test_the_generator_of_a_collator_follows_the_seed(kind, create):
     assert train(0, 0).equal(train(2, 0)) and not train(0, 0).equal(train(0, 1))
 
 
+@both_kinds
 def test_a_dataset_that_overwrites_its_rows_is_detected(kind, caplog):
     def create():
         return [Transformed(lambda stored, row: stored[row].div_(2), 2 * X)]
@@ -220,11 +239,13 @@ def test_a_dataset_that_overwrites_its_rows_is_detected(kind, caplog):
     assert "changes its stored values" in caplog.text
 
 
+@both_kinds
 def test_a_loaded_dataset_that_no_seed_repeats_is_detected(kind, caplog):
     run(kind(period=1), [Transformed(lambda _, row: X[row] + np.random.default_rng().random())])
     assert "differs between two reads" in caplog.text
 
 
+@both_kinds
 def test_class_lists_are_compared_behind_wrappers(kind, caplog):
     first, second = TensorDataset(X, Y), TensorDataset(X, Y)
     first.class_to_idx, second.class_to_idx = {"ant": 0, "bee": 1}, {"bee": 0}
@@ -233,6 +254,7 @@ def test_class_lists_are_compared_behind_wrappers(kind, caplog):
 
 
 @pytest.mark.each_value
+@both_kinds
 @pytest.mark.parametrize("change", ["label", "period", "drop_last"])
 def test_another_run_does_not_resume(kind, change, tmp_path):
     def train(change):
@@ -249,24 +271,28 @@ def test_another_run_does_not_resume(kind, change, tmp_path):
         train(change)
 
 
+@both_kinds
 def test_generated_sets_do_not_repeat_one_another(kind):
     generated = Transformed(add_noise)
     row = run(kind(period=1), [generated], test=generated, validation=generated).history[-1]
     assert len({row["train_loss"], row["test_loss"], row["validation_loss"]}) == 3
 
 
+@both_kinds
 def test_a_loader_keeps_boolean_targets(kind):
     loader = DataLoader(TensorDataset(X, torch.stack([Y == 1, Y > 1], 1)), 13)
     result = run(kind(1.0, 1), [loader], loss=lambda output, mask: -output[mask].sum())
     assert result.model.weight.equal(torch.stack([Y, 0 * Y]).double())
 
 
+@both_kinds
 def test_repeated_indices_and_a_random_collator_of_the_test_set_warn(kind, caplog):
     test = DataLoader(PAIRS, 4, collate_fn=LateGenerator())
     run(kind(period=1), [DataLoader(PAIRS, 2, sampler=[0, 1, 1])], test=test)
     assert "sampler repeats examples" in caplog.text and "test: scores are measured" in caplog.text
 
 
+@one_kind
 def test_workers_start_under_the_start_method_of_joblib(kind):
     pytest.importorskip("joblib.externals.loky")
     before = multiprocessing.get_start_method(allow_none=True)

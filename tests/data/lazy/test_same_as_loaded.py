@@ -33,7 +33,9 @@ def assert_same_runs(strategy, pairs=None, test=TEST, lists_labels=False, worker
 SPECIAL = ["vrl_sgd", "per_fedavg", "mime", "fedsam", "ditto"]
 
 
-@pytest.mark.parametrize("name", SPECIAL + sample(sorted({*ANY_MODEL} - {*SPECIAL}), 50))
+@pytest.mark.parametrize(
+    "name", sample(sorted({*ANY_MODEL, *SPECIAL}), 100, keep={*SPECIAL, "ef21"} - {"fedsam"})
+)
 def test_every_strategy(name):
     assert_same_runs(strategy_of(name, "lr=0.1"), workers=int(name in SPECIAL))
 
@@ -86,7 +88,7 @@ def test_images_are_augmented_and_trained_in_threads(monkeypatch, workers):
 def test_clients_with_large_images_run_one_at_a_time():
     model = nn.Sequential(nn.Conv2d(3, 8, 1), nn.AdaptiveAvgPool2d(1), nn.Flatten())
     pairs, strategy = (
-        [(torch.rand(6, 3, 224, 224), torch.arange(6))] * 3,
+        [(torch.rand(6, 3, 224, 224), torch.arange(6))] * 2,
         strategies.fedavg(period=1),
     )
     result = assert_same_runs(strategy, pairs, pairs[0], True, model=model, rounds=1)

@@ -54,9 +54,17 @@ def read_metrics(folder):
 @pytest.mark.parametrize(
     "more",
     [
-        "dataset.normalize=standard dtype=float64 dataset.limit=20 partition=iid",
-        "dataset.folds=3 dataset.fold=1 dataset.validation_fraction=0.2 evaluate.clients=true",
+        pytest.param(
+            "dataset.normalize=standard dtype=float64 dataset.limit=20 partition=iid",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            "dataset.folds=3 dataset.fold=1 dataset.validation_fraction=0.2 evaluate.clients=true",
+            marks=pytest.mark.slow,
+        ),
         "strategy=mine.Mine dataset.validation_fraction=0.3 dataset.public_examples=2",
+        "dataset.normalize=standard dtype=float64 dataset.limit=20 partition=iid dataset.folds=3"
+        " dataset.fold=1 dataset.validation_fraction=0.2 evaluate.clients=true",
     ],
 )
 def test_a_streamed_folder_gives_the_loaded_run(summary, here, more):

@@ -53,7 +53,9 @@ def classify(model, batch):
     return model(x), y
 
 def net(input_shape, num_outputs):
-    return torch.nn.Linear(90, 2)
+    model = torch.nn.Linear(90, 2)
+    model.tried_once = True
+    return model
 
 def load():
     data = tag(plain())
@@ -101,7 +103,7 @@ def group(rows, order=(0, 1, 2)):
 @pytest.mark.parametrize(
     ("result", "rows"),
     [
-        ("data", ALL),
+        pytest.param("data", ALL, marks=pytest.mark.slow),
         ("Subset(Subset(data, rows.flip(0)), np.arange(1, 41))", range(49, 89)),
         ("Subset(data, range(50, 90)) + Subset(data, [4, 0])", [0, 4, *range(50, 90)]),
         (
@@ -131,7 +133,7 @@ def test_numbers_name_clients_in_numeric_order(ids, caplog):
 @pytest.mark.parametrize(
     ("result", "line"),
     [
-        ("split(plain())", ""),
+        pytest.param("split(plain())", "", marks=pytest.mark.slow),
         ("split(plain()), (x, y)", FORWARD),
         ("split(plain()), plain()", "dataset.stream=true K=null"),
         ("[DataLoader(one, 4) for one in split(plain())]", "partition=natural"),
@@ -161,7 +163,11 @@ def test_clients_get_their_test_examples(result, order, names):
 
 @pytest.mark.parametrize(
     ("result", "line"),
-    [("data", ""), ("data", "K=null partition=iid"), ("tag(data, {'a', 'b'})", "K=3")],
+    [
+        pytest.param("data", "", marks=pytest.mark.slow),
+        ("data", "K=null partition=iid"),
+        ("tag(data, {'a', 'b'})", "K=3"),
+    ],
 )
 def test_other_partitions_keep_their_split_and_warn(result, line, caplog):
     expected = list_rows(build_job("plain()", line))
@@ -248,6 +254,7 @@ def test_targets_of_a_hugging_face_dataset_serve_only_the_partition():
     assert sorted(list_rows(job)) == sorted(group(np.concatenate(list_rows(before)).tolist()))
 
 
+@pytest.mark.parametrize("job", [0, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("result", "split"),
     [
@@ -255,18 +262,18 @@ def test_targets_of_a_hugging_face_dataset_serve_only_the_partition():
         ("[DataLoader(one, 4) for one in split(data, order=(2, 0, 1))], data", "K=null"),
     ],
 )
-def test_sweeps_resumes_and_flower_keep_the_clients(cli, here, result, split):
+def test_sweeps_resumes_and_flower_keep_the_clients(cli, here, result, split, job):
     write(result)
     run = *RUN.split(), split, "evaluate.clients=true"
     methods = "fedavg", "fedlocal.Method"
     sweep = f"strategy={','.join(methods)}", "rounds=1", "hydra.sweep.dir=sweep"
     assert cli("-m", *(one for one in run if one != "rounds=2"), *sweep).code == 0
-    for job, method in enumerate(methods):
-        assert cli(f"resume=sweep/{job}", "rounds=2").code == 0
-        model = run_flower(here / method, [*run, f"strategy={method}"], [{}] * 3)
-        assert are_equal(model, load_file(f"sweep/{job}/model.safetensors"))
-        for folder in (f"sweep/{job}", method):
-            assert [*pd.read_csv(f"{folder}/clients.csv")["name"].unique()] == ["a", "b", "c"]
+    method = methods[job]
+    assert cli(f"resume=sweep/{job}", "rounds=2").code == 0
+    model = run_flower(here / method, [*run, f"strategy={method}"], [{}] * 3)
+    assert are_equal(model, load_file(f"sweep/{job}/model.safetensors"))
+    for folder in (f"sweep/{job}", method):
+        assert [*pd.read_csv(f"{folder}/clients.csv")["name"].unique()] == ["a", "b", "c"]
 
 
 def test_ids_that_a_wrapper_forwards_get_a_warning():

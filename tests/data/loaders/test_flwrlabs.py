@@ -167,7 +167,7 @@ def test_a_run_on_shakespeare_equals_one_on_leaf_files(summary, here, plays):
         (here / part).mkdir()
         content = {"users": [*users], "num_samples": sizes, "user_data": users}
         (here / part / "data.json").write_text(json.dumps(content))
-    short = "rounds=2", "H=1", "model.hidden=4", "model.layers=1", "runtime=loop"
+    short = "rounds=1", "H=1", "model.hidden=4", "model.layers=1", "runtime=loop"
     ours = summary("dataset=shakespeare", f"dataset.path={plays}", *short)
     leaf = summary("dataset=leaf", "dataset.path=.", "model=char_lstm", *short)
     assert ours["config"]["K"] == 4

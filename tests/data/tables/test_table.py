@@ -204,12 +204,12 @@ def test_classes_that_are_whole_numbers_are_predicted_as_such(written):
 @pytest.mark.parametrize(
     "aside",
     [
-        "dataset.validation_fraction=0.25",
-        "evaluate.clients=true",
+        pytest.param("dataset.validation_fraction=0.25", marks=pytest.mark.slow),
+        pytest.param("evaluate.clients=true", marks=pytest.mark.slow),
         "evaluate.clients=true dataset.validation_fraction=0.25",
         "evaluate.clients=true dataset.limit=60",
         "evaluate.clients=true dataset.client=owner partition=natural dataset.test=test.csv",
-        "dataset.limit=60",
+        pytest.param("dataset.limit=60", marks=pytest.mark.slow),
     ],
 )
 def test_examples_that_a_run_sets_aside_are_not_fitted(written, monkeypatch, aside):

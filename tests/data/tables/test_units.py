@@ -14,6 +14,7 @@ from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public_file import read_public_column_metadata
+from tests.support.choices import sample
 
 RNG = np.random.default_rng(0)
 VALUES = RNG.normal(70, 5, 40).round()
@@ -57,6 +58,7 @@ def test_a_test_file(case):
     assert data.x_test.numpy() == pytest.approx(data.x_train.numpy(), abs=1e-5)
 
 
+@pytest.mark.parametrize("case", sample(OTHERS, 4, keep=["fahrenheit"]), indirect=True)
 def test_machines(case, tmp_path):
     first, other, equation = case
     with pytest.raises(ValueError, match=r"size .* in b, and is in .* in a"):

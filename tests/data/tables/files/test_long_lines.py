@@ -8,7 +8,7 @@ from fedlocal.data.tables.files.layout import MAX_COLUMNS
 from fedlocal.utils.reading import read_numeric_table
 
 
-@pytest.mark.parametrize("separator", ", ")
+@pytest.mark.parametrize("separator", [",", pytest.param(" ", marks=pytest.mark.slow)])
 def test_a_table_beyond_the_limit_of_columns_is_refused(tmp_path, separator):
     (tmp_path / "a.csv").write_text(f"1{separator}" * MAX_COLUMNS + "1")
     with pytest.raises(ValueError, match="line 1: more than 10,000,000 columns"):

@@ -66,7 +66,13 @@ def write(
     path.write_bytes(gzip.compress(content, mtime=0) if rng.random() < 0.2 else content)
 
 
-@pytest.mark.parametrize("signs", SIGNS)
+@pytest.mark.parametrize(
+    "signs",
+    [
+        pytest.param(one, marks=pytest.mark.slow if one in [(";", "."), ("\t", ",")] else ())
+        for one in SIGNS
+    ],
+)
 def test_habits(tmp_path, signs):
     for seed, (encoding, header) in enumerate(product(ENCODINGS, [True, True, False])):
         rng = np.random.default_rng([seed, SIGNS.index(signs)])
