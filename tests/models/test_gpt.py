@@ -86,10 +86,15 @@ def test_gradient_of_every_tensor_is_the_slope_of_the_oracle(checkpointing):
         assert (parameter.grad.numpy() * step).sum() == pytest.approx((up - down) / 2, abs=1e-14)
 
 
-@pytest.mark.each_value
+@pytest.mark.each_value(keep=["runtime2-False"])
 @pytest.mark.parametrize("checkpointing", [False, True])
 @pytest.mark.parametrize(
-    "runtime", ["loop", "vmapped", Vmapped(executor="vectorised", program="recorded")]
+    "runtime",
+    [
+        pytest.param("loop", marks=pytest.mark.slow),
+        "vmapped",
+        Vmapped(executor="vectorised", program="recorded"),
+    ],
 )
 def test_a_run_equals_a_plain_loop(runtime, checkpointing):
     clients, test, plain = [windows(4, seed) for seed in range(3)], windows(3, 9), build()

@@ -72,8 +72,12 @@ def test_vmap_over_stacked_parameters_equals_looping(case):
     [
         ("text_cnn", torch.float32),
         *(
-            # The GRU with two layers runs all the code of that with one.
-            pytest.param(case, torch.float64, marks=pytest.mark.slow if case == "char_gru" else ())
+            # The test of vmap has every model; the runtimes treat them alike.
+            pytest.param(
+                case,
+                torch.float64,
+                marks=() if case in ("text_cnn", "char_lstm") else pytest.mark.slow,
+            )
             for case in CASES
         ),
     ],

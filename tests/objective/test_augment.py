@@ -21,7 +21,7 @@ from fedlocal.vectors.rng import Purpose, create_generator
 from strategies import fedavg, local_sgd, mime, scaffold
 from tests.support.choices import sample
 from tests.support.flower.rig import Rig, in_process
-from tests.support.problems.pictures import SHAPE, SIZES, simulation
+from tests.support.problems.pictures import SHAPE, SIZES, picture_model, simulation
 from tests.support.runs import advanced, final, largest_difference
 from tests.support.strategies_in_conf import ANY_MODEL, NAMES, one_of_each, strategy_of
 
@@ -147,7 +147,9 @@ def test_a_run_sees_crops_of_its_own_pictures():
     ),
 )
 def test_runtimes_agree_beside_every_strategy(name):
-    options = {"augment": CropFlip(2), "clip_norm": 0.5, "rounds": 2}
+    model = picture_model()
+    model.tried_once = True
+    options = {"model": model, "augment": CropFlip(2), "clip_norm": 0.5, "rounds": 2}
     loop, vmapped = (
         final(simulation(strategy_of(name), runtime, **options)) for runtime in (Loop(), Vmapped())
     )

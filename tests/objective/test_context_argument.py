@@ -31,9 +31,12 @@ def own(output, target, context=None):
     return plain if context is None else plain + output.square().mean()
 
 
-@pytest.mark.each_value
+@pytest.mark.each_value(keep=["direct-fedproto"])
 @pytest.mark.parametrize("method", [local_sgd, fedproto])
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize(
+    "runtime",
+    [pytest.param(one, marks=pytest.mark.slow if one == "loop" else ()) for one in RUNTIMES],
+)
 def test_a_setting_of_its_own_is_left_out(method, runtime, caplog):
     ends = []
     for loss in (own, F.cross_entropy):

@@ -47,6 +47,7 @@ def clip(gradient, norm):
     return gradient if length <= norm else gradient * (norm / length)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("mu", [0.0, 0.3])
 def test_clipped_before_the_correction(runtime, mu):
@@ -196,7 +197,12 @@ def test_bf16_with_other_losses(outputs):
 
 
 @pytest.mark.parametrize(
-    "runtime", [Loop(), Vmapped(program="direct"), Vmapped(program="recorded")]
+    "runtime",
+    [
+        pytest.param(Loop(), marks=pytest.mark.slow),
+        Vmapped(program="direct"),
+        Vmapped(program="recorded"),
+    ],
 )
 def test_products_of_local_steps_alone_may_be_in_tf32(runtime):
     seen = {"steps": set(), "evaluations": set()}
@@ -285,8 +291,9 @@ def digest(model, **options):
 def test_every_tensor_of_a_model_counts_in_the_digest(name, options):
     model = nn.Sequential(nn.Linear(5, 6), nn.BatchNorm1d(6), nn.Linear(6, 3))
     model.register_buffer("table", torch.ones(2, dtype=torch.bfloat16))
-    assert digest(model, **options) == digest(deepcopy(model), **options)
-    assert digest(model, **options) != digest(changed(model, name), **options)
+    original = digest(model, **options)
+    assert original == digest(deepcopy(model), **options)
+    assert original != digest(changed(model, name), **options)
 
 
 def test_from_the_configuration():

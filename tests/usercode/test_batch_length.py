@@ -12,6 +12,7 @@ from fedlocal.objective.checks.rowwise_check import is_output_batch_independent
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd, mime
+from tests.support.choices import sample
 from tests.support.usercode import plain
 
 torch.manual_seed(0)
@@ -45,7 +46,7 @@ def run(limit: int, runtime: Any, strategy: Any = None, rounds: int = 2, **more:
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.parametrize("limit", sample(LIMITS, 7, keep=["27", "31", "40"]))
 def test_padding_never_changes_the_number_of_examples(limit):
     loop, vmapped = (run(limit, runtime) for runtime in ("loop", Vmapped(program="direct")))
     wanted = plain.local_sgd(
@@ -58,13 +59,13 @@ def test_padding_never_changes_the_number_of_examples(limit):
     assert ("differ in size" in vmapped.executor) == (limit < 32)
 
 
-@pytest.mark.parametrize("limit", [30, 40, 60])
+@pytest.mark.parametrize("limit", [30, pytest.param(40, marks=pytest.mark.slow), 60])
 def test_full_gradients_are_those_of_all_examples(limit):
     loop, vmapped = (run(limit, r, mime(0.1, 3)) for r in ("loop", Vmapped(program="direct")))
     assert (loop.params - vmapped.params).abs().max() < 1e-13
 
 
-@pytest.mark.parametrize("limit", [30, 40, 60])
+@pytest.mark.parametrize("limit", [30, pytest.param(40, marks=pytest.mark.slow), 60])
 def test_diagnostics_are_those_of_all_examples(limit):
     name = "gradient_variance"
     loop, vmapped = (
@@ -74,7 +75,7 @@ def test_diagnostics_are_those_of_all_examples(limit):
     assert loop == pytest.approx(vmapped, rel=1e-12)
 
 
-@pytest.mark.parametrize("limit", LIMITS)
+@pytest.mark.parametrize("limit", sample(LIMITS, 7, keep=["27"]))
 def test_a_set_is_scored_whole_if_its_batches_would_be_centred(limit):
     test = (torch.randn(90, 4).double(), torch.randint(0, 3, (90,)))
     model = Centred(limit).double()

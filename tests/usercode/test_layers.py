@@ -176,7 +176,9 @@ def distances(make, pairs, runtimes, buffers) -> dict[str, float]:
     return found
 
 
-@pytest.mark.parametrize("name", sample(NORMS | OTHERS, 9))
+@pytest.mark.parametrize(
+    "name", sample(NORMS | OTHERS, 50, keep=["batch_norm_2d", "weight_norm", "gru"])
+)
 def test_every_runtime_is_plain_local_sgd(name):
     found = apart(*(NORMS | OTHERS)[name])
     assert max(found.values()) <= 1e-12, found
@@ -202,7 +204,10 @@ def test_personal_buffers_are_each_clients_own():
     assert float((whole[0] - whole[1]).abs().max()) > 0.1
 
 
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize(
+    "runtime",
+    [pytest.param(one, marks=() if one == "direct" else pytest.mark.slow) for one in RUNTIMES],
+)
 def test_what_is_frozen_neither_moves_nor_travels(runtime):
     model = plain.seeded(frozen_backbone)
     result = trained(model, clients(4), RUNTIMES[runtime])

@@ -108,7 +108,10 @@ def test_a_personal_head_is_fedper(runtime, loss):
     assert result.history[-1]["train_loss"] == pytest.approx(total / count, rel=1e-12)
 
 
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize(
+    "runtime",
+    [pytest.param(one, marks=() if one == "recorded" else pytest.mark.slow) for one in RUNTIMES],
+)
 def test_a_personal_head_beside_averaged_buffers(runtime):
     def make() -> nn.Module:
         return Headed(nn.BatchNorm1d(6))

@@ -14,6 +14,7 @@ from fedlocal.slots import Period, Rate
 from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.slots.period import Epochs
 from strategies import local_sgd, scaffold, vrl_sgd
+from tests.support.choices import sample
 from tests.support.strategies_in_conf import ANY_MODEL, one_of_each, strategy_of
 
 RUNTIMES = {
@@ -117,8 +118,12 @@ METHODS = {
 
 @pytest.mark.parametrize(
     ("method", "runtime"),
-    [(method, "loop") for method in METHODS]
-    + [("vrl_sgd_with_momentum", runtime) for runtime in ("direct", "recorded")],
+    sample(
+        [(method, "loop") for method in METHODS]
+        + [("vrl_sgd_with_momentum", runtime) for runtime in ("direct", "recorded")],
+        6,
+        keep=["vrl_sgd_with_momentum-loop", "vrl_sgd_with_momentum-recorded"],
+    ),
 )
 def test_two_phases_are_fedrep(method, runtime):
     strategy, momentum, reach = METHODS[method]

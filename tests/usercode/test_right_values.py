@@ -35,7 +35,7 @@ def test_a_branch_on_values(runtime):
     assert plain.largest(dict(ours.model.state_dict()), expected.tensors) <= 1e-12
 
 
-@pytest.mark.parametrize("counts", [False, True])
+@pytest.mark.parametrize("counts", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_numbers_get_squared_error(counts):
     x = torch.linspace(-1, 1, 80, dtype=torch.float64).reshape(20, 4)
     y = 5 * x.sum(1)
@@ -119,7 +119,7 @@ def test_l2_is_given_or_else_that_of_the_model():
     assert alone.history[-1]["train_loss"] == pytest.approx(without, rel=1e-12)
 
 
-@pytest.mark.parametrize("runtime", ["direct", "recorded"])
+@pytest.mark.parametrize("runtime", ["direct", pytest.param("recorded", marks=pytest.mark.slow)])
 def test_a_normalised_layer_in_bfloat16(runtime):
     """Run for many clients as for one, with errors of the size of bfloat16."""
     pairs = [(x.float(), y) for x, y in clients(4)]

@@ -109,7 +109,10 @@ def close_to_plain(make, runtime, loss=F.cross_entropy) -> bool:
     return plain.largest(dict(result.model.state_dict()), expected.tensors) <= 1e-12
 
 
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize(
+    "runtime",
+    [pytest.param(one, marks=() if one == "recorded" else pytest.mark.slow) for one in RUNTIMES],
+)
 def test_a_checkpoint_changes_nothing(runtime):
     once, again = (
         run(lambda again=again: Deep(again), RUNTIMES[runtime]).params for again in (False, True)
@@ -242,7 +245,10 @@ class Masked(nn.Module):
         return self.last((self.score(x) + self.mask).softmax(1) * x)
 
 
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize(
+    "runtime",
+    [pytest.param(one, marks=() if one == "recorded" else pytest.mark.slow) for one in RUNTIMES],
+)
 def test_a_frozen_mask_may_be_infinite(runtime):
     assert close_to_plain(lambda: Masked(False), runtime)
     ends = [run(lambda p=p: Masked(p), RUNTIMES[runtime]).params for p in (False, True)]
@@ -303,7 +309,10 @@ def ranked(output: Tensor, target: Tensor) -> Tensor:
     return output[target == 1].mean() - output[target != 1].square().mean().sqrt()
 
 
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize(
+    "runtime",
+    [pytest.param(one, marks=pytest.mark.slow if one == "loop" else ()) for one in RUNTIMES],
+)
 def test_sizes_that_depend_on_values(runtime):
     assert close_to_plain(lambda: Deep(False), runtime, ranked)
     executor = run(lambda: Deep(False), RUNTIMES[runtime], ranked).executor

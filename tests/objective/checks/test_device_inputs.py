@@ -35,7 +35,10 @@ def test_only_a_direct_argument_of_fused_attention_needs_alignment():
     assert find_parameters_to_align(DryRun(model, F.cross_entropy, X, Y)) == {"query"}
 
 
-@pytest.mark.parametrize("forward", [None, lambda model, batch: (model(batch[0]), batch[1])])
+@pytest.mark.parametrize(
+    "forward",
+    [pytest.param(None, marks=pytest.mark.slow), lambda model, batch: (model(batch[0]), batch[1])],
+)
 def test_such_a_parameter_is_aligned_and_trained(forward, monkeypatch):
     def attend(query, key, value):
         assert query.is_cpu or query.storage_offset() == 0

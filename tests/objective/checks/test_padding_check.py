@@ -137,12 +137,14 @@ OTHERS = {
     "the mean of the batch": (lambda: Coupled(lambda h: 0.1 * h.mean(0)), F.cross_entropy),
     "a buffer that counts": (Warmed, F.cross_entropy),
 }
+# These couple the examples only after some training.
+LATE = "flooding", "a threshold on pairs", "a buffer that counts"
 
 
 @pytest.mark.parametrize("name", OTHERS)
 def test_others_are_not(name):
     make, loss = OTHERS[name]
-    rate = {"rounds": 10, "evaluate": Evaluate(every=10)} if "sum" not in name else {}
+    rate = {"rounds": 10, "evaluate": Evaluate(every=10)} if name in LATE else {}
     assert "differ in size" in compared(make, classes(4), loss, **rate)
 
 

@@ -17,6 +17,7 @@ from fedlocal.objective.checks.trial_memory import (
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.tracing.rounding import EagerReferenceCall
 from strategies import fedavg
+from tests.support.choices import sample
 
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(40) % 3
@@ -65,7 +66,7 @@ def test_trials_follow_the_batch_sizes(kind, batch, evaluation, accumulate):
     assert max(seen[False]) <= max(8, evaluation)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", sample(KINDS, 5, keep=["forward", "method"]))
 def test_a_run_needs_memory_only_for_its_own_batches(kind, caplog):
     found = run(build_model(lambda count: exhaust() if count > 2 else None), **KINDS[kind])
     expected = run(build_model(), **KINDS[kind])
@@ -75,7 +76,9 @@ def test_a_run_needs_memory_only_for_its_own_batches(kind, caplog):
     assert "memory" not in caplog.text
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(one, marks=pytest.mark.slow if one == "forward" else ()) for one in KINDS]
+)
 def test_accumulation_needs_memory_only_for_one_micro_batch(kind):
     tight = build_model(lambda count: exhaust() if count > 1 else None)
     found = run(tight, 4, 1, accumulate=4, **KINDS[kind])

@@ -103,7 +103,9 @@ def test_trials_clients_and_evaluations_read_the_callers_frozen_tensors(tmp_path
     assert model[0].weight.requires_grad
 
 
-@pytest.mark.parametrize(("dtype", "most"), [(None, 2.6), ("bfloat16", 1.3)])
+@pytest.mark.parametrize(
+    ("dtype", "most"), [pytest.param(None, 2.6, marks=pytest.mark.slow), ("bfloat16", 1.3)]
+)
 def test_a_gpu_holds_one_copy_of_the_base(tmp_path, monkeypatch, dtype, most):
     monkeypatch.setattr(upcasting, "_BLOCK_ON_GPU", 1 << 16)
     monkeypatch.setattr(upcasting, "_BLOCK_ON_CPU", 1 << 16)
@@ -322,7 +324,11 @@ def test_a_model_in_bfloat16_computes_as_it_is_without_the_setting(bases):
     assert result.model(draw_tokens()[0][0]).dtype == torch.bfloat16
 
 
-@pytest.mark.parametrize("options", [{}, {"dtype": "float64"}, {"accumulate": 2}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [pytest.param({}, marks=pytest.mark.slow), {"dtype": "float64"}, {"accumulate": 2}],
+    ids=str,
+)
 def test_any_module_computes_with_frozen_parameters_in_16_bits(options):
     model, plain = make_network(), train(make_network(), **options)
     model[1].bfloat16()

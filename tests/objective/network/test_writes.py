@@ -110,20 +110,30 @@ def test_a_frozen_parameter_is_refused_when_it_changes():
         train(model, rounds=1, steps=140, frozen=["bias"])
 
 
-def keep(update, initial):
-    return Writer(lambda m, h: setattr(m, "state", update(m.state, h.detach())), state=initial)
+class Keeper(nn.Linear):
+    """Updates an attribute in train mode. It has no buffer, for whose writes a trial would wait."""
+
+    def __init__(self, update, initial):
+        super().__init__(4, 4)
+        self.update, self.state = update, initial
+
+    def forward(self, x):
+        h = super().forward(x)
+        if self.training:
+            self.state = self.update(self.state, h.detach())
+        return h
 
 
 STATES = {
-    "number": lambda: keep(lambda n, h: n + 1, 0),
-    "array": lambda: keep(lambda n, h: n + 1, np.zeros(1)),
-    "tensor": lambda: keep(lambda n, h: n + 1, torch.zeros(())),
-    "tensor in place": lambda: keep(lambda n, h: n.add_(1), torch.zeros(())),
-    "unchanged maximum": lambda: keep(lambda top, h: top.maximum(h.max()), torch.tensor(99.0)),
-    "number of the first batch": lambda: keep(lambda std, h: std or h.std().item(), None),
+    "number": lambda: Keeper(lambda n, h: n + 1, 0),
+    "array": lambda: Keeper(lambda n, h: n + 1, np.zeros(1)),
+    "tensor": lambda: Keeper(lambda n, h: n + 1, torch.zeros(())),
+    "tensor in place": lambda: Keeper(lambda n, h: n.add_(1), torch.zeros(())),
+    "unchanged maximum": lambda: Keeper(lambda top, h: top.maximum(h.max()), torch.tensor(99.0)),
+    "number of the first batch": lambda: Keeper(lambda std, h: std or h.std().item(), None),
     "queue": lambda: Writer(lambda m, h: m.state.append(h.detach()), state=deque(maxlen=9)),
     "dict": lambda: Writer(lambda m, h: m.state.update(n=m.state["n"] + 1), state={"n": 0}),
-    "object": lambda: keep(lambda old, h: SimpleNamespace(n=old.n + 1), SimpleNamespace(n=0)),
+    "object": lambda: Keeper(lambda old, h: SimpleNamespace(n=old.n + 1), SimpleNamespace(n=0)),
     "cached weights": lambda: Writer(
         lambda m, h: h + 0 * m.state.setdefault("bias", m.bias.detach().clone()), state={}
     ),
@@ -194,8 +204,8 @@ HARMLESS = {
     "cache in a dict": lambda: Writer(
         lambda m, h: h * m.cache.setdefault(len(h), torch.full(h.shape, 2.0)), cache={}
     ),
-    "last features": lambda: keep(lambda _, h: h, None),
-    "batch size": lambda: keep(lambda _, h: len(h), None),
+    "last features": lambda: Keeper(lambda _, h: h, None),
+    "batch size": lambda: Keeper(lambda _, h: len(h), None),
     "moved buffer": lambda: Writer(lambda m, h: setattr(m, "shift", m.shift.to(h))),
     "recomputed constant": lambda: Writer(lambda m, h: setattr(m, "shift", h.new_zeros(4))),
     "LSTM": lambda: Writer(lambda m, h: m.lstm(h[None])[0][0], lstm=nn.LSTM(4, 4)),

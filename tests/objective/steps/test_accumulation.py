@@ -54,7 +54,10 @@ def flat(output, target):
     return F.cross_entropy(output.flatten(0, 1), target.flatten())
 
 
-@pytest.mark.parametrize("runtime", RUNTIMES)
+@pytest.mark.parametrize(
+    "runtime",
+    [pytest.param(one, marks=pytest.mark.slow if one == "vmapped" else ()) for one in RUNTIMES],
+)
 def test_steps_on_tokens_are_those_of_a_plain_loop(runtime):
     model, clients = texts()
     given = {"loss": flat, "clip_norm": 0.5, "runtime": RUNTIMES[runtime]}
@@ -70,7 +73,7 @@ def test_steps_on_tokens_are_those_of_a_plain_loop(runtime):
     torch.testing.assert_close(found.params, vector(model.parameters()), rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("parts", [3, 100])
+@pytest.mark.parametrize("parts", [3, pytest.param(100, marks=pytest.mark.slow)])
 def test_adamw_with_ignored_targets(parts):
     loss = CrossEntropy(ignore_index=-100)
     assert_same(*texts(), parts, strategy=adamw(0.01, eps=1e-3), loss=loss, clip_norm=0.5)
@@ -84,7 +87,13 @@ def test_short_batches_that_are_padded(runtime, strategy):
     assert_same(network(), numbers(1, 4, 20), 3, **given)
 
 
-@pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(WEIGHTS), CrossEntropy(WEIGHTS.tolist())])
+@pytest.mark.parametrize(
+    "loss",
+    [
+        nn.CrossEntropyLoss(WEIGHTS),
+        pytest.param(CrossEntropy(WEIGHTS.tolist()), marks=pytest.mark.slow),
+    ],
+)
 def test_class_weights_and_personal_parameters(loss):
     assert_same(network(), numbers(9, 20), 4, loss=loss, personal=["2"], l2=0.1)
 

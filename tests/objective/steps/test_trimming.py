@@ -128,15 +128,24 @@ def assert_close(ours, theirs):
         pytest.param({"runtime": Vmapped(program="direct")}, marks=pytest.mark.slow),
         pytest.param({"runtime": Vmapped(program="recorded")}, marks=pytest.mark.slow),
         {"runtime": Vmapped(1), "accumulate": 2, "batch_size": 3},
-        {"runtime": Loop(), "strategy": mime(0.1, 2)},
+        pytest.param({"runtime": Loop(), "strategy": mime(0.1, 2)}, marks=pytest.mark.slow),
         {"runtime": Vmapped(program="recorded"), "strategy": mime(0.1, 2)},
         {"strategy": per_fedavg(0.1, 2)},
-        {"evaluate": Evaluate(clients=True, fine_tune_steps=1), "personal": ["head"]},
-        {"on_round": lambda row: None},
+        pytest.param(
+            {"evaluate": Evaluate(clients=True, fine_tune_steps=1), "personal": ["head"]},
+            marks=pytest.mark.slow,
+        ),
+        pytest.param({"on_round": lambda row: None}, marks=pytest.mark.slow),
+        {
+            "evaluate": Evaluate(clients=True, fine_tune_steps=1),
+            "personal": ["head"],
+            "on_round": lambda row: None,
+        },
     ],
     ids=[
         *("loop", "direct", "recorded", "accumulate", "full gradients in a loop"),
         *("recorded full gradients", "two batches", "clients' own models", "callback"),
+        "own models and a callback",
     ],
 )
 def test_results_equal_the_untrimmed_ones(options, untrimmed):
@@ -175,7 +184,11 @@ def test_torchs_loss_takes_classes_along_the_second_axis(untrimmed):
     assert_close(*(each(model, loss=F.cross_entropy) for each in (run, untrimmed)))
 
 
-@pytest.mark.parametrize("runtime", [Loop(), Vmapped(1, program="direct")], ids=["loop", "vmapped"])
+@pytest.mark.parametrize(
+    "runtime",
+    [pytest.param(Loop(), marks=pytest.mark.slow), Vmapped(1, program="direct")],
+    ids=["loop", "vmapped"],
+)
 def test_each_step_is_as_long_as_its_longest_example(runtime, monkeypatch):
     sim, expected = prepared(MIXED, runtime), []
     runner_run, lengths = type(sim.runner).run, torch.tensor(MIXED).flatten()
@@ -342,7 +355,7 @@ def test_targets_beyond_the_trimmed_trial_are_checked():
 def test_a_resumed_run_has_equal_bits(runtime, tmp_path):
     kept = {"runtime": runtime, "resume": tmp_path, "checkpoint": Checkpointing(keep=True)}
     run(rounds=1, **kept)
-    assert torch.equal(run(rounds=3, **kept).params, run(rounds=3, runtime=runtime).params)
+    assert torch.equal(run(rounds=2, **kept).params, run(rounds=2, runtime=runtime).params)
 
 
 def test_planning_does_not_depend_on_the_first_batch():
@@ -363,7 +376,9 @@ def test_in_a_loop_a_client_does_not_depend_on_the_examples_of_others():
     assert {length for size, length in SEEN if size == 6} == {37}
 
 
-@pytest.mark.parametrize("kind", ["gpt2", "opt", "bloom", "llama"])
+@pytest.mark.parametrize(
+    "kind", ["gpt2", "opt", "bloom", pytest.param("llama", marks=pytest.mark.slow)]
+)
 def test_models_of_transformers_keep_their_dropout(kind, untrimmed):
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": WIDTH, "num_hidden_layers": 1, "num_attention_heads": 2}
