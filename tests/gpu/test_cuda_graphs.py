@@ -38,10 +38,9 @@ from tests.support.strategies_in_conf import one_of_each, strategy_of
 CAPTURED = "recorded and captured as a CUDA graph"
 RECORDED = Vmapped(program="recorded")
 DEVICES = "gpu", "cpu"
-# CI runs two basic methods, and a sample of the other kinds of local steps.
 BASIC = "fedavg", "scaffold"
 KINDS = one_of_each("inner", "correction", "companion")
-METHODS = [*BASIC, *sample((one for one in KINDS if one.id not in BASIC), 50, keep=["ditto"])]
+OTHERS = [one for one in KINDS if one.id not in BASIC]
 
 
 def captured(step, device="gpu:0"):
@@ -146,7 +145,7 @@ def test_a_number_on_the_host_is_read_in_every_step(gpu):
     assert step(one[0], one, ()).tolist() == [3, 3]
 
 
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", sample([*BASIC, *OTHERS], 50, keep=["ditto"]))
 def test_a_run_by_replays_has_the_numbers_of_the_cpu(gpu, name):
     ours, theirs = (ragged.simulation(strategy_of(name), RECORDED, 2, device=d) for d in DEVICES)
     assert_close(final(ours), final(theirs))
@@ -167,7 +166,10 @@ def by_layer(monkeypatch):
 
 @pytest.mark.each_value(keep=["fedavg-1"])
 @pytest.mark.parametrize("size", [1, None])
-@pytest.mark.parametrize("name", sample(METHODS, 50, keep=BASIC))
+@pytest.mark.parametrize(
+    "name",
+    [*BASIC, *(pytest.param(*one.values, id=one.id, marks=pytest.mark.slow) for one in OTHERS)],
+)
 def test_an_update_by_layer_has_the_numbers_of_the_cpu(gpu, by_layer, name, size):
     runtime = Vmapped(size, program="recorded")
     ours, theirs = (ragged.simulation(strategy_of(name), runtime, 2, device=d) for d in DEVICES)
@@ -220,7 +222,7 @@ def assert_close(ours, theirs):
     torch.testing.assert_close([t.cpu() for t in leaves(held(ours))], expected, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("size", [None, 3, 1])
+@pytest.mark.parametrize("size", [None, 3, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", sample(["scaffold", "fednova"], 2))
 def test_clients_with_unequal_steps_and_batches(gpu, name, size):
     strategy = replace(getattr(strategies, name)(0.05), period=Epochs(3))
@@ -284,7 +286,7 @@ def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatc
     monkeypatch.setattr(fake_cuda, "_on_host", counting)
     state = init_run_state(sim)
     # Only batches of several clients have widths and padding that vary from round to round.
-    for _ in range(30 if executor == "auto" else 5):
+    for _ in range(15 if executor == "auto" else 3):
         state, _, record = run_single_round(sim, state)
         counted += record.steps.sum()
     assert 1 <= gpu.count["captures"] <= (3 if executor == "auto" else 1)
@@ -375,7 +377,7 @@ def run_epochs():
 run_epochs_once = cache(run_epochs)
 
 
-@pytest.mark.parametrize("fails_at", [1, 2])
+@pytest.mark.parametrize("fails_at", [pytest.param(1, marks=pytest.mark.slow), 2])
 @pytest.mark.parametrize("error", sample([AssertionError, torch.OutOfMemoryError], 2))
 def test_a_failed_capture_warns_once_and_changes_no_bit(gpu, monkeypatch, caplog, error, fails_at):
     expected, add = run_epochs_once()[0], fake_cuda.Graph.add

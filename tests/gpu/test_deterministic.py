@@ -109,8 +109,7 @@ def test_a_command_that_added_the_key_still_runs(cli, here):
 @pytest.mark.parametrize(
     "values",
     [
-        *(pytest.param(one, marks=pytest.mark.slow) for one in ("true", "false")),
-        "true,false",
+        *(pytest.param(one, marks=pytest.mark.slow) for one in ("true", "false", "true,false")),
         "false,true",
     ],
 )

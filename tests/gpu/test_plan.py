@@ -96,10 +96,9 @@ def test_a_large_convolutional_network_costs_what_plain_pytorch_does(gpu, make):
     "make",
     [
         models.lenet5,
-        models.logistic,
         *(
             pytest.param(one, marks=pytest.mark.slow)
-            for one in (models.cnn, models.dropout_cnn, models.mlp)
+            for one in (models.logistic, models.cnn, models.dropout_cnn, models.mlp)
         ),
     ],
 )

@@ -102,20 +102,22 @@ def test_every_pair_of_settings_is_restored(first):
         assert after(lines, flags_after_contexts) == after(lines, flags), lines
 
 
-def flags_after_runs():
+def flags_after_runs(runtime):
     own, seen = cuda.matmul.fp32_precision, set()
 
     def note(row):
         seen.add(cuda.matmul.fp32_precision)
 
     clients = [(torch.randn(4, 2), torch.tensor([0, 1, 0, 1]))] * 2
-    for precision, runtime in product(("full", "tf32", "bf16"), ("loop", "vmapped")):
+    for precision in ("full", "tf32", "bf16"):
         given = {"precision": precision, "runtime": runtime, "device": "cpu", "on_round": note}
         fedlocal.simulate(nn.Linear(2, 2), clients, local_sgd(0.1, 1), 1, **given)
     assert seen == {own}
     return flags()
 
 
+@pytest.mark.each_value
+@pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 @pytest.mark.parametrize("line", SETTINGS)
-def test_a_run_keeps_the_setting_of_its_program(line):
-    assert after([line], flags_after_runs) == after([line], flags)
+def test_a_run_keeps_the_setting_of_its_program(line, runtime):
+    assert after([line], lambda: flags_after_runs(runtime)) == after([line], flags)

@@ -29,7 +29,11 @@ def trained(line, device):
 @pytest.mark.parametrize(
     "line",
     [
-        *(f"mixing={rule} partition=iid" for rule in RULES),
+        *(
+            pytest.param(f"mixing={rule} partition=iid", marks=pytest.mark.slow)
+            for rule in RULES[:2]
+        ),
+        *(f"mixing={rule} partition=iid" for rule in RULES[2:]),
         *(f"mixing={rule} strategy=fedavg" for rule in RULES[:2]),
         "privacy=client privacy.clip=adaptive",
     ],
