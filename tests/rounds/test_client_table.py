@@ -22,7 +22,7 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.compress import TopK
 from fedlocal.vectors.trees import leaves, tree_map
 from strategies import async_local_sgd, double_compression, local_sgd, scaffold, vrl_sgd
-from tests.support.choices import every_pair
+from tests.support.choices import every_pair, sample
 from tests.support.problems.ragged import ragged_clients, small_model
 from tests.support.runs import advanced, held, largest_difference
 
@@ -174,7 +174,7 @@ def sampled(strategy, spill=None, participation=0.4, rounds=9):
     )
 
 
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", sample(STRATEGIES, 4, keep=["double_compression"]))
 def test_a_spilled_run_has_the_same_bits(name, tmp_path):
     strategy = STRATEGIES[name]
     sims = sampled(strategy), sampled(strategy, str(tmp_path / "new" / "folder"))

@@ -47,7 +47,11 @@ class Branching(nn.Linear):
 
 
 @pytest.mark.parametrize("sizes", [(8, 8, 8), (8, 9, 11)])
-@pytest.mark.parametrize("strategy", [mime(0.1, 2), local_sgd(0.1, 2)], ids=["mime", "local_sgd"])
+@pytest.mark.parametrize(
+    "strategy",
+    [mime(0.1, 2), pytest.param(local_sgd(0.1, 2), marks=pytest.mark.slow)],
+    ids=["mime", "local_sgd"],
+)
 def test_models_that_vmap_refuses_have_full_gradients(sizes, strategy):
     rng = torch.Generator().manual_seed(0)
     clients = [

@@ -68,8 +68,9 @@ def test_the_methods_that_hold_a_stack():
 
 
 METHODS = one_of_each("mixing", "correction", "companion", among=SUMMING)
-# A sum of gradients, control variates, a second model, an exchange before the steps, and regions.
-KINDS = "anytime_minibatch", "scaffold", "ditto", "mime", "hierarchical_fedavg"
+# A sum of gradients, a second model, and an exchange before the steps. `test_with_options` has
+# control variates and regions.
+KINDS = "anytime_minibatch", "ditto", "mime"
 
 
 @pytest.mark.parametrize("name", sample(METHODS, 12, keep=KINDS))
@@ -84,7 +85,12 @@ def test_a_client_adds_its_state(name, tmp_path):
         (strategies.fedavg(0.1, 1, momentum=0.9), {}, 0),
         (strategies.vrl_sgd(0.1, 1), {"runtime": Vmapped(2), "on_round": lambda row: None}, 2),
         (replace(strategies.fedavg(0.1, 1), uplink=QSGD()), {"runtime": Vmapped(1)}, 0),
-        (replace(strategies.fedavg(0.1, 1), uplink=ErrorFeedback(TopK(0.5))), {}, 1),
+        pytest.param(
+            replace(strategies.fedavg(0.1, 1), uplink=ErrorFeedback(TopK(0.5))),
+            {},
+            1,
+            marks=pytest.mark.slow,
+        ),
         (strategies.scaffold(0.1, 1), {"guard": Guard(factor=100)}, 1),
         (strategies.hierarchical_fedavg(0.1, 1, global_every=1), {"runtime": Vmapped(2)}, 0),
         (replace(strategies.hierarchical_fedavg(0.1, 1), uplink=ErrorFeedback(TopK(0.5))), {}, 1),

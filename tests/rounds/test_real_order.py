@@ -147,7 +147,8 @@ def test_the_simulated_order_warns_at_the_end_of_a_schedule(caplog, rate, slowes
 def test_a_sweep_follows_an_order_beside_its_baselines(cli, here):
     write_events(here, draw_events(0))
     methods = "-m strategy=fedasync lr=0.1,0.01 K=3 H=2 steps=4 baselines=true"
-    done = cli(*methods.split(), "clock=arrivals", f"clock.path={here}")
+    small = "dataset=synthetic", "model=logistic"
+    done = cli(*methods.split(), *small, "clock=arrivals", f"clock.path={here}")
     assert done.code == 0
     assert "cannot be compared: those of 2 of 6 runs" in done.err
     assert "measured or simulated s" in done.out

@@ -81,14 +81,14 @@ def check_paths(make, block):
 
 
 METHODS = one_of_each("mixing", "correction", "inner", "uplink")
-# Their components read the sums in ways of their own.
-READERS = """afl anytime_minibatch decoupled_diloco demo des_loc diana fedacg fedcm fedlin fednova
-fedsmoo hierarchical_fedavg marina mime qffl scaffold scallion"""
-# An optimizer with buffers, asynchronous rounds, and adapters.
-KINDS = "adamw", "fedbuff", "flora"
+# Their components read the sums in ways of their own. The next test has FedCM and FedNova.
+READERS = """afl anytime_minibatch decoupled_diloco demo des_loc diana fedacg fedlin fedsmoo
+hierarchical_fedavg marina mime qffl scaffold scallion"""
+# An optimizer with buffers, asynchronous rounds, adapters, and clients with models of their own.
+KINDS = "adamw", "fedbuff", "flora", "choco_sgd", "easgd", "k_gt", "sgp"
 
 
-@pytest.mark.parametrize("name", sample(METHODS, 16, keep=[*READERS.split(), *KINDS]))
+@pytest.mark.parametrize("name", sample(METHODS, 100, keep=[*READERS.split(), *KINDS]))
 def test_every_method(name):
     runtime, block = ((Loop(), 1), (Vmapped(2), TWO), (Vmapped(), 1))[NAMES.index(name) % 3]
     check_paths(lambda: ragged.simulation(strategy_of(name), runtime), block)
@@ -193,7 +193,16 @@ def test_a_guard_that_clips():
     assert largest_difference(final(sim), small) > 1e-3
 
 
-@pytest.mark.parametrize("name", ["scaffold", "double_compression", "mime", "adamw", "qffl"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("scaffold", marks=pytest.mark.slow),
+        "double_compression",
+        "mime",
+        "adamw",
+        "qffl",
+    ],
+)
 def test_flower_has_the_same_bits(name):
     sim = ragged.simulation(strategy_of(name), dtype=torch.float32)
     with as_if_large():
@@ -219,7 +228,10 @@ def test_a_resume_has_the_same_bits(tmp_path, spills):
     assert_same_bits((resumed.params, resumed.client_states), (whole.params, whole.client_states))
 
 
-@pytest.mark.parametrize("name", ["sparta", "ditto", "fine_tuned", "d_psgd", "ifca"])
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param("sparta", marks=pytest.mark.slow), "ditto", "fine_tuned", "d_psgd", "ifca"],
+)
 def test_the_models_of_clients_and_their_file(name, tmp_path):
     def run(folder):
         given = {"dtype": torch.float64, "evaluate": fedlocal.Evaluate(clients=True)}
@@ -251,9 +263,9 @@ def test_personal_parameters():
 @pytest.mark.parametrize(
     "name",
     [
-        "scaffold",
+        pytest.param("scaffold", marks=pytest.mark.slow),
         "qsparse_local_sgd",
-        "adamw",
+        pytest.param("adamw", marks=pytest.mark.slow),
         pytest.param("mime", marks=pytest.mark.slow),
         "sparta",
     ],

@@ -41,17 +41,16 @@ def test_attacks(name, attacks):
         assert largest_difference(end, honest) > 1e-6, attack
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", ["local_sgd", pytest.param("scaffold", marks=pytest.mark.slow)])
-def test_every_attack_meets_every_rule(name):
-    refused = set()
-    for attack in (replace(one, clients=(1,)) for one in FEW + OTHERS):
-        for rule, mixing in RULES.items():
-            strategy = strategy_of(name).beside(replace(mixing, f=None), None)
-            try:
-                sim = simulation(attack, strategy=strategy, participation=1.0, rounds=2)
-            except ValueError as refusal:
-                assert re.match(r"Bulyan tolerates 0 .* and the attack has 1", str(refusal))
-                refused.add(rule)
-                continue
-            assert bool(final(sim).server.anchor.isfinite().all()), (attack, rule)
-    assert refused == {"bulyan"}
+@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("attack", FEW + OTHERS, ids=lambda attack: type(attack).__name__)
+def test_every_attack_meets_every_rule(attack, rule, name):
+    strategy = strategy_of(name).beside(replace(RULES[rule], f=None), None)
+    given = {"strategy": strategy, "participation": 1.0, "rounds": 2}
+    attack = replace(attack, clients=(1,))
+    if rule == "bulyan":
+        with pytest.raises(ValueError, match=r"^Bulyan tolerates 0 .* and the attack has 1"):
+            simulation(attack, **given)
+    else:
+        assert bool(final(simulation(attack, **given)).server.anchor.isfinite().all())

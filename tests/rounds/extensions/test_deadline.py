@@ -88,7 +88,15 @@ def test_a_deadline_that_nobody_meets_is_named_once(late, limit, needed, caplog)
     assert f"the fastest needs {needed} seconds, 0.2 of them for messages; raise it" in said
 
 
-@pytest.mark.parametrize("strategy", [fedlin(LR, 10), mime(LR, 10), ifca(LR, 10), scaffold(LR, 10)])
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        fedlin(LR, 10),
+        mime(LR, 10),
+        ifca(LR, 10),
+        pytest.param(scaffold(LR, 10), marks=pytest.mark.slow),
+    ],
+)
 def test_the_slowest_member_is_in_time_if_the_deadline_is_what_a_round_takes(strategy):
     """Also where a round has more messages than a model each way."""
     given = {"rounds": 1, "strategy": strategy, "clock": replace(CLOCK, bandwidth_bytes=1e3)}
@@ -256,9 +264,11 @@ LOSSY = double_compression(LR, 10, ErrorFeedback(TopK(0.3)), ErrorFeedback(TopK(
         (fedprox(LR, 10, mu=0.1), "partial"),
         (fedopt(LR, 10), "drop"),
         (slowmo(LR, 10), "next_round"),
-        (local_sgd(LR, 10, momentum=0.5, buffers="average"), "partial"),
+        pytest.param(
+            local_sgd(LR, 10, momentum=0.5, buffers="average"), "partial", marks=pytest.mark.slow
+        ),
         (local_sgd(LR, 10, momentum=0.5, buffers="average"), "next_round"),
-        (LOSSY, "drop"),
+        pytest.param(LOSSY, "drop", marks=pytest.mark.slow),
         (
             LOSSY,
             "next_round",

@@ -45,7 +45,7 @@ LONELY = (
     scaffold(0.1, 3),
     double_compression(0.1, 3),
     slowmo(0.1, 3),
-    fedopt(),
+    fedopt(0.1, 3),
     mime(0.1, 3),
 )
 

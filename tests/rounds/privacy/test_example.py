@@ -144,7 +144,9 @@ def test_a_loss_in_which_examples_act_on_one_another_is_refused(loss):
         simulate(model=nn.Linear(3, 2), clients=[(torch.randn(201, 3), RARE)], loss=loss)
 
 
-@pytest.mark.parametrize("runtime", [Loop(), Vmapped(program="recorded")])
+@pytest.mark.parametrize(
+    "runtime", [Loop(), pytest.param(Vmapped(program="recorded"), marks=pytest.mark.slow)]
+)
 def test_without_noise_and_clipping_it_is_sgd(runtime):
     given = {"runtime": runtime, "batch_size": None, "l2": 0.1}
     plain = simulate(privacy=None, **given)
@@ -230,7 +232,7 @@ def test_clients_pay_for_the_rounds_that_they_were_invited_to():
     assert all_the_time == [row["epsilon"] for row in simulate(rounds=4).history]
 
 
-@pytest.mark.parametrize("between", [(), (nn.Dropout(0.5),)])
+@pytest.mark.parametrize("between", [pytest.param((), marks=pytest.mark.slow), (nn.Dropout(0.5),)])
 def test_every_runtime_gives_the_same_run(between):
     runs = [
         simulate(model=network(*between), runtime=runtime).params

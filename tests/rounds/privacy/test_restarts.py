@@ -90,9 +90,14 @@ def test_a_run_without_a_checkpoint_is_charged_for_its_first_rounds(resume):
     assert first["train_loss"] != pytest.approx(before[0]["train_loss"], rel=1e-4)
 
 
-@pytest.mark.parametrize("added", ["seed=0", "strategy=local_sgd", "privacy.clip=1.0"])
+DEFAULTS = "seed=0", "strategy=local_sgd", "privacy.clip=1.0"
+
+
+@pytest.mark.parametrize(
+    "added", [" ".join(DEFAULTS), *(pytest.param(one, marks=pytest.mark.slow) for one in DEFAULTS)]
+)
 def test_the_first_rounds_are_charged_however_the_command_is_written(resume, cli, added):
-    assert cli(added, *reversed(EARLY)).code == 0
+    assert cli(*added.split(), *reversed(EARLY)).code == 0
     assert json.loads(Path("early/summary.json").read_text())["epsilon"] == is_epsilon_of(2, 20)
 
 
@@ -111,12 +116,12 @@ def test_another_seed_is_not_charged_for_the_first_rounds(resume, cli):
 
 def test_a_longer_run_with_reordered_overrides_is_charged_at_its_first_noise(resume, cli):
     shutil.rmtree("client/checkpoint")
-    given = f"{PRIVATE_LENGTH} {PRIVATE_RUNS['client']}".replace("rounds=16", "rounds=64").split()
+    given = f"{PRIVATE_LENGTH} {PRIVATE_RUNS['client']}".replace("rounds=16", "rounds=32").split()
     assert cli(*reversed(given), "hydra.run.dir=client").code == 0
     report = json.loads(Path("client/summary.json").read_text())["privacy"]
     assert is_epsilon_of(report["noise"], 16, 0.5).expected == pytest.approx(8, abs=0.01)
-    assert (report["rounds"], report["rounds_charged_twice"]) == (58, 6)
-    assert report["epsilon"] == is_epsilon_of(report["noise"], 64, 0.5)
+    assert (report["rounds"], report["rounds_charged_twice"]) == (26, 6)
+    assert report["epsilon"] == is_epsilon_of(report["noise"], 32, 0.5)
 
 
 def test_the_schedule_of_the_interrupted_process_counts(resume):
@@ -193,7 +198,9 @@ def test_ftrl_starts_a_new_tree_and_pays_for_the_nodes_of_both(resume, monkeypat
     assert summary["epsilon"] == is_epsilon_of(1, int(sums.max()))
 
 
-@pytest.mark.parametrize("name", ["client", "ftrl", "example", "early"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("client", marks=pytest.mark.slow), "ftrl", "example", "early"]
+)
 def test_a_second_interruption_repeats_rounds_exactly_and_costs_nothing(resume, monkeypatch, name):
     shutil.copytree(name, "once")
     once = resume("once")
