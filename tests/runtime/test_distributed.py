@@ -12,6 +12,7 @@ import pytest
 from safetensors.torch import load_file
 
 from fedlocal.report.runs import read_rows
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.integration
 
@@ -67,9 +68,26 @@ class Once(Callback):
 """
 
 
+# Processes that torchrun forks share its imports.
+TORCHRUN = """
+import matplotlib.figure
+import fedlocal.cli.main
+from torch.distributed.run import main
+
+main()
+"""
+FORKS = "--start-method", "fork", "--run-path", str(ROOT / "fedlocal/__main__.py")
+
+
 @pytest.mark.integration
-def test_a_run_that_torchrun_starts_again_goes_on(tmp_path):
-    (tmp_path / "dies.py").write_text(DIES)
+@pytest.mark.parametrize(
+    "program",
+    [FORKS, pytest.param(("-m", "fedlocal"), marks=pytest.mark.slow)],
+    ids=["forks", "interpreters"],
+)
+def test_a_run_that_torchrun_starts_again_goes_on(run_script, here, program):
+    (here / "dies.py").write_text(DIES)
+    (here / "launch.py").write_text(TORCHRUN)
     given = (
         *JOB,
         "dataset=synthetic",
@@ -78,8 +96,9 @@ def test_a_run_that_torchrun_starts_again_goes_on(tmp_path):
         "rounds=5",
         "+callbacks.once._target_=dies.Once",
     )
-    run = torchrun("--max-restarts", "1", "-m", "fedlocal", *given, cwd=tmp_path)
-    output, _ = run.communicate()
-    assert run.returncode == 0 and "resuming after round 2" in output, output
-    (folder,) = tmp_path.glob("outputs/*/*")
+    options = "--nproc-per-node", "2", "--max-restarts", "1"
+    run = run_script(*options, *program, *given, script=here / "launch.py")
+    output = run.out + run.err
+    assert run.code == 0 and "resuming after round 2" in output, output
+    (folder,) = here.glob("outputs/*/*")
     assert len(read_rows(folder)) == 5

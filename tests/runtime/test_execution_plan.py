@@ -46,7 +46,10 @@ def perceptron(width):
     return nn.Sequential(nn.Linear(1024, width), nn.ReLU(), nn.Linear(width, 3))
 
 
-@pytest.mark.parametrize("strategy", [fedavg(0.01, 2), scaffold(0.01, 2), diloco(0.01, 2)])
+@pytest.mark.parametrize(
+    "strategy",
+    [fedavg(0.01, 2), scaffold(0.01, 2), pytest.param(diloco(0.01, 2), marks=pytest.mark.slow)],
+)
 def test_a_large_model_is_traced_once_and_without_vmap(counts, strategy):
     runtime = Vmapped(program="recorded")
     about = planned(counts, perceptron(1100), runtime, (1024,), strategy=strategy)

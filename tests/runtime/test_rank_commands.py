@@ -81,8 +81,8 @@ def test_a_run_of_srun_resumes_from_the_folder_of_rank_0(tmp_path):
 
 @pytest.mark.integration
 def test_tasks_without_the_runtime_stay_independent(tmp_path):
-    given = "dataset=synthetic", "K=2", "rounds=1", "seed={rank}", "hydra.run.dir=own"
-    srun(2, tmp_path, *given)
+    given = "dataset=synthetic", "model=logistic", "K=2", "H=1", "rounds=1", "seed={rank}"
+    srun(2, tmp_path, *given, "hydra.run.dir=own")
     for rank in range(2):
         summary = json.loads((tmp_path / f"host{rank}/own/summary.json").read_text())
         assert summary["seed"] == rank and "processes" not in summary["executor"]

@@ -51,8 +51,11 @@ from tests.support.runtime.stacked import (
 )
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
+# Each has code that no other stacked run reaches.
+KINDS = "choco_sgd", "ef21", "fedala", "power_sgd", "qg_dsgdm", "qsparse_local_sgd", "sgp"
 
-@pytest.mark.parametrize("name", sample(NAMES, 10, keep=["qg_dsgdm"]))
+
+@pytest.mark.parametrize("name", sample(NAMES, 100, keep=KINDS))
 def test_seeds_of_every_strategy(name):
     batcher = assert_same([simulation(strategy_of(name), seed) for seed in (1, 2)])
     if not strategy_of(name).timing.value == "asynchronous":
@@ -62,7 +65,7 @@ def test_seeds_of_every_strategy(name):
 @pytest.mark.parametrize(
     "strategies",
     [
-        [local_sgd(lr, 3) for lr in (0.01, 0.1, 0.3)],
+        pytest.param([local_sgd(lr, 3) for lr in (0.01, 0.1, 0.3)], marks=pytest.mark.slow),
         [fedprox(0.1, 3, mu=mu) for mu in (0.01, 0.1, 1.0)],
         [easgd(0.1, 3, alpha=alpha) for alpha in (0.05, 0.1)],
         [scaffold(lr, 3, server_lr=server) for lr, server in ((0.1, 1.0), (0.05, 0.5))],
@@ -102,7 +105,7 @@ def test_cohorts_that_change():
 @pytest.mark.parametrize(
     "kinds",
     [
-        (local_sgd(0.1, 3), scaffold(0.1, 3)),
+        pytest.param((local_sgd(0.1, 3), scaffold(0.1, 3)), marks=pytest.mark.slow),
         # Their clients' states look alike.
         (fine_tuned(0.1, 3), per_fedavg(0.1, 3)),
     ],

@@ -271,7 +271,7 @@ def test_tracing_leaves_no_empty_tensor_in_a_cache(width):
 
     class Ramped(nn.Linear):
         def forward(self, x):
-            return super().forward(x * build_ramp(len(x)))[:, :3]
+            return F.linear(x * build_ramp(len(x)), self.weight[:3], self.bias[:3])
 
     clients = [(x.repeat(n, 1), y.repeat(n)) for n, (x, y) in enumerate(CLIENTS, 2)]
     traced, eager = (
@@ -296,6 +296,7 @@ def test_all_runs_of_a_stack_store_the_fallback(caplog):
 def test_a_node_tells_the_server_unless_the_run_is_private(tmp_path, request, privacy):
     def serve(program):
         overrides = f"K=4 H=2 rounds=2 partition=iid dtype=float64 runtime.program={program}"
+        overrides += " dataset=synthetic model=logistic"
         config = {"overrides": f"{overrides} {privacy}", "folder": str(tmp_path / program)}
         run_in_process(server_app, client_app, 2, config)
         return json.loads((tmp_path / program / "summary.json").read_text())

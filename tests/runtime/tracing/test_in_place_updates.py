@@ -220,8 +220,8 @@ def test_a_masked_scan_keeps_the_state_of_finished_steps(overwritten):
     "name",
     sample(
         one_of_each("inner", "correction", "companion"),
-        12,
-        keep=["per_fedavg", "muloco", "fedsam", "marina"],
+        100,
+        keep=["ditto", "fedala", "per_fedavg", "muloco", "fedsam", "marina"],
     ),
 )
 def test_every_kind_of_step_gives_the_bits_of_new_memory(monkeypatch, overwritten, name):
@@ -254,7 +254,7 @@ class Extrapolated(Correction):
     [
         (local_sgd(0.1, 3, momentum=0.9), {}, 2),
         (scaffold(0.1, 3), {}, 1),
-        (diloco(0.01, 3), {"clip_norm": 0.1}, 3),
+        pytest.param(diloco(0.01, 3), {"clip_norm": 0.1}, 3, marks=pytest.mark.slow),
         (diloco(0.01, 3, decayed="matrices"), {"clip_norm": 0.1}, 3),
         (replace(local_sgd(0.1, 3), correction=Extrapolated()), {}, 0),
         (fedavg(0.1, 3), {"personal": ["2"], "personal_steps": 1}, 1),

@@ -8,6 +8,7 @@ from torch.nn import functional as F
 from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped
 from strategies import fedavg
+from tests.support.choices import sample
 from tests.support.runtime.convolutions import assert_equal
 
 # Layers on images [B, 4, 4, 4].
@@ -32,8 +33,13 @@ class Network(nn.Module):
         return self.head(LAYERS[self.layer](self, self.convolution(x)).flatten(1))
 
 
-@pytest.mark.parametrize("clients_per_batch", [1, 2])
-@pytest.mark.parametrize("layer", LAYERS)
+@pytest.mark.parametrize(
+    ("layer", "clients_per_batch"),
+    [
+        *((layer, 1) for layer in LAYERS),
+        *sample([(layer, 2) for layer in LAYERS], 6, keep=["attention-2", "lstm-2"]),
+    ],
+)
 def test_a_layer_after_a_convolution(layer, clients_per_batch):
     torch.manual_seed(0)
     # oneDNN's LSTM exists only in float32.

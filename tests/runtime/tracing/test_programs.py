@@ -33,7 +33,7 @@ from tests.support.strategies_in_conf import one_of_each, strategy_of
     sample(
         one_of_each("inner", "correction", "uplink"),
         7,
-        keep=["adamw", "mime", "scaffold", "double_compression"],
+        keep=["adamw", "mime", "double_compression"],
     ),
 )
 def test_recorded_steps_give_the_same_bits(name):
@@ -48,7 +48,10 @@ def test_recorded_steps_give_the_same_bits(name):
 
 @pytest.mark.parametrize(
     ("strategy", "dtype"),
-    [(local_sgd(0.1, 3), torch.float32), (scaffold(0.1, 3), torch.float64)],
+    [
+        pytest.param(local_sgd(0.1, 3), torch.float32, marks=pytest.mark.slow),
+        (scaffold(0.1, 3), torch.float64),
+    ],
     ids=["local_sgd", "scaffold"],
 )
 def test_many_rounds_with_cohorts_of_changing_size(strategy, dtype):
