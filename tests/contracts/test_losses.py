@@ -15,6 +15,9 @@ LOSSES = {"moon": MOON, "fedntd": FedNTD, "fedlc": FedLC, "fedrs": FedRS, "fedde
 ONE_EACH = [*zip(NAMES, cycle(LOSSES), strict=False)]
 # These reach code of their own, and one of them is refused.
 KEPT = [
+    "apfl-moon",
+    "moniqua-fedlc",
+    "sgp-fedrs",
     "fedala-fedlc",
     "fedproto-moon",
     "streaming_diloco-fedntd",
@@ -27,7 +30,7 @@ OTHERS = [pair for pair in product(NAMES, LOSSES) if pair not in ONE_EACH]
 @pytest.mark.parametrize(
     ("strategy", "loss"),
     [
-        *sample(ONE_EACH, 16, keep=KEPT),
+        *sample(ONE_EACH, len(ONE_EACH), keep=KEPT),
         *(pytest.param(*pair, marks=pytest.mark.slow) for pair in OTHERS),
     ],
 )

@@ -81,7 +81,9 @@ def test_training_moves_the_model(reference):
 
 
 @pytest.mark.parametrize(
-    "name", sample(one_of_each("correction", "mixing"), 6, keep=["scaffold", "mime"]), indirect=True
+    "name",
+    sample(one_of_each("correction", "mixing"), 47, keep=["scaffold", "mime", "qg_dsgdm"]),
+    indirect=True,
 )
 def test_grouping_changes_nothing(name, reference):
     # Groups of two leave one client over; other sizes take their turn.
@@ -93,7 +95,9 @@ def test_grouping_changes_nothing(name, reference):
 @pytest.mark.parametrize(
     "name",
     sample(
-        one_of_each("correction", "uplink", "mixing"), 4, keep=["scaffold", "feddyn", "fedvarp"]
+        one_of_each("correction", "uplink", "mixing"),
+        24,
+        keep=["scaffold", "feddyn", "fedvarp", "easgd", "fedbuff", "overlap_local_sgd"],
     ),
     indirect=True,
 )
@@ -128,7 +132,7 @@ def test_nothing_handed_in_is_changed_and_no_shape_or_dtype(name):
     check_rounds(simulation(name, dtype=torch.float32))
 
 
-@pytest.mark.parametrize("name", sample(NAMES, 10), indirect=True)
+@pytest.mark.parametrize("name", sample(NAMES, 47, keep=["power_sgd"]), indirect=True)
 def test_nothing_handed_in_is_changed_in_the_loop(name):
     check_rounds(simulation(name, Loop(), dtype=torch.float32))
 
@@ -142,8 +146,13 @@ def test_a_pickled_run_goes_on_to_the_same_bits(reference):
     assert resumed.sim_seconds == straight.sim_seconds
 
 
+ON_IDENTICAL = "demo fedexp fedlesam hierarchical_fedavg noloco overlap_local_sgd sgp sign_sgd"
+
+
 @pytest.mark.parametrize(
-    "name", sample(one_of_each("correction", "uplink", "mixing"), 5), indirect=True
+    "name",
+    sample(one_of_each("correction", "uplink", "mixing"), 47, keep=ON_IDENTICAL.split()),
+    indirect=True,
 )
 def test_identical_clients_stay_identical(name):
     if name == "halos":
@@ -169,7 +178,9 @@ def test_identical_clients_stay_identical(name):
 
 
 @pytest.mark.parametrize(
-    "name", sample(NAMES, 8, keep=["fedbuff", "fedproto", "flora"]), indirect=True
+    "name",
+    sample(NAMES, len(NAMES), keep=["fedala", "fedbuff", "fedproto", "flora", "k_gt", "local_sgd"]),
+    indirect=True,
 )
 def test_result_is_what_the_api_promises(name):
     strategy = strategy_of(name)

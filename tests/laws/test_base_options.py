@@ -52,6 +52,8 @@ LR, H = 0.02, 4
 PROBLEM = least_squares()
 BASE = {"momentum": 0.6, "nesterov": True, "weight_decay": 0.1}
 BASES = [BASE, {**BASE, "nesterov": False}]
+# For methods without Nesterov's momentum by default, in which a lost option shows with `BASE`.
+NESTEROV_FIRST = [BASE, pytest.param(BASES[1], marks=pytest.mark.slow)]
 
 
 # All of them.
@@ -77,9 +79,12 @@ def end_of(strategy, l2=0.0, participation=1.0, rounds=2, personal=()):
 VARIANTS = [("scaffold", ("strategy.option=I",)), ("mime", ("strategy.lite=true",))]
 
 
+DECAYED = ["dynamic_averaging-", "flora-", "noloco-", "post_local_sgd-"]
+
+
 @pytest.mark.parametrize(
     ("name", "options"),
-    [*VARIANTS, *sample([(name, ()) for name in NAMES], 31, keep=["flora-", "noloco-"])],
+    [*VARIANTS, *sample([(name, ()) for name in NAMES], len(NAMES), keep=DECAYED)],
 )
 def test_weight_decay_is_an_l2_term_of_the_loss(name, options):
     none, some = (strategy_of(name, *options, f"strategy.weight_decay={w}") for w in (0.0, 0.1))
@@ -162,9 +167,8 @@ def test_effective_steps_are_what_a_constant_direction_makes(momentum, nesterov)
 # Limits.
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("base", BASES)
-@pytest.mark.parametrize("seed", [0, 7])
+@pytest.mark.parametrize("base", NESTEROV_FIRST)
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.slow), 7])
 def test_without_their_own_term_they_are_fedavg(base, seed):
     average = fedavg(LR, H, **base)
     assert gap(PROBLEM, average, local_sgd(LR, H, **base, buffers="reset", weights="examples")) == 0
@@ -177,7 +181,7 @@ def test_without_their_own_term_they_are_fedavg(base, seed):
     assert gap(PROBLEM, average, fedavg(LR, H)) > DIFFERENT
 
 
-@pytest.mark.parametrize("base", BASES)
+@pytest.mark.parametrize("base", NESTEROV_FIRST)
 def test_block_momentum_is_slow_momentum_on_any_base(base):
     ours = {f"local_{key}" if key != "weight_decay" else key: base[key] for key in base}
     for options in ({}, {"buffers": "keep"}, {"buffers": "average", "weights": "examples"}):
@@ -199,9 +203,8 @@ def test_compressed_methods_are_local_sgd_where_nothing_is_lost(base, weights, b
     assert gap(PROBLEM, every, double_squeeze(LR, whole, whole, **options)) < EXACT
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("weights", ["uniform", "examples"])
-@pytest.mark.parametrize("base", BASES)
+@pytest.mark.parametrize("weights", [pytest.param("uniform", marks=pytest.mark.slow), "examples"])
+@pytest.mark.parametrize("base", NESTEROV_FIRST)
 def test_schedules_and_slow_steps_weigh_as_local_sgd_does(base, weights):
     options = {**base, "weights": weights}
     local = local_sgd(LR, H, **options)
@@ -228,7 +231,7 @@ def test_sparq_with_nesterov_momentum_is_squarm():
     assert sparq != squarm_sgd(LR, H, momentum=0.6, nesterov=False)
 
 
-@pytest.mark.parametrize("base", BASES)
+@pytest.mark.parametrize("base", NESTEROV_FIRST)
 def test_a_round_of_feddyn_is_twice_fedprox_on_any_base(base):
     twice = replace(fedprox(LR, H, 0.5, weights="uniform", **base), outer=OuterSGD(2.0))
     assert gap(PROBLEM, feddyn(LR, H, 0.5, **base), twice, rounds=1) < EXACT
@@ -277,7 +280,7 @@ CORRECTED = {
 }
 
 
-@pytest.mark.parametrize("name", sample(CORRECTED, 6, keep=["vrl", "scaffold", "feddyn"]))
+@pytest.mark.parametrize("name", sample(CORRECTED, 6, keep=["vrl average", "scaffold", "feddyn"]))
 def test_corrected_methods_arrive_at_the_regularised_optimum(name):
     end = simulate(APART, CORRECTED[name], ROUNDS, evaluate=AT_THE_END).params
     assert distance(end, optimum(APART, APART.uniform, 0.1)) < 1e-8

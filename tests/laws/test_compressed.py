@@ -155,7 +155,11 @@ def test_row_17_wherever_the_gradients_come_from(name, seed, num_clients):
     assert distance(owed(result), problem.start - 0.03 * 7 * vectors.mean(axis=0)) < EXACT
 
 
-@pytest.mark.parametrize("reset", [TopK(0.3), ScaledSign(), PowerSGD(1), Nothing()], ids=repr)
+@pytest.mark.parametrize(
+    "reset",
+    sample([TopK(0.3), ScaledSign(), PowerSGD(1), Nothing()], 4, keep=[str(PowerSGD(1))]),
+    ids=repr,
+)
 def test_row_17_the_mean_of_cser_moves_by_the_mean_gradient(reset):
     # Taken at the clients' own models: what is left out is applied there at once.
     problem = many_outputs()

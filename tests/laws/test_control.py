@@ -151,15 +151,15 @@ def curve(strategy, dissimilarity: float) -> list[float]:
     return [float(simulate(problem, strategy, rounds).params) for rounds in (1, 7)]
 
 
-def test_scaffold_does_not_see_how_unlike_the_clients_are():
+@pytest.mark.parametrize("dissimilarity", [pytest.param(1.0, marks=pytest.mark.slow), 100.0])
+def test_scaffold_does_not_see_how_unlike_the_clients_are(dissimilarity):
     # One step first, so that the variates begin as gradients, as in the paper's analysis.
     control = scaffold(0.05, SwitchPeriod(before=1, after=10, at=1))
     base, plain = curve(control, 0.0), curve(local_sgd(0.05, 10), 0.0)
     assert base[0] > 2 and abs(base[-1]) < 0.05
-    for dissimilarity in (1.0, 100.0):
-        assert distance(curve(control, dissimilarity), base) < 1e-11
-        shift = distance(curve(local_sgd(0.05, 10), dissimilarity), plain)
-        assert shift > 0.05 * dissimilarity
+    assert distance(curve(control, dissimilarity), base) < 1e-11
+    shift = distance(curve(local_sgd(0.05, 10), dissimilarity), plain)
+    assert shift > 0.05 * dissimilarity
 
 
 def optimum(problem: Problem) -> np.ndarray:
@@ -170,10 +170,13 @@ def optimum(problem: Problem) -> np.ndarray:
 
 def test_sampled_clients_still_lead_to_the_optimum():
     problem = least_squares((4, 6, 9), dim=2, seed=3)
-    corrected, first, plain = (
-        simulate(problem, strategy, 60, participation=0.67, runtime="loop").params
-        for strategy in (scaffold(0.1, 5), scaffold(0.1, 5, option="I"), local_sgd(0.1, 5))
+    options = {"participation": 0.67, "runtime": "loop"}
+    corrected, first = (
+        simulate(problem, scaffold(0.1, 5, option=option), 60, **options).params
+        for option in ("II", "I")
     )
+    at_optimum = replace(problem, start=optimum(problem))
+    plain = simulate(at_optimum, local_sgd(0.1, 5), 10, **options).params
     assert distance(corrected, optimum(problem)) < 1e-8
     assert distance(first, optimum(problem)) < 1e-8
     assert distance(plain, optimum(problem)) > 0.1
@@ -198,7 +201,9 @@ def test_row_20_feddyns_first_round_goes_twice_as_far_as_the_mean(problem, lr, p
 def test_feddyn_leads_to_the_optimum_where_local_sgd_does_not():
     problem = least_squares((4, 6, 9), dim=2, seed=3)
     assert distance(simulate(problem, feddyn(0.1, 5, 1.0), 80).params, optimum(problem)) < 1e-8
-    assert distance(simulate(problem, local_sgd(0.1, 5), 80).params, optimum(problem)) > 0.05
+    # Local SGD moves away from the optimum, even from a start there.
+    plain = simulate(replace(problem, start=optimum(problem)), local_sgd(0.1, 5), 10)
+    assert distance(plain.params, optimum(problem)) > 0.05
 
 
 @law

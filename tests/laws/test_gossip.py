@@ -24,6 +24,7 @@ from strategies.local_sgd import local_sgd
 from strategies.sparq_sgd import sparq_sgd
 from strategies.squarm_sgd import squarm_sgd
 from tests.laws.domain import ROUNDS, crowds, law, momenta, periods, rates, seeds
+from tests.support.choices import sample
 from tests.support.problems.least_squares import (
     Problem,
     constant_gradients,
@@ -173,8 +174,8 @@ def test_row_15_no_round_mixes_the_mean_away(problem, compressor, graph, step, t
     assert distance(result.params, result.client_states.mixing.own.mean(0)) < EXACT
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("compressor", COMPRESSORS, ids=str)
+@pytest.mark.each_value(keep=[f"compress_first-{COMPRESSORS[5]}"])
+@pytest.mark.parametrize("compressor", sample(COMPRESSORS, 4, keep=[str(COMPRESSORS[5])]), ids=str)
 @pytest.mark.parametrize("order", ["mix_first", "compress_first"])
 def test_row_15_on_curved_losses_round_by_round(compressor, order):
     problem, lr = least_squares(), 0.05

@@ -186,6 +186,7 @@ def test_a_run_goes_on_without_the_dead_and_with_their_data():
 def survived(pool: Clients, faults: DropOut) -> torch.Tensor:
     model = least_squares((1,), dim=4).model()
     options = {"loss": half_squared_error, "faults": faults, "device": "cpu", "runtime": "loop"}
+    options["evaluate"] = fedlocal.Evaluate(every=100)
     return fedlocal.simulate(model, pool, minibatch_sgd(0.3), 100, None, **options).params
 
 

@@ -519,7 +519,7 @@ EVERYONE = {
 }
 
 
-@pytest.mark.parametrize("name", sample(EVERYONE, 3, keep=["vrl_sgd", "double_compression"]))
+@pytest.mark.parametrize("name", sample(EVERYONE, 10, keep=["vrl_sgd", "double_compression"]))
 def test_permuting_clients_permutes_their_states(name):
     problem, order = least_squares(), [3, 0, 4, 1, 2]
     shuffled = replace(
@@ -548,7 +548,7 @@ STATELESS = {
 }
 
 
-@pytest.mark.parametrize("name", sample(STATELESS, 4, keep=["slowmo", "fedopt"]))
+@pytest.mark.parametrize("name", sample(STATELESS, 8, keep=["reset", "fedopt"]))
 def test_any_cohort_of_identical_clients_gives_the_same_model(name):
     problem, strategy = identical_clients(), STATELESS[name]
     everyone = simulate(problem, strategy, 4, runtime="loop").params
