@@ -52,19 +52,23 @@ def test_autocast_in_train_uses_the_weights_of_each_step(mode):
     assert_close(result.model.state_dict(), take_mixed_steps(create_mlp().float()), atol=0)
 
 
+class MixedOnServer(Method):
+    def aggregate(self, server, replies):
+        super().aggregate(server, replies)
+        take_mixed_steps(server.model)
+
+
+@cache
+def measure_plain_loss():
+    return run(MixedOnServer(period=2), create_mlp().float()).history[-1]["test_loss"]
+
+
 @pytest.mark.parametrize("mode", MODES)
 def test_the_modes_of_the_caller_reach_no_hook(mode):
-    class OnServer(Method):
-        def aggregate(self, server, replies):
-            super().aggregate(server, replies)
-            take_mixed_steps(server.model)
-
     model = create_mlp().float()
     with MODES[mode]():
-        inside = run(OnServer(period=2), model)
-    assert (
-        inside.history[-1]["test_loss"] == run(OnServer(period=2), model).history[-1]["test_loss"]
-    )
+        inside = run(MixedOnServer(period=2), model)
+    assert inside.history[-1]["test_loss"] == measure_plain_loss()
 
 
 @contextmanager

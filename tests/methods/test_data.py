@@ -76,8 +76,9 @@ def test_transforms_are_drawn_anew_from_the_seed(stream, count):
         result = run(Collecting(period=2), clients=clients, stream=stream, seed=seed)
         return torch.cat([x[:, 0] for one in result.client_states[0].values() for x, _ in one])
 
-    assert len(collect(1).unique()) == count
-    assert torch.equal(collect(1), collect(1)) and not torch.equal(collect(1), collect(2))
+    first = collect(1)
+    assert len(first.unique()) == count
+    assert torch.equal(first, collect(1)) and not torch.equal(first, collect(2))
 
 
 def test_a_loader_keeps_its_batch_size_collation_and_subset():

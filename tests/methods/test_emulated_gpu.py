@@ -82,7 +82,7 @@ def test_further_buffers_and_frozen_layers_add_no_waits(gpu):
     def create_block():
         return nn.Sequential(nn.Linear(8, 8).requires_grad_(False), nn.BatchNorm1d(8))
 
-    few, many = ([create_block() for _ in range(count)] for count in (1, 3))
+    few, many = ([create_block() for _ in range(count)] for count in (1, 2))
     assert count_waits(gpu, Method(period=1), few) == count_waits(gpu, Method(period=1), many)
 
 

@@ -177,7 +177,7 @@ def test_recipes(recipe):
 )
 def test_top_k_with_ties(uplink):
     """The digits have constant pixels, whose weights get equal updates."""
-    compare_commands(f"K=10 rounds=12 uplink={uplink}")
+    compare_commands(f"K=10 rounds=12 evaluate.every=6 uplink={uplink}")
 
 
 def compare_commands(line):

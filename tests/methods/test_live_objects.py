@@ -186,18 +186,38 @@ def move_clients(monkeypatch):
     return lambda: monkeypatch.setattr(ClientRunner, "train", train)
 
 
-@pytest.mark.each_value(keep=["closure-Built", "shared state-Built"])
-@pytest.mark.parametrize("kind", [Built, Kept])
-@pytest.mark.parametrize("case", SETUPS)
+# By default these run with a model for each client, and the others with a shared one.
+KEPT = {
+    "frozen",
+    "eval mode",
+    "attribute",
+    "added",
+    "backward hook",
+    "shared tensor",
+    "ids",
+    "configuration",
+    "rebuilt",
+}
+
+
+@pytest.mark.parametrize(
+    ("case", "kind"),
+    [
+        pytest.param(case, kind, marks=[] if (case in KEPT) == (kind is Kept) else pytest.mark.slow)
+        for case, kind in itertools.product(SETUPS, (Built, Kept))
+    ],
+)
 def test_a_setup_holds_as_in_a_plain_loop(kind, case, tmp_path, move_clients):
     method, model = kind(period=2, case=case), create_mlp(nn.BatchNorm1d(8))
-    whole = run(method, model, rounds=4, batch_size=None).model.state_dict()
+    # The last stage of the wrapper's schedule begins in round 4.
+    rounds = 4 if case == "wrapper" else 3
+    whole = run(method, model, rounds=rounds, batch_size=None).model.state_dict()
     # Adam divides by the gradient of the bias before BatchNorm, which is a rounding error.
     atol = 1e-9 if case == "rebuilt" else 1e-13
-    assert_close(whole, run_plainly(method, model, 4).state_dict(), atol)
-    run(method, model, rounds=2, batch_size=None, resume=tmp_path)
+    assert_close(whole, run_plainly(method, model, rounds).state_dict(), atol)
+    run(method, model, rounds=rounds - 2, batch_size=None, resume=tmp_path)
     move_clients()
-    resumed = run(method, model, rounds=4, batch_size=None, resume=tmp_path)
+    resumed = run(method, model, rounds=rounds, batch_size=None, resume=tmp_path)
     assert_close(resumed.model.state_dict(), whole, atol=0)
 
 

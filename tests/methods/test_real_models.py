@@ -210,7 +210,11 @@ def test_unfreezing_and_fixed_statistics_get_no_warning():
     assert not model[0].weight.equal(create_model()[0].weight) and not model[1].running_mean.any()
 
 
-@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float8_e4m3fn], ids=str)
+@pytest.mark.parametrize(
+    "dtype",
+    [torch.bfloat16, pytest.param(torch.float16, marks=pytest.mark.slow), torch.float8_e4m3fn],
+    ids=str,
+)
 def test_the_mean_of_equal_replies_is_that_reply(dtype):
     class Unchanged(Method):
         def train(self, client, message):

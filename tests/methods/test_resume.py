@@ -1,6 +1,7 @@
 """A killed run of a `fedlocal.Method` resumes to the same bits."""
 
 import random
+import shutil
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -121,6 +122,18 @@ def test_a_killed_run_resumes_to_the_same_bits(case, rounds, tmp_path):
         assert_close(own.client_model(1).state_dict(), other.client_model(1).state_dict(), atol=0)
 
 
+@pytest.fixture(scope="module")
+def killed_folder(tmp_path_factory):
+    def kill(row):
+        if row["round"] == 3:
+            raise Killed
+
+    folder = tmp_path_factory.mktemp("killed")
+    with pytest.raises(Killed):
+        run(Stateful(period=2), **SETTINGS, resume=folder, on_round=kill)
+    return folder
+
+
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -130,10 +143,9 @@ def test_a_killed_run_resumes_to_the_same_bits(case, rounds, tmp_path):
         ({"public": torch.zeros(2, 5)}, "data"),
     ],
 )
-def test_another_run_does_not_resume(change, message, rounds, tmp_path):
-    first = SETTINGS | {"method": Stateful(period=2), "resume": tmp_path}
-    with suppress(Killed):
-        run(**first)
+def test_another_run_does_not_resume(change, message, killed_folder, tmp_path):
+    folder = shutil.copytree(killed_folder, tmp_path / "run")
+    first = SETTINGS | {"method": Stateful(period=2), "resume": folder}
     with pytest.raises(ValueError, match=message):
         run(**first | change)
 

@@ -10,7 +10,7 @@ from tests.support.paths import ROOT
 FOLDER = ROOT / "conf/experiment"
 NAMES = sorted(path.stem for path in FOLDER.glob("*.yaml"))
 STACKED = [name for name in NAMES if "launcher: stacked" in (FOLDER / f"{name}.yaml").read_text()]
-OVERRIDDEN = sample([(name, True) for name in NAMES], 10, keep=[f"{STACKED[0]}-True"])
+OVERRIDDEN = sample([(name, True) for name in NAMES], 32, keep=[f"{STACKED[0]}-True"])
 
 
 @pytest.mark.parametrize(

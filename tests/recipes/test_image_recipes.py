@@ -132,6 +132,7 @@ def test_the_padding_is_black(recipe):
 def test_the_network_has_the_sources_parameters_and_no_batch_norm(recipe, shape, classes, count):
     with torch.device("meta"):
         model = build_model_factory(composed(recipe).cfg)(shape, classes)
+        assert model(torch.zeros(2, *shape)).shape == (2, classes)
     assert sum(tensor.numel() for tensor in model.parameters()) == count
     assert not any("running_mean" in name for name, _ in model.named_buffers())
 
@@ -234,6 +235,8 @@ SHORT = (
     "hydra.run.dir=run",
 )
 ONE_STEP = "K=2 period.epochs=1"
+WITH_MOMENTUM = "K=2 period.max_epochs=4 strategy.momentum=0.9"
+WITH_ADAM = f"{ONE_STEP} participation=1 strategy=fedadam"
 
 
 @pytest.mark.parametrize(
@@ -241,10 +244,13 @@ ONE_STEP = "K=2 period.epochs=1"
     [
         (NIID, CIFAR, 24, "K=2 strategy=scaffold"),
         (MOON, CIFAR, 24, "K=2"),
-        (FEDNOVA, CIFAR, 4, "K=2 period.max_epochs=4 strategy.momentum=0.9"),
-        (SIMULATOR, SMALL, 4, f"{ONE_STEP} participation=1 strategy=fedadam"),
-        (PFL, SMALL, 4, "K=2"),
+        # Their networks have ten million parameters; by default, only FedMLB trains such a one.
+        pytest.param(FEDNOVA, CIFAR, 4, WITH_MOMENTUM, marks=pytest.mark.slow),
+        pytest.param(SIMULATOR, SMALL, 4, WITH_ADAM, marks=pytest.mark.slow),
+        (FEDNOVA, CIFAR, 4, f"{WITH_MOMENTUM} model=lenet5"),
+        (SIMULATOR, SMALL, 4, f"{WITH_ADAM} model=mlp ~model.norm ~model.groups"),
         (FEDMLB, SMALL, 4, ONE_STEP),
+        (PFL, SMALL, 4, "K=2"),
         (PFLLIB, MNIST, 24, "K=2"),
         (PFLLIB, MNIST, 24, "K=2 strategy=fedrep H=2 model.personal_steps=1"),
     ],

@@ -93,9 +93,11 @@ def roundings(compressor) -> int:
     return 64 if "PowerSGD" in repr(compressor) else 8
 
 
+@pytest.mark.parametrize(
+    "dtype", [pytest.param(torch.float32, marks=pytest.mark.slow), torch.float64], ids=str
+)
 @in_one_item
 @each
-@each_dtype
 def test_rows_at_once_equal_one_by_one(compressor, dtype):
     rows, rounds = 3, 2
     states = torch.vmap(compressor.init)(torch.zeros(rows, SIZE, dtype=dtype))

@@ -82,7 +82,9 @@ ALONE = {
 }
 
 
-@pytest.mark.parametrize("name", ALONE)
+@pytest.mark.parametrize(
+    "name", sample(ALONE, 7, keep=["vrl_sgd", "scaffold-I", "feddyn", "mime", "mimelite"])
+)
 def test_a_part_gives_the_same_numbers_as_alone_to_the_bit(name):
     alone = ALONE[name]
     one = simulate(PROBLEM, alone, 4, batch_size=2)

@@ -12,6 +12,7 @@ from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Bucketing, CenteredClipping
 from strategies import local_sgd
+from tests.support.choices import sample
 from tests.support.problems.least_squares import leaves
 from tests.support.problems.ragged import simulation
 from tests.support.slots.mixing_rules import (
@@ -56,7 +57,9 @@ def test_it_runs_or_is_refused(name):
     }.get(name, RULES.keys() if name in QUICK else ran)
 
 
-@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize(
+    "rule", sample(RULES, len(RULES), keep=["bulyan", "centered_clipping", "fltrust"])
+)
 def test_runtimes_agree(rule):
     ends = []
     for runtime in (Loop(), Vmapped()):

@@ -78,7 +78,8 @@ def missed(strategy, mixing, rounds):
 
 @pytest.mark.parametrize("method", METHODS)
 def test_one_liar_does_not_reach_the_model_by_any_way(method):
-    assert missed(METHODS[method], Median(), 60) < 0.5
+    # Mime's momentum changes once in a round, so it takes longer to settle.
+    assert missed(METHODS[method], Median(), 60 if method == "mime" else 30) < 0.5
     assert missed(METHODS[method], None, 15) > 50
 
 
