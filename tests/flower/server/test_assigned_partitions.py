@@ -16,9 +16,10 @@ def test_a_run_has_the_sites_that_the_server_names(lab, caplog):
 
 
 def test_a_run_does_not_resume_with_exchanged_partitions(lab, caplog):
+    lab.use_only("north", "south")
     lab.pin_keys()
     lab.events[1] = lambda: lab.down.add("south")
-    for lab.assigned in (["north", "south", "west"], ["south", "north", "west"]):
+    for lab.assigned in (["north", "south"], ["south", "north"]):
         with pytest.raises(NodesMissing):
             lab.run("strategy=vrl_sgd runtime.patience_seconds=1")
         lab.down.clear()

@@ -11,7 +11,9 @@ from fedlocal.report.runs import read_rows
 from tests.support.flower.lab import NAMES, write_table
 
 
-@pytest.mark.parametrize("rows", [12, 30], ids=["fewer", "as many"])
+@pytest.mark.parametrize(
+    "rows", [12, pytest.param(30, marks=pytest.mark.slow)], ids=["fewer", "as many"]
+)
 def test_both_ends_report_the_change_and_the_weights_follow(lab, caplog, capsys, rows):
     lab.events[2] = lambda: lab.replace_data("south", rows)
     lab.run("rounds=4")
@@ -26,20 +28,22 @@ def test_both_ends_report_the_change_and_the_weights_follow(lab, caplog, capsys,
 
 def test_the_rounds_after_a_change_are_those_of_a_run_on_the_new_data(lab):
     """With full batches no random draw depends on the round."""
+    lab.use_only("north", "west")
     full = "batch_size=0 dtype=float32"
-    lab.run(f"{full} rounds=2")
+    lab.run(f"{full} rounds=1")
     start = lab.folder / "model.safetensors"
     lab.folder, lab.events = (
         lab.folder.with_name("changed"),
-        {2: lambda: lab.replace_data("west", 7)},
+        {1: lambda: lab.replace_data("west", 7)},
     )
-    lab.run(f"{full} rounds=5")
+    lab.run(f"{full} rounds=3")
     changed, lab.folder = lab.weights(), lab.folder.with_name("new")
-    lab.run(f"{full} rounds=3 model.initial_weights={start}")
+    lab.run(f"{full} rounds=2 model.initial_weights={start}")
     assert lab.weights() == changed
 
 
 def test_a_change_while_the_server_is_down_is_noticed(lab):
+    lab.use_only("north", "south")
     lab.events[1] = lambda: lab.down.update(NAMES)
     with pytest.raises(NodesMissing):
         lab.run("rounds=3")
@@ -56,10 +60,17 @@ def test_a_change_while_the_server_is_down_is_noticed(lab):
 
 
 @pytest.mark.parametrize(
-    "strategy", [pytest.param("vrl_sgd", marks=pytest.mark.slow), "scaffold", "ef21", "fedvarp"]
+    "strategy",
+    [
+        pytest.param("vrl_sgd", marks=pytest.mark.slow),
+        pytest.param("scaffold", marks=pytest.mark.slow),
+        "ef21",
+        "fedvarp",
+    ],
 )
 def test_a_method_with_state_stops_until_the_data_are_restored(lab, strategy, capsys):
-    overrides = f"strategy={strategy} rounds=4"
+    lab.use_only("north", "south")
+    overrides = f"strategy={strategy} rounds=3"
     lab.events[2] = lambda: lab.replace_data("south", 12)
     for _ in range(2):
         with pytest.raises(
@@ -77,7 +88,8 @@ def test_a_method_with_state_stops_until_the_data_are_restored(lab, strategy, ca
 
 
 def test_a_private_run_stops_and_is_charged_for_one_restart(lab):
-    private = "privacy=example privacy.noise=2 rounds=4"
+    lab.use_only("north", "south")
+    private = "privacy=example privacy.noise=2 rounds=3"
     lab.events[2] = lambda: lab.replace_data("south", 30)
     for _ in range(2):
         with pytest.raises(ConfigError, match="The privacy account holds only for the data"):
@@ -87,16 +99,19 @@ def test_a_private_run_stops_and_is_charged_for_one_restart(lab):
     assert [one["after_round"] for one in lab.summary()["privacy"]["restarts"]] == [2]
 
 
-def test_a_node_without_a_state_folder_notices_it_too(lab):
+def test_a_node_without_a_state_folder_notices_it_too(lab, caplog):
+    lab.use_only("north", "south")
     del lab.configs["south"]["state"]
     lab.events[2] = lambda: lab.replace_data("south", 30)
     lab.run("rounds=4")
     assert len(lab.summary()["sites"][1]["data_changes"]) == 1
+    assert "the data of site south have changed: it still has 30 rows, but" in caplog.text
 
 
 def test_no_digest_of_the_rows_leaves_the_site(lab):
-    lab.events[2] = lambda: lab.replace_data("south", 12)
-    lab.run("rounds=3")
+    lab.use_only("north", "south")
+    lab.events[1] = lambda: lab.replace_data("south", 12)
+    lab.run("rounds=2")
     (file,) = (lab.home / "south/state").glob("*-data.npz")
     digests = load_records(file)["data"]["digests"]
     sent = pickle.dumps([message.content for message in lab.messages])

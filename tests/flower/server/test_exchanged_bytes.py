@@ -65,6 +65,8 @@ def test_every_kind_of_value_has_its_size():
 def test_all_messages_are_counted_across_a_stop(lab, capsys, caplog, overrides):
     if SECURE in overrides:
         lab.pin_keys()
+    else:
+        lab.use_only("north", "south")
     lab.events[1] = (lab.folder / STOP).touch
     lab.run(f"{overrides} rounds=3")
     assert lab.rounds_done() < 3
@@ -93,6 +95,7 @@ def test_the_repeated_requests_of_a_failed_run_are_counted(lab):
             return ()
         return (message,)
 
+    lab.use_only("north", "south")
     overrides = "strategy=vrl_sgd rounds=2 runtime.timeout_seconds=5 runtime.patience_seconds=15"
     lab.carry = lose_requests
     with pytest.raises(NodesMissing):

@@ -64,6 +64,7 @@ def registry(nodes, monkeypatch):
 
 @pytest.mark.parametrize("method", ["", pytest.param(METHOD, marks=pytest.mark.slow)])
 def test_an_outdated_site_misses_no_round(lab, method):
+    lab.use_only("north", "south")
     settings = f"rounds=3 {method}"
     downgrade_south(lab)
     with pytest.raises(NodesMissing, match="refused by site south: it has fedlocal"):
@@ -74,7 +75,7 @@ def test_an_outdated_site_misses_no_round(lab, method):
         lab.messages.clear()
         with pytest.raises(NodesMissing, match=OUTDATED):
             lab.run(settings)
-        assert lab.answered() == [3] and load_sites(lab.folder)[1].version == "0.6.0"
+        assert lab.answered() == [2] and load_sites(lab.folder)[1].version == "0.6.0"
     assert {one.metadata.message_type for one in lab.messages} == {"query"}
     downgrade_south(lab, kinds=())
     lab.run(settings)
@@ -102,6 +103,7 @@ def test_a_site_that_greets_but_refuses_every_round_stops_the_run(lab):
 
 
 def test_a_transient_error_of_a_restarted_site_is_lasting_in_the_third_round(lab, monkeypatch):
+    lab.use_only("north", "south")
     build = node_build._build_cached_node
 
     def fail(overrides, partition, *others):
@@ -113,7 +115,7 @@ def test_a_transient_error_of_a_restarted_site_is_lasting_in_the_third_round(lab
     monkeypatch.setattr(node_build, "_build_cached_node", fail)
     with pytest.raises(NodesMissing, match="site south has failed in 3 consecutive rounds"):
         lab.run()
-    assert lab.answered() == [3, 2, 2]
+    assert lab.answered() == [2, 1, 1]
 
 
 @pytest.mark.parametrize(

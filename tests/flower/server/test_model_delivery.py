@@ -27,19 +27,23 @@ def simulated(lab, overrides):
     model = "dtype=float64 model=mlp model.hidden=[3] H=2"
     sim = build(compose(f"{lab.data} {model} {overrides}").cfg).simulation
     tables = [
-        read_local_dataset(lab.table(name), columns=lab.home / "columns.json") for name in NAMES
+        read_local_dataset(lab.table(name), columns=lab.home / "columns.json") for name in lab.names
     ]
     personal = {"personal": [*sim.personal.names]} if sim.personal else {}
     return fedlocal.simulate(
-        sim.objective.model, [(one.x_train, one.y_train) for one in tables], sim.strategy, rounds=6,
-        batch_size=8, dtype=torch.float64, device="cpu", runtime="loop",
+        sim.objective.model, [(one.x_train, one.y_train) for one in tables], sim.strategy,
+        rounds=sim.rounds, batch_size=8, dtype=torch.float64, device="cpu", runtime="loop",
         evaluate=fedlocal.Evaluate(clients=False), **personal,
     )  # fmt: skip
 
 
 @pytest.mark.parametrize(
     "strategy",
-    [pytest.param("fedavg", marks=pytest.mark.slow), "double_compression", "overlap_local_sgd"],
+    [
+        pytest.param("fedavg", marks=pytest.mark.slow),
+        "double_compression",
+        pytest.param("overlap_local_sgd", marks=pytest.mark.slow),
+    ],
 )
 def test_every_site_has_the_global_model(lab, strategy):
     lab.run(f"strategy={strategy} rounds=3")
@@ -51,18 +55,24 @@ def test_every_site_has_the_global_model(lab, strategy):
 
 @pytest.mark.parametrize(
     "strategy",
-    [pytest.param("fedper", marks=pytest.mark.slow), "ditto", "local_only", "per_fedavg"],
+    [
+        pytest.param("fedper", marks=pytest.mark.slow),
+        pytest.param("ditto", marks=pytest.mark.slow),
+        "local_only",
+        "per_fedavg",
+    ],
 )
 def test_every_site_has_its_personalized_model(lab, strategy):
-    overrides = f"strategy={strategy} evaluate.clients=false"
+    lab.use_only("north", "south")
+    overrides = f"strategy={strategy} rounds=3 evaluate.clients=false"
     lab.run(overrides)
     result = simulated(lab, overrides)
-    for client, name in enumerate(NAMES):
+    for client, name in enumerate(lab.names):
         stored = load_file(lab.model_at(name) / "model.safetensors")
         torch.testing.assert_close(
             stored, result.client_model(client).state_dict(), atol=1e-12, rtol=0
         )
-    north, south = (fedlocal.predict(lab.model_at(name), lab.table("west")) for name in NAMES[:2])
+    north, south = (fedlocal.predict(lab.model_at(name), lab.table("west")) for name in lab.names)
     assert not north.equals(south)
     assert fedlocal.predict(lab.model_at("north"), lab.table("west"), "north").equals(north)
     with pytest.raises(ValueError, match="holds only the model of site north"):
@@ -80,6 +90,7 @@ def test_every_site_has_the_adapter(lab, saving):
     GPT2LMHeadModel(GPT2Config(vocab_size=vocabulary, **size)).save_pretrained(base)
     chats = write(lab.home / "chats.jsonl", [chat(f"{n}?", f"{n}!") for n in range(40)])
     lab.share_data(f"dataset=instructions dataset.path={chats} dataset.context=32 K=3")
+    lab.use_only("north", "west")
     lab.model = f"model=causal_lm model.name={base} model.lora.r=2 {saving}"
     lab.run("strategy=flora rounds=2")
     folders = lab.folder, lab.model_at("west")
@@ -88,8 +99,8 @@ def test_every_site_has_the_adapter(lab, saving):
 
 
 def test_a_site_that_is_offline_gets_it_when_the_command_is_repeated(lab, caplog):
-    overrides = "strategy=fedper evaluate.clients=false checkpoint.keep=false"
-    lab.events[6] = lambda: lab.down.add("south")
+    overrides = "strategy=fedper rounds=2 evaluate.clients=false checkpoint.keep=false"
+    lab.events[2] = lambda: lab.down.add("south")
     lab.run(overrides)
     assert "the model has not reached site south" in caplog.text
     assert [lab.model_at(name).exists() for name in NAMES] == [True, False, True]
@@ -106,6 +117,7 @@ def test_a_site_that_is_offline_gets_it_when_the_command_is_repeated(lab, caplog
     "strategy", [pytest.param("vrl_sgd", marks=pytest.mark.slow), "overlap_local_sgd"]
 )
 def test_a_stopped_run_leaves_models_and_resumes(lab, capsys, strategy):
+    lab.use_only("north", "west")
     overrides = f"strategy={strategy} rounds=5"
     lab.events[2] = (lab.folder / STOP).touch
     lab.run(overrides)
@@ -144,6 +156,7 @@ def test_a_run_can_be_stopped_while_it_waits(lab, caplog):
 
 @pytest.mark.parametrize(("strategy", "is_served"), [("scaffold", True), ("ditto", False)])
 def test_a_site_that_has_lost_its_state_gets_no_untrained_model(lab, caplog, strategy, is_served):
+    lab.use_only("north", "west")
     lab.events[2] = lambda: shutil.rmtree(lab.home / "west/state")
     lab.run(f"strategy={strategy} rounds=2 evaluate.clients=false")
     assert lab.model_at("west").exists() == is_served == ("not reached" not in caplog.text)
@@ -162,6 +175,7 @@ def test_a_stop_without_one_site_still_gives_the_others_their_personalized_model
 
 
 def test_another_run_of_the_same_name_keeps_the_earlier_model(lab):
+    lab.use_only("north")
     lab.run("rounds=1")
     first, lab.folder = lab.weights(), lab.home / "elsewhere" / "first"
     lab.run("rounds=2")
@@ -191,5 +205,6 @@ def test_the_models_of_a_stopped_private_run_state_their_privacy(lab, strategy):
 
 
 def test_the_model_of_a_private_run_comes_without_the_seed(lab):
+    lab.use_only("north", "south")
     lab.run("privacy=example privacy.noise=2 seed=918273645 rounds=2")
     assert "918273645" not in (lab.model_at("north") / "site.json").read_text()

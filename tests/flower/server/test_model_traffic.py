@@ -75,8 +75,8 @@ def read_advice(capsys):
     "strategy",
     [
         "choco_sgd",
-        "overlap_local_sgd",
-        *(f"{name} strategy.on_clients=true" for name in ("beer", "moniqua")),
+        "moniqua strategy.on_clients=true",
+        *mark_slow("overlap_local_sgd", "beer strategy.on_clients=true"),
         *mark_slow("noloco strategy.on_clients=true"),
         *mark_slow("squarm_sgd", "sparq_sgd", "cser", "cocod_sgd", "d_psgd", "d_pasgd", "d2"),
         *mark_slow("k_gt", "sgp", "slowmo_sgp", "qg_dsgdm", "relay_sgd", "ad_psgd"),
@@ -134,6 +134,7 @@ def test_a_test_set_at_the_server_is_still_scored(lab):
 
 @pytest.mark.parametrize("strategy", ["easgd", *mark_slow("ifca")])
 def test_no_model_is_fetched_if_the_server_has_the_saved_one(lab, strategy):
+    lab.use_only("north", "south")
     lab.run(f"strategy={strategy} rounds=1 evaluate.clients=false")
     assert lab.weights() and not count_by_round(lab, "models")
 

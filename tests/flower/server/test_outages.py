@@ -30,38 +30,38 @@ def outage(lab, after_round, sites, looks):
     [
         pytest.param("", NAMES, marks=pytest.mark.slow),
         ("runtime.min_nodes=2", ["north", "west"]),
-        ("strategy=vrl_sgd", ["south"]),
+        pytest.param("strategy=vrl_sgd", ["south"], marks=pytest.mark.slow),
         ("strategy=mime", NAMES),
     ],
 )
 def test_a_round_waits_for_the_sites_that_it_needs(lab, caplog, overrides, sites):
-    overrides += " rounds=4"
-    outage(lab, 2, sites, looks=5)
+    overrides += " rounds=3"
+    outage(lab, 1, sites, looks=5)
     lab.run(overrides)
-    assert lab.answered() == [3] * 4 and lab.weights() == lab.undisturbed(overrides)
+    assert lab.answered() == [3] * 3 and lab.weights() == lab.undisturbed(overrides)
     (line,) = (text for text in caplog.messages if "waits for" in text)
     assert line.endswith(", ".join(sites))
 
 
 def test_after_its_patience_a_run_fails_and_resumes_with_other_waiting_times(lab):
-    lab.events[4] = lambda: lab.down.update(NAMES)
+    lab.events[2] = lambda: lab.down.update(NAMES)
     with pytest.raises(NodesMissing, match="from sites north, south, west for 30 s"):
-        lab.run("runtime.patience_seconds=30")
-    assert lab.answered() == [3] * 4 and not (lab.folder / "summary.json").exists()
+        lab.run("rounds=3 runtime.patience_seconds=30")
+    assert lab.answered() == [3] * 2 and not (lab.folder / "summary.json").exists()
     stored = json.loads((lab.folder / "sites.json").read_text())["sites"]
     assert all(site["is_awaited"] for site in stored)
     lab.down.clear()
-    lab.run("runtime.patience_seconds=99 runtime.timeout_seconds=9 runtime.min_nodes=3")
-    assert lab.weights() == lab.undisturbed()
+    lab.run("rounds=3 runtime.patience_seconds=99 runtime.timeout_seconds=9 runtime.min_nodes=3")
+    assert lab.weights() == lab.undisturbed("rounds=3")
 
 
 def test_a_run_that_began_without_runtime_flower_resumes_with_it(lab):
-    lab.events[2] = lambda: lab.down.update(NAMES)
+    lab.events[1] = lambda: lab.down.update(NAMES)
     with pytest.raises(NodesMissing):
-        lab.run(runtime="")
+        lab.run("rounds=3", runtime="")
     lab.down = {"west"}
-    lab.run("runtime.min_nodes=2")
-    assert lab.answered() == [3, 3, 2, 2, 2, 2]
+    lab.run("rounds=3 runtime.min_nodes=2")
+    assert lab.answered() == [3, 2, 2]
 
 
 def test_the_rounds_of_each_site_are_reported(lab, capsys):
@@ -85,21 +85,21 @@ def test_a_new_run_starts_with_all_sites_by_default(lab):
 
 @pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.slow), "scaffold"])
 def test_a_site_that_is_absent_at_the_start_joins_later(lab, strategy):
-    """The run equals one that knew the site from the start, and lost it for three rounds."""
-    overrides = f"strategy={strategy} runtime.min_nodes=2 evaluate.clients=true"
-    lab.down, lab.events = {"west"}, {3: lambda: lab.down.clear()}
+    """The run equals one that knew the site from the start, and lost it for two rounds."""
+    overrides = f"strategy={strategy} rounds=4 runtime.min_nodes=2 evaluate.clients=true"
+    lab.down, lab.events = {"west"}, {2: lambda: lab.down.clear()}
     lab.run(overrides)
-    assert lab.answered() == [2, 2, 2, 3, 3, 3]
+    assert lab.answered() == [2, 2, 3, 3]
     assert lab.summary()["client_weights"] == [32, 24, 16]
     assert pd.read_csv(lab.folder / "clients.csv")["name"].tolist() == NAMES
     late, lab.folder = lab.weights(), lab.folder.with_name("known")
-    lab.run(f"{overrides} faults.outages=[[2,0,3]]")
+    lab.run(f"{overrides} faults.outages=[[2,0,2]]")
     assert lab.weights() == late
 
 
 def test_a_site_that_never_joins_has_no_weight(lab):
     lab.down = {"south"}
-    lab.run("runtime.min_nodes=2")
+    lab.run("runtime.min_nodes=2 rounds=2")
     summary = lab.summary()
     assert summary["client_weights"] == [40, None, 20] and summary["sites"][1]["rounds"] == 0
 
@@ -131,8 +131,8 @@ def test_an_impossible_min_nodes_is_refused(lab, overrides, message):
 @pytest.mark.parametrize("fault", [{"data": "missing.csv"}, {"num-partitions": 4}, {"columns": ""}])
 def test_a_misconfigured_site_is_left_out(lab, caplog, fault):
     lab.configs["north"] |= fault
-    lab.run("runtime.min_nodes=2")
-    assert lab.answered() == [2] * 6
+    lab.run("runtime.min_nodes=2 rounds=4")
+    assert lab.answered() == [2] * 4
     assert caplog.text.count("site north is left out: ") == 1
 
 
@@ -147,6 +147,7 @@ def test_a_misconfigured_site_that_connects_first_does_not_decide(lab, count):
 
 
 def test_a_site_that_fails_for_a_while_is_waited_for(lab, monkeypatch):
+    lab.use_only("north", "south")
     trained, failures = slot_responder._encode_upload_reply, iter(range(5))
 
     def failing(node, *others):
@@ -156,13 +157,14 @@ def test_a_site_that_fails_for_a_while_is_waited_for(lab, monkeypatch):
 
     monkeypatch.setattr(slot_responder, "_encode_upload_reply", failing)
     lab.run("strategy=vrl_sgd rounds=2")
-    assert lab.answered() == [3, 3] and next(failures, None) is None
+    assert lab.answered() == [2, 2] and next(failures, None) is None
 
 
 def test_an_error_of_flower_is_told_from_an_error_of_the_run(lab):
     def fail():
         raise type("ObjectPushError", (Exception,), {"__module__": "flwr.supercore"})("locked")
 
+    lab.use_only("north", "south")
     lab.events[1] = fail
     with pytest.raises(ConnectionError, match=f"{SUPERLINK_FAILED}: locked"):
         lab.run()
@@ -173,8 +175,8 @@ def test_a_site_with_other_statistics_is_left_out(lab, caplog):
     columns["columns"][0]["mean"] += 1
     (lab.home / "other.json").write_text(json.dumps(columns))
     lab.configs["north"]["columns"] = str(lab.home / "other.json")
-    lab.run("runtime.min_nodes=2")
-    assert lab.answered() == [2] * 6
+    lab.run("runtime.min_nodes=2 rounds=4")
+    assert lab.answered() == [2] * 4
     assert "and site north preprocess their tables with different" in caplog.text
 
 

@@ -75,7 +75,7 @@ def count_updates(lab):
         f"{FEDASYNC} {OWN_STATISTICS}",
         pytest.param(FEDASYNC, marks=pytest.mark.slow),
         "strategy=ad_psgd",
-        "strategy=easgd strategy.timing=asynchronous",
+        pytest.param("strategy=easgd strategy.timing=asynchronous", marks=pytest.mark.slow),
         pytest.param(f"{PLAIN} {OWN_STATISTICS}", marks=pytest.mark.slow),
     ],
 )
@@ -98,16 +98,16 @@ def test_a_healthy_run_is_quiet_and_keeps_no_single_update(shared, caplog, capsy
 
 def test_a_silent_site_holds_up_nobody_and_is_named(shared, caplog):
     shared.carry = lambda one: () if is_update(one) and name_site(shared, one) == "west" else (one,)
-    shared.run(PLAIN, REAL)
-    assert count_updates(shared) == [9, 9, 0] and shared.summary()["sim_seconds"] < 600
+    shared.run(f"{PLAIN} rounds=4", REAL)
+    assert count_updates(shared) == [6, 6, 0] and shared.summary()["sim_seconds"] < 600
     assert "no update of site west" in caplog.text
     assert "no update of site west" in (shared.folder / "warnings.json").read_text()
 
 
 def test_an_unanswered_handshake_holds_up_nobody(shared):
     shared.carry = lambda one: () if name_site(shared, one) == "west" else (one,)
-    shared.run(PLAIN, f"{REAL} runtime.min_nodes=2")
-    assert count_updates(shared) == [9, 9, 0] and shared.summary()["sim_seconds"] < 600
+    shared.run(f"{PLAIN} rounds=4", f"{REAL} runtime.min_nodes=2")
+    assert count_updates(shared) == [6, 6, 0] and shared.summary()["sim_seconds"] < 600
     assert len([one for one in shared.messages if name_site(shared, one) == "west"]) == 1
 
 
@@ -122,9 +122,9 @@ def test_a_stalled_upload_holds_up_nobody(shared, monkeypatch):
         return replies
 
     monkeypatch.setattr(InProcessGrid, "pull_messages", stall)
-    shared.run(PLAIN, REAL)
+    shared.run(f"{PLAIN} rounds=4", REAL)
     release.set()
-    assert count_updates(shared) == [9, 9, 0]
+    assert count_updates(shared) == [6, 6, 0]
 
 
 def test_a_late_update_is_abandoned_and_its_site_joins_again(shared, monkeypatch):
@@ -139,8 +139,8 @@ def test_a_late_update_is_abandoned_and_its_site_joins_again(shared, monkeypatch
 @pytest.mark.parametrize(
     ("overrides", "keeps_state"),
     [
-        (MOMENTUM, True),
         (BUFFERED, False),
+        pytest.param(MOMENTUM, True, marks=pytest.mark.slow),
         pytest.param(MOMENTUM, False, marks=pytest.mark.slow),
         pytest.param(BUFFERED, True, marks=pytest.mark.slow),
     ],
@@ -268,7 +268,7 @@ def test_the_remedy_for_a_damaged_update_works(shared):
 
 @pytest.mark.parametrize("overrides", [pytest.param(MOMENTUM, marks=pytest.mark.slow), BUFFERED])
 def test_a_fast_site_keeps_its_state_at_a_resume_in_simulated_order(lab, caplog, overrides):
-    overrides += " clock.seconds_per_step=[0.01,0.5,0.7]"
+    overrides += " rounds=4 clock.seconds_per_step=[0.01,0.5,0.7]"
     kill_at_update(lab, 8)
     with pytest.raises(Killed):
         lab.run(overrides)

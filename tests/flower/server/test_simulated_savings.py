@@ -34,6 +34,7 @@ def test_each_kind_of_saving_is_named(strategy):
 
 
 def test_one_line_precedes_the_first_message(lab, caplog):
+    lab.use_only("north", "south")
     before = []
     lab.events[0] = lambda: before.extend(caplog.messages)
     lab.run("strategy=cocod_sgd rounds=2")

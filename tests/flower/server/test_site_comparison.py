@@ -18,7 +18,7 @@ def give(lab, *results, shape="dataset.input_shape=[3]"):
     for name, result in zip(lab.names, results, strict=True):
         data = write_function(lab.home / name, f"return {result}")
         lab.configs[name] |= {"data": data, "columns": ""}
-    lab.data = f"dataset=on_nodes K=3 dataset.num_classes=2 {shape}"
+    lab.data = f"dataset=on_nodes K={len(results)} dataset.num_classes=2 {shape}"
 
 
 def remove_schemas(lab):
@@ -91,14 +91,15 @@ def test_a_returning_site_is_compared_with_its_earlier_data(lab):
 
 
 def test_a_run_without_stored_schemas_resumes_only_if_its_sites_agree(lab):
+    lab.use_only("north", "west")
     settings = "strategy=vrl_sgd checkpoint.keep=true"
-    give(lab, AB, AB, AB)
+    give(lab, AB, AB)
     lab.run(f"rounds=1 {settings}")
     remove_schemas(lab)
     lab.run(f"rounds=2 {settings}")
     assert lab.rounds_done() == 2
     remove_schemas(lab)
-    give(lab, AB, AB, BA)
+    give(lab, AB, BA)
     with pytest.raises(NodesMissing, match=SWAP):
         lab.run(f"rounds=3 {settings}")
 

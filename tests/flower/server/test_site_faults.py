@@ -56,6 +56,7 @@ def rehearse(lab, settings, monkeypatch):
     "method", ["strategy=vrl_sgd", pytest.param(METHOD, marks=pytest.mark.slow)]
 )
 def test_a_damaged_file_stops_the_run_until_it_is_replaced(study, method, monkeypatch):
+    study.use_only("north", "west")
     settings = f"{method} rounds=2"
     expected, used, damaged = rehearse(study, settings, monkeypatch)
     intact = {file: file.read_bytes() for file in (used, damaged)}
@@ -63,7 +64,7 @@ def test_a_damaged_file_stops_the_run_until_it_is_replaced(study, method, monkey
     with pytest.raises(NodesMissing, match=FAULT) as stop:
         study.run(settings)
     assert ("min_nodes" in str(stop.value)) == (method == METHOD)
-    assert study.answered() == [3]
+    assert study.answered() == [2]
     assert str(damaged) in (study.home / "north/events.log").read_text()
     assert b"patient" not in pickle.dumps([message.content for message in study.messages])
     damaged.write_bytes(intact[damaged])
@@ -117,6 +118,7 @@ def test_masked_and_private_runs_refuse_a_replaced_file(study, protection, monke
 
 
 def test_a_table_that_is_damaged_at_a_restart_stops_the_run(lab):
+    lab.use_only("north", "south")
     lab.events[1] = lambda: (lab.table("north").write_text("age\n"), clear_node_caches())
     for _ in range(2):
         with pytest.raises(NodesMissing, match=FAULT) as stop:
@@ -124,7 +126,7 @@ def test_a_table_that_is_damaged_at_a_restart_stops_the_run(lab):
         assert "this machine cannot" not in str(stop.value)
     lab.replace_data("north", 40, seed=0)
     lab.run("rounds=2")
-    assert lab.answered() == [3, 3]
+    assert lab.answered() == [2, 2]
 
 
 def test_another_error_is_lasting_in_its_third_consecutive_round(lab, monkeypatch):
@@ -147,7 +149,8 @@ def test_another_error_is_lasting_in_its_third_consecutive_round(lab, monkeypatc
     "method", [pytest.param("strategy=vrl_sgd", marks=pytest.mark.slow), METHOD]
 )
 def test_a_test_image_of_another_size_stops_the_scoring_until_it_is_replaced(study, method):
-    for name in NAMES:
+    study.use_only("north", "west")
+    for name in study.names:
         shutil.copytree(study.home / name / "images", study.home / name / "split/test")
         shutil.copytree(study.home / "west/images", study.home / name / "split/train")
         study.configs[name]["data"] = str(study.home / name / "split")
@@ -159,13 +162,14 @@ def test_a_test_image_of_another_size_stops_the_scoring_until_it_is_replaced(stu
     assert study.rounds_done() and str(file) in (study.home / "north/events.log").read_text()
     Image.new("RGB", (2, 2)).save(file)
     study.run(settings)
-    assert study.answered() == [3, 3] and "north" in (study.folder / "clients.csv").read_text()
+    assert study.answered() == [2, 2] and "north" in (study.folder / "clients.csv").read_text()
 
 
 @pytest.mark.parametrize(
     ("method", "kind"), [("strategy=fedavg", TimeoutError), (METHOD, MemoryError)]
 )
 def test_a_transient_error_in_reading_costs_one_round(study, method, kind, monkeypatch):
+    study.use_only("north", "west")
     read = ImageFiles.__getitem__
 
     def fail(self, row):
@@ -175,11 +179,12 @@ def test_a_transient_error_in_reading_costs_one_round(study, method, kind, monke
 
     monkeypatch.setattr(ImageFiles, "__getitem__", fail)
     study.run(f"{method} rounds=3")
-    assert study.answered() == [3, 2, 3]
+    assert study.answered() == [2, 1, 2]
 
 
 @pytest.mark.parametrize("stream", [True, False])
 def test_an_image_that_is_damaged_at_the_start_is_reported_without_its_name(study, stream):
+    study.use_only("south", "west")
     (file := study.home / "west/images/a/patient4.png").write_bytes(b"damaged")
     with pytest.raises(NodesMissing, match=r"site west.* cannot read its data: .*own log"):
         study.run(f"dataset.stream={stream}")

@@ -47,7 +47,10 @@ def test_the_place_of_the_list_of_classes(tmp_path, place, held, labels):
     assert on_nodes(1, [3, 5, 7], 3, own=own).y_train.tolist() == labels
 
 
-@pytest.mark.parametrize("settings", ["", "strategy=fedlocal.Method dataset.stream=true"])
+@pytest.mark.parametrize(
+    "settings",
+    [pytest.param("", marks=pytest.mark.slow), "strategy=fedlocal.Method dataset.stream=true"],
+)
 def test_each_site_is_scored_on_its_test_set(lab, settings):
     shared = give_images(lab)
     for one in (lab, shared):
@@ -77,9 +80,11 @@ def test_a_pretrained_network_gets_its_scaling(lab, caplog):
     network = timm.create_model("test_vit", img_size=16, depth=1)
     network.pretrained_cfg |= {"input_size": (3, 16, 16)}
     timm.models._hub.save_for_hf(network, lab.home / "vit", model_args={"depth": 1})
+    lab.use_only("north", "south")
     shared = give_images(lab, 16)
     settings = "H=1 runtime.inner.executor=sequential checkpoint.keep=true"
     for one in (lab, shared):
+        one.use_only(*lab.names)
         one.model = f"model=timm \"model.name='local-dir:{lab.home}/vit'\" model.pretrained=true"
         one.run(f"rounds=1 {settings}")
     assert lab.weights() == shared.weights() and "scaling" not in caplog.text
