@@ -108,8 +108,15 @@ def test_a_server_that_is_told_to_stop_may_finish(tmp_path):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
-@pytest.mark.parametrize(("proxy", "far"), [("--proxy", 403), ("--open-proxy", 200)])
-@pytest.mark.parametrize("encrypted", [False, True])
+@pytest.mark.parametrize(
+    ("encrypted", "proxy", "far"),
+    [
+        (True, "--proxy", 403),
+        (False, "--open-proxy", 200),
+        pytest.param(False, "--proxy", 403, marks=pytest.mark.slow),
+        pytest.param(True, "--open-proxy", 200, marks=pytest.mark.slow),
+    ],
+)
 def test_the_proxy_is_in_front(tmp_path, deployment, proxy, far, encrypted):
     port, own = find_free_port(), find_free_port()
     flags = ["--port", str(own), "--database", str(tmp_path / "state.db")]
