@@ -11,6 +11,7 @@ from hydra.types import RunMode
 from omegaconf import OmegaConf
 
 from hydra_plugins.fedlocal_sweeps import CachingConfigLoader, LocalLauncher
+from tests.support.commands import format_yaml
 from tests.support.conf_nodes import described
 
 JOBS = [
@@ -47,6 +48,14 @@ def test_numbers_are_filled_in_as_hydra_composes_them(hydra):
         assert described(here) == described(there)
 
 
+def test_the_cli_fixture_saves_the_yaml_that_hydra_saves(hydra):
+    loader, master = hydra
+    for overrides in (JOBS[-1], ["name='größe: 1'", "+own.flag='true'"]):
+        cfg = loader.load_sweep_config(master, overrides)
+        for part in (cfg, OmegaConf.masked_copy(cfg, "hydra"), cfg.hydra.overrides.task):
+            assert format_yaml(part) == OmegaConf.to_yaml(part)
+
+
 @pytest.mark.parametrize("given", ["foo=1", "strategy=7", "K.L=2"])
 def test_refusals_are_hydras_own(hydra, given):
     loader, master = hydra
@@ -78,11 +87,11 @@ def test_each_setting_is_composed_once_before_the_first_job(cli, monkeypatch):
         return []
 
     monkeypatch.setattr(LocalLauncher, "launch", launch)
-    sweep = "strategy=fedprox,local_sgd,vrl_sgd", "partition=iid,dirichlet", "seed=range(0,1000)"
+    sweep = "strategy=fedprox,local_sgd,vrl_sgd", "partition=iid,dirichlet", "seed=range(0,100)"
     assert cli("-m", *sweep).code == 0
-    assert launched == [(6000, 0)] and len(composed) == 4
-    assert cli("-m", *sweep, "hydra.sweeper.max_batch_size=2500").code == 0
-    assert launched[1:] == [(2500, 0), (2500, 2500), (1000, 5000)] and len(composed) == 8
+    assert launched == [(600, 0)] and len(composed) == 4
+    assert cli("-m", *sweep, "hydra.sweeper.max_batch_size=250").code == 0
+    assert launched[1:] == [(250, 0), (250, 250), (100, 500)] and len(composed) == 8
     # A mistake in the last job is told before the first one.
     assert "foo" in cli("-m", "seed=range(0,50)", "strategy=local_sgd,foo").refused
     assert len(launched) == 4

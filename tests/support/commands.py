@@ -3,15 +3,21 @@
 import json
 import logging
 import os
+import pickle
 import shutil
 import subprocess
 import sys
 import sysconfig
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+import yaml
+from hydra.core import utils as hydra_utils
+from omegaconf import Container, OmegaConf
+from omegaconf._utils import get_omega_conf_dumper
 
 from fedlocal.cli.main import main
 from fedlocal.jobs import run_files
@@ -48,6 +54,31 @@ def here(tmp_path, monkeypatch) -> Iterator[Path]:
             del sys.modules[name]
 
 
+def format_yaml(cfg: Container) -> str:
+    """Return what `OmegaConf.to_yaml` returns, with a cache for each section.
+
+    Hydra saves three files for every job, and few of their sections differ between jobs.
+    """
+    content = OmegaConf.to_container(cfg, enum_to_str=True)
+    if not content or not isinstance(content, dict):
+        return OmegaConf.to_yaml(cfg)
+    if [*content] != ["hydra"]:
+        return "".join(_dump_yaml(pickle.dumps({key: value})) for key, value in content.items())
+    sections = (pickle.dumps({"hydra": {key: value}}) for key, value in content["hydra"].items())
+    return "hydra:\n" + "".join(_dump_yaml(one).removeprefix("hydra:\n") for one in sections)
+
+
+@cache
+def _dump_yaml(pickled: bytes) -> str:
+    options = {"default_flow_style": False, "allow_unicode": True, "sort_keys": False}
+    return yaml.dump(pickle.loads(pickled), Dumper=get_omega_conf_dumper(), **options)
+
+
+def _save_config(cfg: Container, filename: str, output_dir: Path) -> None:
+    output_dir.mkdir(parents=True, exist_ok=True)
+    (output_dir / filename).write_text(format_yaml(cfg), encoding="utf-8")
+
+
 @pytest.fixture
 def cli(here, monkeypatch, capsys):
     """The command, called in this process."""
@@ -60,6 +91,7 @@ def cli(here, monkeypatch, capsys):
     monkeypatch.setattr(write, "draw_training_curves", lambda groups, path, *_: path.touch())
     monkeypatch.setattr(write, "draw_heat_maps", lambda maps, name, path, *_: path.touch())
     monkeypatch.setattr(write, "save_png", lambda figure, path: path.touch())
+    monkeypatch.setattr(hydra_utils, "_save_config", _save_config)
 
     def call(*arguments: str) -> Outcome:
         monkeypatch.setattr(sys, "argv", ["fedlocal", *arguments])
@@ -75,6 +107,13 @@ def cli(here, monkeypatch, capsys):
     for handler in [*logging.root.handlers]:
         if type(handler) is logging.StreamHandler:
             logging.root.removeHandler(handler)
+
+
+@pytest.fixture
+def no_figures(cli, monkeypatch):
+    """Leave out also the figures of classifiers and clients, which `cli` draws for a report."""
+    monkeypatch.setattr(write, "render_figure", lambda *_: None)
+    monkeypatch.setattr(write, "draw_client_metric_cdf", lambda groups, path, *_: path.touch())
 
 
 @pytest.fixture

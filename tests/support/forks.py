@@ -28,7 +28,7 @@ from tests.support.runs import MEASURED
 
 __all__ = [
     "SHORT", "Ended", "at_change", "fedlocal", "killed", "killed_when", "report", "results", "run",
-    "warm",
+    "run_with_spare_memory", "warm",
 ]  # fmt: skip
 
 Function = Callable[[], Any]
@@ -56,6 +56,18 @@ class Ended(NamedTuple):
 def run(command: Function, *arguments: str, first: Function = lambda: None) -> Ended:
     """Run a command to its end; `first` is called before it in the new process."""
     return _wait(*_start(command, arguments, first))
+
+
+def run_with_spare_memory(nbytes: int, command: Function, *arguments: str) -> Ended:
+    """Run a command whose data may grow by at most so many bytes; Linux only."""
+
+    def limit_memory() -> None:
+        import resource
+
+        limit = psutil.Process().memory_info().data + nbytes
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+
+    return run(command, *arguments, first=limit_memory)
 
 
 def killed(seconds: float, command: Function, *arguments: str) -> Ended:
