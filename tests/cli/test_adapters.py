@@ -61,9 +61,9 @@ def compute_test_loss(model) -> float:
 @pytest.mark.parametrize(
     "given",
     [
-        ["strategy=fedavg", "model.lora.dropout=0.1"],
+        pytest.param(["strategy=fedavg", "model.lora.dropout=0.1"], marks=pytest.mark.slow),
         ["strategy=d_psgd", "runtime=loop"],
-        ["strategy=ffa_lora"],
+        ["strategy=ffa_lora", "model.lora.dropout=0.1"],
         ["strategy=flex_lora", "strategy.optimiser=adamw", "lr=0.01"],
         [
             "strategy=flora",

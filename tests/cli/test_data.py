@@ -96,7 +96,10 @@ def test_four_hospitals(summary):
         assert summary(*given, *AT_END, "H=5", "rounds=20", *more)["test_accuracy"] > 0.7
 
 
-@pytest.mark.parametrize("model", ["linear", "logistic", "mlp"])
+@pytest.mark.parametrize(
+    "model",
+    ["linear", *(pytest.param(name, marks=pytest.mark.slow) for name in ("logistic", "mlp"))],
+)
 def test_features_of_a_backbone(summary, here, model):
     torch.manual_seed(0)
     backbone = nn.Sequential(nn.Conv2d(1, 6, 3), nn.BatchNorm2d(6), nn.ReLU(), nn.MaxPool2d(2))

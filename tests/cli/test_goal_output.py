@@ -6,7 +6,7 @@ import pytest
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ("", []),
+        pytest.param("", [], marks=pytest.mark.slow),
         ("goal.patience=9", []),
         ("goal.target=0", ["the target test_accuracy of 0 was reached in round 1"]),
         ("goal.target=1", ["the target test_accuracy of 1 was not reached"]),

@@ -44,7 +44,10 @@ def partitions(here, folder="sweep"):
 
 @pytest.mark.parametrize(
     "path",
-    ["h_0", "'h_0'", '"./h_0/"', "h_${seed}", "${hydra:runtime.cwd}/h_0", "${oc.env:TABLES}"],
+    [
+        *('"./h_0/"', "${hydra:runtime.cwd}/h_0", "${oc.env:TABLES}"),
+        *(pytest.param(path, marks=pytest.mark.slow) for path in ("h_0", "'h_0'", "h_${seed}")),
+    ],
 )
 def test_a_folder_has_its_clients_however_it_is_written(cli, here, hospitals, monkeypatch, path):
     monkeypatch.setenv("TABLES", "h_0")
@@ -71,6 +74,7 @@ def test_a_folder_has_its_clients_however_it_is_written(cli, here, hospitals, mo
         (["dataset.path=h_0", "lr=0.1,0.2"], [("natural", 2)] * 2),
     ],
 )
+@pytest.mark.usefixtures("no_figures")
 def test_each_job_of_a_sweep_decides(cli, here, hospitals, swept, found):
     pd.concat(hospitals, names=["site"]).reset_index(0).to_csv(here / "h_1", index=False)
     given = ("-m", "dataset=csv", *swept, "partition.min_size=1", *QUICK, "hydra.sweep.dir=sweep")
@@ -127,6 +131,7 @@ def test_table_1_of_many_clients_and_of_numbers(cli, here):
     assert ["mean", "of", "y", f"{site.mean() + 0.5:.4g}", "0.5", "11.5"] in lines
 
 
+@pytest.mark.usefixtures("no_figures")
 def test_table_1_of_a_partition(cli, here, hospitals):
     given = ("dataset=csv", "dataset.path=h_0/south.csv", "K=2", "partition=iid", *QUICK)
     cli(*given, "dataset.limit=50", "hydra.run.dir=run")

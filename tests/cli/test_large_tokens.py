@@ -26,7 +26,6 @@ from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runtime.tracing import trace
 from tests.support import fake_cuda
-from tests.support.choices import sample
 from tests.support.flower.rig import Rig
 from tests.support.runs import MEASURED, final
 
@@ -105,16 +104,21 @@ def simulation(more=""):
 @pytest.mark.parametrize(
     "more",
     [
-        f"runtime=loop {PART} {CLIENTS} metrics=[top_k]",
+        f"runtime=loop {PART} {CLIENTS} metrics=[top_k]"
+        " accumulate=2 loss=cross_entropy loss.label_smoothing=0.1",
         "attack=label_flip runtime.program=recorded strategy=diloco partition=iid"
         f" {BALANCED} loss.ignore_index=3",
-        "accumulate=2 loss=cross_entropy loss.label_smoothing=0.1",
-        "loss=cross_entropy loss.ignore_index=3 partition=quantity dataset.context=24",
+        "loss=cross_entropy loss.ignore_index=3 partition=quantity dataset.context=24"
+        " attack=own attack._target_=own_loss.Reversed",
         "loss=own loss._target_=own_loss.loss privacy=example privacy.delta=1e-9",
-        "attack=own attack._target_=own_loss.Reversed",
-        "attack=label_flip attack.source=3 attack.target=5 dataset.validation_fraction=0.001",
-        "attack=label_flip loss=own loss._target_=own_loss.with_counts",
+        "attack=label_flip attack.source=3 attack.target=5 dataset.validation_fraction=0.001"
+        " loss=own loss._target_=own_loss.with_counts",
         # The cases above combine these.
+        slow("accumulate=2 loss=cross_entropy loss.label_smoothing=0.1"),
+        slow("loss=cross_entropy loss.ignore_index=3 partition=quantity dataset.context=24"),
+        slow("attack=own attack._target_=own_loss.Reversed"),
+        slow("attack=label_flip attack.source=3 attack.target=5 dataset.validation_fraction=0.001"),
+        slow("attack=label_flip loss=own loss._target_=own_loss.with_counts"),
         slow("runtime=loop"),
         slow("runtime.program=recorded strategy=diloco partition=iid"),
         slow("loss=own loss._target_=own_loss.loss"),
@@ -140,32 +144,25 @@ def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_l
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
 @pytest.mark.parametrize(
     ("more", "copies"),
-    sample(
-        [
-            ("K=1 accumulate=2", 1),
-            ("partition=iid", 1),
-            ("partition=dirichlet", 1),
-            ("partition=similarity", 1),
-            ("partition=honest_only", 1),
-            ("partition=redundant", 1.75),
-            ("dataset.validation_fraction=0.001", 1),
-            ("dataset.limit=1900000", 1),
-            ("dataset.train_limit=1000", 1),
-            ("K=null dataset.path=. dataset.held_out=small.bin", 1),
-            ("K=1 evaluate.clients=true evaluate.client_fraction=0.001", 1),
-            ("privacy=example privacy.delta=1e-9 dataset.vocabulary=20", 1),
-            ("attack=label_flip", 1),
-            (BALANCED, 1),
-            (f"dataset.limit=1900000 {BALANCED}", 1),
-            pytest.param("partition=flwr", 1, marks=WITH_FLWR_DATASETS),
-        ],
-        16,
-        keep=[
-            "K=1 accumulate=2-1",
-            "partition=redundant-1.75",
-            f"dataset.limit=1900000 {BALANCED}-1",
-        ],
-    ),
+    [
+        ("partition=redundant", 1.75),
+        (f"K=1 accumulate=2 dataset.limit=1900000 {BALANCED}", 1),
+        slow("K=1 accumulate=2", 1),
+        slow("partition=iid", 1),
+        slow("partition=dirichlet", 1),
+        slow("partition=similarity", 1),
+        slow("partition=honest_only", 1),
+        slow("dataset.validation_fraction=0.001", 1),
+        slow("dataset.limit=1900000", 1),
+        slow("dataset.train_limit=1000", 1),
+        slow("K=null dataset.path=. dataset.held_out=small.bin", 1),
+        slow("K=1 evaluate.clients=true evaluate.client_fraction=0.001", 1),
+        slow("privacy=example privacy.delta=1e-9 dataset.vocabulary=20", 1),
+        slow("attack=label_flip", 1),
+        slow(BALANCED, 1),
+        slow(f"dataset.limit=1900000 {BALANCED}", 1),
+        pytest.param("partition=flwr", 1, marks=[*WITH_FLWR_DATASETS, pytest.mark.slow]),
+    ],
 )
 def test_a_run_allocates_at_most_32_bytes_a_window(
     cli, here, monkeypatch, never_loaded, more, copies
@@ -312,7 +309,7 @@ def small_micro_batches(here, monkeypatch):
 @pytest.mark.parametrize(
     "more",
     [
-        "batch_size=0 H=1",
+        slow("batch_size=0 H=1"),
         f"batch_size=0 H=1 partition=quantity K=2 {BALANCED}",
         "strategy=mime runtime=loop loss=cross_entropy loss.ignore_index=3",
         "strategy=fedlin accumulate=2 loss=own loss._target_=own_loss.loss",

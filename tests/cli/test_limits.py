@@ -8,12 +8,23 @@ import pytest
 from fedlocal.cli.sweep_size import MAX_GRID_POINTS, MAX_JOBS
 from fedlocal.config.nesting import MAX_ALIASED, MAX_DEPTH
 from fedlocal.data.tables.files.layout import MAX_COLUMNS
+from tests.support import forks
 from tests.support.paths import ROOT
 
 CAPPED = (
     "import resource; resource.setrlimit(resource.RLIMIT_DATA, (2 << 30, 2 << 30));"
     "from fedlocal.cli.main import main; main()"
 )
+
+
+def run_in_new_process(given):
+    done = subprocess.run([sys.executable, "-c", CAPPED, *given], capture_output=True, text=True)
+    return forks.Ended(done.returncode, done.stdout, done.stderr)
+
+
+def run_in_fork(given):
+    # The other gigabyte is for the libraries, which a fork has imported.
+    return forks.run_with_spare_memory(1 << 30, forks.fedlocal, *given)
 
 
 def test_the_page_states_each_limit():
@@ -37,8 +48,11 @@ def test_the_page_states_each_limit():
     ],
     ids=["nesting", "columns", "model"],
 )
-def test_input_past_a_limit_is_refused_within_two_gigabytes(here, given, said):
+@pytest.mark.parametrize(
+    "run", [run_in_fork, pytest.param(run_in_new_process, marks=pytest.mark.slow)]
+)
+def test_input_past_a_limit_is_refused_within_two_gigabytes(here, given, said, run):
     (here / "wide.csv").write_text("a," * (MAX_COLUMNS + 1))
-    done = subprocess.run([sys.executable, "-c", CAPPED, *given], capture_output=True, text=True)
-    (line,) = done.stderr.splitlines()
-    assert done.returncode in (1, 2) and said in line
+    done = run(given)
+    (line,) = done.err.splitlines()
+    assert done.code in (1, 2) and said in line

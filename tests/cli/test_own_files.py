@@ -101,7 +101,7 @@ def test_a_partition_of_plain_arrays(cli, here, mine):
         assert partition["indices"][0] == 958
 
 
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("dtype", [pytest.param("float32", marks=pytest.mark.slow), "float64"])
 def test_complex_buffers_and_tied_parameters_are_saved(cli, here, mine, dtype):
     mine.write_text((ROOT / "tests/usercode/mine.py").read_text())
     given = "K=2 H=2 rounds=1 partition=iid dataset=own dataset._target_=mine.data model=own"

@@ -79,7 +79,7 @@ def test_the_hospitals_fit_their_inputs_without_the_fold():
     assert abs(data.x_train[:, 0].mean()) < 1e-6 < 1e-3 < abs(data.x_test[:, 0].mean())
 
 
-@pytest.mark.parametrize("client", ["north", "1"])
+@pytest.mark.parametrize("client", [pytest.param("north", marks=pytest.mark.slow), "1"])
 def test_a_held_out_client_is_the_test_set(table, summary, here, client):
     train, test = rows_of(f"dataset.held_out={client}")
     assert [*test] == [*np.flatnonzero(table.site == "north")] and len(train) + len(test) == 600
@@ -119,8 +119,11 @@ def test_a_limit_of_training_examples_leaves_the_other_sets():
 @pytest.mark.parametrize(
     "method",
     [
-        *("strategy=fedavg", "strategy=local_only", "strategy=ditto", "strategy=fine_tuned"),
-        *("strategy=d_psgd", "strategy=ifca", "strategy=async_local_sgd"),
+        *(
+            pytest.param(f"strategy={name}", marks=pytest.mark.slow)
+            for name in ("fedavg", "local_only", "ditto", "d_psgd")
+        ),
+        *("strategy=fine_tuned", "strategy=ifca", "strategy=async_local_sgd"),
         "strategy=fedper model=mlp model.batch_norm=true",
         "strategy=fedavg model=mlp model.batch_norm=true",
     ],
@@ -235,6 +238,7 @@ def test_missing_values_are_counted_and_are_no_reference(table, summary):
     assert ours.against["smokes(missing)"] == "never" and ours.filled["weight"] == 40
 
 
+@pytest.mark.usefixtures("no_figures")
 def test_the_result_of_a_held_out_site_is_that_on_the_site(table, cli, here, capsys):
     given = "dataset.held_out=east,west", "dataset.validation_fraction=0.2", "lr=0.1,1"
     assert cli(*TABLE, *QUICK, *given, "baselines=true", "hydra.sweep.dir=s").code == 0
@@ -249,9 +253,8 @@ def test_the_result_of_a_held_out_site_is_that_on_the_site(table, cli, here, cap
     assert head == ["method", "east", "west"] and ["east alone", "-"] in [row[:2] for row in rows]
 
 
-def test_runs_on_a_table_that_has_changed_stay_apart(table, cli, here, capsys, monkeypatch):
-    monkeypatch.setattr(write, "render_figure", lambda *_: None)
-    monkeypatch.setattr(write, "draw_client_metric_cdf", lambda groups, path, *_: path.touch())
+@pytest.mark.usefixtures("no_figures")
+def test_runs_on_a_table_that_has_changed_stay_apart(table, cli, here, capsys):
     sweep = "-m", *TABLE, *QUICK, "seed=0,1", "evaluate.clients=true", "hydra.sweep.dir=s"
     assert cli(*sweep).code == cli(*sweep, "strategy=fedavg").code == 0
     report(["s", "--compare", "strategy"])

@@ -25,7 +25,7 @@ def written(here):
     return {path: path.stat().st_mtime_ns for path in here.glob("sweep/*/metrics.csv")}
 
 
-@pytest.mark.parametrize("launcher", ["local", "stacked"])
+@pytest.mark.parametrize("launcher", [pytest.param("local", marks=pytest.mark.slow), "stacked"])
 def test_one_more_seed_value_and_method(cli, here, launcher):
     sweep = *SWEEP, "steps=4", f"hydra/launcher={launcher}"
     assert cli(*sweep, "H=1,2").code == 0

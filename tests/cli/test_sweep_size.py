@@ -1,6 +1,5 @@
 """A sweep with too many jobs is refused before they are listed."""
 
-import subprocess
 import sys
 
 import pytest
@@ -8,13 +7,12 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from fedlocal.cli.sweep_size import MAX_GRID_POINTS, MAX_JOBS, check_sweep_size
 from fedlocal.config.errors import ConfigError
+from tests.support import forks
 
 HUGE = ("seed=range(0,1000)", "K=range(2,1002)", "H=range(1,1001)")
 OPTUNA_GRID = "override /hydra/sweeper: optuna, override /hydra/sweeper/sampler: grid"
-CAPPED = (
-    "import resource; resource.setrlimit(resource.RLIMIT_DATA, (1 << 30, 1 << 30));"
-    "from fedlocal.cli.main import main; main()"
-)
+# Half of the gigabyte is for the libraries, which a fork has imported.
+SPARE_BYTES = 1 << 29
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the cap on memory needs Linux")
@@ -28,9 +26,9 @@ CAPPED = (
     ],
 )
 def test_a_billion_jobs_are_refused_within_a_gigabyte(here, given, limit):
-    done = subprocess.run([sys.executable, "-c", CAPPED, "-m", *given], capture_output=True)
-    (line,) = done.stderr.decode().splitlines()
-    assert done.returncode == 2 and "has 1,000,000,000 combinations (" in line
+    done = forks.run_with_spare_memory(SPARE_BYTES, forks.fedlocal, "-m", *given)
+    (line,) = done.err.splitlines()
+    assert done.code == 2 and "has 1,000,000,000 combinations (" in line
     assert f"the limit is {limit:,};" in line and not [*here.iterdir()]
 
 
@@ -50,9 +48,9 @@ def test_a_grid_that_an_experiment_chooses_has_the_same_limit(here, chosen, seed
         f"hydra:\n  sweeper:\n    params: {{seed: '{seeds}', H: '1,2'}}\n"
     )
     given = "-m", "experiment=huge", "H=range(1,1001)", "--config-dir", "."
-    done = subprocess.run([sys.executable, "-c", CAPPED, *given], capture_output=True)
-    (line,) = done.stderr.decode().splitlines()
-    assert done.returncode == 2 and "has 1,000,000,000 combinations (" in line
+    done = forks.run_with_spare_memory(SPARE_BYTES, forks.fedlocal, *given)
+    (line,) = done.err.splitlines()
+    assert done.code == 2 and "has 1,000,000,000 combinations (" in line
     assert f"the limit is {limit:,};" in line and not (here / "multirun").exists()
 
 

@@ -140,7 +140,17 @@ def test_frames_as_users_have_them(summary, here, capsys):
     assert "the column city has the unknown categories Ulm" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("method", ["local_only", "ifca", "fedproto", "ditto", "d_psgd", "fedavg"])
+@pytest.mark.parametrize(
+    "method",
+    [
+        # Without and with a global model.
+        *("fedproto", "ditto"),
+        *(
+            pytest.param(name, marks=pytest.mark.slow)
+            for name in ("local_only", "ifca", "d_psgd", "fedavg")
+        ),
+    ],
+)
 def test_each_client_answers_by_the_model_that_was_tested(summary, here, method):
     rng, ward = np.random.default_rng(0), np.array([*"abc"])[np.arange(240) % 3]
     table = pd.DataFrame({"ward": ward, "dose": rng.normal(size=240)})

@@ -34,16 +34,26 @@ def test_tokens_are_learnt_and_counted(cli, here):
     assert rows.tokens.tolist() == [3 * 5 * 4 * 6 * done for done in range(1, 11)]
 
 
-@pytest.mark.parametrize("given", ["participation=0.5", "strategy=fedbuff", "batch_size=0"])
+@pytest.mark.parametrize(
+    "given",
+    [
+        "participation=0.5 batch_size=0",
+        "strategy=fedbuff",
+        *(
+            pytest.param(one, marks=pytest.mark.slow)
+            for one in ("participation=0.5", "batch_size=0")
+        ),
+    ],
+)
 def test_tokens_are_those_of_the_ledger(cli, here, given):
-    assert cli(*TOKENS, "rounds=3", given).code == 0
+    assert cli(*TOKENS, "rounds=3", *given.split()).code == 0
     ledger = load_ledger(here / "run/ledger.npz")
     each = [6 * (one.steps * ledger.examples[one.clients]).sum() for one in ledger.records]
     assert pd.read_csv(here / "run/metrics.csv").tokens.tolist() == np.cumsum(each).tolist()
 
 
 def test_evaluations_take_a_part_and_say_so(cli, here):
-    out = cli(*TOKENS, "rounds=40", "dataset.test_windows=4").out
+    out = cli(*TOKENS, "rounds=40", "H=1", "checkpoint.every=0", "dataset.test_windows=4").out
     assert "20 evaluations of 918 tokens each: 149 training, 4 test windows" in out
     last = pd.read_csv(here / "run/metrics.csv").iloc[-1]
     assert last.test_perplexity == pytest.approx(np.exp(last.test_loss)) and "perplexity" in out
