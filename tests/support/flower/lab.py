@@ -30,6 +30,8 @@ from fedlocal.report.runs import read_rows
 ROWS = {"north": 40, "south": 30, "west": 20}
 NAMES = [*ROWS]
 ADAPTED = "model=own model._target_=tests.support.problems.adapted.classifier"
+# The content of every table that a lab has begun with.
+FIRST_TABLES = set[bytes]()
 
 
 def write_table(path: Path, rows: int, seed: int) -> None:
@@ -47,6 +49,7 @@ def describe_tables(sizes: tuple[tuple[str, int], ...]) -> tuple[dict[str, bytes
         for seed, (name, rows) in enumerate(sizes):
             write_table(file, rows, seed)
             tables[name], descriptions[name] = file.read_bytes(), describe_table(file, "outcome")
+    FIRST_TABLES.update(tables.values())
     return tables, build_shared_preprocessing(descriptions).to_json()
 
 
@@ -118,6 +121,10 @@ class Lab:
         self.data = data
         for config in self.configs.values():
             del config["data"], config["columns"]
+
+    def simulate_clients(self) -> None:
+        """Give each site one client of a shared dataset, so that all sites share one built run."""
+        self.share_data(f"dataset=synthetic K={len(self.names)} evaluate.clients=false")
 
     def run(self, overrides: str = "", runtime: str = "runtime=flower") -> None:
         common = f"H=2 rounds=6 batch_size=8 dtype=float64 {self.model}"
