@@ -45,7 +45,9 @@ def driven(overrides: str, arrays=lambda strategy: strategy.initial_arrays()):
     return found
 
 
-@pytest.mark.parametrize("name", ["vrl_sgd", "easgd", "double_compression"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("vrl_sgd", marks=pytest.mark.slow), "easgd", "double_compression"]
+)
 def test_flwrs_own_loop_drives_it(name):
     overrides = f"{COMMON} strategy={name}"
     _, result = driven(overrides)

@@ -65,8 +65,8 @@ def test_averaged_iterates_come_from_the_clients():
     assert torch.equal(rig.models(*over[:2]), sim.population.collect_models(sim, here[1]))
 
 
-# By default one of each kind: plain, drift correction, residuals, own models, neighbours, surveys.
-VMAPPED = {"local_sgd", "vrl_sgd", "double_compression", "easgd", "squarm_sgd", "mime"}
+# Residuals, neighbours with models of their own, and surveys.
+VMAPPED = {"double_compression", "squarm_sgd", "mime"}
 
 
 @pytest.mark.parametrize(

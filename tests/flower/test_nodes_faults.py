@@ -29,7 +29,9 @@ def twice(message):
     return (message, message)
 
 
-@pytest.mark.parametrize("strategy", [local_sgd(0.1, 3, momentum=0.9), STATEFUL])
+@pytest.mark.parametrize(
+    "strategy", [pytest.param(local_sgd(0.1, 3, momentum=0.9), marks=pytest.mark.slow), STATEFUL]
+)
 def test_a_lost_reply_is_a_client_that_did_not_answer(strategy, caplog):
     # Rounds after the loss show that the client's residual and buffer were rolled back.
     here = in_process(simulation(strategy, rounds=6, faults=Silent(client=2, round_index=1)))
@@ -167,10 +169,12 @@ def spoiled(change, round_index: int):
 
 
 @cache
-def without_client_3():
-    """The model of a run that has nothing of client 3 in round 1."""
+def without_client_3(round_index=1):
+    """The model of a run that has nothing of client 3 in one round."""
     strategy = local_sgd(0.1, 3, momentum=0.9)
-    return params(in_process(simulation(strategy, faults=Silent(client=3, round_index=1))))
+    return params(
+        in_process(simulation(strategy, faults=Silent(client=3, round_index=round_index)))
+    )
 
 
 @pytest.mark.parametrize("wrong", WRONG)
@@ -197,8 +201,7 @@ def test_a_wrong_upload_leaves_the_others_of_its_node(caplog):
         return content
 
     over = Rig(simulation(strategy), 2, tamper=tamper).run()
-    here = in_process(simulation(strategy, faults=Silent(client=3, round_index=0)))
-    np.testing.assert_array_equal(params(over), params(here))
+    np.testing.assert_array_equal(params(over), without_client_3(0))
     assert "client 3 of site 1 is refused in round 1" in caplog.text
 
 
@@ -214,8 +217,7 @@ def test_lengths_that_are_wrong_are_a_reply_that_is_refused(sizes, caplog):
         return content
 
     over = Rig(simulation(strategy), NODES, tamper=tamper).run()
-    here = in_process(simulation(strategy, faults=Silent(client=3, round_index=0)))
-    np.testing.assert_array_equal(params(over), params(here))
+    np.testing.assert_array_equal(params(over), without_client_3(0))
     assert "the answer of site 3 in round 1 is refused" in caplog.text
 
 

@@ -392,7 +392,14 @@ def test_a_machine_with_other_data_of_the_same_name_is_known(tmp_path):
     assert digest_run_setup(sim) != digest_run_setup(other)
 
 
-@pytest.mark.parametrize("more", ["", "checkpoint.best=test_loss", "evaluate.clients=true"])
+@pytest.mark.parametrize(
+    "more",
+    [
+        pytest.param("", marks=pytest.mark.slow),
+        "checkpoint.best=test_loss",
+        "evaluate.clients=true",
+    ],
+)
 def test_metrics_are_measured_on_the_servers_test_set(tmp_path, machines, more):
     paths, _ = machines
     options = f"metrics=auroc dataset.test={paths[2]['data']} {more}"

@@ -1,10 +1,10 @@
 """A `fedlocal.Method` on nodes in this process: the bits of the local run, also after faults."""
 
 import json
+import pickle
 import shutil
 import struct
 import zlib
-from copy import deepcopy
 from functools import cache
 from pathlib import Path
 
@@ -50,7 +50,7 @@ SHARED = "dataset=synthetic K=5"
 RUN = "H=2 rounds=3 batch_size=8 dtype=float32 device=cpu evaluate.every=1"
 STATEFUL, KEEPING = (f"strategy={MINE}.{name}" for name in ("Stateful", "Keeping"))
 EVERY_SITE = "runtime=flower runtime.min_nodes=3 runtime.patience_seconds=20"
-compose_once = cache(compose)
+pickle_composed = cache(lambda line: pickle.dumps(compose(line)))
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def sites(lab, monkeypatch):
     lab.model = f"{NET} {RUN}"
     # Composing takes longer than the rounds, and all machines compose the same line.
     for module in (node_build, node_models, server_run):
-        monkeypatch.setattr(module, "compose", lambda line: deepcopy(compose_once(line)))
+        monkeypatch.setattr(module, "compose", lambda line: pickle.loads(pickle_composed(line)))
     return lab
 
 

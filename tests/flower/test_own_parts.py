@@ -155,7 +155,15 @@ def in_turn(*strategies, kinds=KINDS):
     )
 
 
-@in_turn(double_compression(0.1, 3), local_sgd(0.1, 3, momentum=0.9))
+# These are parts of "all" or "all_personal".
+PARTS = "averaged", "personal_buffers", "dropout", "personal_head", "class_weights", "balanced"
+
+
+@in_turn(
+    double_compression(0.1, 3),
+    local_sgd(0.1, 3, momentum=0.9),
+    kinds=[kind for kind in KINDS if kind not in PARTS],
+)
 def test_nodes_do_what_one_process_does(kind, strategy):
     sim = simulation(kind, strategy)
     rig = Rig(sim, NODES)
@@ -173,7 +181,7 @@ def test_any_number_of_nodes(kind, nodes):
     assert_same_run(rig, over_nodes(rig), run_to_completion(sim, initial_progress(sim)))
 
 
-@pytest.mark.parametrize("kind", [slow("averaged"), "all", "all_personal"])
+@pytest.mark.parametrize("kind", [slow("averaged"), slow("all"), "all_personal"])
 def test_vmapped_on_every_node(kind):
     sim = simulation(kind, local_sgd(0.1, 3), runtime=Vmapped())
     rig = Rig(sim, 2)
@@ -187,7 +195,7 @@ def test_vmapped_on_every_node(kind):
     [
         slow("averaged", double_compression(0.1, 3)),
         ("all", local_sgd(0.1, 3, momentum=0.9)),
-        ("all_personal", double_compression(0.1, 3)),
+        slow("all_personal", double_compression(0.1, 3)),
     ],
 )
 def test_sampled_and_dropped_clients(kind, strategy):

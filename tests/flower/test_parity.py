@@ -40,10 +40,18 @@ def test_loop_and_vmapped(folder, jobs):
     assert_same(here(folder, "loop", jobs), here(folder, "vmapped", jobs), jobs)
 
 
-def test_nodes_in_this_process(folder):
-    place = folder / "in_process"
-    run_in_process(server_app, client_app, 2, config_of(place, JOBS, "vmapped"))
-    assert_same(there(place, JOBS), here(folder, "vmapped", JOBS), JOBS)
+# These strategies send the same kinds of messages as the job in `FEW`.
+ALIKE = "vrl_sgd", "slowmo", "double_compression", "local_sgd"
+DISTINCT = [
+    job for job in JOBS if job in FEW or not any(f"strategy={name} " in job for name in ALIKE)
+]
+
+
+@pytest.mark.parametrize("jobs", [DISTINCT, pytest.param(JOBS, marks=pytest.mark.slow)], ids=len)
+def test_nodes_in_this_process(folder, tmp_path, jobs):
+    place = tmp_path / "in_process"
+    run_in_process(server_app, client_app, 2, config_of(place, jobs, "vmapped"))
+    assert_same(there(place, jobs), here(folder, "vmapped", jobs), jobs)
 
 
 @pytest.mark.slow  # the engine runs another app in test_engine.py, a deployment runs `FEW`

@@ -73,7 +73,13 @@ def test_one_changed_value_is_found():
     ]
 
 
-@pytest.mark.parametrize("settings", [f"strategy=scaffold {SECURE}", "strategy=fedlocal.Method"])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        f"strategy=scaffold {SECURE}",
+        pytest.param("strategy=fedlocal.Method", marks=pytest.mark.slow),
+    ],
+)
 def test_a_site_that_rounds_differently_joins_and_survives_a_restart(lab, monkeypatch, settings):
     def forget_comparison(message, context):
         if lab.rounds_done() == 2 and PARTS in context.state and not restarts:

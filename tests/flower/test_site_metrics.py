@@ -12,7 +12,9 @@ TARGET = "metrics.hits._target_=tests.support.model_metrics.count_hits"
 SCORED = f"+{TARGET} evaluate.clients=true rounds=2"
 
 
-@pytest.mark.parametrize("strategy", ["fedavg", "ditto", "fedlocal.Method"])
+@pytest.mark.parametrize(
+    "strategy", [pytest.param("fedavg", marks=pytest.mark.slow), "ditto", "fedlocal.Method"]
+)
 def test_sites_report_model_metrics_and_pooled_states(lab, strategy):
     pytest.importorskip("torchmetrics")
     pooled = "+metrics.micro={_target_:torchmetrics.Accuracy,task:multiclass,num_classes:2}"

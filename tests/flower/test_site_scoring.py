@@ -10,7 +10,9 @@ from tests.support.flower.lab import Lab
 from tests.support.scoring import tables
 
 
-@pytest.mark.parametrize("strategy", ["fedavg", "fedlocal.Method"])
+@pytest.mark.parametrize(
+    "strategy", ["fedavg", pytest.param("fedlocal.Method", marks=pytest.mark.slow)]
+)
 def test_the_server_and_the_sites_predict_with_probabilities(tmp_path, strategy, caplog):
     lab = Lab(tmp_path)
     lab.model = " ".join(tables.list_overrides("sigmoid"))

@@ -52,9 +52,15 @@ def check_disjoint(lab):
 
 
 @pytest.mark.parametrize(
-    "form", [form if form in ("table", "split texts") else slow(form) for form in FORMS]
+    ("form", "changes"),
+    [
+        ("table", CHANGES),
+        ("split texts", ["added", "removed", "restored"]),
+        *(slow(form, CHANGES) for form in FORMS if form != "table"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else len(value),
 )
-def test_known_rows_keep_their_sides_and_new_rows_train(create_lab, form):
+def test_known_rows_keep_their_sides_and_new_rows_train(create_lab, form, changes):
     lab = create_lab(form)
     seen = {}
 
@@ -62,11 +68,11 @@ def test_known_rows_keep_their_sides_and_new_rows_train(create_lab, form):
         seen[before] = {row.number for row in lab.rows}, lab.splits[-1]
         lab.write(CHANGES[name](lab.rows, [side[0] for side in lab.splits[0]]))
 
-    for done, names in enumerate(zip(["first", *CHANGES], CHANGES, strict=False), 1):
+    for done, names in enumerate(zip(["first", *changes], changes, strict=False), 1):
         lab.events[done] = partial(apply_change, *names)
-    lab.run(f"rounds={len(CHANGES) + 1}")
+    lab.run(f"rounds={len(changes) + 1}")
     check_disjoint(lab)
-    assert len(seen) == len(CHANGES) and lab.splits[-1] == lab.splits[0]
+    assert len(seen) == len(changes) and lab.splits[-1] == lab.splits[0]
     held_out = {*lab.splits[0][1]}
     # New images in a folder test/ are not used.
     optional = {*range(40, 46)} if "split" in form and "images" in form else set()

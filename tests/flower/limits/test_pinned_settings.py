@@ -1,6 +1,7 @@
 """The rules least_rows, require, preparation and fixed_weights, and the refusal of signs."""
 
 import re
+from functools import partial
 
 import pytest
 
@@ -15,6 +16,8 @@ from tests.support.flower.traffic import SECURE, site_of
 
 SCORED = "evaluate.clients=true evaluate.client_fraction"
 METHOD = 'least_rows = 5\nsettings = ["strategy=fedlocal.Method"]'
+REQUIRED = 'require = ["strategy=fedavg", "H >= 2", "lr=1e-1", "model.hidden=[3]"]'
+slow = partial(pytest.param, marks=pytest.mark.slow)
 
 
 def check_run(lab, settings, reason):
@@ -33,23 +36,34 @@ def check_run(lab, settings, reason):
 @pytest.mark.parametrize(
     ("rules", "settings", "reason"),
     [
-        ("least_rows = 5", f"{SCORED}=0.25", ""),
+        (
+            "least_rows = 5",
+            f"{SCORED}=0.25 H=1 batch_size=5 scoring.task=binary scoring.ignore_index=-1",
+            "",
+        ),
+        (
+            f'least_rows = 5\npreparation = "public.json"\n{REQUIRED}',
+            "loss=cross_entropy loss.class_weights=[1,9]",
+            "",
+        ),
+        ('least_rows = 21\nrequire = ["privacy.noise>=2"]', PRIVATE, ""),
+        slow("least_rows = 5", f"{SCORED}=0.25", ""),
         ("least_rows = 5", f"{SCORED}=0.2", "needs 5 rows, and its held-out set has fewer"),
-        ("least_rows = 5", "H=1 batch_size=5", ""),
+        slow("least_rows = 5", "H=1 batch_size=5", ""),
         ("least_rows = 5", "H=2 batch_size=2", "the loss of this round has fewer"),
         ("least_rows = 21", f"H=9 {SECURE}", "the loss of this round has fewer"),
-        ("least_rows = 21", PRIVATE, ""),
+        slow("least_rows = 21", PRIVATE, ""),
         ("least_rows = 5", "loss=cross_entropy loss.ignore_index=0", "omit loss.ignore_index"),
         ("least_rows = 5", "scoring.ignore_index=0", "omit scoring.ignore_index"),
-        ("least_rows = 5", "scoring.task=binary scoring.ignore_index=-1", ""),
+        slow("least_rows = 5", "scoring.task=binary scoring.ignore_index=-1", ""),
         ("least_rows = 5", "loss=cross_entropy loss.class_weights=[1e-9,1]", "a factor of 100"),
-        ("least_rows = 5", "loss=cross_entropy loss.class_weights=[1,9]", ""),
+        slow("least_rows = 5", "loss=cross_entropy loss.class_weights=[1,9]", ""),
         (METHOD, "strategy=fedlocal.Method", ""),
         (METHOD, "strategy=fedlocal.Method batch_order=replacement", "use batch_order=epoch"),
         ("least_rows = 18", "H=1 batch_size=18 batch_order=replacement", "this round has fewer"),
         (METHOD, "strategy=fedlocal.Method batch_size=4", "a batch of this method has fewer"),
         (METHOD, f"strategy=fedlocal.Method {SCORED}=0.1", "its held-out set has fewer"),
-        ('require = ["strategy=fedavg", "H >= 2", "lr=1e-1", "model.hidden=[3]"]', "", ""),
+        slow(REQUIRED, "", ""),
         ('require = ["strategy=scaffold"]', "", "and the run has strategy=fedavg"),
         ('require = ["lr<=0.01"]', "", "needs lr<=0.01, and the run has lr=0.1"),
         ('require = ["lr<=0.1"]', "strategy.lr=5", "and the run has lr=5"),
@@ -62,10 +76,10 @@ def check_run(lab, settings, reason):
         ("least_rows = 5", "H=1 batch_size=[8,8,4]", "the loss of this round has fewer"),
         (METHOD, "strategy=fedlocal.Method batch_size=[8,8,4]", "a batch of this method has fewer"),
         ('require = ["batchsize>=4"]', "", "no value for batchsize"),
-        ('require = ["privacy.noise>=2"]', PRIVATE, ""),
+        slow('require = ["privacy.noise>=2"]', PRIVATE, ""),
         ('require = ["privacy.noise>=2"]', "privacy=client privacy.noise=3", "privacy.noise=0"),
         ('require = ["privacy.noise>=2"]', "privacy=example privacy.epsilon=1 H=1", ""),
-        ('preparation = "public.json"', "", ""),
+        slow('preparation = "public.json"', "", ""),
         ('preparation = "public.json"', "dataset.indicators=true", "omit dataset.indicators"),
         ('preparation = "absent.json"', "", "allow.preparation cannot be used"),
         ("", f"{SECURE} inner=adam H=1", "would consist of signs"),

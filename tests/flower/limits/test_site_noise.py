@@ -91,7 +91,11 @@ def test_each_site_adds_the_noise_that_the_report_states(lab, keys, uploads):
         assert abs(np.corrcoef(first, second)[0, 1]) < 0.03
 
 
-@pytest.mark.parametrize("rules", ["", write_budget(1e6)], ids=["no budget", "budget"])
+@pytest.mark.parametrize(
+    "rules",
+    [pytest.param("", marks=pytest.mark.slow), write_budget(1e6)],
+    ids=["no budget", "budget"],
+)
 def test_a_step_is_the_clipped_sum_over_the_expected_size(lab, uploads, monkeypatch, rules):
     secret, rates = secret_random.SecretRandom, []
     normal, chosen = secret.draw_normal, np.array([0, 3, 4, 9, 19])
@@ -117,7 +121,7 @@ def test_the_keys_decide_the_result_and_the_seed_does_not(lab, keys):
     assert (lab.run_in("3", f"{settings} seed=5") == first).all() and (first != repeated).all()
 
 
-@pytest.mark.parametrize("masks", ["", SECURE])
+@pytest.mark.parametrize("masks", [pytest.param("", marks=pytest.mark.slow), SECURE])
 def test_no_loss_is_sent_and_runs_do_not_repeat(lab, uploads, masks):
     first, second = (lab.run_in(name, f"{PRIVATE} rounds=2 {masks}") for name in "12")
     assert (first != second).all()
@@ -126,7 +130,8 @@ def test_no_loss_is_sent_and_runs_do_not_repeat(lab, uploads, masks):
 
 
 @pytest.mark.parametrize(
-    ("how", "steps"), [("runtime.min_nodes=3", [6, 6, 10]), (SECURE, [10] * 3)]
+    ("how", "steps"),
+    [("runtime.min_nodes=3", [6, 6, 10]), pytest.param(SECURE, [10] * 3, marks=pytest.mark.slow)],
 )
 def test_repeated_requests_have_new_noise_and_are_counted(lab, uploads, how, steps):
     lose_replies(lab, 2)
@@ -156,6 +161,7 @@ def test_a_round_that_keeps_failing_stops_spending(lab, uploads):
 
 
 def test_a_goal_on_epsilon_uses_the_sites_rates(lab):
+    lab.use_only("south", "west")
     lab.run(f"{PRIVATE} batch_size=2 H=10 goal.metric=epsilon goal.target=1.4")
     done = lab.summary()["round"]
     assert 1.4 >= lab.summary()["epsilon"] == is_epsilon_of(2, 10 * done, 0.1)

@@ -9,6 +9,7 @@ import pytest
 from flwr.app import RecordDict
 
 from fedlocal.config.errors import ConfigError
+from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.node import Node
 from fedlocal.flower.secure.masks import Masker
 from fedlocal.flower.transport import NodesMissing
@@ -32,6 +33,7 @@ def known():
 
 @pytest.fixture
 def expected(lab, known):
+    lab.simulate_clients()
     if not known:
         known.append(run(lab, RUN, "undisturbed"))
     return known[0]
@@ -93,12 +95,13 @@ def test_a_disturbed_message_changes_no_bit(lab, expected, step, fault):
     assert_masks_are_fresh(masked_payloads(lab))
 
 
-@pytest.mark.parametrize("step", [*map(slow, STEPS[::2]), *STEPS[1::2]])
+@pytest.mark.parametrize("step", [*map(slow, STEPS[:-1]), STEPS[-1]])
 def test_a_killed_server_resumes_with_new_masks(lab, expected, step):
     disturb(lab, step, "server killed")
     with pytest.raises(Killed):
         run(lab, RUN)
     before = masked_payloads(lab)
+    clear_node_caches()
     assert run(lab, RUN) == expected
     assert_masks_are_fresh(before + masked_payloads(lab))
 
@@ -128,6 +131,7 @@ def test_a_missing_site_makes_the_round_wait(lab, expected, caplog):
         run(lab, f"{RUN} runtime.patience_seconds=20")
     assert len(masked_payloads(lab)) == 3 and "waits for site west" in caplog.text
     lab.down.clear()
+    clear_node_caches()
     assert run(lab, RUN) == expected
 
 
@@ -152,7 +156,7 @@ def test_a_plain_run_does_not_continue_as_a_secure_one(lab, runtime):
         run(lab, "rounds=2", lab.folder.name)
 
 
-@pytest.mark.parametrize(("value", "guard"), [(nan, "stop"), (5e6, "stop"), (-5e6, "off")])
+@pytest.mark.parametrize(("value", "guard"), [(nan, "stop"), slow(5e6, "stop"), (-5e6, "off")])
 def test_a_number_that_cannot_be_masked_ends_the_run(lab, monkeypatch, value, guard):
     train = Node.train
 
@@ -163,6 +167,7 @@ def test_a_number_that_cannot_be_masked_ends_the_run(lab, monkeypatch, value, gu
         return state, uploads
 
     monkeypatch.setattr(Node, "train", spoiled)
+    lab.simulate_clients()
     run(lab, f"dtype=float32 guard={guard}")
     assert "a number at site south is not finite, or too large" in lab.summary()["divergence"]
     assert lab.rounds_done() == 2 and len(masked_payloads(lab)) == 5
@@ -174,10 +179,12 @@ def test_a_gradient_that_is_not_finite_ends_the_run(lab, monkeypatch):
     monkeypatch.setattr(
         Node, "compute_gradients", lambda n, *a: gradients(n, *a) / int(n.clients[0])
     )
+    lab.simulate_clients()
     run(lab, "strategy=mime")
     assert "the gradient of client 0 is not finite" in lab.summary()["divergence"]
 
 
 def test_a_server_state_that_is_not_finite_ends_the_run(lab):
+    lab.simulate_clients()
     run(lab, "strategy=scaffold strategy.server_lr=1e300")
     assert "the server's state is not finite" in lab.summary()["divergence"]

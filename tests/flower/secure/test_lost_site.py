@@ -78,7 +78,7 @@ def train_in_numpy(lab, method, names, model, rounds):
 @pytest.mark.parametrize(
     ("method", "lost"),
     [
-        ("fedavg", "east"),
+        pytest.param("fedavg", "east", marks=pytest.mark.slow),
         pytest.param("scaffold", "east", marks=pytest.mark.slow),
         ("scaffold strategy.weights=examples", "west"),
         ("vrl_sgd", "south"),
@@ -105,6 +105,7 @@ def test_the_run_continues_with_the_others_and_new_control_variates(lab, method,
 
 
 def test_every_remaining_site_must_pin_the_smaller_roster(lab):
+    lab.simulate_clients()
     lose(lab, "east")
     pin(lab, "north", "south")
     with pytest.raises(
@@ -114,7 +115,7 @@ def test_every_remaining_site_must_pin_the_smaller_roster(lab):
     assert lab.rounds_done() == 2
 
 
-@pytest.mark.parametrize("has_record", [True, False])
+@pytest.mark.parametrize("has_record", [pytest.param(True, marks=pytest.mark.slow), False])
 def test_a_node_refuses_a_round_that_it_has_answered(lab, monkeypatch, has_record):
     lose(lab, "east")
     pin(lab)

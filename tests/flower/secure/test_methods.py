@@ -1,5 +1,7 @@
 """Every method either gives the numbers of the plain run, or is refused with a reason."""
 
+from itertools import product
+
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
@@ -36,15 +38,22 @@ def assert_as_plain(lab, overrides, tolerance):
     np.testing.assert_allclose(*found, rtol=0, atol=tolerance, equal_nan=False)
 
 
+# The states of the server act only in later rounds.
+PRECISIONS = {"float32": ("rounds=1", 1e-6), "float64": ("rounds=4", 1e-10)}
+USUAL = {*product(FIRST, ["float64"]), ("des_loc", "float32")}
+
+
 @pytest.mark.parametrize(
-    "name", [*FIRST, *(pytest.param(name, marks=pytest.mark.slow) for name in OTHERS)]
+    ("name", "dtype"),
+    [
+        pair if pair in USUAL else pytest.param(*pair, marks=pytest.mark.slow)
+        for pair in product([*FIRST, *OTHERS], PRECISIONS)
+    ],
 )
-def test_a_masked_run_has_the_numbers_of_the_plain_run(lab, name):
+def test_a_masked_run_has_the_numbers_of_the_plain_run(lab, name, dtype):
     lab.share_data("K=4 evaluate.clients=false")
-    overrides = f"strategy={name} {NEEDS.get(name, '')}"
-    assert_as_plain(lab, f"{overrides} rounds=1 dtype=float32", 1e-6)
-    # The states of the server act only in later rounds.
-    assert_as_plain(lab, f"{overrides} rounds=4", 1e-10)
+    rounds, tolerance = PRECISIONS[dtype]
+    assert_as_plain(lab, f"strategy={name} {NEEDS.get(name, '')} {rounds} dtype={dtype}", tolerance)
 
 
 @pytest.mark.parametrize(

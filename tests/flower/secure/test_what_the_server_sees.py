@@ -73,7 +73,9 @@ def test_two_runs_give_equal_models_from_different_messages(lab):
     assert len(sent) == 6 and lab.summary()["secure_aggregation"] is True
 
 
-@pytest.mark.parametrize("method", ["strategy=fedavg K=5", "strategy=mime K=3"])
+@pytest.mark.parametrize(
+    "method", [pytest.param("strategy=fedavg K=5", marks=pytest.mark.slow), "strategy=mime K=3"]
+)
 def test_the_ledger_counts_the_masked_bytes(lab, method):
     lab.share_data("")
     run(lab, f"{method} rounds=2 dtype=float32")
@@ -132,6 +134,7 @@ def test_a_node_refuses_other_requests_for_its_numbers(lab, caplog, change, reas
         return (message,)
 
     lab.carry = carry
+    lab.simulate_clients()
     with pytest.raises(NodesMissing):
         run(lab, "runtime.patience_seconds=0")
     last = [one for one in replies(lab) if site_of(lab, one) == "north"][-1]
@@ -139,6 +142,7 @@ def test_a_node_refuses_other_requests_for_its_numbers(lab, caplog, change, reas
 
 
 def test_sites_with_different_rosters_send_nothing(lab, caplog):
+    lab.simulate_clients()
     file = lab.home / "west/roster.json"
     roster = json.loads(file.read_text())
     file.write_text(json.dumps(roster | {"authority": "another"}))

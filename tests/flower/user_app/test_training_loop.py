@@ -132,7 +132,9 @@ def test_running_statistics_are_averaged():
         torch.testing.assert_close(value, reference[name])
 
 
-@pytest.mark.parametrize("name", ["scaffold", "double_compression"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("scaffold", marks=pytest.mark.slow), "double_compression"]
+)
 def test_a_client_whose_reply_is_lost_goes_on_from_the_state_before(name):
     """The result is that of a run in which the client was silent in that round."""
     seen = []
@@ -298,7 +300,9 @@ def sgd_of(model, **options):
     return torch.optim.SGD(model.parameters(), **({"lr": LR} | options))
 
 
-@pytest.mark.parametrize("name", ["vrl_sgd", "scaffold", "fednova"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("vrl_sgd", marks=pytest.mark.slow), "scaffold", "fednova"]
+)
 def test_every_optimiser_of_a_round_counts(name):
     """A loop may create an optimiser for each epoch."""
 
