@@ -11,8 +11,8 @@ from hydra.types import RunMode
 from omegaconf import OmegaConf
 
 from hydra_plugins.fedlocal_sweeps import CachingConfigLoader, LocalLauncher
-from tests.support.commands import format_yaml
 from tests.support.conf_nodes import described
+from tests.support.shortcuts.saved_configs import format_yaml
 
 JOBS = [
     ["seed=0", "lr=0.1", "strategy=fedprox", "strategy.mu=1"],

@@ -1,18 +1,15 @@
 """Fixtures that remove waits and pictures from the tests of this folder."""
 
 import pickle
-from functools import cache
 from pathlib import Path
 
 import pytest
 
-from fedlocal.config import type_checks
 from fedlocal.config.compose import compose
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.machines import first_line
 from fedlocal.flower import node_models
 from fedlocal.flower.client import handlers, node_build, site_split
-from fedlocal.flower.deploy import constraints
 from fedlocal.flower.server import node_overrides, server_run
 from fedlocal.jobs import run_files
 from tests.support.flower.fixtures import (
@@ -22,7 +19,6 @@ from tests.support.flower.fixtures import (
 from tests.support.flower.lab import FIRST_TABLES
 
 PARSED = dict[tuple[bytes, str, str], Sheet]()
-find_version = cache(constraints.version)
 
 
 @pytest.fixture(autouse=True)
@@ -82,25 +78,8 @@ def tables_are_parsed_once(monkeypatch):
     monkeypatch.setattr(first_line, "read_table_file", read_or_copy)
 
 
-@pytest.fixture
-def code_is_inspected_once(monkeypatch):
-    """All machines of this process have the same packages, with the same signatures."""
-    read, kept = type_checks._read_parameter_types, {}
-
-    def read_or_copy(target):
-        # A target need not be hashable. The reference keeps its id from being reused.
-        if id(target) not in kept:
-            kept[id(target)] = target, read(target)
-        return dict(kept[id(target)][1])
-
-    monkeypatch.setattr(type_checks, "_read_parameter_types", read_or_copy)
-    monkeypatch.setattr(constraints, "version", find_version)
-
-
 @pytest.fixture(autouse=True)
-def sites_keep_their_nodes(
-    monkeypatch, machines_compose_once, tables_are_parsed_once, code_is_inspected_once
-):
+def sites_keep_their_nodes(monkeypatch, machines_compose_once, tables_are_parsed_once):
     """Keep a site that starts a run from discarding the nodes that other sites have just built.
 
     In a deployment each site has a cache of its own. Here they share one, which a site needs to

@@ -3,26 +3,22 @@
 import json
 import logging
 import os
-import pickle
 import shutil
 import subprocess
 import sys
 import sysconfig
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-import yaml
 from hydra.core import utils as hydra_utils
-from omegaconf import Container, OmegaConf
-from omegaconf._utils import get_omega_conf_dumper
 
 from fedlocal.cli.main import main
 from fedlocal.jobs import run_files
 from fedlocal.report import write
-from tests.support.paths import ROOT
+from tests.support.script_server import serve_scripts
+from tests.support.shortcuts.saved_configs import save_config
 
 
 class Outcome(NamedTuple):
@@ -54,31 +50,6 @@ def here(tmp_path, monkeypatch) -> Iterator[Path]:
             del sys.modules[name]
 
 
-def format_yaml(cfg: Container) -> str:
-    """Return what `OmegaConf.to_yaml` returns, with a cache for each section.
-
-    Hydra saves three files for every job, and few of their sections differ between jobs.
-    """
-    content = OmegaConf.to_container(cfg, enum_to_str=True)
-    if not content or not isinstance(content, dict):
-        return OmegaConf.to_yaml(cfg)
-    if [*content] != ["hydra"]:
-        return "".join(_dump_yaml(pickle.dumps({key: value})) for key, value in content.items())
-    sections = (pickle.dumps({"hydra": {key: value}}) for key, value in content["hydra"].items())
-    return "hydra:\n" + "".join(_dump_yaml(one).removeprefix("hydra:\n") for one in sections)
-
-
-@cache
-def _dump_yaml(pickled: bytes) -> str:
-    options = {"default_flow_style": False, "allow_unicode": True, "sort_keys": False}
-    return yaml.dump(pickle.loads(pickled), Dumper=get_omega_conf_dumper(), **options)
-
-
-def _save_config(cfg: Container, filename: str, output_dir: Path) -> None:
-    output_dir.mkdir(parents=True, exist_ok=True)
-    (output_dir / filename).write_text(format_yaml(cfg), encoding="utf-8")
-
-
 @pytest.fixture
 def cli(here, monkeypatch, capsys):
     """The command, called in this process."""
@@ -91,7 +62,7 @@ def cli(here, monkeypatch, capsys):
     monkeypatch.setattr(write, "draw_training_curves", lambda groups, path, *_: path.touch())
     monkeypatch.setattr(write, "draw_heat_maps", lambda maps, name, path, *_: path.touch())
     monkeypatch.setattr(write, "save_png", lambda figure, path: path.touch())
-    monkeypatch.setattr(hydra_utils, "_save_config", _save_config)
+    monkeypatch.setattr(hydra_utils, "_save_config", save_config)
 
     def call(*arguments: str) -> Outcome:
         monkeypatch.setattr(sys, "argv", ["fedlocal", *arguments])
@@ -171,30 +142,22 @@ def shell(start):
 
 
 @pytest.fixture(scope="session")
-def script_server(tmp_path_factory) -> Iterator[subprocess.Popen[str]]:
+def script_server(tmp_path_factory):
     """The parent of the processes of `run_script`."""
-    if sys.platform != "linux":
-        pytest.skip("a fork after the import of torch is safe only on Linux")
     env = _build_environment(tmp_path_factory.mktemp("home"))
-    command, pipe = [sys.executable, "-P", ROOT / "tests/support/fork_server.py"], subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=env, text=True) as server:
-        yield server
-        # Forks of the test process may keep its stdin open.
-        server.kill()
+    with serve_scripts(env, tmp_path_factory) as run:
+        yield run
 
 
 @pytest.fixture
-def run_script(script_server, here, tmp_path_factory):
+def run_script(script_server, here):
     """Like `shell`, in a process that has imported torch and nothing of fedlocal or the tests.
 
     `script` is the name of an installed command, or the absolute path of a Python file.
     """
 
     def run(*arguments: str, script: str | Path = "fedlocal", **env: str) -> Outcome:
-        logs = tmp_path_factory.mktemp("command")
         argv = [str(Path(sysconfig.get_path("scripts"), script)), *arguments]
-        print(json.dumps([argv, str(here), str(logs), env]), file=script_server.stdin, flush=True)
-        code = int(script_server.stdout.readline())
-        return Outcome(code, *((logs / name).read_text("utf-8") for name in ("out", "err")))
+        return Outcome(*script_server(argv, here, env))
 
     return run
