@@ -59,14 +59,29 @@ def use_oldest_and_newest(run: str):
     return pytest.mark.parametrize("stored", cases, indirect=True)
 
 
+def use_oldest(run: str):
+    """Give `stored` the states that have a run; slow are all but the oldest."""
+    states = list_states_with(run)
+    cases = [make_case(one, id=one, is_slow=one != states[0]) for one in states]
+    return pytest.mark.parametrize("stored", cases, indirect=True)
+
+
+# Runs that reach code or have stored states that the oldest of their kind do not.
+LATER_RUNS = {
+    "78d0e80": "instructions",
+    "ffc7e1d": (
+        "byte_tokens characters_start chinese_reviews class_lists client_adam instructions"
+        " json_lines_as_text method_states streamed structured_batches tokens tokens_start traced"
+    ),
+}
+
+
 def list_unfinished_cases():
     """Yield the unfinished runs. The oldest of a kind needs the most migration."""
     for run in sorted(RELEASED.glob("*/folders/unfinished/*")):
         state, oldest = run.parts[-4], list_states_with(f"unfinished/{run.name}")[0]
-        name = f"{state}-{run.name}"
-        # The named one reaches code that the oldest and the newest of its kind do not.
-        is_kept = state in (oldest, STATES[-1]) or name == "78d0e80-instructions"
-        yield make_case(run, id=name, is_slow=not is_kept)
+        is_kept = state == oldest or run.name in LATER_RUNS.get(state, "").split()
+        yield make_case(run, id=f"{state}-{run.name}", is_slow=not is_kept)
 
 
 def list_data_cases():
@@ -140,7 +155,7 @@ def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):
     assert len(saved.progress.state.server.anchor.distinct) == 2
 
 
-@use_oldest_and_newest("sweep")
+@use_oldest("sweep")
 def test_a_sweep_goes_on(stored, cli):
     before = digests(stored / "sweep/0")
     assert cli("resume=sweep").code == 0 and not (stored / "sweep/failed.txt").exists()
@@ -170,7 +185,7 @@ def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):
     assert digests(stored) == before
 
 
-@use_oldest_and_newest("finished")
+@use_oldest("finished")
 def test_a_finished_run_becomes_longer(stored, cli):
     assert cli("resume=finished", "rounds=5").code == 0
     whole = (*load_origin(stored / "finished").overrides, "hydra.run.dir=whole")

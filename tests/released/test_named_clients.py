@@ -14,7 +14,11 @@ from tests.support.named_clients import (
 
 @pytest.mark.parametrize(
     "command",
-    [["resume=run"], [*RUN, "hydra.run.dir=run"], [*RUN[::-1], "seed=0", "hydra.run.dir=run"]],
+    [
+        ["resume=run"],
+        pytest.param([*RUN, "hydra.run.dir=run"], marks=pytest.mark.slow),
+        [*RUN[::-1], "seed=0", "hydra.run.dir=run"],
+    ],
 )
 def test_a_run_resumes_with_its_partition(ends, cli, command):  # noqa: F811
     done = cli(*command)

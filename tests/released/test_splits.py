@@ -18,7 +18,7 @@ from tests.support.data.splits import number_rows, read_losses, read_sets, split
 V0_6 = "78d0e80"
 V0_7 = "f736fdd"
 UNREPEATABLE = {(V0_6, "unseeded"), (V0_6, "unseeded_transform"), (V0_6, "own_generator")}
-QUICK = {(V0_6, "transformed"), (V0_7, "transformed")}
+QUICK = {(V0_7, "transformed")}
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def test_two_resumes_end_as_the_release_did(release, case, resume, here):
     assert said.count("keeps the rows") == sum(first != today for first, _ in jobs)
 
 
-@pytest.mark.parametrize("release", [V0_6, V0_7])
+@pytest.mark.parametrize("release", [V0_6, pytest.param(V0_7, marks=pytest.mark.slow)])
 def test_a_new_run_keeps_the_numbers_of_a_function_that_seeds_itself(release, resume, here):
     unpack(release, here)
     shutil.rmtree(here / "seed_inside/0")
