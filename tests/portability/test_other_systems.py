@@ -1,12 +1,6 @@
 """What Windows lacks, left out here: the command and `simulate` run without it."""
 
-import os
-import subprocess
-import sys
-
 import pytest
-
-from tests.support.paths import ROOT
 
 PROGRAM = """
 import os, psutil, signal, sys, torch
@@ -16,6 +10,9 @@ for name in ("SIGUSR1", "SIGUSR2", "SIGKILL", "SIGHUP"):
     delattr(signal, name)
 for name in ("fork", "getuid", "killpg", "setsid", "sched_getaffinity"):
     delattr(os, name)
+# With these, `getpass` would not look for `pwd`.
+for name in ("LOGNAME", "USER", "LNAME", "USERNAME"):
+    os.environ.pop(name, None)
 import fedlocal
 from strategies import fedavg
 clients = [(torch.randn(20, 4), torch.arange(20) % 2) for _ in range(3)]
@@ -28,12 +25,8 @@ GIVEN = "K=2 H=1 rounds=2 dataset=synthetic model=logistic hydra.run.dir=run"
 
 
 @pytest.mark.integration
-def test_a_run_without_what_windows_lacks(tmp_path):
-    paths = os.pathsep.join([str(ROOT), str(ROOT / "tests/support/startup")])
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, *GIVEN.split()], cwd=tmp_path, text=True, check=False,
-        env={"PYTHONPATH": paths, "OMP_NUM_THREADS": "1"},
-        capture_output=True,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
-    assert (tmp_path / "run/summary.json").exists()
+def test_a_run_without_what_windows_lacks(run_script, here):
+    (program := here / "program.py").write_text(PROGRAM)
+    outcome = run_script(*GIVEN.split(), script=program)
+    assert outcome.code == 0, outcome.err
+    assert (here / "run/summary.json").exists()

@@ -5,6 +5,7 @@ import json
 from xml.etree import ElementTree
 
 import pandas as pd
+import pytest
 from markdown import markdown
 from markdown_it import MarkdownIt
 from matplotlib import rc_context
@@ -14,6 +15,7 @@ from rich.console import Console
 
 from fedlocal.report.command import main as report
 from fedlocal.utils import escaping
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 from tests.support.report.texts import TEXTS
 
@@ -113,6 +115,7 @@ def test_a_report_has_them_in_every_file_and_on_the_terminal(tmp_path, capsys):
         assert text.replace("漢字", r"\u6f22\u5b57") in drawn
 
 
+@pytest.mark.usefixtures("no_drawing")
 def test_a_report_removes_the_optional_files_of_an_earlier_one(tmp_path):
     run_folder(tmp_path / "runs/0")
     stale = [tmp_path / name for name in ("by_client.csv", "roc.png", "calibration.png")]

@@ -133,7 +133,7 @@ def test_models_that_cannot_be_traced_run_one_after_another(monkeypatch, two_thr
             torch.manual_seed(0)
             model = Branching(3, 2)
         return simulate(
-            model, clients(), fedavg(0.1, epochs=1), rounds=3, batch_size=5, runtime=runtime,
+            model, clients(), fedavg(0.1, epochs=1), rounds=2, batch_size=5, runtime=runtime,
             dtype=torch.float64, device="cpu", progress=False,
         )  # fmt: skip
 

@@ -13,6 +13,7 @@ from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.reading import read_json
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 
 HEAD = {"model": {"personal": ["head"]}}
@@ -135,6 +136,7 @@ def test_a_report_leaves_the_checksums_of_a_run_valid(tmp_path, monkeypatch, cap
     subprocess.run(["sha256sum", "-c", "--quiet", "SHA256SUMS"], cwd="0", check=True)
 
 
+@pytest.mark.usefixtures("no_drawing")
 def test_a_file_without_a_folder_goes_to_out(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for number in (1, 2):

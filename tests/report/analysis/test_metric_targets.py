@@ -6,6 +6,7 @@ from fedlocal.report.command import main
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.webpage.page_tables import render_cost_to_target_tables
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 
 # By accuracy the second method is ahead, and by perplexity the first.
@@ -43,6 +44,7 @@ def test_a_given_target_is_an_accuracy(tmp_path):
     assert rounds_of(report) == {"fedavg": None, "diloco": 2}
 
 
+@pytest.mark.usefixtures("no_drawing")
 def test_the_column_of_a_paper_names_the_metric(tmp_path):
     sweep(tmp_path / "runs")
     main([str(tmp_path / "runs"), "--columns", "rounds", "--table", str(tmp_path / "t.md")])

@@ -129,9 +129,17 @@ def test_colours_are_methods_and_dashes_the_rest():
         figure_of(curves()[:2], "x", "y", "K")
 
 
-@pytest.mark.each_value(keep=["ends0-3.3"])
+@pytest.mark.each_value(keep=["ends0-3.3", "ends1-7.0", "ends3-3.3"])
 @pytest.mark.parametrize("width", [3.3, 7.0])
-@pytest.mark.parametrize("ends", [(20000.0, 30000.0), (0.003, 0.04), (10.0, 900.0), (1.0, 1e6)])
+@pytest.mark.parametrize(
+    "ends",
+    [
+        (20000.0, 30000.0),
+        (0.003, 0.04),
+        pytest.param((10.0, 900.0), marks=pytest.mark.slow),
+        (1.0, 1e6),
+    ],
+)
 def test_many_lines_get_panels_whose_ticks_do_not_touch(width, ends):
     keys = "strategy", "H", "partition.alpha"
     rows = [dict(zip(keys, one, strict=True)) for one in product("abcd", "159", "1234")]

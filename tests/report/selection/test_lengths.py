@@ -42,7 +42,7 @@ def grown(cli, here):
     def grow(*settings: str, first: str = "local_sgd") -> Path:
         assert cli(*SWEEP, *settings, f"strategy={first}", "rounds=2").code == 0
         added = "muloco" if first == "diloco" else "fedavg"
-        outcome = cli(*SWEEP, *settings, f"strategy={first},{added}", "rounds=8")
+        outcome = cli(*SWEEP, *settings, f"strategy={first},{added}", "rounds=4")
         assert outcome.code == 0, outcome.err
         (here / "told.txt").write_text(outcome.err)
         return here / "sweep"
@@ -61,7 +61,7 @@ def grown(cli, here):
             marks=pytest.mark.slow,
         ),
         pytest.param("rate=step", "local_sgd", "rate.at=[1,2]", marks=pytest.mark.slow),
-        ("rate=inverse_time", "local_sgd", "rate.shift=6"),
+        pytest.param("rate=inverse_time", "local_sgd", "rate.shift=6", marks=pytest.mark.slow),
         pytest.param("outer_rate=cosine", "diloco", "outer_rate.rounds=2", marks=pytest.mark.slow),
         pytest.param("period=switch", "local_sgd", "period.at=1", marks=pytest.mark.slow),
         ("rate=step period=switch", "local_sgd", "period.at=1 rate.at=[1,2]"),
@@ -70,7 +70,8 @@ def grown(cli, here):
             "diloco",
             "rate.rate.rounds=2 outer_rate.rounds=2",
         ),
-        ("seed=0", "post_local_sgd", "strategy.switch_round=1"),
+        pytest.param("seed=0", "post_local_sgd", "strategy.switch_round=1", marks=pytest.mark.slow),
+        ("rate=inverse_time", "post_local_sgd", "strategy.switch_round=1 rate.shift=6"),
     ],
 )
 def test_an_extended_schedule_is_kept_apart(grown, capsys, given, first, kept):

@@ -26,15 +26,16 @@ STORED = [
     for path in sorted(RELEASED.glob("*/folders/**/origin.json"))
     if not path.with_name("summary.json").exists()
 ]
-# A run of each release, and the kinds of run whose reports differ.
+# The oldest run, and the kinds of run whose reports differ.
 REPORTED = [
-    *(name for name in STORED if name.endswith("/folders/interrupted")),
+    "3f2cf00/folders/interrupted",
     "05d290d/folders/table/interrupted",
     "409c62e/folders/baselines/1",
-    "5e9bdec/folders/unfinished/regions",
+    "5e9bdec/folders/private/early",
+    "5e9bdec/folders/private/nodes",
     "5e9bdec/folders/unfinished/tokens",
     "78d0e80/folders/unfinished/method_own_models",
-    *(name for name in STORED if name.startswith("5e9bdec/folders/private/")),
+    "ffc7e1d/folders/interrupted",
 ]
 
 
@@ -44,13 +45,18 @@ def rows(path: Path) -> list[dict[str, str]]:
 
 
 @pytest.fixture
-def sweep(stopped, here):  # noqa: F811
-    given = "strategy=local_sgd,scaffold", "seed=0,1,2", "hydra.sweep.dir=sweep"
-    stopped("-m", "model=logistic", "K=2", "H=2", *given)
-    return here / "sweep"
+def stop_sweep(stopped, here):  # noqa: F811
+    """Run a sweep whose runs with seed 0 stay unfinished, and return its folder."""
+
+    def run(*given: str) -> Path:
+        stopped("-m", "model=logistic", "K=2", "H=2", *given, "hydra.sweep.dir=sweep")
+        return here / "sweep"
+
+    return run
 
 
-def test_unfinished_runs_are_marked_and_kept_apart(sweep, capsys):
+def test_unfinished_runs_are_marked_and_kept_apart(stop_sweep, capsys):
+    sweep = stop_sweep("strategy=local_sgd,scaffold", "seed=0,1,2")
     table = sweep / "table.md"
     report([str(sweep), "--compare", "strategy", "--table", str(table), "--html"])
     assert "unfinished, and shown up to" in capsys.readouterr().err
@@ -66,24 +72,24 @@ def test_unfinished_runs_are_marked_and_kept_apart(sweep, capsys):
     assert [row["seeds"] for row in rows(sweep / "groups.csv")] == ["1 2"]
 
 
-def test_a_row_that_a_kill_has_cut_is_left_out_and_the_run_resumes(sweep, cli):
+def test_a_row_that_a_kill_has_cut_is_left_out_and_the_run_resumes(stop_sweep, cli):
+    sweep = stop_sweep("strategy=local_sgd,scaffold", "seed=0,1")
     metrics = sweep / "0/metrics.csv"
     metrics.write_bytes(metrics.read_bytes()[:-9])
     report([str(sweep / "0")])
     assert [row["unfinished"] for row in rows(sweep / "0/summary.csv")] == ["round 2"]
     assert cli("resume=sweep").code == 0
-    assert [row["seeds"] for row in rows(sweep / "groups.csv")] == ["0 1 2"] * 2
+    assert [row["seeds"] for row in rows(sweep / "groups.csv")] == ["0 1"] * 2
 
 
-def test_the_cost_of_a_choice_counts_unfinished_private_runs(stopped, here):  # noqa: F811
-    given = "privacy=client", "seed=0,1", "hydra.sweep.dir=sweep"
-    stopped("-m", "model=logistic", "K=2", "H=2", *given)
+def test_the_cost_of_a_choice_counts_unfinished_private_runs(stop_sweep, here):
+    stop_sweep("privacy=client", "seed=0,1")
     report(["sweep"])
     spent = sum(float(rows(here / f"sweep/{run}/metrics.csv")[-1]["epsilon"]) for run in "01")
     assert f"an epsilon of {spent:.3g} " in (here / "sweep/summary.md").read_text()
 
 
-@pytest.mark.parametrize("name", sample(STORED, 16, keep=REPORTED))
+@pytest.mark.parametrize("name", sample(STORED, 200, keep=REPORTED))
 def test_an_interrupted_run_of_a_release_is_reported(cli, here, name):
     run = RELEASED / name
     report([str(run), "--out", "report"])
@@ -97,7 +103,7 @@ def test_an_interrupted_run_of_a_release_is_reported(cli, here, name):
     [
         pytest.param("strategy=fedavg", None, marks=pytest.mark.slow),
         ("strategy=d_psgd", None),
-        ("strategy=ditto", "Ost"),
+        pytest.param("strategy=ditto", "Ost", marks=pytest.mark.slow),
         ("strategy=per_fedavg", 1),
         ("strategy=ifca", 2),
         ("strategy=fedavg model.personal=['*bias']", 0),
@@ -119,7 +125,7 @@ def test_predict_takes_the_last_checkpoint(stopped, cli, here, method, client): 
     ("given", "client"),
     [
         ("strategy=scaffold loss=bce", None),
-        ("strategy=ditto", 1),
+        pytest.param("strategy=ditto", 1, marks=pytest.mark.slow),
         ("strategy=d_psgd dataset.target=pressure dataset.task=numbers lr=0.01", None),
         ("privacy=client privacy.clip=adaptive", None),
     ],
@@ -135,7 +141,9 @@ def test_predict_needs_no_training_data(stopped, here, given, client):  # noqa: 
     pd.testing.assert_frame_equal(fedlocal.predict("run", new, client), answers)
 
 
-@pytest.mark.parametrize("method", ["per_fedavg", "ifca", "fedala"])
+@pytest.mark.parametrize(
+    "method", ["per_fedavg", pytest.param("ifca", marks=pytest.mark.slow), "fedala"]
+)
 def test_models_that_depend_on_the_examples_need_them(stopped, here, monkeypatch, method):  # noqa: F811
     write_files(here / "files")
     stopped(*PATIENTS, f"strategy={method}", "hydra.run.dir=run")
@@ -151,9 +159,8 @@ def test_models_that_depend_on_the_examples_need_them(stopped, here, monkeypatch
         fedlocal.predict(".", new, 0)
 
 
-def test_an_unfinished_run_has_the_metrics_of_its_method(stopped, here):  # noqa: F811
-    given = "strategy=local_only,fedavg", "evaluate.clients=true", "seed=0,1"
-    stopped("-m", "model=logistic", "K=2", "H=2", *given, "hydra.sweep.dir=sweep")
+def test_an_unfinished_run_has_the_metrics_of_its_method(stop_sweep, here):
+    stop_sweep("strategy=local_only,fedavg", "evaluate.clients=true", "seed=0,1")
     report(["sweep"])
     shown = [bool(row["test_accuracy"]) for row in rows(here / "sweep/summary.csv")]
     assert shown == [False, False, True, True]

@@ -118,24 +118,22 @@ def test_a_deviation_of_unknown_size_replaces_the_difference(cli, here):
     assert "Not comparable: Its mu is unknown." in outcome.out
 
 
-@pytest.mark.parametrize(
-    ("name", "version", "comparable"),
-    [
+def test_stored_runs_show_no_misleading_difference(cli, here, recipe):
+    cli("-m", *recipe, "strategy=fedprox", "seed=0", "hydra.sweep.dir=s")
+    summary = json.loads((here / "s/0/summary.json").read_text())
+    (here / "s/0/SHA256SUMS").unlink()
+    for name, version, comparable in (
         ("mcmahan_mnist", "0.5.0", False),
         ("niid_bench_cifar10", "0.6.0", True),
         ("flamby_heart", "0.5.0", True),
         ("paper", "0.5.0", True),
-    ],
-)
-def test_stored_runs_show_no_misleading_difference(cli, here, recipe, name, version, comparable):
-    cli("-m", *recipe, "strategy=fedprox", "seed=0", "hydra.sweep.dir=s")
-    summary = json.loads((here / "s/0/summary.json").read_text())
-    summary["published"]["recipe"], summary["versions"]["fedlocal"] = name, version
-    (here / "s/0/summary.json").write_text(json.dumps(summary))
-    (here / "s/0/SHA256SUMS").unlink()
-    report(["s"])
-    (row,) = table(here / "s")
-    assert row["ours"] and bool(row["difference"]) == comparable != bool(row["incomparable"])
+    ):
+        summary["published"]["recipe"], summary["versions"]["fedlocal"] = name, version
+        (here / "s/0/summary.json").write_text(json.dumps(summary))
+        report(["s"])
+        (row,) = table(here / "s")
+        assert row["ours"], name
+        assert bool(row["difference"]) == comparable != bool(row["incomparable"]), name
 
 
 def test_compare_uses_the_metric_of_the_recipe(cli, here):

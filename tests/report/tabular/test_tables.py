@@ -17,6 +17,7 @@ from fedlocal.report.tabular.tables import (
     to_latex,
     to_markdown,
 )
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 
 
@@ -24,6 +25,7 @@ def read_groups(folder):
     return format_table(tabulate_groups(group_runs(read_runs([folder])))).to_dict("records")
 
 
+@pytest.mark.usefixtures("no_drawing")
 def test_groups_have_means_deviations_and_their_seeds(tmp_path):
     for seed, best in ((0, 0.8), (1, 0.9)):
         run_folder(tmp_path / f"two/{seed}", "K=2", f"seed={seed}", accuracies=(0.1, best))

@@ -12,7 +12,7 @@ import pytest
 from fedlocal.report.command import main as report
 from fedlocal.utils.escaping import escape_control_characters
 from partitions import Partition
-from tests.support.report.drawing import skip_drawing
+from tests.support.report.drawing import no_drawing, skip_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 from tests.support.report.texts import TEXTS
 
@@ -235,6 +235,7 @@ def test_another_clock_is_said_on_the_page(drawn):
     assert "instead of the runs' own" in text and "a deadline decided (in b)" in text
 
 
+@pytest.mark.usefixtures("no_drawing")
 def test_the_page_fetches_nothing(tmp_path):
     run_folder(tmp_path / "0")
     page = page_of(tmp_path).read_text()
@@ -245,6 +246,7 @@ def test_the_page_fetches_nothing(tmp_path):
     assert "default-src 'none'; script-src 'unsafe-inline';" in own
 
 
+@pytest.mark.usefixtures("no_drawing")
 def test_without_plotly_the_extra_is_named(tmp_path, monkeypatch, capsys):
     run_folder(tmp_path / "0")
     monkeypatch.setitem(sys.modules, "plotly", None)

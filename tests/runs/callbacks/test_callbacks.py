@@ -20,6 +20,7 @@ from fedlocal.runs.callbacks import check_callbacks
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from strategies import async_local_sgd, fedavg, local_sgd, vrl_sgd
 from tests.support.problems.ragged import ragged_clients, small_model
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 
 TEST = ragged_clients()[2]
 
@@ -156,6 +157,7 @@ def test_an_interrupted_run_returns_what_there_is_and_goes_on(strategy, tmp_path
         simulate(fedavg(0.3, 3), resume=tmp_path / "run")
 
 
+@pytest.mark.usefixtures("no_drawing")
 def test_saved_results_are_runs_of_the_report(tmp_path, monkeypatch):
     for name, strategy in {"local_sgd": local_sgd(0.1, 3), "vrl_sgd": vrl_sgd(0.1, 3)}.items():
         result = simulate(

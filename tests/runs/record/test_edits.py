@@ -14,7 +14,6 @@ import pytest
 from fedlocal.config.errors import ConfigError
 from fedlocal.jobs import provenance
 from fedlocal.runs.record.record import load_record
-from tests.support.choices import sample
 from tests.support.flower.saved_models import run_flower
 
 MINE = '''
@@ -178,20 +177,32 @@ CASES = [
     for name, entry, kind in product(EDITS, ENTRIES, ("slots", "hooks"))
     if not (entry == "sweep" and EDITS[name].file == "settings.txt")
 ]
-# Samples of edits that another sampled case makes, too.
-REPEATED = [
-    ("unrelated file", "script", "slots"),
-    ("loss", "sweep", "slots"),
-    ("helper of the loss", "sweep", "hooks"),
-    ("unused function", "simulate", "slots"),
-    ("batch size", "flower", "slots"),
-    ("batch size", "flower", "hooks"),
-    ("seed", "command", "slots"),
-]
-SAMPLED = [
-    pytest.param(*case, marks=pytest.mark.slow) if case in REPEATED else case
-    for case in sample(CASES, 12)
-]
+# The entry points share the comparison of files, so most edits go through the quick ones.
+QUICK = {
+    ("more rounds", "flower", "slots"),
+    ("moved folder", "sweep", "slots"),
+    ("another Python", "flower", "hooks"),
+    ("comment", "script", "slots"),
+    ("line endings", "script", "hooks"),
+    ("quotes", "script", "hooks"),
+    ("main block", "script", "slots"),
+    ("comment in an import", "simulate", "hooks"),
+    ("byte order mark", "command", "hooks"),
+    ("unrelated file", "simulate", "hooks"),
+    ("imported module", "command", "hooks"),
+    ("module of a package", "simulate", "slots"),
+    ("hook of a layer", "command", "slots"),
+    ("loss", "flower", "hooks"),
+    ("helper of the loss", "flower", "slots"),
+    ("constant", "sweep", "hooks"),
+    ("constant", "simulate", "slots"),
+    ("unused function", "command", "hooks"),
+    ("data", "simulate", "hooks"),
+    ("learning rate", "flower", "slots"),
+    ("batch size", "script", "hooks"),
+    ("seed", "command", "hooks"),
+}
+SAMPLED = [case if case in QUICK else pytest.param(*case, marks=pytest.mark.slow) for case in CASES]
 
 
 @pytest.fixture

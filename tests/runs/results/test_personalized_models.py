@@ -58,7 +58,7 @@ def losses(models) -> list[float]:
 STRATEGIES = {"ditto": ditto(0.1, 3), "adapted": replace(local_sgd(0.1, 3), companion=Adapted())}
 
 
-@in_one_item
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize(
     ("model", "options"),
@@ -159,7 +159,7 @@ def by_hand(model, x, y, steps, lr, kind=SGD, **options) -> nn.Module:
     return model.eval()
 
 
-@in_one_item
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize(
     ("model", "options"),
