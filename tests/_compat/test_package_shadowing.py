@@ -1,17 +1,12 @@
 """A user's `strategies`, `partitions` or `conf` beside ours: each is found."""
 
-import subprocess
-import sys
-
 import fedlocal.partitions.storage
 import pytest
 from fedlocal.strategies import vrl_sgd
 
 import partitions.storage
 import strategies
-from tests.support.paths import ROOT
 
-HOME = ROOT
 MINE = """
 from fedlocal.strategies import fedavg
 
@@ -25,13 +20,6 @@ def test_both_names_are_one_module():
     assert partitions.storage.__spec__.name == "partitions.storage"
 
 
-def python(folder, program):
-    return subprocess.run(
-        [sys.executable, "-W", "error::FutureWarning", *program], cwd=folder, text=True,
-        env={"PYTHONPATH": str(HOME), "OMP_NUM_THREADS": "1"}, capture_output=True, check=False,
-    )  # fmt: skip
-
-
 @pytest.fixture
 def project(here):
     (here / "strategies.py").write_text(MINE)
@@ -42,8 +30,10 @@ def project(here):
     return here
 
 
-def test_a_user_finds_both(project):
+def test_a_user_finds_both(project, run_script):
     program = """
+import warnings
+warnings.simplefilter("error", FutureWarning)
 import fedlocal, strategies, partitions
 from fedlocal.partitions import dirichlet
 from fedlocal.strategies import double_squeeze, vrl_sgd
@@ -55,8 +45,9 @@ assert (fednova, scaffold) == (fedlocal.strategies.fednova, fedlocal.strategies.
 assert not hasattr(strategies, "nothing")
 print(type(dirichlet([0, 1] * 20, 2, 0)).__name__, vrl_sgd.__module__)
 """
-    done = python(project, ["-c", program])
-    assert done.stdout.splitlines() == ["True 1", "Partition fedlocal.strategies.vrl_sgd"], done
+    (script := project / "program.py").write_text(program)
+    done = run_script(script=script)
+    assert done.out.splitlines() == ["True 1", "Partition fedlocal.strategies.vrl_sgd"], done
 
 
 # Like `python -W error::FutureWarning -m fedlocal`: the project comes first on the path.

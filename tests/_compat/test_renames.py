@@ -101,7 +101,7 @@ def test_no_former_path_hides_a_present_module():
                     if (ROOT / f"{former.replace('.', '/')}{end}").exists()]  # fmt: skip
 
 
-def test_the_function_stays_a_function():
+def test_the_function_stays_a_function(here, run_script):
     code = """
 import warnings; warnings.simplefilter("ignore")
 from fedlocal.simulate import Result, simulate
@@ -110,7 +110,9 @@ assert simulate is fedlocal.simulate and Result is fedlocal.Result
 from partitions.apportion import evenly
 from strategies.scaffold import Own
 """
-    subprocess.run([sys.executable, "-c", code], check=True)
+    (script := here / "program.py").write_text(code)
+    done = run_script(script=script)
+    assert done.code == 0, done.err
 
 
 def test_a_target_in_a_users_yaml():

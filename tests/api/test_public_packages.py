@@ -3,8 +3,6 @@
 import ast
 import json
 import runpy
-import subprocess
-import sys
 
 import pytest
 
@@ -13,11 +11,11 @@ from tests.support.paths import ROOT
 DECLARED = runpy.run_path(str(ROOT / "docs/public_api.py"))["declared"]()
 
 
-def test_public_subpackages_load_on_access():
+def test_public_subpackages_load_on_access(here, run_script):
     packages = [name if name.startswith("fedlocal") else f"fedlocal.{name}" for name in DECLARED]
-    command = [sys.executable, "-c", "; ".join(["import fedlocal", *packages])]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
-    assert done.returncode == 0, done.stderr
+    (script := here / "program.py").write_text("; ".join(["import fedlocal", *packages]))
+    done = run_script(script=script)
+    assert done.code == 0, done.err
 
 
 def test_public_packages_are_marked_as_typed():

@@ -88,11 +88,14 @@ def run_program(folder, text):
     return done.stdout.splitlines()[-1]
 
 
-def test_another_hydra_application_keeps_its_state(here, summary):
+def test_another_hydra_application_keeps_its_state(here, summary, run_script):
     write_files(here / "files")
     summary(*TABLE.split(), "checkpoint.keep=true")
     (here / "app.yaml").write_text("batch: ${div:100,8}\n")
-    assert run_program(here, APP) == "unchanged"
+    (here / "app.py").write_text(APP)
+    done = run_script(script=here / "app.py")
+    assert done.code == 0, done.err
+    assert done.out.splitlines()[-1] == "unchanged"
 
 
 def test_a_program_can_initialize_hydra_with_our_configuration(here):
