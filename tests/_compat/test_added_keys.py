@@ -13,6 +13,7 @@ from fedlocal.config.compose import compose
 from fedlocal.jobs.provenance import load_origin, save_origin
 from tests.released.surface import conf_of
 from tests.support.paths import ROOT
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 MINE = """
 from torch import nn
@@ -136,6 +137,7 @@ def test_a_stored_run_keeps_an_added_key_that_it_began_with(here, cli, summary):
     assert json.loads((here / "run/summary.json").read_text())["params_sha256"] == expected
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_new_jobs_of_a_stored_sweep_keep_an_added_key(here, cli):
     given = "-m", *SHORT, "model=cnn", "model._target_=mine.padded", "hydra.sweep.dir=sweep"
     assert cli(*given, "seed=0", "model.padding=true").code == 0

@@ -171,6 +171,7 @@ PARTS = {
 }
 
 
+@pytest.mark.each_value(keep=["default-mixing", "default-outer", "given-inner", "given-correction"])
 @pytest.mark.parametrize("slot", PARTS)
 @pytest.mark.parametrize("default", ["own", None], ids=["default", "given"])
 def test_every_later_name_may_be_a_field(slot, default):

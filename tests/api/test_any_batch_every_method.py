@@ -46,10 +46,12 @@ def assert_equal_runs(name, **options):
 
 # These read batches or schedule their clients in ways of their own.
 DISTINCT = ("d_psgd", "ditto", "fedala", "fedbuff", "fedsam", "ifca", "minibatch_sgd")
+# These communicate in ways of their own.
+DISTINCT += ("easgd", "ef21", "power_sgd", "qsparse_local_sgd", "squarm_sgd")
 
 
 @pytest.mark.parametrize(
-    "name", sample([name for name in ANY_MODEL if name != "fedproto"], 12, keep=DISTINCT)
+    "name", sample([name for name in ANY_MODEL if name != "fedproto"], 100, keep=DISTINCT)
 )
 def test_method(name):
     assert_equal_runs(name)

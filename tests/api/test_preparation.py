@@ -176,13 +176,16 @@ METHODS = {"even": [fedavg, fedlocal.Method] * 2, "odd": [fedlocal.Method, fedav
 REFUSALS = [
     f"{name}-run_in_python-{half}" for name in CASES if CASES[name].refusal for half in METHODS
 ]
+COMMANDS = [
+    f"{name}-run_as_command" for name in ("own_signs", "one_logit", "numbers", "large_test_label")
+]
 
 
 @pytest.mark.each_value(keep=REFUSALS)
 @pytest.mark.parametrize("half", METHODS)
 @pytest.mark.parametrize(
     ("name", "run"),
-    [*product(CASES, [run_in_python]), *sample(product(CASES, [run_as_command]), 4)],
+    [*product(CASES, [run_in_python]), *sample(product(CASES, [run_as_command]), 20, COMMANDS)],
 )
 def test_all_combinations_have_one_outcome(name, run, half):
     for method, form in zip(METHODS[half], FORMS, strict=True):
@@ -190,7 +193,9 @@ def test_all_combinations_have_one_outcome(name, run, half):
             with pytest.raises((ValueError, ConfigError), match=CASES[name].refusal):
                 run(name, method, form)
             continue
-        result, expected = run(name, method, form), run_reference(name)
+        expected = run_reference(name)
+        is_reference = (run, method, form) == (run_in_python, fedavg, "loaded")
+        result = expected if is_reference else run(name, method, form)
         torch.testing.assert_close(result.params, expected.params, atol=1e-12, rtol=0)
         assert select_scores(result) == pytest.approx(select_scores(expected), abs=1e-12), form
 

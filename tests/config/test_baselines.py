@@ -27,6 +27,7 @@ from fedlocal.slots.inner.lars import LARS
 from fedlocal.slots.inner.muon import Muon
 from strategies import fedavg
 from tests.support.large_cohorts import as_if_large
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 QUICK = ("device=cpu", "model=logistic", "K=2", "H=2", "steps=4", "baselines=true")
 
@@ -145,6 +146,7 @@ def summaries(folder):
     return [json.loads(path.read_text()) for path in sorted(folder.glob("*/summary.json"))]
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_rounds_of_an_experiment_give_all_the_same_local_steps(cli, here):
     (here / "conf/experiment").mkdir(parents=True)
     (here / "conf/experiment/mine.yaml").write_text("# @package _global_\nrounds: 3\n")
@@ -165,6 +167,7 @@ def test_each_optimizer_has_its_baselines_in_one_table(cli, here):
     assert "6 of 6 runs are in" in cli("resume=s").out
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_sweep_of_version_05_keeps_plain_sgd(cli, here, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("fedlocal.cli.baseline_jobs._has_legacy_sgd_baselines", lambda folder: True)

@@ -53,7 +53,7 @@ def build_job(folder, settings):
 @pytest.mark.parametrize(
     ("settings", "sites"),
     [
-        ("partition=natural", EACH),
+        pytest.param("partition=natural", EACH, marks=pytest.mark.slow),
         (f"{FLOWER}=NaturalIdPartitioner", EACH),
         (f"{FLOWER}=NaturalIdPartitioner strategy=fedlocal.Method", EACH),
         (f"{FLOWER}=GroupedNaturalIdPartitioner +partition.group_size=2", [[0, 1], [2, 3]]),

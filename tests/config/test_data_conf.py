@@ -31,16 +31,22 @@ seed: 3
 """
 
 
-@pytest.fixture
-def composed(tmp_path):
-    """Compose with a primary config of our own: the real one belongs to another layer."""
+@pytest.fixture(scope="module")
+def conf_folder(tmp_path_factory):
+    """The two groups under a primary config of our own: the real one belongs to another layer."""
+    folder = tmp_path_factory.mktemp("conf")
     for group in ("dataset", "model"):
-        shutil.copytree(CONF / group, tmp_path / group)
-    (tmp_path / "partition").mkdir()
+        shutil.copytree(CONF / group, folder / group)
+    (folder / "partition").mkdir()
     for name in ("iid", "natural", "dirichlet"):
-        (tmp_path / f"partition/{name}.yaml").write_text(f"name: {name}\n")
-    (tmp_path / "primary.yaml").write_text(PRIMARY)
-    with initialize_config_dir(str(tmp_path), version_base=None):
+        (folder / f"partition/{name}.yaml").write_text(f"name: {name}\n")
+    (folder / "primary.yaml").write_text(PRIMARY)
+    return folder
+
+
+@pytest.fixture
+def composed(conf_folder):
+    with initialize_config_dir(str(conf_folder), version_base=None):
         yield lambda *overrides: compose("primary", overrides=list(overrides))
     GlobalHydra.instance().clear()
 

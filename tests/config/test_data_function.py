@@ -26,6 +26,7 @@ from tests.support.data.splits import (
     watch_rows,
     write_function,
 )
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 LOOP = "runtime=loop"
 SWEEPS = {
@@ -36,7 +37,6 @@ SWEEPS = {
     "forked": f"seed=0,1 hydra.launcher.n_jobs=2 {LOOP}",
 }
 QUICK = {
-    ("seed_at_top", "seeds"),
     ("unseeded", "methods"),
     ("shuffled_list", "streamed"),
     ("own_generator", "stacked"),
@@ -84,6 +84,7 @@ def list_rows(data):
 
 
 @pytest.mark.parametrize(("way", "sweep"), TABLE)
+@pytest.mark.usefixtures("no_sweep_report")
 def test_every_job_and_resume_has_the_split_of_a_plain_script(way, sweep, run, here):
     target = write_function(here, "mine", *WAYS[way])
     said = run("-m", *RUN, target, SWEEPS[sweep], "rounds=1 hydra.sweep.dir=sweep")
@@ -229,6 +230,7 @@ def test_a_seed_of_another_type_is_refused(cli, here):
 
 
 @pytest.mark.parametrize("more", ["", "+dataset.noise=torch"])
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_job_with_other_data_warns_before_it_trains(more, run, cli, here):
     sweep = "-m", *RUN, LOOP, write_function(here, "mine", "", ENTROPY), "hydra.sweep.dir=sweep"
     assert DIFFERENT not in run(*sweep, more, "rounds=1 seed=0")
@@ -236,6 +238,7 @@ def test_a_job_with_other_data_warns_before_it_trains(more, run, cli, here):
     assert "cannot be rebuilt" in cli("resume=sweep/0", "rounds=2").err
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_private_jobs_are_compared_without_storing_a_digest(run, here):
     sweep = "-m", *RUN, LOOP, write_function(here, "mine", "", ENTROPY), "hydra.sweep.dir=sweep"
     assert DIFFERENT in run(*sweep, "rounds=1 lr=0.1,0.2 privacy=client")

@@ -9,6 +9,7 @@ import pytest
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 QUICK = ("device=cpu", "model=logistic", "rounds=1", "H=1")
 TABLE = "dataset=csv dataset.path=t.csv dataset.client=site"
@@ -62,13 +63,17 @@ def test_an_experiment_refers_to_the_decided_count(dataset, here, summary):
     assert decided["params_sha256"] == given["params_sha256"]
 
 
-@pytest.mark.parametrize("given", ["strategy=easgd", "participation='${div:6,${K}}'"])
+@pytest.mark.parametrize(
+    "given",
+    [pytest.param("strategy=easgd", marks=pytest.mark.slow), "participation='${div:6,${K}}'"],
+)
 def test_a_typed_reference_runs_and_resumes(given, cli, summary):
     assert summary(*TABLE.split(), *QUICK, given)["config"]["K"] == 12
     outcome = cli("resume=run", "rounds=2")
     assert outcome.code == 0 and "keeps" not in outcome.out + outcome.err
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_sweep_that_refers_to_the_count_resumes_in_its_folders(cli):
     line = "-m", *ARRAYS.split(), *QUICK, "seed=0,1", "batch_size=${K}", "hydra.sweep.dir=s"
     assert cli(*line).code == 0
@@ -86,7 +91,7 @@ def test_settings_are_checked_with_the_decided_count():
 @pytest.mark.parametrize(
     ("line", "count", "scheme"),
     [
-        (ARRAYS, 8, "dirichlet"),
+        pytest.param(ARRAYS, 8, "dirichlet", marks=pytest.mark.slow),
         (OWN, 8, "dirichlet"),
         (f"{ARRAYS} K=4", 4, "dirichlet"),
         (f"{ARRAYS} partition=iid", 8, "iid"),

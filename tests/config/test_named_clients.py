@@ -10,6 +10,7 @@ from PIL import Image
 from fedlocal.config.build import build
 from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.jobs.kept_settings import restore_original_defaults
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 SIZES = [90, 60, 30, 20]
 NPZ = "dataset=npz dataset.path=sites.npz model=logistic rounds=1 H=1"
@@ -115,11 +116,12 @@ def test_a_reference_to_the_partition_gives_it(summary):
 @pytest.mark.parametrize(
     ("path", "added", "folder"),
     [
-        ("sites.npz", "K=8,4", {"K": 4, "choices": "natural"}),
+        pytest.param("sites.npz", "K=8,4", {"K": 4, "choices": "natural"}, marks=pytest.mark.slow),
         ("plain.npz", "K=4,8", {"K": 8, "choices": "dirichlet"}),
         ("sites.npz", "partition=dirichlet,natural", {"K": 4, "choices": "natural"}),
     ],
 )
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_sweep_over_what_the_data_decided_finds_the_finished_run(cli, path, added, folder):
     sweep = "-m", *NPZ.split(), f"dataset.path={path}", "hydra.sweep.dir=a"
     assert cli(*sweep).code == 0

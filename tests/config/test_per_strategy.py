@@ -11,6 +11,7 @@ from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.utils.reading import read_json
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 SMALL = "dataset=synthetic model=logistic K=3 H=2 rounds=3".split()
 RECIPE = """# @package _global_
@@ -33,6 +34,7 @@ def summaries(folder):
     return [json.loads(path.read_text()) for path in sorted(folder.glob("*/summary.json"))]
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_each_method_gets_its_own_settings(cli, here, summary):
     own = "+per_strategy.fedprox.strategy.mu=0.5", "+per_strategy.fedavg.lr=0.01"
     outcome = cli("-m", *SMALL, "strategy=fedavg,fedprox", "lr=0.3", *own, "hydra.sweep.dir=s")
@@ -48,6 +50,7 @@ def test_each_method_gets_its_own_settings(cli, here, summary):
     assert "(finished before)" in cli("resume=s/0").out
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_swept_setting_multiplies_only_the_runs_of_its_method(cli, here):
     own = "+per_strategy.fedprox.strategy.mu=0.1,0.5", "+per_strategy.fedprox.lr=0.01"
     cli("-m", *SMALL, "strategy=fedavg,fedprox", "lr=0.1,0.3", *own, "hydra.sweep.dir=s")
@@ -120,6 +123,7 @@ def test_a_sweep_refuses_a_misspelled_method(cli):
     assert "there is no strategy=fedporx (did you mean fedprox" in outcome.refused
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_setting_of_a_method_that_does_not_run_is_named(cli):
     line = "+per_strategy.mime.lr=0.25 has no effect, because no run has strategy=mime"
     assert line in cli("-m", *SMALL, "strategy=fedavg,fedprox", line.split()[0]).out

@@ -12,7 +12,11 @@ BEST = "checkpoint.best=${goal.metric}"
 
 
 @pytest.mark.parametrize(
-    ("strategy", "column"), [("fedavg", "test_accuracy"), ("ditto", "client_accuracy_mean")]
+    ("strategy", "column"),
+    [
+        pytest.param("fedavg", "test_accuracy", marks=pytest.mark.slow),
+        ("ditto", "client_accuracy_mean"),
+    ],
 )
 def test_the_best_round_is_that_of_the_goal(summary, cli, strategy, column):
     given = *SMALL, BEST, f"strategy={strategy}", "rounds=3"

@@ -34,8 +34,8 @@ def extend(here, defaults, settings=""):
     [
         ("pfl_cifar10", "dataset: digits"),
         ("fl_simulator_cifar10", "model: resnet18_gn"),
-        ("fl_simulator_cifar10", "partition: iid"),
-        ("fl_simulator_cifar10", "augment: resized_crop"),
+        pytest.param("fl_simulator_cifar10", "partition: iid", marks=pytest.mark.slow),
+        pytest.param("fl_simulator_cifar10", "augment: resized_crop", marks=pytest.mark.slow),
         ("fl_simulator_cifar10", "augment: none"),
         ("fl_simulator_cifar10", "period: constant"),
         ("fl_simulator_cifar10", "rate: cosine"),

@@ -29,9 +29,14 @@ def test_adacomm_warns_and_resumes_to_its_steps(cli, summary, here):
 
 @pytest.mark.parametrize(
     "method",
-    ["strategy=fedavg strategy.epochs=2", "strategy=fedlocal.Method strategy.period=4",
-     "strategy.period=2", "strategy=fedbuff strategy.buffer_size=1", "strategy=scaffnew"],
-)  # fmt: skip
+    [
+        "strategy=fedavg strategy.epochs=2",
+        "strategy=fedlocal.Method strategy.period=4",
+        pytest.param("strategy.period=2", marks=pytest.mark.slow),
+        "strategy=fedbuff strategy.buffer_size=1",
+        "strategy=scaffnew",
+    ],
+)
 def test_the_last_round_reaches_the_steps_and_is_evaluated(cli, here, method):
     run(cli, *method.split(), "stop_at_steps=true", "evaluate.every=100")
     *_, before, last = read_rows(here / "run")

@@ -32,7 +32,7 @@ from fedlocal.slots.period import (
     StepPeriod,
     SwitchPeriod,
 )
-from tests.support.strategies_in_conf import CONF, NAMES, composed
+from tests.support.strategies_in_conf import CONF, FILES, NAMES, composed, with_strategy
 
 PERIODS = {
     "constant": ConstantPeriod(4),
@@ -71,7 +71,12 @@ BY_CHANCE = ("strategy=scaffnew", "period=geometric")
 def test_steps_are_the_local_steps_of_the_whole_run():
     choices = [f"strategy={name}" for name in NAMES] + [f"period={name}" for name in PERIODS]
     for choice in set(choices) - {*UNKNOWN, *BY_CHANCE, "period=gaps"}:
-        cfg = composed("H=4", "steps=60", choice)
+        group, name = choice.split("=")
+        # Only a file in the global package can set the number of rounds.
+        if group == "strategy" and "@package _global_" not in FILES[name]:
+            cfg = with_strategy(name, "H=4", "steps=60")
+        else:
+            cfg = composed("H=4", "steps=60", choice)
         strategy = build_configured_strategy(cfg)
         rounds = range(min(cfg.rounds, strategy.rounds or cfg.rounds))
         taken = [strategy.period.steps((), index, np.ones(1))[0] for index in rounds]

@@ -5,6 +5,8 @@ import json
 import pytest
 from omegaconf import OmegaConf
 
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
+
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
 
 GRID = (
@@ -36,6 +38,7 @@ def test_a_grid_search_ends_with_a_refused_trial(cli, here, monkeypatch):
         ("hits", "client_hits_mean", max),
     ],
 )
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_search_takes_the_direction_that_its_metric_declares(cli, here, name, column, best):
     (here / "mine.py").write_text(METRIC.format(larger=best is max))
     given = f"+metrics.{name}._target_=mine.Hits", f"goal.metric={column}", "evaluate.clients=true"
@@ -59,12 +62,13 @@ hydra:
 @pytest.mark.parametrize(
     ("more", "column", "best"),
     [
-        ("", "test_accuracy", max),
+        pytest.param("", "test_accuracy", max, marks=pytest.mark.slow),
         ("goal: {metric: test_loss}", "test_loss", min),
         ("goal: {metric: test_hits}\nmetrics: {hits: {_target_: mine.Hits}}", "test_hits", max),
         ("    direction: minimize", "test_accuracy", min),
     ],
 )
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_search_in_an_experiment_takes_the_direction_of_its_goal(cli, here, more, column, best):
     (here / "mine.py").write_text(METRIC.format(larger=True))
     (here / "experiment").mkdir()

@@ -25,6 +25,7 @@ from strategies import fedopt
 from tests.released import surface
 from tests.support.flower.lab import Lab
 from tests.support.paths import ROOT
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 BRITISH = re.compile(
     r"\w{3,}[iy]s(e|ed|er|es|ing|ation)s?|\w{3,}our(s|ed|hood)?|\w*[tb]re[sd]?|\w{3,}ell(ed|ing)"
@@ -147,6 +148,7 @@ def test_keys_and_values_of_the_user_are_not_renamed(tmp_path):
     assert (cfg.uplink.compressor.quantizer, cfg.uplink.compressor.quantiser.levels) == (1, 16)
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_each_job_of_a_sweep_resolves_the_key_for_its_own_target(cli, here):
     (here / "mine.py").write_text(OWN)
     line = "-m strategy=fedopt,mine.method strategy.optimizer=sgd rounds=1 K=2 hydra.sweep.dir=s"
@@ -156,8 +158,9 @@ def test_each_job_of_a_sweep_resolves_the_key_for_its_own_target(cli, here):
     assert own["config"]["strategy"].keys() & {"optimizer", "optimiser"} == {"optimizer"}
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_sweep_is_repeated_resumed_and_reported_in_either_spelling(cli, here, capsys):
-    line = "-m strategy=fedopt strategy.optimizer=sgd,yogi rounds=1 K=2 hydra.sweep.dir=s"
+    line = "-m strategy=fedopt strategy.optimizer=sgd,yogi rounds=1 K=2 H=1 hydra.sweep.dir=s"
     assert cli(*to_stored_spelling(line).split()).code == 0
     again = cli(*line.split())
     assert again.code == 0 and "2 of 2 runs are in s already" in again.out

@@ -13,6 +13,7 @@ from fedlocal.flower.runtime import FlowerEngine
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.version import __version__
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 SMALL = "-m model=logistic K=2 rounds=1 hydra.sweep.dir=s".split()
 RECIPE = """# @package _global_
@@ -58,24 +59,27 @@ def check_earlier(config):
     assert "factor" in config["rate"] and config["guard"]
 
 
+JOBLIB = "hydra/launcher=joblib hydra.launcher.n_jobs=2"
+
+
 @pytest.mark.parametrize(
-    "plugins",
+    ("plugins", "seeds"),
     [
-        "hydra/launcher=local",
-        "hydra/launcher=stacked",
-        "hydra/launcher=basic hydra/sweeper=basic",
-        pytest.param(
-            "hydra/launcher=joblib hydra.launcher.n_jobs=2", marks=pytest.mark.integration
-        ),
+        pytest.param("hydra/launcher=local", [4, 5], marks=pytest.mark.slow),
+        ("hydra/launcher=stacked", [4, 5]),
+        ("hydra/launcher=basic hydra/sweeper=basic", [4, 5]),
+        # Each worker that gets a job imports torch.
+        pytest.param(f"{JOBLIB} seed=4", [4], marks=pytest.mark.integration),
+        pytest.param(JOBLIB, [4, 5], marks=[pytest.mark.integration, pytest.mark.slow]),
     ],
 )
-def test_jobs_and_grid_follow_the_stored_files(earlier, cli, shell, plugins):
+def test_jobs_and_grid_follow_the_stored_files(earlier, cli, request, plugins, seeds):
     # joblib replaces the state of Hydra, and leaves workers behind.
-    run = shell if "joblib" in plugins else cli
+    run = request.getfixturevalue("run_script") if "joblib" in plugins else cli
     done = run(*SMALL, "experiment=gossip", *plugins.split())
     assert done.code == 0, done
     configs = [*map(read_config, sorted(Path("s").glob("[0-9]*")))]
-    assert [config["seed"] for config in configs] == [4, 5]
+    assert [config["seed"] for config in configs] == seeds
     for config in configs:
         check_earlier(config)
 
@@ -90,6 +94,7 @@ def test_a_moved_sweep_and_one_of_its_jobs_resume(earlier, cli):
     check_earlier(read_config(f"{moved}/1"))
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_sweep_resumes_when_its_recipe_is_no_longer_installed(earlier, cli):
     assert cli(*SMALL, "experiment=gossip").code == 0
     for name in ("0", "1"):
@@ -131,6 +136,7 @@ def test_a_setting_that_an_option_gained_has_its_former_value(earlier):
 
 
 @pytest.mark.parametrize(("text", "words"), [("{", "delete it"), ('{"format": 99}', "update")])
+@pytest.mark.usefixtures("no_sweep_report")
 def test_an_unreadable_copy_stops_the_sweep(cli, text, words):
     assert cli(*SMALL).code == 0 and COPY.is_file()
     COPY.write_text(text)

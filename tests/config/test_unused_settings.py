@@ -51,7 +51,7 @@ def trained(cfg, key):
 
 
 @pytest.mark.parametrize(
-    "line", [*sample([f"strategy={name}" for name in FILES if name != "own"], 9), *GROUPS]
+    "line", [*sample([f"strategy={name}" for name in FILES if name != "own"], 30), *GROUPS]
 )
 def test_what_is_not_read_changes_nothing_and_all_else_does(line):
     cfg = composed("steps=60", "H=4", *line.split())

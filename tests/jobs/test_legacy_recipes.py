@@ -9,6 +9,7 @@ import pytest
 from fedlocal.config.compose import compose
 from fedlocal.report.runs import read_run
 from fedlocal.report.selection.groups import group_runs
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 from tests.support.versions import as_written_by
 
 SMALL = "dataset=npz dataset.path=images.npz model=logistic K=4 participation=1".split()
@@ -35,7 +36,9 @@ def summary_in(folder):
     return json.loads((folder / "summary.json").read_text())
 
 
-@pytest.mark.parametrize("name", ["fl_simulator_cifar10", "pfl_cifar10"])
+@pytest.mark.parametrize(
+    "name", ["fl_simulator_cifar10", pytest.param("pfl_cifar10", marks=pytest.mark.slow)]
+)
 def test_a_run_resumes_as_it_began(cli, here, summary, name):
     earlier = f"experiment=legacy/{name}", *SMALL
     expected = summary(*earlier, "rounds=3", name="whole")["params_sha256"]
@@ -62,6 +65,7 @@ def test_jobs_that_had_not_begun_use_the_earlier_recipe(cli, here):
         assert summary_in(here / "s/1")[key] == expected[key]
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_sweep_of_stich_speedup_from_0_5_keeps_its_setting(cli, here):
     (here / "rows").write_text("".join(f"{n % 2} 1:{n / 40} 2:{n % 3}\n" for n in range(40)))
     small = "dataset.path=rows K=2 H=4 batch_size=1 lr=0.1 steps=8 seed=0,1".split()
@@ -84,19 +88,34 @@ def test_stich_speedup_takes_other_models_and_data():
     assert cfg.model.l2 == 2e-5
 
 
+# The legacy recipe, a strategy that it changes, and a key that release 0.5 lacked.
+REPAIRED = [
+    ("niid_bench_cifar10", "scaffold", "strategy.form"),
+    ("fednova_cifar10", "fednova", "strategy.form"),
+    ("reddi_emnist", "fedadam", "strategy.bias_correction"),
+    ("reddi_emnist", "fedyogi", "strategy.bias_correction"),
+    ("fedmlb_cifar100", "fedavg", "partition.per_example"),
+    ("fl_simulator_cifar10_v5", "fedsmoo", "strategy.decay_in_sam"),
+    ("pfllib_label_skew", "fedala", None),
+]
+# A second resume reads what the first one has stored, in the same way for most recipes.
+RESUMED_TWICE = ("niid_bench_cifar10", "fl_simulator_cifar10_v5")
+
+
 @pytest.mark.parametrize(
-    ("legacy", "strategy", "added"),
+    ("legacy", "strategy", "added", "resumes"),
     [
-        ("niid_bench_cifar10", "scaffold", "strategy.form"),
-        ("fednova_cifar10", "fednova", "strategy.form"),
-        ("reddi_emnist", "fedadam", "strategy.bias_correction"),
-        ("reddi_emnist", "fedyogi", "strategy.bias_correction"),
-        ("fedmlb_cifar100", "fedavg", "partition.per_example"),
-        ("fl_simulator_cifar10_v5", "fedsmoo", "strategy.decay_in_sam"),
-        ("pfllib_label_skew", "fedala", None),
+        *((*row, 1) for row in REPAIRED if row[0] not in RESUMED_TWICE),
+        *(
+            pytest.param(*row, 2, marks=[] if row[0] in RESUMED_TWICE else [pytest.mark.slow])
+            for row in REPAIRED
+        ),
     ],
 )
-def test_a_sweep_of_release_5_resumes_as_it_began(cli, here, summary, legacy, strategy, added):
+@pytest.mark.usefixtures("no_sweep_report")
+def test_a_sweep_of_release_5_resumes_as_it_began(
+    cli, here, summary, legacy, strategy, added, resumes
+):
     name = legacy.removesuffix("_v5")
     settings = *SMALL, f"strategy={strategy}", "batch_size=8", "rounds=2"
     sweep = "-m", f"experiment=legacy/{legacy}", *settings, "seed=0,1", "hydra.sweep.dir=s"
@@ -112,7 +131,7 @@ def test_a_sweep_of_release_5_resumes_as_it_began(cli, here, summary, legacy, st
     for file in (path, *here.glob("s/0/.hydra/*"), here / "s/multirun.yaml"):
         file.write_text(file.read_text().replace(f"legacy/{legacy}", name))
     as_written_by(here / "s/0", "0.5.0", 5)
-    for _ in range(2):
+    for _ in range(resumes):
         outcome = cli("resume=s")
         assert outcome.code == 0, outcome.err
         assert [summary_in(here / "s" / job)["params_sha256"] for job in "01"] == expected

@@ -29,6 +29,7 @@ from tests.released.stored import (
     write_files,
 )
 from tests.support.paths import ROOT
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 from tests.support.versions import (
     as_written_by,
     clone,  # noqa: F401
@@ -78,7 +79,7 @@ def read_summary(folder):
     return json.loads(Path(folder, "summary.json").read_text())
 
 
-@pytest.mark.parametrize("has_git", [True, False])
+@pytest.mark.parametrize("has_git", [pytest.param(True, marks=pytest.mark.slow), False])
 def test_a_run_resumes_under_a_later_commit_of_its_version(cli, clone, has_git):
     assert cli(*RUN).code == 0 and cli(*RUN, "rounds=3", "hydra.run.dir=whole").code == 0
     origin = provenance.load_origin(Path("run"))
@@ -158,6 +159,7 @@ def test_a_lacking_setting_gives_the_earlier_behavior_within_a_version(cli, clon
     assert read_summary("run")["params_sha256"] == read_summary("whole")["params_sha256"]
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_new_jobs_of_a_sweep_keep_its_reading_within_a_version(cli, here, clone):
     write_files(here / "files")
     settings = f"-m {DATA_RUNS['pictures']} {DATA_LENGTH} hydra.sweep.dir=sweep".split()
@@ -180,7 +182,10 @@ def test_reports_give_a_run_of_this_format_the_settings_that_it_lacks(cli):
     assert "self_balancing" not in upgrade_summary_settings(summary)["config"]["partition"]
 
 
-@pytest.mark.parametrize(("killed", "is_pulled"), [(2, True), (6, True), (2, False), (6, False)])
+@pytest.mark.parametrize(
+    ("killed", "is_pulled"),
+    [(2, True), (6, True), (2, False), pytest.param(6, False, marks=pytest.mark.slow)],
+)
 def test_a_private_run_restarts_under_another_commit(cli, clone, monkeypatch, killed, is_pulled):
     pytest.importorskip("dp_accounting")
     given = f"{PRIVATE_LENGTH} privacy=client privacy.noise=2 hydra.run.dir=run".split()

@@ -22,6 +22,7 @@ from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.run_layout import STATE
 from tests.support.choices import sample
 from tests.support.runs import MEASURED
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 QUICK = ("dataset=synthetic", "K=4", "H=2", "rounds=8", "batch_size=4", "checkpoint.every=3")
 SEVERAL = [
@@ -65,6 +66,24 @@ def results(folder: Path) -> tuple[dict, list[dict], dict]:
     return summary, rows, files
 
 
+@pytest.fixture(scope="module")
+def whole_results():
+    return {}
+
+
+@pytest.fixture
+def run_whole(cli, here, whole_results):
+    """Return the results of a run that never stopped; tests with equal overrides share it."""
+
+    def run(*overrides: str) -> tuple[dict, list[dict], dict]:
+        if overrides not in whole_results:
+            assert cli(*overrides, "hydra.run.dir=whole").code == 0
+            whole_results[overrides] = results(here / "whole")
+        return whole_results[overrides]
+
+    return run
+
+
 def test_spilled_and_killed_it_goes_on_to_the_same_bits(cli, here, dying):
     sampled = (*QUICK, "strategy=scaffold", "participation=0.5")
     assert cli(*sampled, "hydra.run.dir=whole").code == 0
@@ -83,7 +102,7 @@ def test_spilled_and_killed_it_goes_on_to_the_same_bits(cli, here, dying):
 # tests/runs/checkpoints/test_checkpoint.py brings back the states of other strategies.
 @pytest.mark.parametrize("settings", sample(SEVERAL, 3))
 def test_a_killed_run_goes_on_to_the_same_bits(cli, here, dying, settings):
-    overrides = (*QUICK, *settings.split())
+    overrides = (*QUICK, "model=logistic", *settings.split())
     assert cli(*overrides, "hydra.run.dir=whole").code == 0
     dying(5)
     with pytest.raises(Killed):
@@ -123,18 +142,18 @@ def test_dropout_and_running_statistics_go_on_to_the_same_bits(cli, here, dying,
 
 
 @pytest.mark.smoke
-def test_one_that_was_killed_before_its_first_checkpoint_begins_again(cli, here, dying):
-    assert cli(*QUICK, "hydra.run.dir=whole").code == 0
+def test_one_that_was_killed_before_its_first_checkpoint_begins_again(cli, here, dying, run_whole):
+    whole = run_whole(*QUICK)
     dying(2)
     with pytest.raises(Killed):
         cli(*QUICK, "hydra.run.dir=cut")
     dying(-1)
     assert cli("resume=cut").code == 0
-    assert results(here / "cut") == results(here / "whole")
+    assert results(here / "cut") == whole
 
 
-def test_a_crash_while_saving_leaves_the_checkpoint_before(cli, here, dying, monkeypatch):
-    assert cli(*QUICK, "hydra.run.dir=whole").code == 0
+def test_a_crash_while_saving_leaves_the_checkpoint_before(cli, here, run_whole, monkeypatch):
+    whole = run_whole(*QUICK)
     save = torch.save
 
     def torn(content, path):
@@ -150,7 +169,7 @@ def test_a_crash_while_saving_leaves_the_checkpoint_before(cli, here, dying, mon
     assert [path.name for path in (here / "cut/checkpoint").iterdir()] == ["state.pt"]
     assert load_checkpoint(here / "cut/checkpoint", torch.device("cpu")).progress.state[0] == 3
     assert cli("resume=cut").code == 0
-    assert results(here / "cut") == results(here / "whole")
+    assert results(here / "cut") == whole
 
 
 def test_a_finished_run_is_left_as_it_is(cli, here):
@@ -192,12 +211,12 @@ def test_a_signal_after_the_last_round_only_ends_a_sweep(cli, here, monkeypatch,
     assert (here / "sweep/0/summary.json").exists() and not (here / "sweep/1").exists()
 
 
-@pytest.mark.parametrize("longer", ["rounds=12", "steps=24"])
-def test_a_run_whose_checkpoint_was_kept_can_be_made_longer(cli, here, longer):
-    assert cli(*QUICK, "rounds=12", "hydra.run.dir=whole").code == 0
+@pytest.mark.parametrize("longer", [pytest.param("rounds=12", marks=pytest.mark.slow), "steps=24"])
+def test_a_run_whose_checkpoint_was_kept_can_be_made_longer(cli, here, run_whole, longer):
+    theirs = run_whole(*QUICK, "rounds=12")
     assert cli(*QUICK, "checkpoint.keep=true", "checkpoint.every=4", "hydra.run.dir=run").code == 0
     assert cli("resume=run", longer).code == 0
-    ours, theirs = results(here / "run"), results(here / "whole")
+    ours = results(here / "run")
     assert ours[0]["params_sha256"] == theirs[0]["params_sha256"]
     assert ours[1:] == theirs[1:]
 
@@ -339,8 +358,10 @@ def test_a_damaged_file_of_a_run_is_named(cli, here, name, changed):
     assert f"run/{name}" in cli("resume=run").refused
 
 
-def test_one_that_was_killed_while_it_was_made_longer_is_not_finished(cli, here, monkeypatch):
-    assert cli(*QUICK, "rounds=12", "hydra.run.dir=whole").code == 0
+def test_one_that_was_killed_while_it_was_made_longer_is_not_finished(
+    cli, here, run_whole, monkeypatch
+):
+    theirs = run_whole(*QUICK, "rounds=12")[0]
     assert cli(*QUICK, "checkpoint.keep=true", "hydra.run.dir=run").code == 0
 
     def die(*_):
@@ -350,7 +371,7 @@ def test_one_that_was_killed_while_it_was_made_longer_is_not_finished(cli, here,
         patch.setattr(fedlocal.jobs.run, "write_run_results", die)
         cli("resume=run", "rounds=12")
     assert cli("resume=run", "rounds=12").code == 0
-    ours, theirs = results(here / "run")[0], results(here / "whole")[0]
+    ours = results(here / "run")[0]
     for key in ("params_sha256", "executor"):
         assert ours[key] == theirs[key] != ""
 
@@ -384,7 +405,9 @@ def test_another_frozen_backbone_is_another_run(cli, here, dying, capsys):
     assert len(read_rows(here / "run")) == 8
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize(
+    "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)]
+)
 def test_a_signal_ends_the_round_and_leaves_a_checkpoint(cli, here, monkeypatch, number):
     def interrupted(sim, state):
         if state.round_index == 4:
@@ -472,6 +495,7 @@ def test_a_killed_sweep_skips_what_is_finished_and_goes_on_with_the_rest(cli, he
     assert tables[0] == tables[1] and tables[0][0][-1] == "sim_seconds"
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_sweep_is_not_made_another_one(cli, here):
     assert cli("-m", *QUICK, "rounds=1,2", "hydra.sweep.dir=sweep").code == 0
     assert "seed=2 would change the resumed run; besides" in cli("resume=sweep", "seed=2").err

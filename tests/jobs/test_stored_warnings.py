@@ -25,6 +25,7 @@ from partitions import classes_per_client
 from strategies import local_sgd, scaffold
 from tests.support.flower.lab import Lab
 from tests.support.run_folders import digests
+from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 log = get_logger("fedlocal.somewhere")
@@ -90,6 +91,7 @@ def test_each_job_gets_its_own_and_the_shared_warnings(launcher, cli, here):
             assert [line.partition(":")[0] for line in listed if text in line] == [runs], text
 
 
+@pytest.mark.usefixtures("no_sweep_report")
 def test_a_batch_warns_only_its_own_jobs(cli, monkeypatch):
     def train(*arguments, original=batcher._train_stacked_cohorts):
         warn("in a batch")
@@ -239,7 +241,7 @@ def test_a_pool_warns_each_run_until_one_was_private(
     assert ("in a thread" in read_text("b")) != is_private
 
 
-@pytest.mark.parametrize("privacy", [(), PRIVATE])
+@pytest.mark.parametrize("privacy", [pytest.param((), marks=pytest.mark.slow), PRIVATE])
 def test_a_reuse_stores_its_warning_once_if_it_can(privacy, cli, here, monkeypatch):
     command = *QUICK, *privacy, "hydra.run.dir=run"
     path = here / "run/warnings.json"
