@@ -15,6 +15,8 @@ from tests.released.surface import conf_of
 from tests.support.paths import ROOT
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 MINE = """
 from torch import nn
 

@@ -38,6 +38,7 @@ class Tilted(CropFlip):
     rotation: float = 30.0
 
 
+@pytest.mark.extended
 def test_the_name_of_a_field_does_not_change_the_model():
     @dataclass(frozen=True)
     class Renamed(CropFlip):
@@ -164,6 +165,7 @@ def test_a_subclass_of_epochs_inherits_max_epochs():
     assert Longer(1).steps((), 0, np.array([2.0]))[0] == 9
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("version", "most", "warns"),
     [("0.6.0", 4, True), ("0.5.0", 4, False), ("0.6.0", "null", False)],

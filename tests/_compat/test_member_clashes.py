@@ -91,6 +91,7 @@ class Made(Sampling):
         return np.array([self.check, self.polls + round_index % 2])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("sampling", "members"),
     [
@@ -134,6 +135,7 @@ class Doubled(Shortened):
         return self.legs(received)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("kind", "factor"), [(Shortened, 1), (Doubled, 2)])
 def test_helpers_and_fields_of_a_mixing(runtime, kind, factor, caplog):
@@ -171,6 +173,7 @@ PARTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["default-mixing", "default-outer", "given-inner", "given-correction"])
 @pytest.mark.parametrize("slot", PARTS)
 @pytest.mark.parametrize("default", ["own", None], ids=["default", "given"])
@@ -254,6 +257,7 @@ class Uneven(Law):
         return np.full(count, self.check)
 
 
+@pytest.mark.extended
 def test_graphs_and_laws():
     """They are no components, and their base classes have grown as well."""
     x, rounds = np.tile(PROBLEM.start, (K, 1)), 3
@@ -296,6 +300,7 @@ VARIABLES = {"mixing": WeightedMean, "sampling": Sampling, "correction": Proxima
 VARIABLES |= {"part": Proximal, "component": SGD, "other": SGD}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("variable", VARIABLES)
 def test_runs_read_later_members_as_ours(variable):
     """`strategy.mixing.screen` could be the helper of a user."""

@@ -30,6 +30,7 @@ def project(here):
     return here
 
 
+@pytest.mark.extended
 def test_a_user_finds_both(project, run_script):
     program = """
 import warnings

@@ -30,6 +30,7 @@ def said_by(action):
     return found, [str(one.message) for one in said]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("former", MODULES)
 def test_a_former_module_has_the_present_names(former):
     present = import_module(MODULES[former])
@@ -53,6 +54,7 @@ def test_all_names_of_a_former_module():
     assert {"ConstantRate", "CosineRate", "WarmupRate"} <= space.keys() and said
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("former", NAMES)
 def test_a_former_name_is_the_present_one(former):
     module, _, name = former.rpartition(".")
@@ -101,6 +103,7 @@ def test_no_former_path_hides_a_present_module():
                     if (ROOT / f"{former.replace('.', '/')}{end}").exists()]  # fmt: skip
 
 
+@pytest.mark.extended
 def test_the_function_stays_a_function(here, run_script):
     code = """
 import warnings; warnings.simplefilter("ignore")
@@ -130,6 +133,7 @@ def test_other_names_are_as_unknown_as_before():
             import_module(name)
 
 
+@pytest.mark.extended
 def test_the_package_itself_uses_no_former_path():
     used = set()
     for package in OURS:
@@ -146,6 +150,7 @@ def test_the_package_itself_uses_no_former_path():
     assert [name for name in used if find_current_name(name)] == []
 
 
+@pytest.mark.extended
 def test_a_moved_module_may_be_imported_before_torch():
     code = (
         "import fedlocal.cli.run_files as old, fedlocal.data, fedlocal.jobs.run_files as new;"

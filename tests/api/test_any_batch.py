@@ -24,6 +24,8 @@ from tests.support.methods.problem import drop_times
 from tests.support.problems import tasks
 from tests.support.problems.tasks import COUNT, SIZES, build
 
+pytestmark = pytest.mark.extended
+
 BOTH = pytest.mark.parametrize("kind", [fedavg, Method])
 
 

@@ -15,6 +15,8 @@ from tests.support.choices import sample
 from tests.support.methods.problem import drop_times
 from tests.support.strategies_in_conf import ANY_MODEL, strategy_of
 
+pytestmark = pytest.mark.extended
+
 RNG = torch.Generator().manual_seed(0)
 SETS = [TensorDataset(torch.randn(12, 3, generator=RNG), torch.arange(12) % 3) for _ in range(5)]
 LOADERS = [DataLoader(one, 4, collate_fn=partial(default_collate)) for one in SETS]

@@ -3,6 +3,7 @@
 from cProfile import Profile
 
 import numpy as np
+import pytest
 import torch
 
 import partitions
@@ -16,6 +17,8 @@ from fedlocal.runs.checkpoints.identity import compute_run_identity
 from partitions.statistics import credit
 from partitions.storage import save_npz
 from strategies.local_sgd import local_sgd
+
+pytestmark = pytest.mark.extended
 
 
 def calls(scheme: str, num_clients: int, folder) -> int:

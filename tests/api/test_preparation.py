@@ -19,6 +19,8 @@ from fedlocal.runs.local_run import run_to_result
 from strategies import fedavg
 from tests.support.choices import sample
 
+pytestmark = pytest.mark.extended
+
 SIZE, BATCH = 24, 4
 RNG = torch.Generator().manual_seed(0)
 X = torch.randn(SIZE, 4, generator=RNG, dtype=torch.float64)

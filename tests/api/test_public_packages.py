@@ -11,6 +11,7 @@ from tests.support.paths import ROOT
 DECLARED = runpy.run_path(str(ROOT / "docs/public_api.py"))["declared"]()
 
 
+@pytest.mark.extended
 def test_public_subpackages_load_on_access(here, run_script):
     packages = [name if name.startswith("fedlocal") else f"fedlocal.{name}" for name in DECLARED]
     (script := here / "program.py").write_text("; ".join(["import fedlocal", *packages]))

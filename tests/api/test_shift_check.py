@@ -37,6 +37,7 @@ def test_copied_targets_of_an_evaluation_are_refused(name):
         simulate(small_gpt(), [SHIFTED] * 2, **{name: COPIED})
 
 
+@pytest.mark.extended
 def test_a_model_of_transformers_is_refused():
     class Pretrained(nn.Embedding):
         def forward(self, input_ids, use_cache):
@@ -51,6 +52,7 @@ def test_another_model_gets_a_warning(caplog):
     assert "the training targets equal the input tokens" in caplog.text
 
 
+@pytest.mark.extended
 def test_a_loss_that_shifts_by_itself_and_repeated_tokens_run(caplog):
     def shifting(logits, labels):
         return nn.functional.cross_entropy(logits[:, :-1].flatten(0, 1), labels[:, 1:].flatten())

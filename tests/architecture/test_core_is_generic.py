@@ -6,9 +6,13 @@ from importlib import import_module
 from inspect import isabstract, isclass
 from pathlib import Path
 
+import pytest
+
 import fedlocal
 from fedlocal.slots import Component, Strategy
 from strategies import local_sgd
+
+pytestmark = pytest.mark.extended
 
 PACKAGE = Path(fedlocal.__file__).parent
 # What a slot holds by default, which the round may skip.

@@ -56,6 +56,7 @@ def list_constructions(sources):
             yield file, {"learnt", "set_aside"} - {keyword.arg for keyword in node.keywords}
 
 
+@pytest.mark.extended
 def test_every_builtin_loader_states_what_it_sets_aside_and_learns():
     sources = {path.relative_to(DATA).as_posix(): path.read_text() for path in DATA.rglob("*.py")}
     for file in USERS_LOADER:

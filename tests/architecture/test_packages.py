@@ -6,6 +6,7 @@ from functools import cache
 from pathlib import Path
 
 import networkx
+import pytest
 
 from fedlocal.utils import run_layout
 from tests.architecture.sources import list_nodes, parse_file
@@ -108,6 +109,7 @@ def roots_of(names: set[str]) -> set[str]:
     return {BRINGS.get(name, name).split(".")[0] for name in names}
 
 
+@pytest.mark.extended
 def test_direction_between_packages():
     for file, path in FILES.items():
         found = roots_of(imported(path))
@@ -126,6 +128,7 @@ def test_direction_between_packages():
             assert used <= PARTITIONS, file
 
 
+@pytest.mark.extended
 def test_heavy_libraries_stay_in_their_rooms():
     for file, path in FILES.items():
         found = roots_of(imported(path))
@@ -180,6 +183,7 @@ def test_no_two_files_import_each_other_around_a_circle():
     assert not list(networkx.simple_cycles(graph))
 
 
+@pytest.mark.extended
 def test_no_algorithm_is_named_outside_its_file():
     names = {path.stem for path in (ROOT / "strategies").glob("[a-z]*.py")}
     for file, path in FILES.items():
@@ -211,6 +215,7 @@ def test_uplink_and_downlink_offer_the_same():
         assert (ROOT / "conf/downlink" / path.name).read_text() == path.read_text()
 
 
+@pytest.mark.extended
 def test_one_module_names_the_files_of_a_run():
     layout = FILES["fedlocal/utils/run_layout.py"]
     names = {name for key, name in vars(run_layout).items() if key.isupper() and "." in name}

@@ -33,6 +33,7 @@ def rows():
 ROWS = list(rows())
 
 
+@pytest.mark.extended
 def test_every_use_has_its_row():
     for file, tree in files():
         listed = " ".join(api for api, where, _ in ROWS if where == file)
@@ -43,6 +44,7 @@ def test_every_use_has_its_row():
             )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "text",
     [
@@ -93,6 +95,7 @@ def test_no_row_is_left_over(api, file, _range):
         assert name in text, f"{file} uses {word} no more: take it out of {DECISION.name}"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("api", "file", "_range"), ROWS)
 def test_it_has_not_moved(api, file, _range):
     try:

@@ -15,6 +15,8 @@ from fedlocal.utils.run_layout import CHECKSUMS
 from tests.support import forks
 from tests.support.choices import sample
 
+pytestmark = pytest.mark.extended
+
 TOKENS = np.random.default_rng(0).integers(0, 50, 400).astype("<u2")
 RUN = (
     *("dataset=tokens", "dataset.path=train.bin", "dataset.context=8", "model=causal_lm"),

@@ -48,6 +48,7 @@ def sources(name: str) -> str:
     return plain("\n".join([line for line in lines if line.startswith("    ")] or lines))
 
 
+@pytest.mark.extended
 def test_the_file_is_bibtex_with_keys_of_its_own():
     # Blocks that cannot be read, keys given twice, fields given twice.
     assert not REFERENCES.failed_blocks
@@ -65,6 +66,7 @@ def test_every_entry_belongs_to_strategies_that_there_are():
         assert set(entry["strategies"].split(", ")) <= {*NAMES, *ALIASES, *SETTINGS}, entry.key
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SETTINGS)
 def test_entries_of_settings_are_those_of_their_file(name):
     (entry,) = parsed(name)
@@ -75,6 +77,7 @@ def test_entries_of_settings_are_those_of_their_file(name):
 PLAIN = ("gaussian", "label_flip", "sign_flip")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", [name for name in (*NAMES, *ALIASES, *RULES) if name not in PLAIN])
 def test_entries_say_what_the_strategy_says(name):
     said, entries = sources(name), parsed(name)
@@ -91,6 +94,7 @@ def test_entries_say_what_the_strategy_says(name):
         assert all(surname in said for surname in surnames) or f"{surnames[0]} et al" in said
 
 
+@pytest.mark.extended
 def test_each_entry_once_in_the_order_of_the_names():
     keys = [entry.key for entry in parsed("async_local_sgd", "vrl_sgd", "local_sgd")]
     assert keys == ["stich2019local", "liang2019vrlsgd", "yu2019parallel"]
@@ -137,6 +141,7 @@ def test_a_strategy_without_an_entry_is_listed_and_refused(tmp_path, monkeypatch
         cite(["own"])
 
 
+@pytest.mark.extended
 def test_it_is_installed_and_does_not_wait_for_torch(shell):
     told = shell("vrl_sgd", command="fedlocal-cite")
     assert (told.code, told.err) == (0, "") and told.out.startswith("@misc{liang2019vrlsgd,")

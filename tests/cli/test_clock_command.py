@@ -18,6 +18,8 @@ from fedlocal.report.runs import read_rows, read_runs
 from fedlocal.runs.results.result_files import format_csv
 from tests.support.report.folders import amended
 
+pytestmark = pytest.mark.extended
+
 COMMON = "K=2 partition=iid model=logistic runtime=loop device=cpu rounds=10 evaluate.every=6"
 AVERAGED = "strategy.momentum=0.5 strategy.buffers=average"
 ROUND = 0.03

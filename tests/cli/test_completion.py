@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.strategies_in_conf import FILES
 
+pytestmark = pytest.mark.extended
+
 
 def complete(cli, line: str) -> list[str]:
     told = cli("-sc", "query=bash")

@@ -9,6 +9,8 @@ from torch import nn
 from fedlocal.data import digits, extract_features
 from tests.support.real_data import find_real_data
 
+pytestmark = pytest.mark.extended
+
 SPEAKERS = ("ANNA", "BEN", "CLEO")
 # Every character follows from the one before.
 PLAY = "\n\n".join(f"{name}:\n{'abcdef' * 20}" for name in SPEAKERS)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 QUICK = ("dataset=quadratic", "K=2", "H=2", "rounds=3")
 
 

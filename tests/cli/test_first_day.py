@@ -116,6 +116,7 @@ def test_declared_bits_are_counted():
     assert full.uplink_bytes - half.uplink_bytes == 2 * 5 * 2 * size
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", ANY_MODEL)
 def test_every_message_is_what_its_layout_declares(name, dtype):
@@ -127,6 +128,7 @@ def test_every_message_is_what_its_layout_declares(name, dtype):
     check_compressor_formats(strategy, flatten(model))
 
 
+@pytest.mark.extended
 def test_the_main_job_says_what_it_trains(cli):
     first = cli(*QUICK, "strategy=vrl_sgd", "partition=natural").out.splitlines()[0]
     assert first == (
@@ -137,12 +139,14 @@ def test_the_main_job_says_what_it_trains(cli):
     assert ", H=2 (at first 1), " in cli(*QUICK, "period=warmup").out.splitlines()[0]
 
 
+@pytest.mark.extended
 def test_what_a_run_is_called():
     given = ["strategy=vrl_sgd", "tracking=wandb", "+tracking.mode=offline", "lr=0.1"]
     assert format_run_name(given) == "strategy=vrl_sgd,lr=0.1"
     assert format_run_name(given[1:3]) == "fedlocal"
 
 
+@pytest.mark.extended
 def test_trackers_are_told_plain_names():
     told = build_run_metadata(compose("strategy=vrl_sgd partition=iid tracking=wandb loss=auto"))
     config = build_config_for_trackers(told)
@@ -167,6 +171,7 @@ def test_a_golden_run_that_is_not_there(monkeypatch, tmp_path):
     )
 
 
+@pytest.mark.extended
 def test_counts_of_one_are_in_the_singular(cli):
     done = cli("dataset=synthetic", "model=logistic", "K=1", "H=1", "rounds=1")
     first = done.out.splitlines()[0]

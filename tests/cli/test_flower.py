@@ -12,6 +12,8 @@ from safetensors.torch import load_file
 
 from fedlocal.report.runs import read_rows
 
+pytestmark = pytest.mark.extended
+
 COMMON = ("K=3", "H=2", "rounds=2", "model.hidden=[8]", "device=cpu", "dtype=float64")
 
 

@@ -3,6 +3,8 @@
 import numpy as np
 import pytest
 
+pytestmark = pytest.mark.extended
+
 QUICK = ("dataset=quadratic", "rounds=1", "K=4", "strategy=d_pasgd")
 HALF = 0.5 * np.eye(4) + 0.5 * np.roll(np.eye(4), 1, 0)
 

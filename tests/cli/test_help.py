@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.strategies_in_conf import CONF, composed
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def told(cli) -> str:

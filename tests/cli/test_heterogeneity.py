@@ -7,6 +7,8 @@ import pytest
 
 from fedlocal.rounds.extensions.diagnostics import DIAGNOSTIC_COLUMNS
 
+pytestmark = pytest.mark.extended
+
 QUICK = ("dataset=quadratic", "rounds=4", "H=5")
 
 CASES = [

@@ -42,6 +42,7 @@ def partitions(here, folder="sweep"):
     return [(each["choices"]["partition"], each["config"]["K"]) for each in found]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "path",
     [
@@ -56,6 +57,7 @@ def test_a_folder_has_its_clients_however_it_is_written(cli, here, hospitals, mo
     assert cli("resume=run").code == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("swept", "found"),
     [
@@ -82,6 +84,7 @@ def test_each_job_of_a_sweep_decides(cli, here, hospitals, swept, found):
     assert cli("resume=sweep").code == 0 and partitions(here) == found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("chosen", "found"),
     [
@@ -118,6 +121,7 @@ def test_table_1(cli, here, hospitals):
     assert stored.loc["north"].tolist() == [40, 8, 20, 10, 0.1]
 
 
+@pytest.mark.extended
 def test_table_1_of_many_clients_and_of_numbers(cli, here):
     site = np.repeat(np.arange(12), np.arange(12) + 2)
     pd.DataFrame({"site": site, "x": np.arange(90) % 7, "y": site + 0.5}).to_csv(
@@ -131,6 +135,7 @@ def test_table_1_of_many_clients_and_of_numbers(cli, here):
     assert ["mean", "of", "y", f"{site.mean() + 0.5:.4g}", "0.5", "11.5"] in lines
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_figures")
 def test_table_1_of_a_partition(cli, here, hospitals):
     given = ("dataset=csv", "dataset.path=h_0/south.csv", "K=2", "partition=iid", *QUICK)
@@ -142,6 +147,7 @@ def test_table_1_of_a_partition(cli, here, hospitals):
     assert out.count("of them to test") == 1 and "client 0" not in out
 
 
+@pytest.mark.extended
 def test_a_private_run_prints_table_1_and_stores_nothing_of_it(cli, here, hospitals):
     known = {"columns": {"chol": [100, 400]}, "target": {"outcome": ["well", "ill"]}}
     (here / "p.json").write_text(json.dumps(known))
@@ -152,6 +158,7 @@ def test_a_private_run_prints_table_1_and_stores_nothing_of_it(cli, here, hospit
         assert file.is_dir() or b"chol missing" not in file.read_bytes()
 
 
+@pytest.mark.extended
 def test_describe_shows_table_1_of_each_and_of_all(here, hospitals, capsys):
     def describe(*given):
         with pytest.raises(SystemExit):
@@ -169,6 +176,7 @@ def test_describe_shows_table_1_of_each_and_of_all(here, hospitals, capsys):
     assert "\n".join(right) in err and json.loads(out)["group"] == "patient"
 
 
+@pytest.mark.extended
 def test_new_rows_are_read_as_the_table_was(summary, here, hospitals, capsys):
     summary("dataset=csv", "dataset.path=h_0", *SAID, *QUICK)
     rows = pd.DataFrame({"WEIGHT": ["80 kg"] * 2, "chol": [-999, None]})
@@ -183,6 +191,7 @@ def test_new_rows_are_read_as_the_table_was(summary, here, hospitals, capsys):
     assert "are the units the same? weight" in capsys.readouterr().out
 
 
+@pytest.mark.extended
 def test_a_run_stores_its_reading_when_it_begins_and_goes_on_by_it(
     cli, summary, here, hospitals, monkeypatch
 ):
@@ -207,6 +216,7 @@ def test_a_run_stores_its_reading_when_it_begins_and_goes_on_by_it(
     )
 
 
+@pytest.mark.extended
 def test_a_table_that_has_changed_does_not_go_on(cli, here, hospitals):
     given = ("dataset=csv", "dataset.path=h_0", *SAID, *QUICK, "checkpoint.keep=true")
     cli(*given, "hydra.run.dir=run")
@@ -214,6 +224,7 @@ def test_a_table_that_has_changed_does_not_go_on(cli, here, hospitals):
     assert "the data differ" in cli("resume=run", "rounds=2").err
 
 
+@pytest.mark.extended
 def test_answers_have_the_numbers_of_the_rows_of_their_file(summary, here, hospitals, capsys):
     summary("dataset=csv", "dataset.path=h_0", *SAID, *QUICK)
     (here / "new.csv").write_text("weight,chol\n80,200\nNA,NA\n" + "70,240\n" * 9 + "70,999\n")
@@ -224,6 +235,7 @@ def test_answers_have_the_numbers_of_the_rows_of_their_file(summary, here, hospi
     assert "chol is in mmol, and has no unit in the training examples" in capsys.readouterr().out
 
 
+@pytest.mark.extended
 def test_table_1_has_no_shares_of_a_client_without_rows(cli, here, hospitals):
     hospitals["north"].assign(chol=-999).to_csv(here / "h_0/north.csv", index=False)
     given = ("dataset.target=chol", "dataset.missing=[-999]", "rounds=1", "hydra.run.dir=run")

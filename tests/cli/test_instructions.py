@@ -10,6 +10,8 @@ from fedlocal.config.compose import compose
 from fedlocal.models.decoder import GPT
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
 
+pytestmark = pytest.mark.extended
+
 pytest.importorskip("transformers")
 
 RUN = (

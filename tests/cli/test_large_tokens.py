@@ -29,6 +29,8 @@ from tests.support import fake_cuda
 from tests.support.flower.rig import Rig
 from tests.support.runs import MEASURED, final
 
+pytestmark = pytest.mark.extended
+
 RUN = (
     "dataset=tokens dataset.path=train.bin dataset.context=8 dataset.test_windows=4 model.layers=1"
     " model.width=8 model.heads=1 K=3 H=2 rounds=2 batch_size=4 evaluate.train_examples=4"

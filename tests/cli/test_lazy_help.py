@@ -27,6 +27,7 @@ def as_in_python_314(monkeypatch):
     monkeypatch.setattr(ArgumentParser, "add_argument", add_and_check)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("flag", "shown"), [("--help", "K=8"), ("--hydra-help", "Uninstall shell")]
 )

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = """
 import gc, sys, types
 from fedlocal.cli.libraries import import_libraries_and_freeze_gc

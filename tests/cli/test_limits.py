@@ -35,6 +35,7 @@ def test_the_page_states_each_limit():
         assert row.split("|")[2].split()[0].rstrip(".;") == f"{limit:,}"
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="the cap on memory needs Linux")
 @pytest.mark.parametrize(
     ("given", "said"),

@@ -58,6 +58,7 @@ def composed(*overrides: str):
         return compose("config", overrides=list(overrides))
 
 
+@pytest.mark.extended
 def test_metrics_are_cumulative_and_empty_where_not_evaluated(cli, here):
     assert cli("K=3", "H=4", "rounds=5", "evaluate.every=3").code == 0
     rows = rows_of(only_run(here))
@@ -93,6 +94,7 @@ def test_run_folder_is_complete_and_fingerprints_match(cli, here, monkeypatch):
     assert (folder / "curves.png").read_bytes().startswith(b"\x89PNG\r\n")
 
 
+@pytest.mark.extended
 def test_no_accuracy_where_targets_are_no_classes(cli, here):
     assert cli(*QUICK).code == 0
     folder = only_run(here)
@@ -100,6 +102,7 @@ def test_no_accuracy_where_targets_are_no_classes(cli, here):
     assert summary_of(folder)["test_accuracy"] is None
 
 
+@pytest.mark.extended
 def test_same_overrides_same_parameters(summary):
     first, again = (summary(*QUICK, name=name)["params_sha256"] for name in "ab")
     other = summary(*QUICK, "dataset.seed=0", "seed=1", name="c")
@@ -115,6 +118,7 @@ def test_runtimes_agree_in_float64(summary):
     assert loop["versions"] == vmapped["versions"]
 
 
+@pytest.mark.extended
 def test_a_strategy_chooses_its_links_and_the_command_line_wins(summary):
     chosen = summary("strategy=double_compression", *QUICK, name="chosen")
     assert (chosen["choices"]["uplink"], chosen["choices"]["downlink"]) == ("topk", "topk")
@@ -124,6 +128,7 @@ def test_a_strategy_chooses_its_links_and_the_command_line_wins(summary):
     assert given["uplink_bytes"] > chosen["uplink_bytes"]
 
 
+@pytest.mark.extended
 def test_any_strategy_compresses(summary):
     quantised = summary("strategy=local_sgd", "uplink=qsgd", *QUICK, name="quantised")
     plain = summary(*QUICK, name="plain")
@@ -131,6 +136,7 @@ def test_any_strategy_compresses(summary):
     assert quantised["downlink_bytes"] == plain["downlink_bytes"]
 
 
+@pytest.mark.extended
 def test_redundant_partition_says_so(cli, here):
     outcome = cli(
         "partition=redundant", "partition@partition.base=dirichlet", "partition.base.alpha=0.5",
@@ -150,6 +156,7 @@ def test_redundant_partition_says_so(cli, here):
     assert sum(summary["client_weights"]) == pytest.approx(1437, abs=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dataset, model", [("quadratic", "linear"), ("synthetic", "mlp")])
 def test_generated_data_choose_their_partition(summary, dataset, model):
     choices = summary(f"dataset={dataset}", "K=3", "rounds=1")["choices"]
@@ -228,6 +235,7 @@ GIVEN = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "option",
     [
@@ -267,6 +275,7 @@ def test_none_takes_the_settings_of_the_other_options():
     assert job.simulation.strategy == alone.simulation.strategy
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("option", options("partition"))
 def test_every_partition_builds(option):
     from fedlocal.config.build import build
@@ -277,6 +286,7 @@ def test_every_partition_builds(option):
     assert len(job.partition.chunks) == 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("option", options("model"))
 def test_every_model_instantiates(option):
     if option == "model=causal_lm":
@@ -292,6 +302,7 @@ def test_every_model_instantiates(option):
         assert make(shape, 10)(torch.zeros(2, *shape)).shape == (2, 10)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("option", options("dataset", "experiment"))
 def test_every_dataset_and_experiment_composes(option):
     given = GIVEN.get(option, [])

@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.large_cohorts import PeakBytes, as_if_large
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def failing(monkeypatch):

@@ -21,6 +21,8 @@ from tests.support.networks import (
     stored,  # noqa: F401
 )
 
+pytestmark = pytest.mark.extended
+
 DIGITS = ("dataset=digits", "dataset.flat=false", "K=2", "H=1", "rounds=1")
 
 

@@ -88,6 +88,7 @@ def test_an_inherited_requirement_says_how_to_lift_it(cli):
     assert isinstance(mine.alone(0.1, 2, free=True).correction, mine.Free)
 
 
+@pytest.mark.extended
 def test_mix_without_a_state_gets_one_line(cli, here):
     outcome = cli(*QUICK, "mixing=own", "mixing._target_=mine.Stateless", "hydra.run.dir=run")
     line = (
@@ -98,6 +99,7 @@ def test_mix_without_a_state_gets_one_line(cli, here):
     assert (here / "run/error.txt").read_text() == line
 
 
+@pytest.mark.extended
 def test_an_exception_in_the_users_code_shows_only_its_frames(cli, monkeypatch):
     given = *QUICK, "correction=own", "correction._target_=mine.Pull"
     outcome = cli(*given)
@@ -110,6 +112,7 @@ def test_an_exception_in_the_users_code_shows_only_its_frames(cli, monkeypatch):
     assert "local_step.py" in cli(*given).err
 
 
+@pytest.mark.extended
 def test_the_notes_of_an_exception_are_kept_also_in_a_sweeps_list(cli):
     outcome = cli("-m", *QUICK, "mixing=own", "mixing._target_=mine.Noted")
     assert "KeyError: 'logits'\nin Noted.mix, round 1\n" in outcome.err
@@ -167,6 +170,7 @@ def test_the_execution_is_explained(about, line):
     assert format_execution_notice(about) == f"execution: {line}"
 
 
+@pytest.mark.extended
 def test_a_sweep_names_its_jobs_and_the_users_method(cli, here):
     own = "strategy=fedavg,own", "strategy._target_=mine.sharp", "+per_strategy.fedavg.name=Base"
     out = cli("-m", *QUICK, *own, "hydra.sweep.dir=sweep").out

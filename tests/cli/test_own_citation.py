@@ -11,6 +11,8 @@ import pytest
 from fedlocal.cli.own_citation import build_fedlocal_citation
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def info(tmp_path, monkeypatch):

@@ -16,6 +16,8 @@ from safetensors.torch import load_file
 from partitions.storage import load_npz
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.extended
+
 CHOSEN = (
     "model=own", "model._target_=mine.Net", "partition=own", "partition._target_=mine.by_size",
     "K=3", "H=5", "rounds=2",

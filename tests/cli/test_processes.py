@@ -80,12 +80,14 @@ def test_a_signal_ends_all_after_their_rounds_and_they_go_on(cli, here):
         assert rows == others and all((model[key] == same[key]).all() for key in model)
 
 
+@pytest.mark.extended
 def test_each_process_has_its_share_of_the_threads(monkeypatch):
     monkeypatch.setattr(thread_count, "_get_default_thread_count", thread_count.cache(lambda: 7))
     threads = run_in_processes([lambda held: torch.get_num_threads()] * 3, 3, lambda *how: 0)
     assert threads == [2, 2, 2]
 
 
+@pytest.mark.extended
 def test_a_second_signal_ends_at_once():
     def job(held):
         os.kill(os.getppid(), signal.SIGINT)

@@ -3,6 +3,8 @@
 import numpy as np
 import pytest
 
+pytestmark = pytest.mark.extended
+
 QUICK = ("dataset=quadratic", "rounds=2")
 
 # Overrides, and what the line must say: what was given, what is allowed, the likely fix.

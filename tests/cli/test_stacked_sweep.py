@@ -12,6 +12,8 @@ from tests.support.run_folders import (
 )
 from tests.support.strategies_in_conf import composed
 
+pytestmark = pytest.mark.extended
+
 SWEEP = (
     "-m", "dataset=quadratic", "K=3", "H=2", "rounds=3", "dtype=float64", "strategy=fedprox",
     "lr=0.01", "strategy.mu=0.1,0.5", "seed=0,1",

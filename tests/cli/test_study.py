@@ -17,6 +17,8 @@ from fedlocal.runs.results.predictions_file import load_predictions
 from tests.support.real_data import find_real_data
 from tests.support.report.folders import cells
 
+pytestmark = pytest.mark.extended
+
 QUICK = ("device=cpu", "H=2", "steps=4")
 TABLE = ("dataset=csv", "dataset.path=t.csv", "dataset.client=site", "model=logistic")
 

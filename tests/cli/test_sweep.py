@@ -82,6 +82,7 @@ def test_sweep(cli, here, monkeypatch):
     assert printed[5].startswith("4 runs -> ")
 
 
+@pytest.mark.extended
 def test_values_with_commas(cli, here):
     # A key of one's own is read by the name of the job.
     note = ("+note='a=b, c'", "hydra.job.name=${note}")
@@ -92,6 +93,7 @@ def test_values_with_commas(cli, here):
     assert {row["note"] for row in table} == {"a=b, c"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "launcher", [(), pytest.param(("hydra/launcher=stacked",), marks=pytest.mark.slow)]
 )
@@ -113,11 +115,13 @@ def test_a_refused_job_is_named_and_the_others_go_on(cli, here, launcher):
     assert [row["run"] for row in table_of(folder)] == ["0", "1"]
 
 
+@pytest.mark.extended
 def test_the_first_of_a_sweep_may_be_refused(cli, here):
     assert cli("-m", *QUICK, "K=0,2").code == 2
     assert [row["run"] for row in table_of(sweep_folder(here))] == ["1"]
 
 
+@pytest.mark.extended
 def test_settings_that_only_the_swept_options_have(cli, here):
     given = "-m", *QUICK, "strategy=fedprox,fednova", "strategy.mu=0.1"
     # As a number, this folder would be 20261221.
@@ -140,6 +144,7 @@ def method(lr, period):
 """
 
 
+@pytest.mark.extended
 def test_a_method_of_ones_own_beside_another(cli, here):
     (here / "mine.py").write_text(OWN)
     given = "strategy=local_sgd,own", "strategy._target_=mine.method"
@@ -186,6 +191,7 @@ def test_a_search_gives_a_target_to_all(cli, here):
     assert "search over strategy=own alone" in cli("-m", *QUICK, *given).refused
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("given", ["K=0,-1", "strategy=local_sgd,foo", "foo=1,2"])
 def test_a_sweep_in_which_nothing_began_leaves_nothing(cli, here, given):
     outcome = cli("-m", *QUICK, given)
@@ -193,6 +199,7 @@ def test_a_sweep_in_which_nothing_began_leaves_nothing(cli, here, given):
     assert list(here.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_a_bug_in_one_job_spares_the_others(cli, here, monkeypatch):
     def buggy(sim, state, _advance=single_round.run_single_round):
         if len(sim.clients) == 2:
@@ -230,6 +237,7 @@ def test_labels_name_what_differs(tmp_path):
     assert labels == ["alpha=1  repeat=1", "alpha=2  repeat=1", "alpha=1  repeat=2"]
 
 
+@pytest.mark.extended
 def test_report_over_several_folders(tmp_path, capsys):
     one = finished_run(tmp_path / "sweep/0", "K=2", loss=0.123456789)
     two = finished_run(tmp_path / "single", "K=3")
@@ -244,12 +252,14 @@ def test_report_over_several_folders(tmp_path, capsys):
     assert {path.name for path in (tmp_path / "out").iterdir()} == written
 
 
+@pytest.mark.extended
 def test_report_command_on_a_folder_without_runs(shell, here):
     outcome = shell(str(here / "nothing"), "--out", "new", command="fedlocal-report")
     assert "no finished run in" in outcome.refused and "nothing" in outcome.refused
     assert list(here.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_another_clock_gives_the_seconds_of_a_run_under_it(cli, here):
     law = ("clock=pareto", "clock.spread=0.5", "clock.seconds_per_step=[0.01,0.02]")
     other = ("clock.latency_seconds=0.2", "clock.bandwidth_bytes=1000")

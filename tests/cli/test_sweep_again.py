@@ -8,6 +8,8 @@ import pytest
 
 from fedlocal.report.listing import read_run_entry
 
+pytestmark = pytest.mark.extended
+
 SWEEP = ("-m", "dataset=quadratic", "K=2", "device=cpu", "hydra.sweep.dir=sweep")
 
 

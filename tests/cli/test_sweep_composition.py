@@ -39,6 +39,7 @@ def hydra():
         yield loader, loader.load_configuration("config", ["hydra.job.name=x"], RunMode.MULTIRUN)
 
 
+@pytest.mark.extended
 def test_numbers_are_filled_in_as_hydra_composes_them(hydra):
     loader, master = hydra
     ours = CachingConfigLoader(loader)
@@ -48,6 +49,7 @@ def test_numbers_are_filled_in_as_hydra_composes_them(hydra):
         assert described(here) == described(there)
 
 
+@pytest.mark.extended
 def test_the_cli_fixture_saves_the_yaml_that_hydra_saves(hydra):
     loader, master = hydra
     for overrides in (JOBS[-1], ["name='größe: 1'", "+own.flag='true'"]):
@@ -72,6 +74,7 @@ def test_other_processes_get_hydras_own_loader(hydra):
     assert type(pickle.loads(pickle.dumps(CachingConfigLoader(loader)))) is type(loader)
 
 
+@pytest.mark.extended
 def test_each_setting_is_composed_once_before_the_first_job(cli, monkeypatch):
     composed, launched = [], []
     compose = ConfigLoaderImpl.load_sweep_config

@@ -9,6 +9,8 @@ from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import filter_runs, group_runs
 from hydra_plugins.fedlocal_sweeps import LocalLauncher
 
+pytestmark = pytest.mark.extended
+
 QUICK = ("-m", "rounds=1", "H=1", "K=2", "model=logistic", "hydra.sweep.dir=s")
 RATIO = "uplink.compressor.ratio"
 BASE = "partition@partition.base"

@@ -15,6 +15,7 @@ OPTUNA_GRID = "override /hydra/sweeper: optuna, override /hydra/sweeper/sampler:
 SPARE_BYTES = 1 << 29
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="the cap on memory needs Linux")
 @pytest.mark.parametrize(
     ("given", "limit"),
@@ -32,6 +33,7 @@ def test_a_billion_jobs_are_refused_within_a_gigabyte(here, given, limit):
     assert f"the limit is {limit:,};" in line and not [*here.iterdir()]
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="the cap on memory needs Linux")
 @pytest.mark.parametrize(
     ("chosen", "seeds", "limit"),

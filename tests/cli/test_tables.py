@@ -15,6 +15,8 @@ from fedlocal.config.compose import compose
 from fedlocal.models import mlp
 from fedlocal.rounds.progress import Progress, backfill_history_columns
 
+pytestmark = pytest.mark.extended
+
 CLIENTS = "evaluate.clients=true"
 
 

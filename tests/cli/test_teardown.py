@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.extended
+
 # Stands in for the installed script, and for a library with a finalizer and an exit handler.
 SCRIPT = """
 import atexit, os, sys

@@ -7,6 +7,8 @@ import pytest
 from fedlocal.report import command
 from fedlocal.rounds.ledger import load_ledger
 
+pytestmark = pytest.mark.extended
+
 SMALL = ("model.layers=1", "model.width=16", "K=3", "H=5", "batch_size=4", "hydra.run.dir=run")
 # As long as the vocabulary is large: the shapes do not tell which dimension has the classes.
 TOKENS = ("dataset=tokens", "dataset.path=train.bin", "dataset.context=6", *SMALL)

@@ -29,6 +29,8 @@ from strategies import fedavg
 from tests.support.large_cohorts import as_if_large
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 QUICK = ("device=cpu", "model=logistic", "K=2", "H=2", "steps=4", "baselines=true")
 
 

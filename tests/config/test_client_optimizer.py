@@ -67,6 +67,7 @@ ADAM, ADAMW, MOMENTUM = (
 PLAIN_SERVER = "strategy.outer_lr=1 strategy.outer_momentum=0"
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 @pytest.mark.parametrize(
@@ -101,6 +102,7 @@ def test_it_equals_torch_optim_in_a_plain_loop(line, optimizer_of, resets, runti
     assert (ours - plain_loop(optimizer_of, resets)).abs().max() < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", NAMES)
 def test_a_method_takes_adam_or_says_why_not(name):
     if name in REFUSED:

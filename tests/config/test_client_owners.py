@@ -9,6 +9,8 @@ from fedlocal.config.compose import compose
 from fedlocal.utils.run_warnings import _log_first_occurrence
 from partitions import Partition
 
+pytestmark = pytest.mark.extended
+
 # The sites have unequal sizes. The test file has another order, and lacks the site 2.
 TRAIN = np.repeat(np.arange(4), [20, 30, 40, 50])
 TEST = np.array([3, 1, 0, 3, 3, 1] * 4)

@@ -11,6 +11,8 @@ from strategies.local_only import local_only
 from tests.support.slots.companions import run
 from tests.support.strategies_in_conf import composed
 
+pytestmark = pytest.mark.extended
+
 
 def beside(line, companion):
     """The method of a command line with the group companion."""

@@ -51,6 +51,7 @@ def composed(conf_folder):
     GlobalHydra.instance().clear()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sorted(set(DATASETS) - {"own"}))
 def test_dataset_keys_are_the_arguments(composed, name):
     node = composed(f"dataset={name}").dataset
@@ -72,6 +73,7 @@ def test_dataset_keys_are_the_arguments(composed, name):
             assert node[key] == parameter.default
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sorted(set(MODELS) - {"own"}))
 def test_model_keys_are_the_arguments(composed, name):
     node = composed(f"model={name}").model
@@ -87,6 +89,7 @@ def test_model_keys_are_the_arguments(composed, name):
     assert sum(p.numel() for p in instantiate(node)(*example).parameters()) > 0
 
 
+@pytest.mark.extended
 def test_natural_clients_choose_their_partition(composed):
     assert composed().partition.name == "iid"
     config = composed("dataset=synthetic", "seed=9")

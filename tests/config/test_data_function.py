@@ -28,6 +28,8 @@ from tests.support.data.splits import (
 )
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 LOOP = "runtime=loop"
 SWEEPS = {
     "seeds": f"seed=0,1 +dataset.noise=torch {LOOP}",

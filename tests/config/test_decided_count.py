@@ -11,6 +11,8 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 QUICK = ("device=cpu", "model=logistic", "rounds=1", "H=1")
 TABLE = "dataset=csv dataset.path=t.csv dataset.client=site"
 ARRAYS = "dataset=npz dataset.path=a.npz"

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from fedlocal.config.compose import compose
 from tests.released.stored import write_files
 
@@ -88,6 +90,7 @@ def run_program(folder, text):
     return done.stdout.splitlines()[-1]
 
 
+@pytest.mark.extended
 def test_another_hydra_application_keeps_its_state(here, summary, run_script):
     write_files(here / "files")
     summary(*TABLE.split(), "checkpoint.keep=true")
@@ -98,6 +101,7 @@ def test_another_hydra_application_keeps_its_state(here, summary, run_script):
     assert done.out.splitlines()[-1] == "unchanged"
 
 
+@pytest.mark.extended
 def test_a_program_can_initialize_hydra_with_our_configuration(here):
     assert run_program(here, OWN_COMPOSITION) == "5"
 

@@ -9,6 +9,8 @@ from PIL import Image
 from fedlocal.data import huggingface, imagefolder, leaf, libsvm, npz
 from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 
+pytestmark = pytest.mark.extended
+
 TOKENS = (
     *("dataset=tokens", "dataset.context=8", "model.layers=1", "model.width=16", "K=1"),
     *("batch_size=4", "H=2", "rounds=1"),

@@ -7,6 +7,8 @@ from torch import nn
 
 from fedlocal.config.model import load_weights
 
+pytestmark = pytest.mark.extended
+
 SHORT = ("H=5", "rounds=2")
 
 

@@ -49,11 +49,13 @@ EXACT = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("line", EXACT)
 def test_a_key_that_nothing_reads(line):
     assert refused(line) == EXACT[line]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("group", [group for group in GROUPS if group != "experiment"])
 def test_no_group_takes_an_unknown_key(group):
     option = {"period": "period=constant ", "rate": "rate=constant ", "loss": "loss=mse "}
@@ -99,6 +101,7 @@ def test_a_key_that_only_the_name_of_the_folder_reads(cli, here):
     assert (here / "runs/a/summary.json").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("given", "said"),
     [
@@ -119,6 +122,7 @@ def split(line: str) -> str:
     return digest(build(compose(f"dataset=digits K=4 {line}").cfg).partition)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("scheme", ["dirichlet", "redundant partition@partition.base=dirichlet"])
 def test_the_seed_of_the_split(scheme):
     one = split(f"partition={scheme} seed=7")
@@ -127,6 +131,7 @@ def test_the_seed_of_the_split(scheme):
     assert split(f"partition={scheme} seed=3") != one
 
 
+@pytest.mark.extended
 def test_the_seed_of_the_split_leaves_the_training_its_own():
     jobs = [
         build(compose(f"dataset=synthetic partition=dirichlet partition.seed=7 seed={seed}").cfg)
@@ -181,6 +186,7 @@ def test_an_option_of_another_group_is_suggested(line, words):
     assert words in str(caught.value)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("removal", "start"), [("~rate", "rate.factor is"), ("~rate ~rate.factor", "no")]
 )

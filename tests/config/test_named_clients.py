@@ -12,6 +12,8 @@ from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.jobs.kept_settings import restore_original_defaults
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 SIZES = [90, 60, 30, 20]
 NPZ = "dataset=npz dataset.path=sites.npz model=logistic rounds=1 H=1"
 MIXED = "does not use the clients of sites.npz; to use them, set partition=natural and K=4"

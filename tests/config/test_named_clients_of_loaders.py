@@ -12,6 +12,8 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 
+pytestmark = pytest.mark.extended
+
 # Five spellings of four names, with 24 examples each.
 NAMES = ["Bern", "Chur", "Sion", "Zürich A", normalize("NFD", "Zürich\xa0A")]
 COUNT = 24

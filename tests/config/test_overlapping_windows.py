@@ -1,7 +1,11 @@
 """Random validation windows of a text overlap its training windows."""
 
+import pytest
+
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
+
+pytestmark = pytest.mark.extended
 
 
 def test_validation_windows_of_a_text_get_a_warning(tmp_path, caplog):

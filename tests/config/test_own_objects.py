@@ -99,6 +99,7 @@ def refused(line: str) -> str:
     return str(caught.value)
 
 
+@pytest.mark.extended
 def test_all_together(mine):
     name = mine()
     given = " ".join(f"{group}=own {group}._target_={name}.{GROUPS[group]}" for group in GROUPS)
@@ -108,6 +109,7 @@ def test_all_together(mine):
     assert describe_reproducibly(job.simulation.objective.loss) == f"{name}.focal(gamma=1)"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("group", sample(GROUPS, 5, keep=["model", "dataset"]))
 def test_what_cannot_be_found(mine, group):
     name, other = mine(), mine("import torch\nimport not_there\n")
@@ -145,6 +147,7 @@ def test_a_file_that_fails(mine):
     )
 
 
+@pytest.mark.extended
 def test_data_of_ones_own(mine):
     name = mine()
     own = f"dataset=own dataset._target_={name}"
@@ -161,6 +164,7 @@ def test_data_of_ones_own(mine):
     )
 
 
+@pytest.mark.extended
 def test_the_parts_of_a_dataset():
     x, y = np.ones((6, 2), np.float32), np.array([0, 1, 2, 3, 0, 1], np.int32)
     data = as_dataset((x, y), "mine.make")
@@ -207,6 +211,7 @@ def test_sets_of_torch():
 DIGITS = "dataset=digits loss=own"
 
 
+@pytest.mark.extended
 def test_a_loss_of_ones_own(mine):
     name = mine()
     given = f"{DIGITS} loss._target_={name}.Scaled dtype=float64"

@@ -34,6 +34,7 @@ def summaries(folder):
     return [json.loads(path.read_text()) for path in sorted(folder.glob("*/summary.json"))]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_sweep_report")
 def test_each_method_gets_its_own_settings(cli, here, summary):
     own = "+per_strategy.fedprox.strategy.mu=0.5", "+per_strategy.fedavg.lr=0.01"
@@ -50,6 +51,7 @@ def test_each_method_gets_its_own_settings(cli, here, summary):
     assert "(finished before)" in cli("resume=s/0").out
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_sweep_report")
 def test_a_swept_setting_multiplies_only_the_runs_of_its_method(cli, here):
     own = "+per_strategy.fedprox.strategy.mu=0.1,0.5", "+per_strategy.fedprox.lr=0.01"
@@ -58,6 +60,7 @@ def test_a_swept_setting_multiplies_only_the_runs_of_its_method(cli, here):
     assert found == [(0.1, None), (0.3, None), (0.01, 0.1), (0.01, 0.5)]
 
 
+@pytest.mark.extended
 def test_reports_compare_methods_with_their_own_schedules_and_periods(cli, here):
     own = (
         *("+per_strategy.fedavg.rate=exponential", "+per_strategy.fedavg.rate.factor=0.5"),
@@ -72,6 +75,7 @@ def test_reports_compare_methods_with_their_own_schedules_and_periods(cli, here)
     assert contest.conditions == ["participation"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("typed", "lr", "mu"),
     [
@@ -89,6 +93,7 @@ def test_a_typed_key_overrides_the_recipe(recipe, typed, lr, mu):
     assert again.cfg == composed.cfg and again.overrides == composed.overrides
 
 
+@pytest.mark.extended
 def test_the_settings_of_a_recipe_belong_to_their_method(cli, here, recipe):
     outcome = cli("-m", *recipe.split(), *SMALL, "strategy=fedavg,fedprox", "hydra.sweep.dir=s")
     assert outcome.code == 0 and "are not compared" not in outcome.err
@@ -123,6 +128,7 @@ def test_a_sweep_refuses_a_misspelled_method(cli):
     assert "there is no strategy=fedporx (did you mean fedprox" in outcome.refused
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_sweep_report")
 def test_a_setting_of_a_method_that_does_not_run_is_named(cli):
     line = "+per_strategy.mime.lr=0.25 has no effect, because no run has strategy=mime"
@@ -136,6 +142,7 @@ def test_a_variable_of_this_name_stays_the_users():
     assert cfg.lr == 0.3
 
 
+@pytest.mark.extended
 def test_a_run_with_a_variable_of_this_name_resumes(cli, summary):
     given = "+per_strategy=0.05", "lr=${per_strategy}", "K=2", "H=1"
     expected = summary(*given, "rounds=2", name="whole")["params_sha256"]

@@ -77,6 +77,7 @@ def test_a_decay_follows_the_warm_up(option, decay):
     assert list_rates(f"rate={option} {WARMUP}") == pytest.approx(expected, rel=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["local_sgd", "fedlocal.Method"])
 def test_a_run_warms_up_and_drops(cli, here, method):
     given = f"strategy={method} K=2 model=logistic rate=step {WARMUP} hydra.run.dir=run"
@@ -86,6 +87,7 @@ def test_a_run_warms_up_and_drops(cli, here, method):
     assert [row["lr"] for row in read_rows(here / "run")] == pytest.approx(expected)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("new", "old"),
     [

@@ -7,6 +7,8 @@ import pytest
 
 from fedlocal.jobs.provenance import load_origin, save_origin
 
+pytestmark = pytest.mark.extended
+
 SMALL = ("dataset=synthetic", "model=logistic", "K=4", "H=2", "device=cpu", "checkpoint.keep=true")
 BEST = "checkpoint.best=${goal.metric}"
 

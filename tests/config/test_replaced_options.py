@@ -6,6 +6,8 @@ from omegaconf import OmegaConf
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 
+pytestmark = pytest.mark.extended
+
 SMALL = "K=2 rounds=1 period.epochs=1 participation=1 model=mlp dataset=digits dataset.limit=60"
 
 

@@ -6,6 +6,8 @@ from hydra.core.override_parser.types import RangeSweep
 from fedlocal.config.rounding import remove_float_noise
 from tests.support.choices import sample
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     "step",

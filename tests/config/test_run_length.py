@@ -8,6 +8,8 @@ import strategies
 from fedlocal.report.runs import read_rows
 from tests.support.problems import ragged
 
+pytestmark = pytest.mark.extended
+
 SMALL = "K=2", "H=5", "steps=30", "model=logistic", "dataset.limit=200"
 
 

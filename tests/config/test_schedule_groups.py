@@ -68,6 +68,7 @@ UNKNOWN = ("strategy=adacomm", "strategy=anytime_minibatch", "period=adacomm", "
 BY_CHANCE = ("strategy=scaffnew", "period=geometric")
 
 
+@pytest.mark.extended
 def test_steps_are_the_local_steps_of_the_whole_run():
     choices = [f"strategy={name}" for name in NAMES] + [f"period={name}" for name in PERIODS]
     for choice in set(choices) - {*UNKNOWN, *BY_CHANCE, "period=gaps"}:
@@ -129,6 +130,7 @@ def test_every_option_is_named_here():
     assert options("period") == PERIODS.keys() and options("rate") == RATES.keys()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", PERIODS)
 def test_a_period_takes_the_place_of_h(name):
     strategy = build_configured_strategy(checked("strategy=slowmo", f"period={name}"))
@@ -136,6 +138,7 @@ def test_a_period_takes_the_place_of_h(name):
     assert strategy.inner == build_configured_strategy(checked("strategy=slowmo")).inner
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", RATES)
 def test_a_rate_takes_the_place_of_lr(name):
     strategy = build_configured_strategy(checked("strategy=slowmo", f"rate={name}"))
@@ -171,6 +174,7 @@ def test_a_strategys_own_lr_is_the_base():
     assert strategy.inner.lr == CosineRate(0.7, 20)  # type: ignore[attr-defined]
 
 
+@pytest.mark.extended
 def test_both_groups_and_their_keys():
     cfg = checked(
         "strategy=easgd", "period=adacomm", "period.initial_period=20", "period.unit=seconds",
@@ -189,6 +193,7 @@ def test_links_are_chosen_as_before():
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("line", "text"),
     [

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+pytestmark = pytest.mark.extended
+
 SMALL = "K=2 H=1 rounds=2 model=logistic hydra.run.dir=run".split()
 
 

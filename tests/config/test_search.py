@@ -7,7 +7,10 @@ from omegaconf import OmegaConf
 
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning"),
+]
 
 GRID = (
     "-m", "model=logistic", "K=2", "H=2", "rounds=2", "hydra/sweeper=optuna",

@@ -40,11 +40,13 @@ def test_keys_of_a_strategy(cli, typed, right):
     assert right in cli(*typed.split()).err
 
 
+@pytest.mark.extended
 def test_an_added_key_that_nothing_reads_gets_the_hint(cli):
     outcome = cli("+num_clients=4", "rounds=1")
     assert outcome.code == 0 and "for example K=" in outcome.out + outcome.err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("term", TERMS, ids=lambda term: term.meaning)
 def test_each_example_composes(term):
     overrides = [one.partition(",")[0] for one in term.example.split() if one != "-m"]

@@ -8,6 +8,8 @@ import pytest
 from fedlocal.utils.run_layout import IMAGE_FORMAT
 from tests.support.networks import stored  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 SHORT = ("K=2", "partition=iid", "H=1", "rounds=1")
 IMAGES = ("dataset=npz", "dataset.path=images.npz", *SHORT)
 CONTINUED = ("model.initial_weights=first/model.safetensors", "lr=1e-12", "hydra.run.dir=second")

@@ -100,6 +100,7 @@ def test_a_subclass_keeps_its_own_field():
     assert (mine.quantiser, mine.quantizer) == (QSGD(), "own")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "line",
     [
@@ -123,6 +124,7 @@ def test_both_spellings_store_the_same_run(line):
     assert json.dumps(american) == json.dumps(british)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "text", ["strategy: {optimizer: yogi}", "per_strategy: {fedopt: {strategy.optimizer: yogi}}"]
 )
@@ -148,6 +150,7 @@ def test_keys_and_values_of_the_user_are_not_renamed(tmp_path):
     assert (cfg.uplink.compressor.quantizer, cfg.uplink.compressor.quantiser.levels) == (1, 16)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_sweep_report")
 def test_each_job_of_a_sweep_resolves_the_key_for_its_own_target(cli, here):
     (here / "mine.py").write_text(OWN)
@@ -158,6 +161,7 @@ def test_each_job_of_a_sweep_resolves_the_key_for_its_own_target(cli, here):
     assert own["config"]["strategy"].keys() & {"optimizer", "optimiser"} == {"optimizer"}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_sweep_report")
 def test_a_sweep_is_repeated_resumed_and_reported_in_either_spelling(cli, here, capsys):
     line = "-m strategy=fedopt strategy.optimizer=sgd,yogi rounds=1 K=2 H=1 hydra.sweep.dir=s"
@@ -177,12 +181,14 @@ def test_a_sweep_is_repeated_resumed_and_reported_in_either_spelling(cli, here, 
         assert american == capsys.readouterr().out
 
 
+@pytest.mark.extended
 def test_a_wrong_call_is_still_reported_in_one_line(cli, here):
     assert "missing 1 required" in cli("uplink=qtopk", f"~{QUANTIZER}").refused
     (here / "mine.py").write_text("from strategies import fedopt\ndef f(lr, period): fedopt(x=1)")
     assert "mine.py, line 2: TypeError" in cli("strategy=mine.f").refused
 
 
+@pytest.mark.extended
 def test_sites_receive_the_stored_keys(tmp_path):
     lab = Lab(tmp_path)
     lab.run("strategy=fedopt strategy.optimizer=yogi rounds=1")

@@ -15,6 +15,8 @@ from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.version import __version__
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 SMALL = "-m model=logistic K=2 rounds=1 hydra.sweep.dir=s".split()
 RECIPE = """# @package _global_
 defaults: [override /rate: exponential]

@@ -22,6 +22,8 @@ from tests.support.choices import sample
 from tests.support.runs import final, held
 from tests.support.strategies_in_conf import FILES, composed
 
+pytestmark = pytest.mark.extended
+
 QUICK = ("dataset=quadratic", "K=4", "rounds=2", "H=2")
 GROUPS = [
     "rate=cosine",

@@ -1,16 +1,19 @@
 """Names that a user has and that fedlocal has taken since stay the user's."""
 
 import json
+import operator
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
+from hydra._internal.config_repository import CachingConfigRepository
 
 from fedlocal.config import users_names
 from fedlocal.config.arguments import build_searchpath_override
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.hydra_state import initialize_hydra_temporarily
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.utils.run_warnings import _log_first_occurrence
 from tests.support.paths import ROOT
@@ -70,6 +73,7 @@ def test_every_later_option_gives_way():
     }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("option", "same"),
     [
@@ -84,11 +88,13 @@ def test_the_users_options_train(cli, own, option, same):
     assert result("run") == result("other")
 
 
+@pytest.mark.extended
 def test_a_line_says_whose_option_is_used(cli, own, here, caplog):
     assert cli(own, *SMALL, "strategy=fedsam").code == 0
     assert f"strategy=fedsam is {here}/conf/strategy/fedsam.yaml, not fedlocal's" in caplog.messages
 
 
+@pytest.mark.extended
 def test_a_data_set_of_the_users_is_split_as_others(cli, own):
     given = "dataset=csv", "dataset.client=x", "K=3", "rounds=1", "device=cpu", "hydra.run.dir=run"
     outcome = cli(own, *given)
@@ -107,6 +113,7 @@ VARIABLES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("line", VARIABLES)
 def test_groups_and_variables_of_the_users(cli, own, line):
     given = *line.split(), *SMALL, "checkpoint.keep=true", "hydra.run.dir=run"
@@ -118,6 +125,7 @@ def test_groups_and_variables_of_the_users(cli, own, line):
     assert line.split()[0] == began.overrides[0]
 
 
+@pytest.mark.extended
 def test_a_sweep_over_what_is_the_users(cli, own):
     given = "+sampling=half,all", "strategy=fedsam", "checkpoint.keep=true"
     assert cli("-m", own, *given, *SMALL, "hydra.sweep.dir=sweep").code == 0
@@ -127,12 +135,14 @@ def test_a_sweep_over_what_is_the_users(cli, own):
     assert {config["strategy"]["_target_"] for config in configs} == {"mine.half_steps"}
 
 
+@pytest.mark.extended
 def test_an_object_in_a_group_of_the_users(cli, own):
     assert cli(own, *SMALL, "+attack=flip", "strategy=robust", "hydra.run.dir=run").code == 0
     assert cli(*SMALL, "lr=0.25", "hydra.run.dir=other").code == 0
     assert result("run") == result("other")
 
 
+@pytest.mark.extended
 def test_a_later_name_gives_way_with_its_default(monkeypatch):
     monkeypatch.setattr(users_names, "KEYS", users_names.KEYS.replace("precision ", ""))
     monkeypatch.delitem(users_names.OPTIONS, "clock")
@@ -157,3 +167,13 @@ def test_where_the_users_options_are(own, here):
     ]
     given = f"hydra.searchpath=['file://{here}/conf','pkg://mine.conf']"
     assert build_searchpath_override(sources) == [given]
+
+
+def test_a_composition_copies_no_source_and_changes_only_its_copy():
+    with initialize_hydra_temporarily() as loader:
+        sources = [*loader.get_sources()]
+        copied = CachingConfigRepository(loader.repository)
+        assert all(map(operator.is_, copied.get_sources(), sources))
+        copied.initialize_sources(loader.get_search_path())
+        assert not any(map(operator.is_, copied.get_sources(), sources))
+        assert loader.get_sources() == sources

@@ -29,6 +29,7 @@ def nested(depth: int) -> str:
     return "[" * depth + "]" * depth
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "content",
     [
@@ -59,6 +60,7 @@ ALIASES = "a0: &a0 [1]\n" + "".join(
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
@@ -82,6 +84,7 @@ def test_a_deep_override_is_refused_and_brackets_in_quotes_do_not_count(cli):
     assert compose(f"\"name='{nested(500)}'\"").cfg.name == nested(500)
 
 
+@pytest.mark.extended
 def test_a_run_at_the_limit_completes(here, cli):
     text = f"# @package _global_\nx: {nested(MAX_DEPTH - 1)}\nname: ${{oc.select:x.1,deep}}"
     done = cli(*experiment(here, text.encode()), "dataset=quadratic", "rounds=1")

@@ -18,6 +18,8 @@ from fedlocal.rounds.single_round import run_single_round
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies_in_conf import CONF, NAMES, composed
 
+pytestmark = pytest.mark.extended
+
 GIVEN = {
     "period=gaps": ["period.gaps=[1,2]"],
     "rate=stich": ["rate.strong_convexity=1", "rate.shift=50"],

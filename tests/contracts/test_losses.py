@@ -11,6 +11,8 @@ from tests.support.problems.ragged import simulation
 from tests.support.runs import final, largest_difference
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 LOSSES = {"moon": MOON, "fedntd": FedNTD, "fedlc": FedLC, "fedrs": FedRS, "feddecorr": FedDecorr}
 ONE_EACH = [*zip(NAMES, cycle(LOSSES), strict=False)]
 # These reach code of their own, and one of them is refused.

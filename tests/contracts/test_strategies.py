@@ -23,6 +23,8 @@ from tests.support.problems.ragged import SIZES, model_for, ragged_clients, smal
 from tests.support.runs import advanced, final, held, largest_difference
 from tests.support.strategies_in_conf import NAMES, one_of_each, strategy_of
 
+pytestmark = pytest.mark.extended
+
 
 def simulation(name: str, runtime=None, participation: float = 1.0, dtype=torch.float64):
     return ragged.simulation(

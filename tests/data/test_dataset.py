@@ -48,6 +48,7 @@ def test_regression_counts_target_columns():
     assert data.num_outputs == 4
 
 
+@pytest.mark.extended
 def test_empty_test_set_becomes_none():
     data = build(x_test=torch.empty(0, 2), y_test=torch.empty(0, dtype=torch.int64))
     assert data.x_test is None
@@ -71,6 +72,7 @@ def test_token_indices_stay_integers():
     assert moved.num_tokens == 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

@@ -229,6 +229,7 @@ def simulated(clients, **options):
     return fedlocal.simulate(model, clients, local_sgd(0.1, 2), 3, device="cpu", **options).params
 
 
+@pytest.mark.extended
 def test_datasets_train_like_their_tensors():
     pairs = [(X, Y), (X + 1, 1 - Y)]
     expected = simulated(pairs)

@@ -11,9 +11,8 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.flwr_partitioner import flwr_partition
 
 pytestmark = [
-    # pyarrow warns of what `datasets` calls.
+    pytest.mark.extended,
     pytest.mark.filterwarnings("ignore::FutureWarning"),
-    # Not imported here: it takes seconds, in every process that collects the tests.
     pytest.mark.skipif(
         find_spec("flwr_datasets") is None, reason="an extra: fedlocal[flwr-datasets]"
     ),

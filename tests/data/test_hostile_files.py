@@ -140,12 +140,14 @@ def attempt(kind: str, seed: int) -> str:
         return ""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ALL)
 def test_undamaged_files_are_read(kind, tmp_path):
     ALL[kind].write(tmp_path)
     ALL[kind].read(tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 def test_damaged_files_end_in_one_line(kind):
     assert not [found for seed in range(12) if (found := attempt(kind, seed))]

@@ -83,6 +83,7 @@ def test_leaf(tmp_path, x, y, learnt):
     assert data.leaf(tmp_path).learnt == learnt
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(find_spec("datasets") is None, reason="an extra: fedlocal[flwr-datasets]")
 def test_hugging_face(tmp_path):
     import datasets

@@ -74,6 +74,7 @@ def test_initial_weights(name, tmp_path):
         build(compose(f"model.initial_weights={write_pointer(tmp_path / name)}").cfg)
 
 
+@pytest.mark.extended
 def test_a_folder_of_transformers(tmp_path):
     transformers = pytest.importorskip("transformers")
     from fedlocal.models.causal import _load_pretrained
@@ -84,6 +85,7 @@ def test_a_folder_of_transformers(tmp_path):
         _load_pretrained(str(tmp_path))
 
 
+@pytest.mark.extended
 def test_a_folder_of_timm(tmp_path):
     pytest.importorskip("timm")
     (tmp_path / "config.json").write_text('{"architecture": "test_resnet", "pretrained_cfg": {}}')
@@ -102,6 +104,7 @@ def test_a_failure_in_a_folder_keeps_its_own_reason(tmp_path):
         raise OSError("no config")
 
 
+@pytest.mark.extended
 def test_files_that_nothing_needs_do_not_block_a_folder(tmp_path):
     np.save(tmp_path / "x_train.npy", np.eye(4))
     np.save(tmp_path / "y_train.npy", np.arange(4) % 2)

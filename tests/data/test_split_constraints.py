@@ -51,6 +51,7 @@ def sets_of(line, name):
     return {part: column(job.preparation, x, name) for part, x in sets.items()}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "more",
     [
@@ -74,6 +75,7 @@ def test_a_patient_is_in_one_set(saved, tmp_path, monkeypatch, more):
         assert len({*sets["test"]}) == pytest.approx(24, abs=1)
 
 
+@pytest.mark.extended
 def test_clients_that_share_patients_are_not_tested_on_them(saved):
     line = f"dataset.path={saved(visits())} dataset.group=patient_id evaluate.clients=true"
     sets = sets_of(f"{line} K=3 partition=redundant partition.base.min_size=1", "who")
@@ -124,6 +126,7 @@ def test_clients_from_python_set_whole_groups_aside(saved):
     assert not {*who[trained.held]} & {*who[np.concatenate(tested.rows)]}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("by", ["describe", "run"])
 def test_a_machine_sets_whole_groups_aside_and_the_server_as_many_rows(saved, tmp_path, by):
     path = saved(visits())
@@ -141,6 +144,7 @@ def test_a_machine_sets_whole_groups_aside_and_the_server_as_many_rows(saved, tm
     assert [*map(len, hold_out_client_examples(pool, 0.2, seed=0)[1].rows)] == [0, 7, 1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "form",
     ["%Y-%m-%d", "%d.%m.%Y", "%m/%d/%Y", "%d/%m/%Y", "%Y/%m/%d", "%Y%m%d", "%d %b %Y", "%d.%m.%y"],
@@ -155,6 +159,7 @@ def test_the_latest_rows_are_tested_on(saved, form):
     assert data.preparation.left_out["seen"] == "is the split_by column"
 
 
+@pytest.mark.extended
 def test_every_set_is_later_than_those_that_come_before(saved):
     line = f"dataset.path={saved(visits())} dataset.split_by=seen dataset.validation_fraction=0.2"
     sets = sets_of(f"{line} K=1 partition=iid evaluate.clients=true", "day")
@@ -183,6 +188,7 @@ def test_what_a_date_takes_away_is_named(saved, caplog):
     assert "clients without a training example: b" in caplog.messages
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("dates", "given", "reason"),
     [
@@ -213,6 +219,7 @@ def test_dates_that_cannot_be_used(saved, dates, given, reason):
         csv(path, split_by="seen", **given)
 
 
+@pytest.mark.extended
 def test_each_file_has_its_own_form_of_dates(saved):
     frame = visits()
     for site, form in zip("abc", ("%m/%d/%Y", "%d/%m/%Y", "%Y%m%d"), strict=True):

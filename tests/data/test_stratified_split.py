@@ -73,6 +73,7 @@ def test_limit_of_the_command():
         build(compose("dataset=digits dataset.limit=1").cfg)
 
 
+@pytest.mark.extended
 def test_a_loader_may_have_a_limit_of_its_own(tmp_path, monkeypatch):
     (tmp_path / "limits.py").write_text(
         "import torch\n"

@@ -18,6 +18,8 @@ from tests.differential.table import (
     list_modes,
 )
 
+pytestmark = pytest.mark.extended
+
 
 def list_runs():
     """Yield each idiom in each mode. CI runs every hook and a third of the others, in one mode."""

@@ -10,6 +10,8 @@ from tests.differential.comparison import find_differences, measure_distance, ru
 from tests.differential.networks import generate_run
 from tests.differential.plain_loop import run_plain_loop
 
+pytestmark = pytest.mark.extended
+
 # Network 209 needs a view that copies, in a graph that writes; 574 pools a single channel.
 IN_CI = {0, 1, 4, 5, 6, 8, 9, 209, 574}
 SEEDS = [

@@ -9,6 +9,8 @@ import pytest
 from tests.support.code_blocks import BLOCK
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.extended
+
 BLOCKS = {
     f"{path.relative_to(ROOT).as_posix()}-{number}": block
     for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))

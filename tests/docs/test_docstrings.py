@@ -66,6 +66,7 @@ def _inherited(value: type, member: str) -> bool:
     return any(getattr(one, "__doc__", None) for one in found)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("module", PACKAGES + MODULES)
 def test_public_names_have_docstrings(module):
     found = import_module(module)

@@ -42,6 +42,7 @@ def names(build):
     return sorted(build.PAGES)
 
 
+@pytest.mark.extended
 def test_pages_are_built_from_the_results(build):
     assert names(build) == sorted({path.stem for path in FOLDER.glob("*.md")} - {"index"})
     for name in (*names(build), "index"):
@@ -111,6 +112,7 @@ def test_each_claim_has_a_caveat_and_findings_that_its_page_shows(build):
             assert claim.caveat and all(finding in shown for finding in claim.findings)
 
 
+@pytest.mark.extended
 def test_full_batch_training_ends_at_the_logistic_minimum(build):
     data = digits()
     result = fedlocal.simulate(
@@ -183,6 +185,7 @@ def test_other_results_are_noticed(build):
     assert len(others(build, again, known)) == 1
 
 
+@pytest.mark.extended
 def test_a_column_of_theory_has_no_best_row(build):
     results = build.chosen("stich_speedup", build.read("stich_speedup"))
     table = build.table(build.EXPERIMENTS["stich_speedup"], results)

@@ -19,6 +19,8 @@ from tests.support.manual_examples import (
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.problems.ragged import ragged_clients, small_model
 
+pytestmark = pytest.mark.extended
+
 STRATEGY, CONF, TEST = BLOCK.findall((DOCS / "contributing-a-method.md").read_text())
 
 

@@ -26,6 +26,7 @@ def test_every_strategy_is_named():
     assert not {*NAMES} - {*named}
 
 
+@pytest.mark.extended
 def test_pages_that_the_code_names_exist():
     folders = ("fedlocal", "strategies", "partitions", "conf", "hydra_plugins", "benchmarks")
     files = [

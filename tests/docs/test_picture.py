@@ -4,6 +4,10 @@ import json
 import runpy
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.extended
+
 SCRIPT = Path(__file__).parents[2] / "docs/pictures/vrl_digits.py"
 ROWS = (
     "round,local_steps,train_loss,uplink_bytes,downlink_bytes,sim_seconds\n"

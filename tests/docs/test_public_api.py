@@ -106,6 +106,7 @@ def internal_names(text):
             yield text.count("\n", 0, start) + 1, name
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: str(page.relative_to(ROOT)))
 def test_the_manual_uses_only_public_names(page):
     text = page.read_text()

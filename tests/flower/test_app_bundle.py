@@ -46,6 +46,7 @@ def config_of(folder):
     return tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))["tool"]["flwr"]["app"]
 
 
+@pytest.mark.extended
 @given(st.dictionaries(st.one_of(st.text(), st.sampled_from(NASTY)), VALUES))
 def test_every_flat_value_survives(values):
     back = tomllib.loads(tomli_w.dumps(to_plain_config(values)))
@@ -87,6 +88,7 @@ def test_flower_reads_the_app_as_it_was_meant(tmp_path):
     assert whole["project"]["name"] == "tiny-2"
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:GitWildMatchPattern:DeprecationWarning")
 def test_the_repository_fits_into_an_app():
     # Listing .venv would take long, and .gitignore excludes it anyway.

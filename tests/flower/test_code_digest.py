@@ -30,6 +30,7 @@ def test_only_the_code_enters_the_digest(tmp_path, changes, is_equal):
     assert (digest_code(tmp_path / "wheel") == digest_code(tmp_path / ".clone")) == is_equal
 
 
+@pytest.mark.extended
 def test_sites_with_other_code_or_without_a_digest_join_with_one_warning(lab, caplog):
     def carry(message):
         _, south, west = type(lab.grid).get_node_ids(lab.grid)
@@ -51,6 +52,7 @@ def test_sites_with_other_code_or_without_a_digest_join_with_one_warning(lab, ca
         assert ("runs other code" in (lab.home / name / "events.log").read_text()) == bool(count)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("stated", "reason"),
     [

@@ -131,6 +131,7 @@ time.sleep(600)
 SERVES = f'exec {sys.executable} -c "{LISTEN}" $1'
 
 
+@pytest.mark.extended
 @needs_proc
 def test_a_failure_is_an_error_with_its_reason_and_leaves_nothing(here, monkeypatch):
     failure = f"echo ${END_MARKER_VARIABLE} failed: LookupError: no tea"
@@ -152,6 +153,7 @@ def test_a_failure_is_an_error_with_its_reason_and_leaves_nothing(here, monkeypa
     assert len(groups) == 1 and members(groups) == [] and ours(here) == set()
 
 
+@pytest.mark.extended
 @needs_proc
 def test_a_port_that_was_taken_is_no_reason_to_fail(here, monkeypatch):
     taken = 'test $1 = 1 && { echo "address already in use"; exit 1; };'
@@ -167,6 +169,7 @@ def test_a_port_that_was_taken_is_no_reason_to_fail(here, monkeypatch):
         run_app(app_of(here))
 
 
+@pytest.mark.extended
 @needs_proc
 def test_ray_that_is_late_gets_one_more_try(here, monkeypatch):
     late = "echo ERROR: The current node timed out during startup. This could; sleep 600"
@@ -192,6 +195,7 @@ def test_flower_says_that_a_port_is_taken(here, monkeypatch):
             run_app(app_of(here))
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of what Flower's command imports
 def test_flower_reads_the_three_commands_of_a_run(tmp_path):
     """By the parsers of its programs, which are not started."""
@@ -314,6 +318,7 @@ def test_a_superlink_that_does_not_start_is_an_error(tmp_path, monkeypatch):
         run_app(write_app(tmp_path, "tiny", "a:b", "c:d"))
 
 
+@pytest.mark.extended
 def test_the_environment_of_a_run_is_its_own(monkeypatch):
     monkeypatch.setenv("PATH", "/some/where")
     monkeypatch.setenv("no_proxy", "example.org")

@@ -11,6 +11,8 @@ from fedlocal.flower.transport import NodesMissing
 from fedlocal.report.runs import read_rows
 from tests.support.flower.lab import NAMES, Lab
 
+pytestmark = pytest.mark.extended
+
 
 def read_events(folder):
     file = folder / "events.log"

@@ -27,6 +27,8 @@ from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import run_to_completion
 from tests.support.runs import MEASURED
 
+pytestmark = pytest.mark.extended
+
 COMMON = "K=5 H=3 rounds=3 dtype=float64 partition=label_blocks model.hidden=[8] runtime=loop"
 
 

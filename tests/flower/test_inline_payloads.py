@@ -32,6 +32,7 @@ def test_malformed_payloads_are_refused(payloads):
         decode_reply(content, 1)
 
 
+@pytest.mark.extended
 def test_sites_of_another_version_get_arrays_and_the_same_model(tmp_path, monkeypatch):
     def run(name):
         arrays = []

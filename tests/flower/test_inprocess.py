@@ -373,6 +373,7 @@ def test_a_wrong_setting_is_refused(options, complaint):
         run_in_process(server, app_of(counted), **options)
 
 
+@pytest.mark.extended
 def test_a_slow_client_misses_the_timeout():
     """As on an engine, where all nodes work at once: two of three replies arrive."""
 

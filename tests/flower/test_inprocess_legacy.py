@@ -80,6 +80,7 @@ def test_client_fn_and_server_fn():
     assert losses == [[(p + 1, p) for p in range(NODES)]] * ROUNDS
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lost", [None, 2])
 def test_secure_aggregation(lost):
     """The server receives the mean of the clients that stay, rounded by the protocol."""

@@ -12,6 +12,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from fedlocal.flower.inprocess import run_in_process
 
+pytestmark = pytest.mark.extended
+
 IMAGES, LABELS = load_digits(return_X_y=True)
 FEATURES, TARGETS = torch.tensor(IMAGES / 16, dtype=torch.float32), torch.tensor(LABELS)
 CONFIG = {"num-server-rounds": 3, "fraction-train": 0.5, "local-epochs": 3, "lr": 0.3}

@@ -151,6 +151,7 @@ def yogi(v, g, t):
     return v - 0.01 * g**2 * np.sign(v - g**2), 1.0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "second_moment", "beta"),
     [(FedAdagrad, adagrad, 0.0), (FedAdam, adam, 0.9), (FedYogi, yogi, 0.9)],

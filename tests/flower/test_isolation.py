@@ -5,7 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from fedlocal.flower.isolation import build_isolated_env
+
+pytestmark = pytest.mark.extended
 
 # What Ray's dashboard process does first; prints the number of its requests.
 ASKS = """

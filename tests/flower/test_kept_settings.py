@@ -15,7 +15,7 @@ from tests.released.stored_named_clients import KEYS, RUN
 from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture
 from tests.support.named_clients import ends  # noqa: F401 - fixture
 
-pytestmark = pytest.mark.usefixtures("cli")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("cli")]
 
 
 def serve(overrides: Sequence[str], folder: str) -> None:

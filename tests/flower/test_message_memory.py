@@ -3,6 +3,10 @@
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.extended
+
 PROGRAM = """
 import gc, threading, weakref
 from fedlocal.flower.message_memory import start_garbage_collector_thread

@@ -20,6 +20,8 @@ from tests.support.flower.rig import Rig, in_process
 from tests.support.problems.ragged import SIZES, simulation
 from tests.support.strategies_in_conf import NAMES, one_of_each, strategy_of
 
+pytestmark = pytest.mark.extended
+
 
 # Two nodes and one for each client are below.
 # The initial state of PowerSGD is stored column by column, which changes the rounding of products.

@@ -11,6 +11,8 @@ from strategies import anytime_minibatch, double_compression, local_sgd, overlap
 from tests.support.flower.rig import Rig
 from tests.support.problems.ragged import simulation, with_options
 
+pytestmark = pytest.mark.extended
+
 CLOCK = Clock("exponential", (0.01, 0.02, 0.05), 0.05, spread=0.3)
 
 

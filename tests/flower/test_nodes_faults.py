@@ -24,6 +24,8 @@ from tests.support.flower.node_runs import (
 from tests.support.flower.rig import Rig, in_process
 from tests.support.problems.ragged import simulation, with_options
 
+pytestmark = pytest.mark.extended
+
 
 def twice(message):
     return (message, message)

@@ -34,6 +34,8 @@ from tests.support.flower.site_files import (
     machines,  # noqa: F401
 )
 
+pytestmark = pytest.mark.extended
+
 
 def run(tmp_path, overrides, configs):
     folder = tmp_path / "run"

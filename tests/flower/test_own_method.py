@@ -42,6 +42,8 @@ from tests.support.run_folders import (
     read_bits,
 )
 
+pytestmark = pytest.mark.extended
+
 MINE = own_methods.__name__
 NET = f"model=own model._target_={MINE}.create_net"
 OWN_NETS = f"model=own model._target_={MINE}.create_own_net"

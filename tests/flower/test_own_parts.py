@@ -35,6 +35,8 @@ from tests.support.flower.own_model import made, spread
 from tests.support.flower.rig import Rig
 from tests.support.problems.ragged import SIZES, ragged_clients, with_options
 
+pytestmark = pytest.mark.extended
+
 NODES = 3
 slow = partial(pytest.param, marks=pytest.mark.slow)
 EMPTY = ("train_loss", "test_loss", "test_accuracy")

@@ -29,6 +29,8 @@ from tests.support.flower.parity import (
 )
 from tests.support.strategies_in_conf import ANY_MODEL
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory) -> Path:

@@ -28,6 +28,8 @@ from tests.support.flower.site_files import COMMON, machines  # noqa: F401 - fix
 from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture
 from tests.support.rounds.private_runs import STORED, is_epsilon_of
 
+pytestmark = pytest.mark.extended
+
 
 def serve(overrides: str, nodes: Any = None) -> dict[str, Any]:
     """Run the ServerApp in the folder `run`, and return its summary."""

@@ -10,7 +10,10 @@ import pytest
 from fedlocal.flower import process_groups
 from fedlocal.flower.process_groups import open_subprocess_group
 
-pytestmark = pytest.mark.skipif(not Path("/proc/self").exists(), reason="looks into /proc")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not Path("/proc/self").exists(), reason="looks into /proc"),
+]
 
 # A program that has one of its own and would go on for minutes.
 SLEEPERS = ["sh", "-c", "sleep 600 & echo $!; sleep 600"]

@@ -19,6 +19,8 @@ from fedlocal.flower.run_comparison import (
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.traffic import SECURE
 
+pytestmark = pytest.mark.extended
+
 DESCRIBE = """
 import json, sys
 from tests.flower.test_run_comparison import build, fingerprint_settings_and_tensors

@@ -29,6 +29,8 @@ from tests.support.flower.site_examples import create_sets
 from tests.support.flower.site_files import MODULE, read_scores, write_function, write_images
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.extended
+
 PLAIN = "dataset.input_shape=[3] dataset.num_classes=2"
 STRUCTURED = "dataset.structured=true dataset.num_classes=2"
 METHOD = "strategy=fedlocal.Method"

@@ -12,6 +12,7 @@ TARGET = "metrics.hits._target_=tests.support.model_metrics.count_hits"
 SCORED = f"+{TARGET} evaluate.clients=true rounds=2"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "strategy", [pytest.param("fedavg", marks=pytest.mark.slow), "ditto", "fedlocal.Method"]
 )
@@ -33,6 +34,7 @@ def test_a_decorated_function_is_code_of_the_app():
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("rules", "is_in_app", "settings", "reason"),
     [

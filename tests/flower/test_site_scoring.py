@@ -9,6 +9,8 @@ from fedlocal.config.errors import ConfigError
 from tests.support.flower.lab import Lab
 from tests.support.scoring import tables
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     "strategy", ["fedavg", pytest.param("fedlocal.Method", marks=pytest.mark.slow)]

@@ -1,9 +1,12 @@
 """A node's state survives its records."""
 
 import numpy as np
+import pytest
 import torch
 
 from fedlocal.flower.records import NodeState, decode_node_state, encode_node_state
+
+pytestmark = pytest.mark.extended
 
 
 def test_more_than_a_thousand_tensors_keep_their_order():

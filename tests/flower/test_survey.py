@@ -10,6 +10,8 @@ from tests.support.flower.node_runs import NODES, Silent, assert_same, lost_repl
 from tests.support.flower.rig import Rig, in_process
 from tests.support.problems.ragged import simulation
 
+pytestmark = pytest.mark.extended
+
 MIME = mime(0.1, 3)
 
 

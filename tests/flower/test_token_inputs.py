@@ -12,6 +12,8 @@ from fedlocal.vectors.trees import leaves
 from strategies import vrl_sgd
 from tests.support.flower.rig import Rig, in_process
 
+pytestmark = pytest.mark.extended
+
 MODELS = {
     "char_gru": lambda: char_gru((6,), 3, 7, hidden=4),
     "char_transformer": lambda: char_transformer((6,), 3, 7, width=8),

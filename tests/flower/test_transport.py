@@ -49,6 +49,7 @@ def test_numbers_are_those_of_flower():
     assert SUPERLINK_NODE_ID == constant.SUPERLINK_NODE_ID
 
 
+@pytest.mark.extended
 def test_a_run_says_once_for_whom_it_waits(capsys):
     empty = SimpleNamespace(get_node_ids=list, push_messages=list)
     call = SiteRegistry(empty, RunSpec("", ""), patience_seconds=9, names=["north", "south"])

@@ -2,6 +2,10 @@
 
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.extended
+
 
 def test_the_command_names_ray_in_one_line(cli, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)

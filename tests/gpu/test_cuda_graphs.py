@@ -114,6 +114,7 @@ def test_noise_that_adam_amplifies_in_a_few_entries_keeps_the_graph(gpu):
     assert not _is_replay_close(expected, before, before)
 
 
+@pytest.mark.extended
 def test_weights_that_a_model_converts_to_another_memory_format(gpu):
     class ChannelsLast(nn.Conv2d):
         def forward(self, x):
@@ -127,6 +128,7 @@ def test_weights_that_a_model_converts_to_another_memory_format(gpu):
     torch.testing.assert_close(ours.params.cpu(), theirs.params)
 
 
+@pytest.mark.extended
 def test_a_changed_python_value_is_noticed(gpu):
     line = WithLine(lambda h: h * factors[0])
     factors, strategy = [1.0], strategies.fedavg(0.1, 2)
@@ -145,6 +147,7 @@ def test_a_number_on_the_host_is_read_in_every_step(gpu):
     assert step(one[0], one, ()).tolist() == [3, 3]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sample([*BASIC, *OTHERS], 50, keep=["ditto"]))
 def test_a_run_by_replays_has_the_numbers_of_the_cpu(gpu, name):
     ours, theirs = (ragged.simulation(strategy_of(name), RECORDED, 2, device=d) for d in DEVICES)
@@ -164,6 +167,7 @@ def by_layer(monkeypatch):
     return split
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["fedavg-1"])
 @pytest.mark.parametrize("size", [1, None])
 @pytest.mark.parametrize(
@@ -199,6 +203,7 @@ def test_an_update_by_layer_reads_no_overwritten_entry(gpu, by_layer, name):
     assert bool(by_layer) == is_split
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "between", [nn.ReLU, partial(nn.BatchNorm2d, 4), partial(nn.GroupNorm, 2, 4)]
 )
@@ -222,6 +227,7 @@ def assert_close(ours, theirs):
     torch.testing.assert_close([t.cpu() for t in leaves(held(ours))], expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [None, 3, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", sample(["scaffold", "fednova"], 2))
 def test_clients_with_unequal_steps_and_batches(gpu, name, size):
@@ -232,6 +238,7 @@ def test_clients_with_unequal_steps_and_batches(gpu, name, size):
     assert 1 <= gpu.count["captures"] <= 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("momentum", sample([0.1, None], 2))
 def test_running_statistics(gpu, momentum):
     def run(device):
@@ -264,6 +271,7 @@ def test_batches_cover_each_client_once_with_little_waste(clients, widest):
     assert sum(width for _, width in batches) <= 1.125 * clients
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("alpha", sample([0.5, 0.1], 2))
 @pytest.mark.parametrize("executor", ["auto", "sequential"])
 def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatch, executor, alpha):
@@ -314,6 +322,7 @@ def test_padded_texts_need_three_graphs_for_each_length(gpu):
     assert 3 < gpu.count["captures"] <= 3 * lengths
 
 
+@pytest.mark.extended
 def test_graphs_are_freed_with_their_run(gpu):
     gc.collect()
     before = gpu.used
@@ -359,6 +368,7 @@ LINES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sample(LINES, 2))
 def test_only_what_can_be_captured_is(gpu, name, caplog):
     line, about = LINES[name]
@@ -377,6 +387,7 @@ def run_epochs():
 run_epochs_once = cache(run_epochs)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fails_at", [pytest.param(1, marks=pytest.mark.slow), 2])
 @pytest.mark.parametrize("error", sample([AssertionError, torch.OutOfMemoryError], 2))
 def test_a_failed_capture_warns_once_and_changes_no_bit(gpu, monkeypatch, caplog, error, fails_at):

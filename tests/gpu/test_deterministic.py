@@ -78,6 +78,7 @@ def test_a_kernel_that_is_not_deterministic_is_no_state_of_the_model():
     assert simulate(AddsAtomically(64, 4), deterministic=False).divergence in (None, "")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
@@ -99,6 +100,7 @@ def test_other_values_are_refused(cli):
     )
 
 
+@pytest.mark.extended
 def test_a_command_that_added_the_key_still_runs(cli, here):
     assert cli(*SMALL, "+deterministic=false", "hydra.run.dir=run").code == 0
     assert_held(FLAGS[False])
@@ -106,6 +108,7 @@ def test_a_command_that_added_the_key_still_runs(cli, here):
     assert cli("resume=run", "rounds=3").code == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "values",
     [
@@ -121,6 +124,7 @@ def test_stacked_jobs_of_different_lengths(cli, values):
         assert_held(FLAGS[value], value, builds=2)
 
 
+@pytest.mark.extended
 def test_a_report_joins_runs_that_lack_the_key(cli, here):
     from fedlocal.report.runs import read_runs
     from fedlocal.report.selection.groups import group_runs
@@ -135,6 +139,7 @@ def test_a_report_joins_runs_that_lack_the_key(cli, here):
     assert len(group_runs(read_runs([here / "0", here / "1"]))) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("deterministic", [True, False])
 def test_other_processes_of_torchrun(monkeypatch, tmp_path, deterministic):
     import torch.distributed as dist
@@ -155,6 +160,7 @@ def test_other_processes_of_torchrun(monkeypatch, tmp_path, deterministic):
     assert set(SEEN[None]) == {FLAGS[deterministic]}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("deterministic", [True, False])
 def test_nodes_and_strategy_of_flower(deterministic):
     from flwr.serverapp import ServerApp

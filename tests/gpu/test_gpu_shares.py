@@ -104,6 +104,7 @@ def test_an_index_names_the_same_gpu_in_every_process(machine, caplog):
     assert caplog.messages == ["runtime.gpus=2 counts as 1: all nodes use device=cuda:1"]
 
 
+@pytest.mark.extended
 def test_ray_reads_the_variable_that_keeps_gpus_visible():
     from ray._private.accelerators import nvidia_gpu
 
@@ -139,6 +140,7 @@ def test_a_share_that_ray_cannot_give_is_refused(machine, gpus):
         assign_gpus(Engine(gpus=gpus), "auto", CUDA)
 
 
+@pytest.mark.extended
 def test_the_command_passes_the_share_to_the_engines_processes(gpu, cli, monkeypatch, tmp_path):
     def start(command, env, **_):
         raise ConfigError(f"share {env[MEMORY_SHARE_VARIABLE]}")
@@ -207,6 +209,7 @@ def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via
     assert float(os.environ[MEMORY_SHARE_VARIABLE]) == share
 
 
+@pytest.mark.extended
 def test_a_rank_gets_the_first_ones_state_on_its_own_gpu(gpu, monkeypatch, tmp_path):
     def from_first(value):
         if not isinstance(value, tuple):
@@ -260,6 +263,7 @@ def test_a_given_share_that_does_not_fit_warns(gpu, caplog):
     assert engine.actors == 8 and "8 workers on a GPU whose memory may hold only 4" in caplog.text
 
 
+@pytest.mark.extended
 def test_the_engine_of_a_parallel_job_stays_within_its_share(monkeypatch):
     monkeypatch.setenv(ASSIGNED_GPU, "2 0.5")
     with fake_cuda.present(devices=4):
@@ -273,6 +277,7 @@ def test_the_engine_of_a_parallel_job_stays_within_its_share(monkeypatch):
         assert get_step_memory_budget(torch.device("gpu:2")) == pytest.approx(2 * GB / 6)
 
 
+@pytest.mark.extended
 def test_the_estimate_has_the_data_and_covers_a_run(gpu, monkeypatch):
     monkeypatch.setattr(gpu_needs, "CONTEXT_BYTES", 0)
     gc.collect()
@@ -286,6 +291,7 @@ def test_the_estimate_has_the_data_and_covers_a_run(gpu, monkeypatch):
     assert needs.worker_bytes - before < 4 * (gpu.peak - before)
 
 
+@pytest.mark.extended
 def test_streamed_images_do_not_count(gpu, here):
     write_images(here / "images")
     line = "dataset=imagefolder dataset.path=images dataset.size=6 K=2 partition=iid device=gpu"
@@ -299,6 +305,7 @@ def test_streamed_images_do_not_count(gpu, here):
     assert estimate("batch_size=2 dataset.stream=true") < estimate("batch_size=2")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["scaffold", "tests.gpu.test_gpu_shares.Plain"])
 def test_the_command_limits_the_workers(gpu, cli, monkeypatch, strategy):
     def run_app(app, engine, on_line):

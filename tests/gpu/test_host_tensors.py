@@ -9,6 +9,8 @@ from strategies import fedavg
 from tests.support import fake_cuda
 from tests.support.problems.ragged import ragged_clients, small_model
 
+pytestmark = pytest.mark.extended
+
 
 class HostNoise(nn.Module):
     def forward(self, x):

@@ -10,6 +10,8 @@ from fedlocal.objective.criteria import place_loss
 from fedlocal.objective.losses import CrossEntropy
 from strategies import local_sgd
 
+pytestmark = pytest.mark.extended
+
 transformers = pytest.importorskip("transformers")
 
 

@@ -21,6 +21,8 @@ from tests.support.flower.lab import Lab
 from tests.support.flower.rig import Rig
 from tests.support.problems import ragged
 
+pytestmark = pytest.mark.extended
+
 QUICK = "dataset=synthetic", "model=logistic", "K=2", "H=1", "rounds=2"
 GPU = "gpu:0 (Fake GPU)"
 

@@ -27,6 +27,8 @@ from tests.support.problems import ragged
 from tests.support.runs import served
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 RECORDED = Vmapped(program="recorded")
 WIDTHS = pytest.mark.parametrize("float64", [True, False], ids=["float64", "no_float64"])
 

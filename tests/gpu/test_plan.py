@@ -21,6 +21,8 @@ from fedlocal.runtime.tracing.traced_function import TracedFunction
 from tests.support import fake_cuda
 from tests.support.choices import sample
 
+pytestmark = pytest.mark.extended
+
 IMAGE, CLIENTS, STEPS, BATCH = (3, 32, 32), 10, 10, 50
 KINDS = "kernels", "bytes"
 

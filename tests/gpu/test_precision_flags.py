@@ -31,6 +31,7 @@ SETTINGS = [
 ]
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs os.fork"),
     pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
 ]

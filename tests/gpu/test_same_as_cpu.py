@@ -20,6 +20,8 @@ from tests.support.runs import MEASURED, final, held
 from tests.support.runtime.stacked import batched, stack
 from tests.support.strategies_in_conf import one_of_each, strategy_of
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def device():

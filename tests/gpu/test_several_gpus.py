@@ -22,7 +22,10 @@ from tests.support import fake_cuda
 from tests.support.problems import ragged
 
 # From Python 3.12 on, a fork warns of the test runner's threads.
-pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded"),
+]
 
 QUICK = "dataset=synthetic", "model=logistic", "K=2", "H=2", "rounds=2", "strategy=scaffold"
 

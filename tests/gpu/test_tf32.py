@@ -92,6 +92,7 @@ def test_sequences_are_scored_in_parts(monkeypatch):
     assert largest_batch(model, x, x, loss=loss) <= 8
 
 
+@pytest.mark.extended
 def test_rounding_that_varies_is_no_change_of_the_loss():
     rows = []
 

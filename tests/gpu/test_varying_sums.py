@@ -12,6 +12,8 @@ from fedlocal.runtime import Vmapped
 from strategies import fedavg
 from tests.support import fake_cuda
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def atomic_gpu():

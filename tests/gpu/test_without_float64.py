@@ -26,6 +26,7 @@ def trained(line, device):
     return run_to_completion(sim, initial_progress(sim)).state.server.anchor
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "line",
     [
@@ -44,6 +45,7 @@ def test_it_gives_the_numbers_of_the_cpu(line):
     torch.testing.assert_close(ours.cpu(), trained(line, "cpu"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("program", ["direct", "recorded"])
 def test_the_noise_of_private_gradients_is_drawn_in_float32(program, monkeypatch):
     line, normal = f"privacy=example partition=iid runtime.program={program}", KeyedStream.normal

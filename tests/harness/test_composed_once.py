@@ -76,6 +76,7 @@ def as_users_do(monkeypatch):
     return alone
 
 
+@pytest.mark.extended
 def test_a_composition_that_is_kept_is_the_one_that_users_get(as_users_do):
     for line in LINES:
         alone, _, kept = as_users_do(line), composed(line), composed(line)
@@ -138,6 +139,7 @@ def test_what_is_given_to_one_is_not_in_the_next():
     assert other.lr != 0.3 and other.buffers != "changed"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("line", ["K=3 foo=1", "strategy=foo", "+strategy=vrl_sgd", "K=[1"])
 def test_refusals_are_hydras_own(as_users_do, line):
     composed("K=3")

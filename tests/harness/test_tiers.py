@@ -45,6 +45,7 @@ def test_a_sample_depends_on_names_and_not_on_positions():
     assert len(chosen - by_default(["another", *NAMES])) <= 1
 
 
+@pytest.mark.extended
 def test_a_sample_also_keeps_named_values():
     other = min({*NAMES} - by_default(NAMES))
     assert by_default(NAMES, [other]) == by_default(NAMES) | {other}

@@ -9,6 +9,8 @@ import pytest
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
 
+pytestmark = pytest.mark.extended
+
 RUN = ("dataset=synthetic", "model=logistic", "K=4", "H=3", "checkpoint.keep=true", "device=cpu")
 SHORT, LONG = ("rounds=2", "hydra.run.dir=run"), ("rounds=4", "hydra.run.dir=whole")
 OWN = "_target_: fedlocal.slots.inner.CosineRate\nlr: 0.1\nrounds: 4\n"

@@ -12,6 +12,8 @@ from fedlocal.report.selection.groups import group_runs
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 from tests.support.versions import as_written_by
 
+pytestmark = pytest.mark.extended
+
 SMALL = "dataset=npz dataset.path=images.npz model=logistic K=4 participation=1".split()
 ONE_CELL = {
     "fednova_cifar10": ("strategy.momentum=0", "period.max_epochs=null"),

@@ -34,6 +34,7 @@ def collect_modes(folder: Path, text: str = "") -> set[int]:
     return {file.stat().st_mode & 0o777 for file in files if text.encode() in file.read_bytes()}
 
 
+@pytest.mark.extended
 def test_a_copied_model_is_charged_even_in_a_run_on_other_data(summary, here):
     first = summary(*PRIVATE, name="first")["privacy"]
     summary(*PLAIN, "dataset=synthetic", name="other")
@@ -43,6 +44,7 @@ def test_a_copied_model_is_charged_even_in_a_run_on_other_data(summary, here):
         assert read_dp_guarantee(here / "run/model.safetensors") == (2 * first["epsilon"], 2e-5)
 
 
+@pytest.mark.extended
 def test_weights_of_unknown_origin_give_a_warning(cli, summary):
     summary(*PLAIN)
     shutil.copy("run/model.safetensors", "copy.safetensors")
@@ -50,6 +52,7 @@ def test_weights_of_unknown_origin_give_a_warning(cli, summary):
     assert "copy.safetensors, whose origin is unknown" in outcome.out + outcome.err
 
 
+@pytest.mark.extended
 def test_a_result_saves_the_epsilon_of_all_rounds_and_hides_its_seed(here):
     line = " ".join([*PRIVATE, "checkpoint.best=test_loss"])
     result = run_to_result(build(compose(line).cfg).simulation, (), None, here / "state", False)
@@ -78,6 +81,7 @@ def test_a_negative_epsilon_is_refused(tmp_path):
         read_dp_guarantee(file)
 
 
+@pytest.mark.extended
 def test_adapters_with_a_guarantee_load_in_peft(tmp_path):
     from peft import LoraConfig, PeftModel
 
@@ -88,6 +92,7 @@ def test_adapters_with_a_guarantee_load_in_peft(tmp_path):
     PeftModel.from_pretrained(second, tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["private-local", "private-stacked"])
 @pytest.mark.parametrize("launcher", ["local", "stacked"])
 @pytest.mark.parametrize(

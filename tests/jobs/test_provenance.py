@@ -35,6 +35,8 @@ from tests.support.versions import (
     clone,  # noqa: F401
 )
 
+pytestmark = pytest.mark.extended
+
 RUN = "model=logistic K=2 H=1 rounds=1 checkpoint.keep=true hydra.run.dir=run".split()
 
 

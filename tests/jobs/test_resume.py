@@ -84,6 +84,7 @@ def run_whole(cli, here, whole_results):
     return run
 
 
+@pytest.mark.extended
 def test_spilled_and_killed_it_goes_on_to_the_same_bits(cli, here, dying):
     sampled = (*QUICK, "strategy=scaffold", "participation=0.5")
     assert cli(*sampled, "hydra.run.dir=whole").code == 0
@@ -100,6 +101,7 @@ def test_spilled_and_killed_it_goes_on_to_the_same_bits(cli, here, dying):
 
 
 # tests/runs/checkpoints/test_checkpoint.py brings back the states of other strategies.
+@pytest.mark.extended
 @pytest.mark.parametrize("settings", sample(SEVERAL, 3))
 def test_a_killed_run_goes_on_to_the_same_bits(cli, here, dying, settings):
     overrides = (*QUICK, "model=logistic", *settings.split())
@@ -127,6 +129,7 @@ class Net(nn.Sequential):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("buffers", ["average", "personal"])
 def test_dropout_and_running_statistics_go_on_to_the_same_bits(cli, here, dying, buffers):
     (here / "dropping.py").write_text(DROPPING)
@@ -152,6 +155,7 @@ def test_one_that_was_killed_before_its_first_checkpoint_begins_again(cli, here,
     assert results(here / "cut") == whole
 
 
+@pytest.mark.extended
 def test_a_crash_while_saving_leaves_the_checkpoint_before(cli, here, run_whole, monkeypatch):
     whole = run_whole(*QUICK)
     save = torch.save
@@ -172,6 +176,7 @@ def test_a_crash_while_saving_leaves_the_checkpoint_before(cli, here, run_whole,
     assert results(here / "cut") == whole
 
 
+@pytest.mark.extended
 def test_a_finished_run_is_left_as_it_is(cli, here):
     assert cli(*QUICK, "hydra.run.dir=run").code == 0
     before = {path: path.stat().st_mtime_ns for path in (here / "run").iterdir() if path.is_file()}
@@ -184,6 +189,7 @@ def test_a_finished_run_is_left_as_it_is(cli, here):
     assert {path: path.stat().st_mtime_ns for path in before} == before
 
 
+@pytest.mark.extended
 def test_a_kept_checkpoint_older_than_the_end_changes_nothing(cli, here):
     given = (*QUICK, "checkpoint.keep=true", "hydra.run.dir=run")
     assert cli(*given).code == 0
@@ -193,6 +199,7 @@ def test_a_kept_checkpoint_older_than_the_end_changes_nothing(cli, here):
     assert {path: path.stat().st_mtime_ns for path in before} == before
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sweep", [True, False])
 def test_a_signal_after_the_last_round_only_ends_a_sweep(cli, here, monkeypatch, sweep):
     def write(*given, _write=fedlocal.jobs.run.write_run_results):
@@ -211,6 +218,7 @@ def test_a_signal_after_the_last_round_only_ends_a_sweep(cli, here, monkeypatch,
     assert (here / "sweep/0/summary.json").exists() and not (here / "sweep/1").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("longer", [pytest.param("rounds=12", marks=pytest.mark.slow), "steps=24"])
 def test_a_run_whose_checkpoint_was_kept_can_be_made_longer(cli, here, run_whole, longer):
     theirs = run_whole(*QUICK, "rounds=12")
@@ -221,6 +229,7 @@ def test_a_run_whose_checkpoint_was_kept_can_be_made_longer(cli, here, run_whole
     assert ours[1:] == theirs[1:]
 
 
+@pytest.mark.extended
 def test_a_longer_run_keeps_the_schedule_of_its_first_rounds(cli, here):
     run = *QUICK, "strategy=post_local_sgd"
     assert cli(*run, "checkpoint.keep=true", "hydra.run.dir=run").code == 0
@@ -233,6 +242,7 @@ def test_a_longer_run_keeps_the_schedule_of_its_first_rounds(cli, here):
     assert results(here / "run")[1:] == results(here / "whole")[1:]
 
 
+@pytest.mark.extended
 def test_a_longer_run_keeps_the_noise_that_its_epsilon_needed(cli, here):
     pytest.importorskip("dp_accounting")
     run = "dataset=quadratic", "K=20", "participation=0.2", "privacy=client", "privacy.delta=1e-3"
@@ -261,6 +271,7 @@ REFUSED = [
 ]
 
 
+@pytest.mark.extended
 def test_another_run_is_refused_with_what_differs(cli, here):
     assert cli(*QUICK, "checkpoint.keep=false", "hydra.run.dir=run").code == 0
     before = results(here / "run")
@@ -270,6 +281,7 @@ def test_another_run_is_refused_with_what_differs(cli, here):
         assert results(here / "run") == before
 
 
+@pytest.mark.extended
 def test_without_a_record_the_origin_compares_the_code(cli, here, dying):
     dying(5)
     with pytest.raises(Killed):
@@ -287,6 +299,7 @@ def test_without_a_record_the_origin_compares_the_code(cli, here, dying):
     assert len(read_rows(here / "run")) == 8
 
 
+@pytest.mark.extended
 def test_a_file_that_has_changed_since_is_noticed(cli, here, dying, capsys):
     dying(5)
     with pytest.raises(Killed):
@@ -301,6 +314,7 @@ def test_a_file_that_has_changed_since_is_noticed(cli, here, dying, capsys):
     assert "the method or its settings differ" in refused
 
 
+@pytest.mark.extended
 def test_data_that_another_version_read(cli, here, dying, capsys):
     dying(5)
     with pytest.raises(Killed):
@@ -319,6 +333,7 @@ def test_data_that_another_version_read(cli, here, dying, capsys):
             assert "; whether both versions read the same examples is unknown" in outcome.err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("damage", ["cut", "renamed"])
 def test_a_checkpoint_that_cannot_be_read_is_refused(cli, here, dying, capsys, damage):
     dying(5)
@@ -336,6 +351,7 @@ def test_a_checkpoint_that_cannot_be_read_is_refused(cli, here, dying, capsys, d
     assert "cannot read" in refused and "run again in another folder" in refused
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "changed"),
     [
@@ -358,6 +374,7 @@ def test_a_damaged_file_of_a_run_is_named(cli, here, name, changed):
     assert f"run/{name}" in cli("resume=run").refused
 
 
+@pytest.mark.extended
 def test_one_that_was_killed_while_it_was_made_longer_is_not_finished(
     cli, here, run_whole, monkeypatch
 ):
@@ -388,6 +405,7 @@ class Net(nn.Sequential):
 """
 
 
+@pytest.mark.extended
 def test_another_frozen_backbone_is_another_run(cli, here, dying, capsys):
     (here / "with_backbone.py").write_text(BACKBONE)
     body = nn.Linear(60, 6)
@@ -405,6 +423,7 @@ def test_another_frozen_backbone_is_another_run(cli, here, dying, capsys):
     assert len(read_rows(here / "run")) == 8
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)]
 )
@@ -461,6 +480,7 @@ def test_a_signal_to_a_process_leaves_a_checkpoint(start, cli, here, number):
 SWEEP = ("-m", *QUICK, "seed=0,1,2")
 
 
+@pytest.mark.extended
 def test_a_killed_sweep_skips_what_is_finished_and_goes_on_with_the_rest(cli, here, dying):
     assert cli(*SWEEP, "hydra.sweep.dir=whole").code == 0
     calls = []
@@ -495,6 +515,7 @@ def test_a_killed_sweep_skips_what_is_finished_and_goes_on_with_the_rest(cli, he
     assert tables[0] == tables[1] and tables[0][0][-1] == "sim_seconds"
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_sweep_report")
 def test_a_sweep_is_not_made_another_one(cli, here):
     assert cli("-m", *QUICK, "rounds=1,2", "hydra.sweep.dir=sweep").code == 0
@@ -505,6 +526,7 @@ def test_a_sweep_is_not_made_another_one(cli, here):
     assert not (here / "sweep/failed.txt").exists()
 
 
+@pytest.mark.extended
 def test_relative_paths_are_those_of_the_first_start(cli, here, dying, monkeypatch):
     torch.save  # noqa: B018 - imported before the folder changes
     import numpy as np
@@ -522,6 +544,7 @@ def test_relative_paths_are_those_of_the_first_start(cli, here, dying, monkeypat
     assert (here / "run/summary.json").exists() and os.listdir(here / "elsewhere") == []
 
 
+@pytest.mark.extended
 def test_a_checkpoint_is_one_file(cli, here, dying):
     dying(7)
     with pytest.raises(Killed):
@@ -529,6 +552,7 @@ def test_a_checkpoint_is_one_file(cli, here, dying):
     assert os.listdir(here / "run/checkpoint") == [STATE]
 
 
+@pytest.mark.extended
 def test_other_data_are_another_run(cli, here, dying, capsys):
     arrays = {
         "x_train": np.random.default_rng(0).normal(size=(60, 5)),
@@ -552,6 +576,7 @@ def test_other_data_are_another_run(cli, here, dying, capsys):
     assert cli("resume=run").code == 0
 
 
+@pytest.mark.extended
 def test_a_folder_in_use_is_refused_and_drafts_are_swept(cli, here):
     draft = here / "run/checkpoint/.draft-abc"
     draft.mkdir(parents=True)
@@ -562,6 +587,7 @@ def test_a_folder_in_use_is_refused_and_drafts_are_swept(cli, here):
     assert not draft.exists() and not (here / "run/.running").exists()
 
 
+@pytest.mark.extended
 def test_a_full_disk_is_one_line_and_the_run_goes_on(cli, here, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -574,6 +600,7 @@ def test_a_full_disk_is_one_line_and_the_run_goes_on(cli, here, monkeypatch):
     assert cli("resume=run").code == 0
 
 
+@pytest.mark.extended
 def test_a_folder_that_is_removed_during_a_run_is_not_made_again(cli, here, monkeypatch):
     def remove(place, checkpoint):
         shutil.rmtree(here / "run", ignore_errors=True)

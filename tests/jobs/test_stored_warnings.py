@@ -27,7 +27,7 @@ from tests.support.flower.lab import Lab
 from tests.support.run_folders import digests
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]
 log = get_logger("fedlocal.somewhere")
 
 QUICK = ("model=logistic", "K=2", "H=1", "rounds=2", "device=cpu")

@@ -48,6 +48,8 @@ from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 from tests.support.strategies_in_conf import NAMES, strategy_of
 from tests.support.strategies_in_conf import options_of as defaults_of
 
+pytestmark = pytest.mark.extended
+
 LR, H = 0.02, 4
 PROBLEM = least_squares()
 BASE = {"momentum": 0.6, "nesterov": True, "weight_decay": 0.1}

@@ -42,6 +42,8 @@ from tests.support.problems.least_squares import (
 from tests.support.problems.matrices import many_outputs
 from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Nothing(Compressor):

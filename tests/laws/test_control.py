@@ -50,6 +50,8 @@ from tests.support.problems.least_squares import (
 )
 from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
+pytestmark = pytest.mark.extended
+
 any_weights = st.sampled_from(["uniform", "examples"])
 
 

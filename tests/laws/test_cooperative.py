@@ -33,6 +33,8 @@ from tests.support.problems.least_squares import (
 from tests.support.strategies.gaps import DIFFERENT, EXACT
 from tests.support.strategies.gaps import client_gap as gap
 
+pytestmark = pytest.mark.extended
+
 momenta = st.just(0.0) | st.floats(0.1, 0.9)
 orders = st.sampled_from(["adapt_then_combine", "combine_then_adapt"])
 DOUBLY = ["complete", "ring", "star", "exponential", "one_peer_exponential", "erdos_renyi:0.6:1"]

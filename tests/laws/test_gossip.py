@@ -38,6 +38,8 @@ from tests.support.slots.zoo import sent, uniforms
 from tests.support.strategies.gaps import DIFFERENT, EXACT, end
 from tests.support.strategies.gaps import client_gap as gap
 
+pytestmark = pytest.mark.extended
+
 COMPRESSORS = [
     Identity(),
     TopK(0.3),

@@ -41,6 +41,8 @@ from tests.support.problems.least_squares import (
 )
 from tests.support.strategies.gaps import DIFFERENT, EXACT, end
 
+pytestmark = pytest.mark.extended
+
 FREE = {"latency_seconds": 0.0, "bandwidth_bytes": float("inf")}
 
 

@@ -65,6 +65,8 @@ from tests.support.problems.least_squares import (
 )
 from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
+pytestmark = pytest.mark.extended
+
 # Few values of each: sizes are what compiles, and numbers are what varies.
 equal_sizes = st.builds(
     lambda num_clients, seed: least_squares((6,) * num_clients, dim=4, seed=seed),

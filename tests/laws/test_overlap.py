@@ -26,6 +26,8 @@ from tests.support.problems.least_squares import (
 )
 from tests.support.strategies.gaps import DIFFERENT, EXACT
 
+pytestmark = pytest.mark.extended
+
 momenta = st.sampled_from([0.0, 0.5, 0.9])
 
 

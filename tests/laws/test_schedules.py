@@ -33,6 +33,8 @@ from tests.support.problems.least_squares import distance, least_squares, simula
 from tests.support.strategies import gaps
 from tests.support.strategies.gaps import DIFFERENT, EXACT
 
+pytestmark = pytest.mark.extended
+
 ROUNDS = 6
 gap = partial(gaps.gap, rounds=ROUNDS)
 

@@ -38,6 +38,7 @@ def record_inputs(read):
     return seen
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("read", "steps"),
     [

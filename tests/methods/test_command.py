@@ -11,6 +11,8 @@ from safetensors.torch import load_file
 import fedlocal
 from fedlocal.cli.tracebacks import shorten_warnings
 
+pytestmark = pytest.mark.extended
+
 TINY = "dataset=synthetic K=3 H=2 rounds=2".split()
 MINE = """
 import fedlocal.models

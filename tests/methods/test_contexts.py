@@ -13,6 +13,8 @@ from torch.utils.flop_counter import FlopCounterMode
 from fedlocal import Method
 from tests.support.methods.problem import TEST, assert_close, create_mlp, run
 
+pytestmark = pytest.mark.extended
+
 MODES = {
     "none": nullcontext,
     "no_grad": torch.no_grad,

@@ -9,6 +9,8 @@ from fedlocal.methods import packing
 from fedlocal.rounds.extensions.guard import Guard
 from tests.support.methods.problem import create_mlp, draw_clients, drop_times, run
 
+pytestmark = pytest.mark.extended
+
 
 class Copying(Method):
     def broadcast(self, server, client_id):

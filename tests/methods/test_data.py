@@ -50,6 +50,7 @@ class Collecting(Method):
         return {}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_loaders", [False, True])
 def test_lazy_examples_give_the_run_of_tensors(has_loaders):
     test, *sets = [Noisy(*pair) for pair in (TEST, *draw_clients())]
@@ -69,6 +70,7 @@ def test_only_the_batches_are_read():
     assert 3 * 2 * BATCH <= large.reads <= 3 * 2 * BATCH + 200
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("stream", "count"), [(True, 3 * 2 * BATCH), (False, BATCH)])
 def test_transforms_are_drawn_anew_from_the_seed(stream, count):
     def collect(seed):
@@ -96,6 +98,7 @@ def test_a_loader_keeps_its_batch_size_collation_and_subset():
     assert sorted(batch["names"]) == ["2", "5"] and batch["ids"].shape == (2, 5)
 
 
+@pytest.mark.extended
 def test_the_default_hooks_pass_several_inputs():
     class Joined(nn.Linear):
         def forward(self, left, right):

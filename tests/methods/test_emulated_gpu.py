@@ -18,6 +18,8 @@ from tests.support.methods.problem import (
     run,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     ("name", "kind"),

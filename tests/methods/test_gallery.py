@@ -20,6 +20,8 @@ from tests.support.methods.problem import (
     run,
 )
 
+pytestmark = pytest.mark.extended
+
 LR, H, ROUNDS, K = 0.2, 3, 7, len(SIZES)
 POOL = fedlocal.Clients.of(draw_clients())
 HEADER, NUMBER = 32, 8

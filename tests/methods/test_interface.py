@@ -24,6 +24,8 @@ from tests.support.methods.problem import (
     run,
 )
 
+pytestmark = pytest.mark.extended
+
 
 def test_hooks_run_once_and_in_order():
     calls = []

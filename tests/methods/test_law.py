@@ -21,6 +21,8 @@ from strategies import fedavg
 from tests.support.methods.problem import assert_close, draw_examples, drop_times, run
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.extended
+
 SHAPE = 1, 3, 3
 CLIENTS = [draw_examples(size, k, SHAPE) for k, size in enumerate((11, 30, 17, 24, 9, 14))]
 

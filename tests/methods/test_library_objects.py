@@ -12,6 +12,8 @@ import fedlocal
 from fedlocal.methods.errors import MethodError
 from tests.support.methods.problem import read_column, run
 
+pytestmark = pytest.mark.extended
+
 
 class Scaling(fedlocal.Method):
     def setup_server(self, server):

@@ -19,7 +19,7 @@ from fedlocal.methods.clients import ClientRunner
 from tests.support.methods.plain_loop import run_plainly
 from tests.support.methods.problem import assert_close, create_mlp, run
 
-pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("error::UserWarning")]
 Pair = namedtuple("Pair", "first second")
 
 

@@ -75,6 +75,7 @@ def test_each_pass_is_an_epoch_and_counts():
     assert read_column(result, "local_steps") == [10, 20]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", FORMS)
 def test_whole_batches_are_those_of_fedavg(form, caplog):
     class Epoch(fedlocal.Method):
@@ -92,6 +93,7 @@ def test_whole_batches_are_those_of_fedavg(form, caplog):
     assert "changes weights" not in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", FORMS)
 def test_a_loader_of_the_dataset_has_the_examples_and_counts_as_stated(form):
     def read(client):
@@ -108,6 +110,7 @@ def test_a_loader_of_the_dataset_has_the_examples_and_counts_as_stated(form):
     assert read_column(result, "local_steps") == [7, 14]
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_workers_draw_new_transforms_in_each_epoch_and_the_same_in_each_run():
     def read(client):
@@ -129,6 +132,7 @@ def test_the_users_sampler_and_drop_last_apply():
     assert len(positions) == 3 and torch.tensor(positions).unique().tolist() == [0, 1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", ["loaded", "streamed"])
 def test_an_attack_on_data_applies_from_its_round(form):
     def read(client):
@@ -154,6 +158,7 @@ def test_both_are_augmented():
         assert len(read) == 21 and read[:, 0, 0].unique(dim=0).tolist() == [[0, 1], [1, 0]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", FORMS)
 def test_the_batches_of_evaluate_have_their_dataset(form):
     class Counting(fedlocal.Method):
@@ -179,6 +184,7 @@ class Keeping(fedlocal.Method):
         return client.model.state_dict()
 
 
+@pytest.mark.extended
 def test_loaders_in_the_state_resume_exactly(tmp_path, caplog):
     train = partial(run, Keeping(), **convert("streamed"))
     train(rounds=1, resume=tmp_path)

@@ -45,6 +45,7 @@ def draw_twice(self, client, message):
     return [y for _ in range(2) for _, y in batches]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("members", "message"),
     [
@@ -91,6 +92,7 @@ def test_an_exception_keeps_its_type_and_frames_even_if_aggregate_catches_it():
     assert raised.traceback[-1].name == "train"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("members", "message"),
     [

@@ -26,6 +26,8 @@ from tests.support.methods.problem import (
     run,
 )
 
+pytestmark = pytest.mark.extended
+
 RATE, H = InverseTimeRate(0.2, 2), 3
 RATES = RATE.at(0, 0, 30).tolist()
 ONE = draw_clients()[:1]

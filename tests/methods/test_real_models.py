@@ -20,7 +20,7 @@ from tests.support.methods.problem import (
     run,
 )
 
-pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("error::UserWarning")]
 LR, H, ROUNDS, K = 0.2, 2, 4, len(SIZES)
 # The numbers of `create_model` that are trained, and those of its statistics.
 TRAINED, STATISTICS = 16 + 27, 16 + 1

@@ -58,6 +58,7 @@ def check_resume(train, steps):
     return resumed
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("keeps_models", [False, True])
 def test_lightning(keeps_models, monkeypatch):
     example = load_example("lightning_method")
@@ -86,6 +87,7 @@ def list_rows(x, y):
     return [{"x": one, "labels": label} for one, label in zip(x, y, strict=True)]
 
 
+@pytest.mark.extended
 def test_transformers_trainer():
     train = partial(
         run,

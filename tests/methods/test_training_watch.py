@@ -24,6 +24,8 @@ from tests.support.methods.problem import (
     run,
 )
 
+pytestmark = pytest.mark.extended
+
 CLIENTS = draw_clients()
 
 

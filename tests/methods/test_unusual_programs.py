@@ -48,6 +48,7 @@ def compute_half_square(output, target):
     return (output - target).square().sum(-1).mean() / 2
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["one-hot-list"])
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(
@@ -89,6 +90,7 @@ RAW_PAIRS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["missing targets-loader"])
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("name", RAW_PAIRS)
@@ -100,6 +102,7 @@ def test_streamed_values_reach_a_model_that_handles_them(name, form, caplog):
         assert "values that are NaN" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", FORMS)
 def test_streamed_clients_may_differ_in_their_dtype(form):
     clients = [FORMS[form](x, Y) for x in (X.float(), X.float().double())]
@@ -108,6 +111,7 @@ def test_streamed_clients_may_differ_in_their_dtype(form):
     assert_close(result.model.state_dict(), train_plainly(IMPUTING, X.float(), Y, F.cross_entropy))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_missing_input_outside_of_the_checked_sample_is_named_once(workers, caplog):
     x = X.index_fill(0, torch.tensor(1), torch.nan)
@@ -156,6 +160,7 @@ class OnServer(fedlocal.Method):
         self.train(substitute(server.model, lambda: [TEST] * STEPS, dict), None)
 
 
+@pytest.mark.extended
 def test_a_substitute_for_the_client_keeps_the_runs_optimizer_and_forward():
     def negate(model, batch):
         return model(-batch[0]), batch[1]
@@ -165,6 +170,7 @@ def test_a_substitute_for_the_client_keeps_the_runs_optimizer_and_forward():
     assert_close(found, train_plainly(IMPUTING, -X, Y, SMOOTHED, momentum=0.5))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [InThread, OnServer])
 def test_a_substitute_outside_of_a_clients_hook_takes_plain_steps(kind):
     with pytest.warns(UserWarning, match="uses plain SGD at self.lr"):

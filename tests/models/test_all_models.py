@@ -37,6 +37,7 @@ def build(case, seed=0, num_outputs=10):
     return function(shape, num_outputs, **options), shape
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", CASES)
 def test_shape_no_buffers_and_reproducible(case):
     module, shape = build(case, num_outputs=7)
@@ -53,6 +54,7 @@ def test_shape_no_buffers_and_reproducible(case):
         assert torch.equal(a, b)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", STACKED)
 def test_vmap_over_stacked_parameters_equals_looping(case):
     """Gradients of three different models, each on its own batch, in one call."""
@@ -80,6 +82,7 @@ def test_vmap_over_stacked_parameters_equals_looping(case):
     assert all(torch.equal(params[name], kept[name]) for name in kept)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("module", "expected"),
     [
@@ -157,6 +160,7 @@ def test_conversion_is_deep_and_keeps_scale_and_shift():
     assert module(torch.randn(2, 3, 3, 3)).shape == (2, 5)
 
 
+@pytest.mark.extended
 def test_conversion_of_a_published_network():
     resnet18 = pytest.importorskip("torchvision").models.resnet18
     module = resnet18(num_classes=10)

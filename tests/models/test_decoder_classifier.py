@@ -7,6 +7,8 @@ import fedlocal
 from fedlocal.models import TextClassifier
 from strategies import fedavg
 
+pytestmark = pytest.mark.extended
+
 transformers = pytest.importorskip("transformers")
 
 

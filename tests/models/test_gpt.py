@@ -67,6 +67,7 @@ def weights_of(model):
     return {name: tensor.numpy().copy() for name, tensor in model.state_dict().items()}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tied", [True, False])
 def test_logits_equal_the_oracle(tied):
     model, (x, _) = build(tied=tied), windows(3)
@@ -75,6 +76,7 @@ def test_logits_equal_the_oracle(tied):
     np.testing.assert_allclose(model(x).detach(), wanted, rtol=0, atol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_gradient_of_every_tensor_is_the_slope_of_the_oracle(checkpointing):
     model, (x, y) = build(checkpointing=checkpointing), windows(2)
@@ -86,6 +88,7 @@ def test_gradient_of_every_tensor_is_the_slope_of_the_oracle(checkpointing):
         assert (parameter.grad.numpy() * step).sum() == pytest.approx((up - down) / 2, abs=1e-14)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["runtime2-False"])
 @pytest.mark.parametrize("checkpointing", [False, True])
 @pytest.mark.parametrize(

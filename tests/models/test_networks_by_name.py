@@ -20,6 +20,7 @@ from tests.support.networks import (
 )
 
 
+@pytest.mark.extended
 def test_the_resnet_of_fl_simulator():
     ours = seeded(models.torchvision, CIFAR, 10, "resnet18", norm="group")
     plain = seeded(
@@ -31,6 +32,7 @@ def test_the_resnet_of_fl_simulator():
     assert torch.equal(ours(x), plain(x))
 
 
+@pytest.mark.extended
 def test_group_norm_keeps_the_activations_that_timm_fuses_into_batch_norm():
     ours = seeded(models.timm, CIFAR, 5, "test_efficientnet", norm="group", groups=4)
     x = torch.randn(2, *CIFAR)
@@ -51,6 +53,7 @@ def test_grayscale_images_are_repeated(shape):
     assert torch.allclose(ours(x.view(2, *shape)), plain(x.repeat(1, 3, 1, 1)), atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("image_size", "side"), [(None, 160), (32, 32)])
 def test_a_transformer_gets_its_input_size(image_size, side):
     ours = seeded(models.timm, (3, 40, 50), 4, "test_vit", image_size=image_size)
@@ -59,6 +62,7 @@ def test_a_transformer_gets_its_input_size(image_size, side):
     assert torch.allclose(ours(x), plain(resized(x, side)), atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["googlenet", "inception_v3", "vit_b_32"])
 def test_unusual_networks_of_torchvision_return_one_tensor(name):
     size = 96 if name == "inception_v3" else None
@@ -67,6 +71,7 @@ def test_unusual_networks_of_torchvision_return_one_tensor(name):
         assert model(torch.zeros(2, *CIFAR)).shape == (2, 7)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "head"),
     [
@@ -118,6 +123,7 @@ def test_other_channels_are_refused():
         models.torchvision((4, 32, 32), 2, "resnet18")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", ["googlenet", pytest.param("inception_v3", marks=pytest.mark.slow)]
 )
@@ -132,6 +138,7 @@ def test_pretrained_networks_lose_their_auxiliary_heads(monkeypatch, name):
     assert ours.train()(x).shape == (2, 4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("make", "name", "architecture"),
     [
@@ -148,6 +155,7 @@ def test_named_weights_that_are_not_loaded_get_a_warning(caplog, make, name, arc
     assert f"model.pretrained=true; if that is intended, model.name={architecture} names" in line
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("is_dynamic", "positions"), [(False, 5), (True, 101)])
 def test_a_transformer_from_a_folder_takes_another_size(tmp_path, caplog, is_dynamic, positions):
     arguments = {"dynamic_img_size": is_dynamic}

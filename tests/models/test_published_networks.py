@@ -50,6 +50,7 @@ def conv(x, layer, padding=0):
     return F.relu(F.conv2d(x, layer.weight, layer.bias, padding=padding))
 
 
+@pytest.mark.extended
 def test_moon_contrasts_the_outputs_of_the_projection_head():
     model, x = seeded(models.lenet5, CIFAR, 10, projection=256), torch.randn(4, *CIFAR)
     first, second, *dense, projection, last = layers_of(model)
@@ -100,6 +101,7 @@ def test_glorot_weights(variant, bound):
         assert layer.bias.any() == (variant == "pfl")
 
 
+@pytest.mark.extended
 def test_the_vgg_of_fednova():
     model, x = seeded(models.vgg11_cifar, CIFAR, 10), torch.randn(2, *CIFAR)
     *convolutions, first, second, last = layers_of(model)
@@ -116,6 +118,7 @@ def test_the_vgg_of_fednova():
         assert layer.weight.detach().std() == pytest.approx(he, rel=0.05) and not layer.bias.any()
 
 
+@pytest.mark.extended
 def test_the_resnet_of_fedmlb_starts_as_pytorchs_layers():
     for layer in layers_of(seeded(models.resnet18_gn, CIFAR, 100, init="random")):
         bound = layer.weight[0].numel() ** -0.5

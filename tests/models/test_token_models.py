@@ -48,6 +48,7 @@ def test_shape_no_buffers_and_reproducible(case):
     assert not torch.equal(out, module(tokens(3, LENGTH, seed=1)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", CASES)
 def test_vmap_over_stacked_parameters_equals_looping(case):
     clients = [build(case, seed) for seed in range(3)]
@@ -67,6 +68,7 @@ def test_vmap_over_stacked_parameters_equals_looping(case):
             assert (grads[name][i] - expected).abs().max() < 1e-12, name
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("case", "dtype"),
     [
@@ -158,6 +160,7 @@ def test_attention_equals_torch():
     assert (ours(x) - expected).abs().max() < 1e-12
 
 
+@pytest.mark.extended
 def test_blocks_see_nothing_later():
     module = build("char_transformer")
     x = tokens(2, LENGTH)

@@ -13,6 +13,8 @@ from fedlocal.objective.losses import BinaryCrossEntropy, CrossEntropy, cross_en
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
 
+pytestmark = pytest.mark.extended
+
 N, C = 23, 3
 
 

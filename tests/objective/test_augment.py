@@ -138,6 +138,7 @@ def test_a_run_sees_crops_of_its_own_pictures():
     assert len(set(seen)) > 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name",
     sample(
@@ -158,6 +159,7 @@ def test_runtimes_agree_beside_every_strategy(name):
         assert largest_difference(loop, final(simulation(strategy_of(name), rounds=2))) > 1e-4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("augment", [CropFlip(2), ResizedCrop(0.3)])
 def test_groups_and_resuming_change_nothing(augment):
     strategy = fedavg(0.1, epochs=2)
@@ -170,6 +172,7 @@ def test_groups_and_resuming_change_nothing(augment):
     assert largest_difference(advanced(sim, halfway, sim.rounds - 1), loop) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("nodes", [1, 2])
 @pytest.mark.parametrize("make", [local_sgd, mime])
@@ -179,6 +182,7 @@ def test_nodes_see_the_same_pictures(make, nodes):
     assert torch.equal(state.server.anchor, in_process(sim)[1].server.anchor)
 
 
+@pytest.mark.extended
 def test_both_gradients_of_a_step_see_the_same_pictures():
     # In Mime's first step they cancel, so that nothing of the mini-batch is left.
     plain, changed = (
@@ -202,12 +206,14 @@ def test_full_gradients_and_evaluations_see_them_as_they_are():
     assert losses[0] == losses[1]
 
 
+@pytest.mark.extended
 def test_none_is_nothing():
     runs = [simulation(local_sgd(0.1, 2), augment=augment) for augment in (None, NoAugment())]
     assert largest_difference(*map(final, runs)) == 0
     assert digest_settings_and_model(runs[0]) == digest_settings_and_model(runs[1])
 
 
+@pytest.mark.extended
 def test_bytes_are_changed_as_numbers():
     """Padding is the mean colour, whatever the pictures are kept as."""
     pixels = Pixels((0.5, 0.4), (0.2, 0.3))

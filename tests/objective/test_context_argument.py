@@ -31,6 +31,7 @@ def own(output, target, context=None):
     return plain if context is None else plain + output.square().mean()
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["direct-fedproto"])
 @pytest.mark.parametrize("method", [local_sgd, fedproto])
 @pytest.mark.parametrize(
@@ -77,6 +78,7 @@ def test_who_asks():
         takes_context(other_place)
 
 
+@pytest.mark.extended
 def test_a_run_that_began_with_a_context_keeps_it(here, cli):
     (here / "own_loss.py").write_text(OWN)
     command = "dataset=synthetic K=2 H=2 model=logistic device=cpu dtype=float64 loss=own".split()

@@ -128,6 +128,7 @@ def test_sequences_in_either_layout():
         assert torch.allclose(CrossEntropy(class_dim=dim)(square, labels(N, C)), expected)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "loss",
     [
@@ -268,6 +269,7 @@ def train(loss, runtime, program="direct"):
     ).params
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("program", [pytest.param("direct", marks=pytest.mark.slow), "recorded"])
 def test_weights_in_padded_batches_are_those_of_a_loop(program):
     loss = CrossEntropy("balanced", label_smoothing=0.1, ignore_index=2)
@@ -278,6 +280,7 @@ def test_weights_in_padded_batches_are_those_of_a_loop(program):
     assert not torch.allclose(one, train(cross_entropy, "loop"))
 
 
+@pytest.mark.extended
 def test_a_weighted_mean_of_torchs_is_ours():
     ours = train(CrossEntropy(W), "vmapped")
     torchs = train(nn.CrossEntropyLoss(torch.tensor(W).double()), "vmapped")

@@ -86,6 +86,7 @@ def test_angles_are_uniform_and_crops_have_their_probability():
     assert stats.chisquare(counts, len(draws) * chances.ravel()).pvalue > 0.01
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("padding", [{"padding_mode": "reflect"}, {"fill": [-2.0, -1.5]}])
 @pytest.mark.parametrize("program", ["direct", "recorded"])

@@ -77,6 +77,7 @@ CERTAIN = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", CERTAIN)
 def test_a_model_that_is_right_has_no_loss_on_augmented_batches(name):
     model, target, loss = CERTAIN[name]
@@ -98,6 +99,7 @@ def test_numbers_are_resized_like_their_images():
     assert result.history[-1]["local_loss"] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("given", [{"runtime": Vmapped(program="recorded")}, {"accumulate": 2}])
 @pytest.mark.parametrize("augment", [CropFlip(2), ResizedCrop()])

@@ -92,6 +92,7 @@ MODELS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("kind", MODELS)
@@ -104,6 +105,7 @@ def test_the_context_is_that_of_plain_models(kind, runtime):
     assert plain.largest(found, expected) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("drawn", [nn.Dropout(0.5), nn.RReLU()], ids=["keyed", "seeded"])
 def test_other_models_draw_the_same_numbers(drawn):
     """The distance from the received model is 0 in the first step, and so is its gradient."""
@@ -119,6 +121,7 @@ def test_other_models_draw_the_same_numbers(drawn):
         assert result.history[-1]["local_loss"] == 0.0
 
 
+@pytest.mark.extended
 def test_what_a_loss_draws_in_its_context_is_keyed():
     def noisy(output: Tensor, target: Tensor, context: Any = None) -> Tensor:
         scale = 1.0 if context is None else 1 + torch.rand(())
@@ -159,6 +162,7 @@ def read(model: nn.Module, ask: Callable[[Any], Tensor], pairs: plain.Pairs | No
     return found[-1]
 
 
+@pytest.mark.extended
 def test_layers():
     model = plain.seeded(Seen)
     features, output = read(model, lambda context: context.features())
@@ -180,6 +184,7 @@ def test_layers():
             read(model, lambda context, layer=layer: context.features(layer))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("shape", "targets", "counts"),
     [

@@ -22,6 +22,8 @@ from tests.support.problems.ragged import ragged_clients, simulation, small_mode
 from tests.support.runtime.stacked import assert_same as assert_same_stacked
 from tests.usercode.mine import features, labels
 
+pytestmark = pytest.mark.extended
+
 # Traced steps are compared with the step itself in rounds 1, 2 and 4, and in the last one.
 ROUNDS, CHANGED = 7, 5
 

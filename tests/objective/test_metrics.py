@@ -120,6 +120,7 @@ def right_share(outputs, targets):
     return (outputs.argmax(1) == targets).float().mean()
 
 
+@pytest.mark.extended
 def test_in_a_run_by_function_object_and_torchmetrics():
     test = ragged_clients()[2]
     result = fedlocal.simulate(
@@ -144,6 +145,7 @@ def test_in_a_run_by_function_object_and_torchmetrics():
         assert row[f"validation_{name}"] == row[f"test_{name}"]
 
 
+@pytest.mark.extended
 def test_a_metric_that_fails_leaves_its_cells_empty_and_is_named_once(caplog):
     def broken(outputs, targets):
         raise KeyError("no such class\nand more")

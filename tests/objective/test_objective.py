@@ -47,6 +47,7 @@ def clip(gradient, norm):
     return gradient if length <= norm else gradient * (norm / length)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("mu", [0.0, 0.3])
@@ -68,6 +69,7 @@ def test_clipped_before_the_correction(runtime, mu):
     np.testing.assert_allclose(found.numpy(), x, rtol=0, atol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", [Loop(), Vmapped()])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -156,6 +158,7 @@ def digits_run(precision, runtime="vmapped", **options):
     )  # fmt: skip
 
 
+@pytest.mark.extended
 def test_bf16_learns_as_well_with_errors_of_its_size():
     full, low, loop = digits_run("full"), digits_run("bf16"), digits_run("bf16", "loop")
     assert full.params.dtype == low.params.dtype == torch.float32
@@ -166,6 +169,7 @@ def test_bf16_learns_as_well_with_errors_of_its_size():
         assert abs(other.history[-1]["test_accuracy"] - full.history[-1]["test_accuracy"]) < 0.03
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", [Loop(), Vmapped()])
 def test_bf16_gradients_of_convolutions(runtime):
     """One step from the same point; states and messages stay float32."""
@@ -196,6 +200,7 @@ def test_bf16_with_other_losses(outputs):
     assert all(result.params.isfinite().all() for result in results)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "runtime",
     [
@@ -253,6 +258,7 @@ OPTIONS = [
 ]
 
 
+@pytest.mark.extended
 def test_runs_with_other_options_have_other_digests():
     sims = [simulation(local_sgd(0.1, 2), dtype=torch.float32, **given) for given in [{}, *OPTIONS]]
     digests = [digest_settings_and_model(sim) for sim in sims]
@@ -275,6 +281,7 @@ def digest(model, **options):
     return digest_settings_and_model(sim)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -296,6 +303,7 @@ def test_every_tensor_of_a_model_counts_in_the_digest(name, options):
     assert original != digest(changed(model, name), **options)
 
 
+@pytest.mark.extended
 def test_from_the_configuration():
     base = ("rounds=1", "dataset.flat=false", "K=2")
     objective = build(composed(*base)).simulation.objective
@@ -310,6 +318,7 @@ def test_from_the_configuration():
     assert objective.augment == ResizedCrop(flip=False)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("given", "message"),
     [

@@ -11,6 +11,8 @@ from strategies import local_sgd
 from tests.support.usercode.plain import seeded
 from tests.support.usercode.writers import Narrow, make_clients
 
+pytestmark = pytest.mark.extended
+
 X, Y = make_clients()[0]
 WEIGHTS = torch.tensor([1.0, 2.0, 0.5, 4.0])
 

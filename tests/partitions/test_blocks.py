@@ -21,6 +21,7 @@ def test_each_id_is_a_client(ids):
     assert [held.tolist() for held in natural(ids, len(values), seed=0)] == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("clients", [1, 9, 128, 129])
 def test_counts_of_large_and_small_clients(clients):
     split = quantity(LABELS, clients, seed=0, min_size=1)

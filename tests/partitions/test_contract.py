@@ -71,6 +71,7 @@ def test_imports_numpy_and_the_standard_library_only(name):
     assert {root.split(".")[0] for root in roots} <= {"numpy"} | sys.stdlib_module_names
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", DISJOINT)
 @given(case=cases())
 def test_covers_everything_exactly_once_sorted_in_one_chunk(name, case):
@@ -83,6 +84,7 @@ def test_covers_everything_exactly_once_sorted_in_one_chunk(name, case):
         assert len(chunks) == 1 and chunks[0] is held
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", [name for name in SCHEMES if name != "natural"])
 @given(case=cases())
 def test_minimum_size(name, case):
@@ -94,6 +96,7 @@ def test_minimum_size(name, case):
     assert min(map(len, split)) >= min(min_size, len(labels) // num_clients)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", EQUAL_SIZES)
 @given(case=cases())
 def test_equal_sizes(name, case):
@@ -102,6 +105,7 @@ def test_equal_sizes(name, case):
     assert held[-1] - held[0] <= 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SCHEMES)
 @given(case=cases())
 def test_same_seed_same_split_and_no_trace_outside(name, case):
@@ -163,6 +167,7 @@ ARGUMENT_ERRORS: list[tuple[Callable[[Callable], object], str]] = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("call", "message"), ARGUMENT_ERRORS)
 @pytest.mark.parametrize("name", SCHEMES)
 def test_wrong_arguments_are_named(name, call, message):

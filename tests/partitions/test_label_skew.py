@@ -35,6 +35,7 @@ def test_skew_grows_as_alpha_falls(scheme):
     assert skews[0] < 0.2 and skews[-1] > 1.2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("scheme", [dirichlet, dirichlet_prior])
 @given(labels=columns, num_clients=st.integers(1, 12), seed=seeds, alpha=alphas)
 def test_succeeds_for_every_positive_alpha(scheme, labels, num_clients, seed, alpha):
@@ -42,6 +43,7 @@ def test_succeeds_for_every_positive_alpha(scheme, labels, num_clients, seed, al
     assert sorted(np.concatenate(split).tolist()) == list(range(len(labels)))
 
 
+@pytest.mark.extended
 def test_dirichlet_shares_have_the_mean_and_variance_of_the_law():
     labels = np.zeros(4000, dtype=int)
     shares = np.array([sizes(dirichlet(labels, 4, s, 0.5, min_size=0)) for s in range(400)]) / 4000

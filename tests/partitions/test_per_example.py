@@ -24,6 +24,7 @@ def count_classes(split):
     return np.array([[len({*LABELS[held]}) for held in split(seed)] for seed in range(DRAWS)])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("per_example", [True, False])
 def test_each_client_holds_as_many_classes_as_with_single_draws(per_example):
     ours = count_classes(lambda seed: dirichlet_prior(LABELS, 10, seed, 3, per_example=per_example))

@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 from partitions import dirichlet
 from partitions.statistics import label_histogram, sizes
 
+pytestmark = pytest.mark.extended
+
 CIFAR = np.arange(50_000) % 10
 DRAWS = 100
 

@@ -34,6 +34,7 @@ def text_calls(path):
             yield node
 
 
+@pytest.mark.extended
 def test_every_text_file_names_its_encoding():
     for path in FILES:
         for call in text_calls(path):

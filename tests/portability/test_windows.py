@@ -16,6 +16,8 @@ from fedlocal.utils import memory, systems
 from strategies import fedavg
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.extended
+
 UNIX_ONLY = re.compile(
     r"(?:import|from) (?:fcntl|resource|pwd|grp|termios|pty)\b|CDLL\(None\)\.|= ctypes\.CDLL"
     r"|\bos\.(?:fork|killpg|setsid|get[eu]*[ug]id|getpg\w+|sched_\w+|nice|uname|sysconf|statvfs"

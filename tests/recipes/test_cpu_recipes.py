@@ -36,6 +36,7 @@ def test_flamby_heart_is_within_the_published_spread(cli, here):
         )
 
 
+@pytest.mark.extended
 def test_mcmahan_mnist_has_the_papers_split_and_network(cli, here):
     given = (
         f"experiment=mcmahan_mnist dataset.root={find_real_data('MNIST').parent} partition=shards"
@@ -115,6 +116,7 @@ def test_niid_bench_fashion_mnist_has_the_unpadded_network():
     assert model(torch.zeros(2, 1, 28, 28)).shape == (2, 10)
 
 
+@pytest.mark.extended
 def test_the_manual_has_every_published_result():
     root = ROOT
     page = (root / "docs/reproduce.md").read_text()

@@ -7,6 +7,8 @@ from hydra.utils import instantiate
 from tests.support.choices import sample
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.extended
+
 FOLDER = ROOT / "conf/experiment"
 NAMES = sorted(path.stem for path in FOLDER.glob("*.yaml"))
 STACKED = [name for name in NAMES if "launcher: stacked" in (FOLDER / f"{name}.yaml").read_text()]

@@ -15,6 +15,8 @@ from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.model import build_model_factory
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.extended
+
 FOLDER = ROOT / "conf/experiment"
 CIFAR, MNIST, SMALL = (3, 32, 32), (1, 28, 28), (3, 8, 8)
 NIID, MOON, FEDNOVA = "niid_bench_cifar10", "moon_cifar10", "fednova_cifar10"

@@ -10,6 +10,8 @@ from fedlocal.utils.run_warnings import _log_first_occurrence
 from tests.released.stored import end_of
 from tests.released.stored_client_tests import KEYS
 
+pytestmark = pytest.mark.extended
+
 WARNING = "began before 0.8, so a client may be scored on other examples"
 
 

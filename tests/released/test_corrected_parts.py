@@ -13,6 +13,8 @@ from tests.released.corrected_parts import KEPT, train
 from tests.released.stored import ENDS, end_of
 from tests.released.stored_corrected_parts import PARTS
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def ends(here):

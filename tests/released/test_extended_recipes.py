@@ -15,6 +15,8 @@ from fedlocal.report.selection.groups import group_runs
 from tests.released.stored import ENDS, end_of
 from tests.released.stored_extended_recipes import DATA, KEYS, RUNS, SWEEP, write_inputs
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def ends(here):

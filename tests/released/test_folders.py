@@ -114,6 +114,7 @@ def expected(here: Path, strategy: str):
     return pytest.approx(ends, rel=1e-6 if strategy in DATA_RUNS else 1e-10)
 
 
+@pytest.mark.extended
 def test_an_interrupted_run_goes_on(stored, cli):
     outcome = cli("resume=interrupted")
     assert outcome.code == 0 and "was started with fedlocal 0." in outcome.err
@@ -122,6 +123,7 @@ def test_an_interrupted_run_goes_on(stored, cli):
     assert "was started" not in cli("resume=interrupted").err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("run", [*list_unfinished_cases()])
 def test_a_run_resumes_with_its_states_and_data(here, cli, run):
     if run.name == "instructions":
@@ -147,6 +149,7 @@ def test_a_run_resumes_with_its_states_and_data(here, cli, run):
     assert now.wall_seconds.tolist() == first.wall_seconds.tolist()
 
 
+@pytest.mark.extended
 def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):
     run = Path(__file__).parent / "5e9bdec/folders/unfinished/regions"
     with as_if_large():
@@ -155,6 +158,7 @@ def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):
     assert len(saved.progress.state.server.anchor.distinct) == 2
 
 
+@pytest.mark.extended
 @use_oldest("sweep")
 def test_a_sweep_goes_on(stored, cli):
     before = digests(stored / "sweep/0")
@@ -163,6 +167,7 @@ def test_a_sweep_goes_on(stored, cli):
     assert digests(stored / "sweep/0") == before
 
 
+@pytest.mark.extended
 def test_a_sweep_resumes_with_the_baselines_that_it_began_with(here, cli):
     folders = Path(__file__).parent / "409c62e/folders"
     shutil.copytree(folders / "baselines", here / "baselines")
@@ -174,6 +179,7 @@ def test_a_sweep_resumes_with_the_baselines_that_it_began_with(here, cli):
         assert end_of(here / job) == pytest.approx(ends[job], rel=1e-10)
 
 
+@pytest.mark.extended
 @use_oldest_and_newest("finished")
 def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):
     before = digests(stored)
@@ -185,6 +191,7 @@ def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):
     assert digests(stored) == before
 
 
+@pytest.mark.extended
 @use_oldest("finished")
 def test_a_finished_run_becomes_longer(stored, cli):
     assert cli("resume=finished", "rounds=5").code == 0
@@ -193,6 +200,7 @@ def test_a_finished_run_becomes_longer(stored, cli):
     assert end_of(stored / "finished") == pytest.approx(end_of(stored / "whole"), rel=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("stored", "data"), [*list_data_cases()], indirect=["stored"])
 def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):
     write_files(stored / "files")
@@ -205,6 +213,7 @@ def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):
     assert cli(f"resume=data/{data}", "rounds=5").code == 0
 
 
+@pytest.mark.extended
 @use_oldest_and_newest("table")
 def test_a_run_on_a_table_goes_on_and_answers(stored, cli):
     write_files(stored / "files")
@@ -217,6 +226,7 @@ def test_a_run_on_a_table_goes_on_and_answers(stored, cli):
         pd.testing.assert_frame_equal(answers, then, rtol=1e-6)
 
 
+@pytest.mark.extended
 def test_a_run_on_a_table_that_was_misread_opens_and_does_not_go_on(here, cli):
     shutil.copytree(Path(__file__).parent / "05d290d/folders/table/numbered", here / "run")
     write_files(here / "files")
@@ -227,6 +237,7 @@ def test_a_run_on_a_table_that_was_misread_opens_and_does_not_go_on(here, cli):
     assert digests(here / "run") == before
 
 
+@pytest.mark.extended
 def test_all_jobs_of_a_sweep_read_alike(here, cli):
     write_files(here / "files")
     settings = f"{DATA_RUNS['pictures']} {DATA_LENGTH} rounds=1".split()
@@ -242,6 +253,7 @@ def test_all_jobs_of_a_sweep_read_alike(here, cli):
     assert load_origin(here / "sweep/1").config["dataset"]["reading"] == 1
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_drawing")
 @use_oldest_and_newest("finished")
 def test_a_report_under_another_clock(stored, monkeypatch, capsys):
@@ -250,6 +262,7 @@ def test_a_report_under_another_clock(stored, monkeypatch, capsys):
     assert "clock cannot be built" not in "".join(capsys.readouterr())
 
 
+@pytest.mark.extended
 @use_oldest_and_newest("python")
 def test_a_run_from_python_goes_on(stored):
     space: dict = {}

@@ -8,6 +8,8 @@ import pytest
 from tests.released import stored_lazy_sets
 from tests.released.stored_lazy_sets import SETS, train
 
+pytestmark = pytest.mark.extended
+
 WARNINGS = {
     "method_drop_last": "may change after round 2",
     "method_loaded_random_test": "the seed did not fix the transforms",

@@ -13,6 +13,7 @@ from tests.released.stored_method_states import METHODS, run
 from tests.support.methods.problem import assert_close
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", METHODS)
 def test_a_stored_run_continues_like_a_new_one(name, tmp_path, caplog):
     folder = copytree(Path(__file__).parent / "78d0e80/method_states" / name, tmp_path / name)

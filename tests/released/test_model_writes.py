@@ -18,6 +18,8 @@ from tests.released.stored_model_writes import MODELS, count_stored_rounds, trai
 from tests.support.usercode import plain
 from tests.support.usercode.writers import make_clients
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def folder(tmp_path):

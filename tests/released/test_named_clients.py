@@ -11,6 +11,8 @@ from tests.support.named_clients import (
     ends,  # noqa: F401
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     "command",

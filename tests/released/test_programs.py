@@ -14,6 +14,8 @@ import pytest
 from tests.support.initial_weights import portable_weights  # noqa: F401 - fixture
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 PROGRAMS = sorted(Path(__file__).parent.glob("*/programs/*.py"))
 NUMBER = re.compile(r"-?\d+\.\d+(?:e[-+]?\d+)?")
 

@@ -11,6 +11,8 @@ from fedlocal.utils.run_warnings import _log_first_occurrence
 from tests.released.stored import end_of
 from tests.released.stored_recipe_sweeps import KEYS, SWEEPS, write_inputs
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def ends(here):

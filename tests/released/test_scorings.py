@@ -9,6 +9,8 @@ from tests.released.stored_scorings import IS_WRONG, resume
 from tests.support.scoring.runs import assert_right
 from tests.support.scoring.usual_pairs import PAIRS
 
+pytestmark = pytest.mark.extended
+
 STORED = Path(__file__).parent / "f736fdd/scorings"
 
 

@@ -15,6 +15,8 @@ from fedlocal.config.stored_split import restore_data_split
 from tests.released.stored_splits import CASES, prepare_sweep
 from tests.support.data.splits import number_rows, read_losses, read_sets, split_plainly, watch_rows
 
+pytestmark = pytest.mark.extended
+
 V0_6 = "78d0e80"
 V0_7 = "f736fdd"
 UNREPEATABLE = {(V0_6, "unseeded"), (V0_6, "unseeded_transform"), (V0_6, "own_generator")}

@@ -64,6 +64,7 @@ def _former_names_warn():
         yield
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", STATES)
 def test_names(state):
     lacking = [line for name, was in released(state)["names"].items() for line in lacks(name, was)]
@@ -111,6 +112,7 @@ def lost(name, was, function, former):
             yield f"{name}({key}=)"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", [state for state in STATES if "tuples" in released(state)])
 def test_released_tuples_gain_no_fields(state):
     offered = {name for each in STATES for name in released(each)["names"]}
@@ -125,6 +127,7 @@ def test_stored_tuples_are_found_by_their_released_names(state):
     assert [name for name in stored if surface.find(name) is None] == []
 
 
+@pytest.mark.extended
 def test_only_offered_and_stored_tuples_are_frozen():
     assert {*STORED} <= read_today(surface.tuples_of).keys()
     frozen = select_frozen(released("f736fdd")["tuples"], ["fedlocal.RoundPlan"])
@@ -161,6 +164,7 @@ def test_a_gained_field_is_found(tmp_path, module, fields, gained):
     assert [*gained_fields({"fedlocal.old.Pair": ["x"]}, surface.tuples_of(tmp_path))] == gained
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", STATES)
 def test_configuration(state):
     now, lacking = read_today(surface.conf_of), []
@@ -174,6 +178,7 @@ def test_configuration(state):
     assert not lacking, "\n".join(lacking)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", STATES)
 def test_commands_and_files(state):
     for part, now in (

@@ -38,6 +38,7 @@ def report(folder, percent=False, **options):
     return build_report(read_runs([folder]), ReportOptions(**options), percent)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("methods", "labels", "shown"),
     [
@@ -107,6 +108,7 @@ def sweep(tmp_path):
     return tmp_path
 
 
+@pytest.mark.extended
 def test_percent_in_tables(sweep, capsys):
     columns = "--columns", "test_accuracy,train_loss,rounds", "--target", "0.5"
     main([str(sweep), "--percent", *columns, "--table", f"{sweep}/t.md", "--compare", "strategy"])
@@ -134,6 +136,7 @@ def test_only_fractions_are_converted():
     } == {1}
 
 
+@pytest.mark.extended
 def test_a_figure_for_a_paper_leaves_its_sentences_to_the_caption(sweep, monkeypatch, capsys):
     drawn = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
@@ -158,6 +161,7 @@ def test_the_bytes_of_both_directions_share_a_unit(tmp_path):
     assert {"GB up", "GB down"} <= {*build_paper_tables(report(tmp_path)).results.texts}
 
 
+@pytest.mark.extended
 def test_the_page_opens_with_the_results_and_has_one_name_for_each_method(sweep, monkeypatch):
     monkeypatch.setattr("plotly.offline.get_plotlyjs", str)
     main([str(sweep), "--html", "--percent"])

@@ -13,6 +13,8 @@ from fedlocal.data.tables.preparation import read_table_preprocessing
 from tests.support.flower.lab import write_table
 from tests.support.scoring.tables import LAYERS, build_model, compute_risk, list_overrides
 
+pytestmark = pytest.mark.extended
+
 TABLE = (
     "dataset=csv dataset.path=train.csv dataset.test=test.csv partition=iid K=2 rounds=2".split()
 )

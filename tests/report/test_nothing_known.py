@@ -2,8 +2,12 @@
 
 import json
 
+import pytest
+
 from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.runs import Group, read_runs
+
+pytestmark = pytest.mark.extended
 
 ROWS = (
     "round,local_steps,local_loss,train_loss,uplink_bytes,downlink_bytes,sim_seconds\n"

@@ -12,6 +12,7 @@ from fedlocal.report.overrides import (
 KEYS = ("name", "strategy", "dataset", "dataset._target_", "H", "K", "partition.alpha")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(40))
 def test_different_settings_have_different_labels(seed):
     rng = np.random.default_rng(seed)

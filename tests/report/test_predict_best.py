@@ -9,6 +9,8 @@ import pytest
 import fedlocal
 from tests.support.report.stopped_runs import stopped  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 RUN = (
     "dataset=csv", "dataset.path=rows.csv", "dataset.test=new.csv", "K=2", "partition=iid", "H=2",
     "model=logistic", "checkpoint.every=1",

@@ -8,6 +8,8 @@ import fedlocal
 from tests.support.flower.fixtures import lab  # noqa: F401 - a fixture
 from tests.support.flower.site_files import give_images, read_scores
 
+pytestmark = pytest.mark.extended
+
 RUN = "partition=iid K=2 H=2 rounds=2 batch_size=2 lr=0.01".split()
 FOLDER = "dataset=imagefolder dataset.path=images dataset.background=[9,99,199]".split()
 

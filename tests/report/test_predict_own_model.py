@@ -8,6 +8,8 @@ import pytest
 import fedlocal
 from fedlocal.config.target_lookup import locate_target
 
+pytestmark = pytest.mark.extended
+
 MODEL = """
 import torch
 

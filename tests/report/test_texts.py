@@ -19,6 +19,8 @@ from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import run_folder
 from tests.support.report.texts import TEXTS
 
+pytestmark = pytest.mark.extended
+
 
 def read_terminal(text):
     console = Console(file=io.StringIO(), width=1000)

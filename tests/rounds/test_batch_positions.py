@@ -24,6 +24,8 @@ from tests.support.data.batch_order import (
 from tests.support.large_cohorts import as_if_large
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 KINDS = s.fedavg, fedlocal.Method
 FEDAVG = s.fedavg(0.05, 3)
 CLOCK = fedlocal.Clock(law="exponential", seconds_per_step=1.0)

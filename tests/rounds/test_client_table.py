@@ -26,6 +26,8 @@ from tests.support.choices import every_pair, sample
 from tests.support.problems.ragged import ragged_clients, small_model
 from tests.support.runs import advanced, held, largest_difference
 
+pytestmark = pytest.mark.extended
+
 CPU = torch.device("cpu")
 
 

@@ -31,6 +31,7 @@ def read_run(folder):
     return FinishedRun(label=folder.name, folder=folder, summary=summary, history=read_rows(folder))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "column", "options"),
     [
@@ -56,6 +57,7 @@ def test_only_seconds_allow_for_rounding():
     assert not CostBudget("uplink_bytes", 1e12).is_spent(10**12 - 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "method",
     [
@@ -87,6 +89,7 @@ def test_an_impossible_budget_is_refused(options, message):
         Goal("sim_seconds", **options)
 
 
+@pytest.mark.extended
 def test_privacy_refuses_a_budget_and_a_schedule_warns(cli):
     outcome = cli(*TIMED, "goal.target=1", "privacy=client")
     assert outcome.code and "the costs of the sampled clients" in outcome.err
@@ -104,6 +107,7 @@ def test_a_search_does_not_optimize_the_budget():
         assert choose_search_direction(cfg, "sim_seconds", "auto") == direction
 
 
+@pytest.mark.extended
 def test_a_report_ranks_only_the_runs_near_their_budget(cli, here):
     # A round takes 0.1 + H / 100 seconds, and 0.0052 for its bytes.
     sweep = "-m", "hydra.sweep.dir=sweep", "H=1,10,80"
@@ -129,6 +133,7 @@ def test_a_report_ranks_only_the_runs_near_their_budget(cli, here):
         build_report(runs, ReportOptions(clock={"latency_seconds": 1.0}))
 
 
+@pytest.mark.extended
 def test_stacked_runs_end_in_their_own_rounds_and_resume(cli, here, summary):
     sweep = "-m", "hydra/launcher=stacked", "hydra.sweep.dir=sweep"
     outcome = cli(*sweep, *TIMED, "clock.seconds_per_step=0.01,0.04", "goal.target=0.4")

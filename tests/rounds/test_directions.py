@@ -28,6 +28,7 @@ def best(folder, *options):
         return {row["a"] for row in csv.DictReader(file)}
 
 
+@pytest.mark.extended
 def test_the_lowest_perplexity_wins(tmp_path):
     for lr, value in ((0.1, 30.0), (0.2, 10.0), (0.3, 20.0)):
         columns = dict.fromkeys(("test_perplexity", "validation_perplexity"), (value,))
@@ -38,6 +39,7 @@ def test_the_lowest_perplexity_wins(tmp_path):
         assert [row["lr"] for row in csv.DictReader(file)] == ["0.2"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("higher", [True, False])
 def test_a_metric_of_the_user_declares_its_direction(tmp_path, higher):
     class Own(TopK):
@@ -106,6 +108,7 @@ def keep_best(method, name, rounds=4, mode="auto", **options):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", [strategies.fedavg, fedlocal.Method])
 def test_every_method_keeps_the_best_round_or_asks(method):
     result = keep_best(method, "foreground_dice")
@@ -115,6 +118,7 @@ def test_every_method_keeps_the_best_round_or_asks(method):
         keep_best(method, "background")
 
 
+@pytest.mark.extended
 def test_a_report_asks_for_an_unknown_direction(tmp_path, capsys):
     for lr in (0.1, 0.2):
         columns = {"test_background": (lr,)}
@@ -132,6 +136,7 @@ def test_a_report_asks_for_an_unknown_direction(tmp_path, capsys):
     }
 
 
+@pytest.mark.extended
 def test_a_resume_warns_of_a_best_round_in_the_wrong_direction(tmp_path, caplog):
     keep_best(fedlocal.Method, "foreground_dice", mode="min", resume=tmp_path)
     keep_best(fedlocal.Method, "foreground_dice", 5, mode="min", resume=tmp_path)

@@ -9,6 +9,8 @@ from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped
 from strategies import local_sgd, mime, scaffold
 
+pytestmark = pytest.mark.extended
+
 SIZES = (600, 37, 5)
 
 

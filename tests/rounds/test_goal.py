@@ -61,6 +61,7 @@ def test_patience(values, patience, min_change, end):
     assert ended(Goal(patience=patience, min_change=min_change), rows(*values)) == end
 
 
+@pytest.mark.extended
 def test_a_simulation_ends_there_and_was_the_same_until_then():
     whole = simulate(PROBLEM, local_sgd(0.05, 3), 12)
     losses = [row["train_loss"] for row in whole.history]

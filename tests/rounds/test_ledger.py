@@ -129,6 +129,7 @@ TAKING_PART = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("options", TAKING_PART.values())
@@ -137,6 +138,7 @@ def test_the_ledger_counts_real_bytes(monkeypatch, strategy, options, dtype):
     check(monkeypatch, strategy, options, dtype)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 def test_the_ledger_counts_real_bytes_of_vrl_sgd(monkeypatch, dtype):
     check(monkeypatch, vrl_sgd(0.05, 3), {}, dtype)
@@ -173,6 +175,7 @@ def check(monkeypatch, strategy, options, dtype):
     assert torch.equal(wire.after[-1].anchor[0], result.params)
 
 
+@pytest.mark.extended
 def test_the_cases_above_hold_what_they_are_for(monkeypatch):
     """Missed rounds, faults, and a broadcast that is shorter as a model than as a change."""
     faulty, _ = run(
@@ -223,6 +226,7 @@ def test_who_missed_a_round_is_sent_the_whole_model():
     assert kinds == {True, False}
 
 
+@pytest.mark.extended
 def test_who_does_not_answer_costs_a_broadcast_and_nothing_else():
     faults = DropOut(0.5)
     result = simulate(two_layers(), local_sgd(0.05, 2), 10, faults=faults, seed=SEED)

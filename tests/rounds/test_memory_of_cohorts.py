@@ -73,12 +73,14 @@ METHODS = one_of_each("mixing", "correction", "companion", among=SUMMING)
 KINDS = "anytime_minibatch", "ditto", "mime"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sample(METHODS, 12, keep=KINDS))
 def test_a_client_adds_its_state(name, tmp_path):
     added, state = per_client(strategy_of(name, "H=2"), tmp_path)
     assert state - 0.5 < added <= state + 0.5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "given", "state"),
     [
@@ -107,16 +109,19 @@ def test_with_options(strategy, given, state, tmp_path):
     assert added <= state + 0.5
 
 
+@pytest.mark.extended
 def test_an_evaluation_copies_no_personal_parameters(tmp_path):
     added, state = per_client(strategies.fedavg(0.1, 1), tmp_path, personal=["1"])
     assert state > 9 and added <= state + 0.5
 
 
+@pytest.mark.extended
 def test_old_states_of_sampled_clients_are_freed(tmp_path):
     added, _ = per_client(strategies.scaffold(0.1, 1), tmp_path, Vmapped(2), 6, participation=0.75)
     assert added <= 1.5
 
 
+@pytest.mark.extended
 def test_a_reader_of_single_updates_holds_one_stack(tmp_path):
     added, _ = per_client(strategies.fedavg(0.1, 1), tmp_path, guard=Guard("skip"))
     assert 1 <= added <= 1.5
@@ -234,6 +239,7 @@ def failing():
     return strategy, whole
 
 
+@pytest.mark.extended
 def test_a_round_that_breaks_off_leaves_a_whole_checkpoint(failing, tmp_path):
     strategy, whole = failing
     with pytest.raises(OSError, match="broken off"):
@@ -242,6 +248,7 @@ def test_a_round_that_breaks_off_leaves_a_whole_checkpoint(failing, tmp_path):
     assert torch.equal(simulate(strategy, runtime="loop", resume=tmp_path).params, whole.params)
 
 
+@pytest.mark.extended
 def test_a_callback_reads_the_last_whole_round_after_one_breaks_off(failing):
     class Keeps(Callback):
         def on_round(self, run):
@@ -263,6 +270,7 @@ def test_the_loop_frees_no_state_unless_it_is_told_to():
     assert not torch.equal(*(each.state.clients.everyone().correction.own for each in kept[:2]))
 
 
+@pytest.mark.extended
 def test_spilled_blocks_are_merged_without_loading_them(tmp_path, monkeypatch):
     monkeypatch.setattr("fedlocal.rounds.client_table.MAX_BLOCKS", 20)
     taken, take = [], ClientTable.take

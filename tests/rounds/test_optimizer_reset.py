@@ -36,6 +36,7 @@ def simulate(inner, **given):
     return fedlocal.simulate(ragged.small_model(), ragged.ragged_clients(), strategy, 2, **given)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("inner", "personal", "stored"),
     [
@@ -54,6 +55,7 @@ def test_numbers_of_a_client_in_a_large_checkpoint(inner, personal, stored, tmp_
     assert sum(tensor.numel() for tensor in leaves(table.everyone())) == len(ragged.SIZES) * stored
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 @pytest.mark.parametrize("kind", [Momentum, AdamW])
 def test_a_result_its_pickle_and_a_callback_have_the_values(kind, runtime, caplog):
@@ -87,6 +89,7 @@ def test_a_byzantine_client_has_its_values():
     assert simulate(inner, attack=attack).client_states.inner.velocity[0].any()
 
 
+@pytest.mark.extended
 def test_a_checkpoint_without_them_resumes(tmp_path, monkeypatch, caplog):
     strategy = strategies.scaffold(0.1, 2, momentum=0.9)
     problem = ragged.small_model(), ragged.ragged_clients(), strategy

@@ -54,6 +54,7 @@ def test_a_cohort_holds_the_clients_of_the_smallest_keys():
     assert set(cohort(40, 0.1, 5, 2)) < set(cohort(40, 0.5, 5, 2))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [0, 1, -1])
 def test_every_client_equally_often(seed):
     count, size, rounds = 30, 6, 3000
@@ -76,6 +77,7 @@ def membership(count, share, seed, rounds=800):
     return met
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [0, 1])
 @pytest.mark.parametrize("later", [1, 2, 5])
 @pytest.mark.parametrize("shift", [-5, -2, -1, 0, 1, 2, 5])
@@ -89,6 +91,7 @@ def test_a_cohort_says_nothing_about_the_next(seed, later, shift):
     assert abs(per_round.mean() - mean) < 5 * per_round.std() / np.sqrt(len(per_round))
 
 
+@pytest.mark.extended
 def test_pairs_meet_as_often_as_they_should():
     count, rounds = 8, 3000
     together = np.zeros((count, count))
@@ -140,6 +143,7 @@ def test_a_share_is_taken(participation):
     check_participation(participation)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("probability", [0.05, 0.3, 0.9])
 def test_how_often_clients_drop_out(probability):
     faults, clients, rounds = DropOut(probability), np.arange(10), 1000

@@ -14,6 +14,8 @@ from fedlocal.slots.inner.lr_schedules import CosineRate
 from tests.support.ranks import on_ranks
 from tests.support.run_folders import find_warnings
 
+pytestmark = pytest.mark.extended
+
 K, H, ROUNDS = 3, 2, 8
 HEADER = "seconds,event,client,steps\n"
 RATE = CosineRate(0.1, ROUNDS)

@@ -17,6 +17,8 @@ from strategies.hierarchical_fedavg import MeansOfRegions
 from tests.support.large_cohorts import as_if_large
 from tests.support.problems import ragged
 
+pytestmark = pytest.mark.extended
+
 # The first client is not in the first region.
 STRATEGY = hierarchical_fedavg(0.1, 2, regions=[1, 0, 1], global_every=2)
 K = len(ragged.SIZES)

@@ -40,6 +40,8 @@ from tests.support.problems import ragged
 from tests.support.runs import final, held, largest_difference, served
 from tests.support.strategies_in_conf import NAMES, one_of_each, strategy_of
 
+pytestmark = pytest.mark.extended
+
 # Numbers of two updates of the small model.
 TWO = 2 * 57
 

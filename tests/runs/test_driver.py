@@ -19,6 +19,8 @@ from fedlocal.runs.resume import ResumeRules, resume_or_start_run
 from fedlocal.runs.trainer import RoundLoopSettings, Trainer, TrainerRoundOutput
 from fedlocal.utils.interrupt import Interrupted
 
+pytestmark = pytest.mark.extended
+
 
 class Weight(NamedTuple):
     value: torch.Tensor

@@ -16,6 +16,8 @@ from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoin
 from strategies import fedavg
 from tests.support.versions import clone  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.extended
+
 ROUNDS, EVERY, NOISE, DELTA = 6, 2, 5.0, 1e-5
 CHECKPOINT = Path("run/checkpoint")
 

@@ -27,6 +27,8 @@ from strategies import local_sgd, mime
 from tests.support.choices import sample
 from tests.support.usercode import plain
 
+pytestmark = pytest.mark.extended
+
 # Traced steps are compared with the step itself in rounds 1, 2 and 4, and in the last one.
 ROUNDS, CHANGED = 7, 5
 torch.manual_seed(0)

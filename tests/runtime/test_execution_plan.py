@@ -14,6 +14,8 @@ from fedlocal.runtime.tracing.flop_count import count_flops, count_graph_flops
 from fedlocal.utils.torch_private import is_fake_tensor, is_in_func_transform
 from strategies import diloco, fedavg, scaffold
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def counts(monkeypatch):

@@ -29,6 +29,7 @@ def run(parts, runtime, monkeypatch):
     return result.params, max(lengths)
 
 
+@pytest.mark.extended
 def test_the_traces_do_not_grow_with_a_large_client(monkeypatch):
     recorded = Vmapped(program="recorded")
     (params, longest), (_, of_twice) = (run(parts, recorded, monkeypatch) for parts in (40, 80))

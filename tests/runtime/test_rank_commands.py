@@ -19,6 +19,8 @@ from fedlocal.runtime import Distributed
 from fedlocal.utils.launchers import PORTS, export_torchrun_variables, read_slurm_task_info
 from tests.support.ranks import run_tasks, srun_variables
 
+pytestmark = pytest.mark.extended
+
 # The schedule's length follows from `rounds`, and a longer resume keeps it.
 JOB = (
     "dataset=synthetic model.hidden=[4] K=5 H=2 rounds=4 dtype=float64 device=cpu rate=cosine"

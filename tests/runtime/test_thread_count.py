@@ -8,6 +8,8 @@ from strategies import local_sgd
 from tests.support.problems.pictures import simulation as of_pictures
 from tests.support.problems.ragged import simulation
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def two_threads():

@@ -47,6 +47,7 @@ def run(clients, strategy, hook=lambda x: None, rounds=1, **options):
     return simulate(model, clients, strategy, rounds, 6, device="cpu", **options)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("clients", [EQUAL[:1], UNEQUAL])
 @pytest.mark.parametrize("kind", [fedavg, mime])
 def test_clients_that_train_alone_are_tried_alone(clients, kind):
@@ -67,6 +68,7 @@ def test_a_trial_of_one_client_covers_the_components():
     assert "one client at a time" in result.executor
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_mixed", [False, True])
 def test_the_first_pair_is_tried_in_a_later_round(is_mixed):
     given = EQUAL, fedavg(0.1, 1), MixClients.apply if is_mixed else torch.clone, 8

@@ -16,6 +16,8 @@ from tests.support.slots.companions import (
 )
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 METHODS = [name for name in NAMES if strategy_of(name).companion is not None]
 
 

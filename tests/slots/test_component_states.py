@@ -75,6 +75,7 @@ def test_clients_are_chosen_by_their_losses(runtime):
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 def test_what_a_sampling_is_told():
     sim = ragged.simulation(
         replace(local_sgd(LR, 2), sampling=Watched()), rounds=1, faults=DropOut(outages=[[1, 0]])
@@ -88,6 +89,7 @@ def test_what_a_sampling_is_told():
     assert told.losses.shape == (2,) and (told.losses > 0).all()
 
 
+@pytest.mark.extended
 def test_its_state_is_in_checkpoints_and_on_the_server_of_nodes(tmp_path):
     sim = ragged.simulation(BY_LOSS, rounds=6, participation=0.4)
     _, whole, ledger = in_process(sim)
@@ -124,6 +126,7 @@ class Recursive(Correction):
         return direction, Last(x, direction)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", [*RUNTIMES, Vmapped(program="recorded")], ids=str)
 def test_corrections_that_change_with_the_steps(runtime):
     # Clients take different numbers of steps: the state of one that has finished stays.

@@ -121,6 +121,7 @@ STATEFUL = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("slot", "make", "calls"), STATEFUL)
 def test_state_on_self_gives_one_method_in_every_runtime(slot, make, calls):
     models = []
@@ -161,6 +162,7 @@ def test_state_on_self_in_a_cohort_that_is_streamed(monkeypatch):
     assert part.calls == K * H * ROUNDS
 
 
+@pytest.mark.extended
 def test_state_of_the_server_alone_warns_and_keeps_the_trace():
     class Decaying(Counts, OuterSGD):
         def step(self, pseudo_grad, state, info):
@@ -294,12 +296,14 @@ def stacked_and_alone(make):
     return max(map(largest_difference, outcomes, alone(sims())))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [InCorrect, OnServer])
 def test_stacked_runs_keep_their_own_state_on_self(kind):
     with pytest.warns(UserWarning, match="changes self.calls"):
         assert stacked_and_alone(lambda n: kind()) < 1e-12
 
 
+@pytest.mark.extended
 def test_stacked_runs_keep_their_own_attributes_and_networks():
     @dataclass(frozen=True)
     class Taught(Correction):
@@ -334,6 +338,7 @@ class ExchangesOwn(Exchanges):
         return PerClient(x.new_zeros(7))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "kind"),
     [
@@ -349,6 +354,7 @@ def test_reports_and_broadcasts_are_counted_where_models_pass_no_server(method, 
     assert ledger.downlink_bytes - plain.downlink_bytes == K * ROUNDS * (7 * 8 + OVERHEAD)
 
 
+@pytest.mark.extended
 def test_local_only_counts_a_gradient_exchange_and_nothing_without_it():
     class Gathers(Correction):
         requires, needs_gradient_exchange = frozenset(), True
@@ -377,6 +383,7 @@ class Screened(Screening):
         return info.weights @ changes, state
 
 
+@pytest.mark.extended
 def test_a_rule_that_loses_the_example_weights_is_told_the_remedy():
     words = r"mixing=Mean weights all clients equally.*def weigh\(self, counts, steps\)"
     with pytest.warns(UserWarning, match=words):
@@ -392,6 +399,7 @@ def test_a_rule_that_loses_the_example_weights_is_told_the_remedy():
         torch.testing.assert_close(kept, simulate(fedavg(0.1, H)).params, rtol=0, atol=1e-14)
 
 
+@pytest.mark.extended
 def test_no_warning_where_no_weights_are_lost(recwarn):
     simulate(fedavg(0.1, H), sizes=(8, 8), mixing=Mean())
     simulate(fedavg(0.1, H, weights="uniform"), mixing=Mean())
@@ -449,6 +457,7 @@ def defining(base, *names):
     return type("Mine", (base,), {name: lambda self, first, *others: first for name in names})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("slot", "part", "words"),
     [

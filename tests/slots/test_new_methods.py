@@ -24,6 +24,8 @@ from strategies import local_sgd, vrl_sgd
 from tests.support.choices import sample
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)
 LR, H, ROUNDS, LONGEST = 0.05, 3, 7, 2.0

@@ -20,6 +20,7 @@ def on_a_ring(seed: int):
     return neighbour
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("clock", CLOCKS, ids=["constant", "exponential"])
 @pytest.mark.parametrize(("period", "seed"), [(1, 0), (3, 7)])
@@ -32,6 +33,7 @@ def test_pairs_meet_on_a_ring(clock, period, seed):
     assert distance(result.params, x.mean(0)) < 1e-12
 
 
+@pytest.mark.extended
 def test_the_mean_moves_by_progress_alone():
     # A pair on its mean leaves the mean of all where it was: nothing moves without a gradient.
     result = simulate(PROBLEM, ad_psgd(1e-9, 1), ROUNDS)
@@ -40,6 +42,7 @@ def test_the_mean_moves_by_progress_alone():
     assert distance(trained.params, PROBLEM.start) > 1e-2
 
 
+@pytest.mark.extended
 def test_clients_differ_and_come_together():
     # The local optima are further apart than 1.
     result = simulate(PROBLEM, ad_psgd(0.02, 1, graph="complete"), 60, runtime="loop")

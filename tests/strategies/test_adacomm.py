@@ -53,6 +53,7 @@ def test_follows_the_paper(drops, exponent, gamma, block):
     assert len(set(taken)) > 2
 
 
+@pytest.mark.extended
 def test_a_lower_rate_may_lengthen_the_period():
     strategy = adacomm(StepRate(0.02, {6: 0.01}), 12, block=2)
     taken = periods(simulate(TWO_CLIENTS, strategy, 9))
@@ -62,6 +63,7 @@ def test_a_lower_rate_may_lengthen_the_period():
     assert all(a >= b for a, b in pairwise(ignored))
 
 
+@pytest.mark.extended
 def test_blocks_in_simulated_seconds():
     # A round of n local steps lasts n seconds.
     clock = Clock("constant", 1.0, latency_seconds=0.0, bandwidth_bytes=float("inf"))
@@ -73,6 +75,7 @@ def test_blocks_in_simulated_seconds():
     assert all(length >= 16 for length in lengths[:-1])
 
 
+@pytest.mark.extended
 def test_the_train_loss_of_the_runs_evaluations():
     strategy = adacomm(0.02, 12, block=1, loss="train_loss")
     result = simulate(PROBLEM, strategy, ROUNDS, evaluate=Evaluate(every=4))
@@ -84,6 +87,7 @@ def test_the_train_loss_of_the_runs_evaluations():
     assert taken[8] == min(expected, 6) or taken[8] == expected < 12
 
 
+@pytest.mark.extended
 def test_momentum_stays_between_periods():
     strategy = adacomm(0.02, 6, block=2, momentum=0.9)
     result = simulate(PROBLEM, strategy, ROUNDS)

@@ -23,6 +23,7 @@ from tests.support.problems.tokens import (
 WEIGHTS = torch.linspace(0.5, 3.0, CLASSES, dtype=torch.float64)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 @pytest.mark.parametrize("ignored", [(0, 0, 0), (0.0, 0.7, 0.3), (1.0, 0.5, 0.0)])
@@ -34,6 +35,7 @@ def test_is_adamw_on_the_joined_batch(runtime, ignored):
     assert distance([row["local_loss"] for row in result.history], losses) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "loss",
     [

@@ -12,6 +12,7 @@ PROBLEM = least_squares()
 K = len(PROBLEM.sizes)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("period", "ascent"), [(1, "projected"), (4, "exponentiated")])

@@ -50,6 +50,7 @@ def test_legends_have_the_name_of_the_variant(name, optimiser):
     )
 
 
+@pytest.mark.extended
 def test_ri_sgd_is_local_sgd_on_the_redundant_partition():
     given = "model=logistic", "K=4", "H=2", "rounds=2", "strategy.momentum=0.5"
     wrapped = "partition=redundant", "partition@partition.base=dirichlet"

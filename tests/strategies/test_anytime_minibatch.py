@@ -18,6 +18,7 @@ def full(gradient):
     return lambda w, epoch, step: gradient(w)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mu", [0.5, 40.0, float("inf")])
 def test_follows_the_paper(mu):
     clock = Clock(seconds_per_step=SPEEDS)
@@ -29,6 +30,7 @@ def test_follows_the_paper(mu):
     assert distance(result.params, w) < 1e-12
 
 
+@pytest.mark.extended
 def test_mini_batches_and_random_speeds():
     clock, seed, size = Clock("exponential", 0.02), 4, 3
     strategy = anytime_minibatch(0.05, 0.08, 30.0, most=6)
@@ -52,6 +54,7 @@ def test_mini_batches_and_random_speeds():
     assert distance(result.params, w) < 1e-12
 
 
+@pytest.mark.extended
 def test_a_round_takes_its_time_and_the_messages():
     clock = Clock(seconds_per_step=SPEEDS, latency_seconds=0.1, bandwidth_bytes=float("inf"))
     result = simulate(PROBLEM, anytime_minibatch(0.05, 0.09), 3, clock=clock)

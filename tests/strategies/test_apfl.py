@@ -25,6 +25,7 @@ def test_worked_example():
     assert distance(shares, (0.29375, 0.75)) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("learns", [True, False])
@@ -48,6 +49,7 @@ def test_follows_the_paper(runtime, learns):
     assert distance(result.params, shared) < 1e-12
 
 
+@pytest.mark.extended
 def test_without_an_own_share_it_is_fedavg():
     options = {"client_test": PROBLEM.clients, "participation": 0.6, "batch_size": 3}
     mixed = simulate(PROBLEM, apfl(0.05, 4, 0.0, learns=False), ROUNDS, **options)

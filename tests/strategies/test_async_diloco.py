@@ -16,6 +16,7 @@ SECONDS = [0.1, 0.13, 0.2, 0.37, 0.9]
 CLOCK = Clock("exponential", SECONDS, latency_seconds=0.01, bandwidth_bytes=1e4)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(
@@ -36,6 +37,7 @@ def test_is_a_loop_over_events(runtime, size, activation, by_speed, grace):
     assert result.history[-1]["sim_seconds"] == pytest.approx(seconds, abs=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("clock", "grace"), [(Clock(), 0.0), (CLOCK, float("inf"))])
 def test_clients_that_start_together_are_diloco(clock, grace):
     ours, theirs = (

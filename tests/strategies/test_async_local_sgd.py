@@ -47,6 +47,7 @@ def test_equal_clients_are_as_stale_as_there_are_others():
     assert [row["staleness"] for row in result.history[1:]] == [K - 1] * (ROUNDS - 1)
 
 
+@pytest.mark.extended
 def test_behind_a_barrier_it_is_local_sgd():
     strategy = replace(async_local_sgd(0.02, 4), timing=Timing.BARRIER)
     ours = simulate(PROBLEM, strategy, ROUNDS, batch_size=2, seed=1)
@@ -54,12 +55,14 @@ def test_behind_a_barrier_it_is_local_sgd():
     assert distance(ours.params, theirs.params) < 1e-12
 
 
+@pytest.mark.extended
 def test_is_not_local_sgd():
     ours = simulate(PROBLEM, async_local_sgd(0.02, 4), ROUNDS, seed=1)
     theirs = simulate(PROBLEM, local_sgd(0.02, 4), ROUNDS, seed=1)
     assert distance(ours.params, theirs.params) > 1e-3
 
 
+@pytest.mark.extended
 def test_nobody_waits_for_the_slowest():
     clock = Clock("exponential", 0.2, latency_seconds=0.0, bandwidth_bytes=float("inf"))
     ours = simulate(PROBLEM, async_local_sgd(0.02, 1), 30, clock=clock, runtime="loop")
@@ -76,6 +79,7 @@ def test_every_exchange_is_counted():
     assert result.ledger.records[0].steps.tolist() == [2] * K
 
 
+@pytest.mark.extended
 def test_a_lossy_uplink_owes_nothing_in_the_end():
     exact = async_local_sgd(0.05, 2)
     lossy = replace(exact, uplink=TopK(0.3))

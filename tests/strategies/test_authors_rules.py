@@ -41,6 +41,7 @@ OPTIONS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("weights", ["uniform", "examples"])
@@ -51,6 +52,7 @@ def test_sparse_loco_averages_over_senders(runtime, weights):
     assert distance(simulate(PROBLEM, ours, 8, runtime=runtime).params, x) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("chunk", "k"), [(64, 4), (3, 2)])
@@ -70,6 +72,7 @@ def test_demo_finds_the_senders_of_a_full_chunk_in_float32():
         assert torch.equal(found != 0, sent != 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_decoupled_diloco_merges_length_and_direction(runtime):
     ours = decoupled_diloco(0.03, 6, 2, 0, len(G), merge="length_direction")
@@ -87,6 +90,7 @@ def test_decoupled_diloco_averages_embeddings_plainly():
     assert distance(merged, np.array(expected)) < 1e-15
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_local_adam_without_bias_correction(runtime):
     ours = local_adam(0.05, 4, (0.8, 0.9), 0.1, bias_correction=False)
@@ -94,6 +98,7 @@ def test_local_adam_without_bias_correction(runtime):
     assert distance(simulate(PROBLEM, ours, 5, runtime=runtime).params, x) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", sample(RUNTIMES, 2))
 def test_ef21_sends_its_first_gradient_whole(runtime):
     rate, rates = StepRate(0.05, {6: 0.3}), [0.05] * 6 + [0.015] * 6
@@ -104,6 +109,7 @@ def test_ef21_sends_its_first_gradient_whole(runtime):
         assert distance(simulate(PROBLEM, ours, 12, runtime=runtime).params, x) < 1e-12
 
 
+@pytest.mark.extended
 def test_the_ledger_counts_the_whole_first_messages():
     whole, compressed = (
         simulate(PROBLEM, ef21_bc(first_message=first), 4).ledger.records
@@ -117,6 +123,7 @@ def test_the_ledger_counts_the_whole_first_messages():
         assert whole[index].downlink_bytes[0] == compressed[index].downlink_bytes[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", OPTIONS)
 def test_an_option_holds_in_large_cohorts(name):
     strategy = getattr(strategies, name)(**OPTIONS[name])
@@ -125,6 +132,7 @@ def test_an_option_holds_in_large_cohorts(name):
     assert distance(large.params, simulate(LAYERS, strategy, 4).params) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", OPTIONS)
 def test_the_command_line_has_the_option(name):
     given = [f"strategy.{key}={value}" for key, value in OPTIONS[name].items()]

@@ -29,6 +29,7 @@ def scaled_sign(v):
     return np.abs(v).mean() * np.where(v >= 0, 1, -1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "compress"), [({}, scaled_sign), ({"uplink": TopK(0.4)}, largest_three)]
 )

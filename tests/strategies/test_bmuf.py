@@ -5,6 +5,8 @@ from strategies.bmuf import bmuf
 from tests.oracles import bmuf as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 ROUNDS = 6
 

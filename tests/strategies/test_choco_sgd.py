@@ -53,6 +53,7 @@ def test_follows_the_papers(order, period, compressor):
     check(strategy, order, [0.05] * ROUNDS, period, RING, 0.3, theirs)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("nesterov", [False, True])
@@ -65,6 +66,7 @@ def test_momentum_and_a_matrix_of_ones_own(order, nesterov):
     check(strategy, order, rates, 2, PATH, 0.2, top_k(0.4), **on)
 
 
+@pytest.mark.extended
 def test_layers_compressed_by_themselves():
     strategy = choco_sgd(0.05, 1, "ring", 0.3, PerLayer(ScaledSign()))
     signs = per_layer(scaled_sign, (21, 3))
@@ -72,6 +74,7 @@ def test_layers_compressed_by_themselves():
     check(strategy, "mix_first", rates, 1, RING, 0.3, signs, problem=two_layers())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("order", ORDERS)
 def test_step_by_theory(order):
     delta = 3 / 7  # TopK(0.4) keeps three of seven coordinates.

@@ -29,6 +29,7 @@ def test_clients_stay_different():
     assert float((models - models.mean(0)).abs().max()) > 1e-2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("compressor", [TopK(0.4), QSGD(2)], ids=repr)
 def test_a_lossy_uplink_leaves_nothing_behind(compressor):
     # With gradients that do not depend on the model, everybody's progress is known beforehand.

@@ -49,6 +49,7 @@ def test_follows_the_paper(period, order, auxiliary):
     assert distance(result.server_state.mixing.models, X[K:]) < 1e-12
 
 
+@pytest.mark.extended
 def test_matrices_that_take_turns_and_momentum():
     matrices = np.stack([stochastic(K, seed) for seed in range(3)])
     strategy = cooperative_sgd(0.02, 3, matrices, momentum=0.8)

@@ -27,6 +27,7 @@ def check(strategy, rates, period, resets, reset, step, beta=0.0, problem=PROBLE
     assert distance(result.server_state.anchor[0], (x - e)[0]) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("resets", [1, 3])
@@ -40,6 +41,7 @@ def test_follows_the_paper(period, resets, step, reset):
     check(strategy, [0.05] * ROUNDS, period, resets, theirs_reset, theirs)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("period", [1, 3])
 def test_momentum_form(period):
     strategy = cser(0.02, period, 2, TopK(0.3), TopK(0.6), momentum=0.8)
@@ -51,12 +53,14 @@ def test_the_error_is_in_model_units_when_the_rate_drops():
     check(strategy, [0.05] * 3 + [0.005] * 4, 1, 2, top_k(0.3), top_k(0.3))
 
 
+@pytest.mark.extended
 def test_per_layer():
     strategy = cser(0.05, 2, 2, PerLayer(ScaledSign()), PerLayer(TopK(0.3)))
     step, reset = per_layer(scaled_sign, (21, 3)), per_layer(top_k(0.3), (21, 3))
     check(strategy, [0.05] * ROUNDS, 2, 2, reset, step, problem=two_layers())
 
 
+@pytest.mark.extended
 def test_the_second_message_is_paid_for_when_it_is_sent():
     result = simulate(PROBLEM, cser(0.05, 1, 3, TopK(0.3), TopK(0.6)), ROUNDS)
     sent = [int(record.uplink_bytes[0]) for record in result.ledger.records]
@@ -66,6 +70,7 @@ def test_the_second_message_is_paid_for_when_it_is_sent():
     assert alone == len(PROBLEM.sizes) * large > len(PROBLEM.sizes) * small
 
 
+@pytest.mark.extended
 def test_an_unbiased_compressor_does_not_blow_the_error_up():
     strategy = cser(0.02, 1, 2, RandomK(0.2), RandomK(0.2))
     errors = simulate(PROBLEM, strategy, 60).client_states.mixing.error

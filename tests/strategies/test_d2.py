@@ -23,6 +23,7 @@ from tests.support.strategies.decentralized import (
 from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("graph", "count", "lazy"),
     [
@@ -43,12 +44,14 @@ def test_follows_the_paper(graph, count, lazy):
     assert ("(W + I) / 2" in strategy.mixing.describe(count)) == lazy
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("base", [{}, {"momentum": 0.6, "nesterov": True, "weight_decay": 0.1}])
 def test_on_the_complete_graph_it_is_minibatch_sgd(base):
     assert gap(PROBLEM, d2(0.02, "complete", **base), minibatch_sgd(0.02, **base)) < EXACT
     assert gap(PROBLEM, d2(0.02, "ring", **base), minibatch_sgd(0.02, **base)) > DIFFERENT
 
 
+@pytest.mark.extended
 def test_reaches_the_minimum_on_a_graph_with_a_low_eigenvalue():
     assert from_the_minimum(d2(0.2, "hypercube"), 250, (9,) * 8) < 1e-10
 

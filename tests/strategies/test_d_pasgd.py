@@ -48,6 +48,7 @@ def test_follows_the_rule_node_by_node(period, name):
     assert distance(result.client_params, x) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_momentum_stays_with_the_client(nesterov):
     strategy = d_pasgd(0.02, 3, "ring", momentum=0.9, nesterov=nesterov)
@@ -65,6 +66,7 @@ def test_bytes_follow_the_links():
     assert (star.downlink_bytes == star.uplink_bytes).all()
 
 
+@pytest.mark.extended
 def test_many_clients_follow_the_rule_and_count_their_messages():
     problem = constant_gradients(np.random.default_rng(0).standard_normal((1100, 3)))
     neighbours = [[i - 1, (i + 1) % 1100] for i in range(1100)]

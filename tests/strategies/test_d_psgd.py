@@ -10,6 +10,7 @@ K, P = len(PROBLEM.sizes), len(PROBLEM.start)
 ROUNDS = 8
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("order", ["adapt_then_combine", "combine_then_adapt"])
 def test_follows_the_paper(order):
     result = simulate(PROBLEM, d_psgd(0.05, "ring", order), ROUNDS)

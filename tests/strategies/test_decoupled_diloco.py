@@ -6,6 +6,8 @@ from strategies import decoupled_diloco, streaming_diloco
 from tests.oracles.diloco_variants import decoupled
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 THIRDS = [[0, 1, 2], [3, 4, 5], [6]]
 CLOCK = Clock(seconds_per_step=[1, 2, 3, 4, 20], latency_seconds=0.25, bandwidth_bytes=np.inf)

@@ -22,6 +22,7 @@ from tests.support.strategies_in_conf import composed
 PROBLEM, SHAPES = two_layers(), [(3, 7), (1, 3)]
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("chunk", "k", "beta", "decay"), [(64, 4, 0.999, 0.0), (3, 2, 0.7, 0.3)])
@@ -35,6 +36,7 @@ def test_follows_the_paper(runtime, chunk, k, beta, decay):
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 def test_two_bits_carry_the_broadcast_exactly():
     dense, packed = (simulate(PROBLEM, one, 9) for one in (demo(), demo(downlink=TernGrad())))
     assert distance(dense.params, packed.params) == 0

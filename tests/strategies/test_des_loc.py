@@ -17,6 +17,8 @@ from tests.support.problems import ragged
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.strategies_in_conf import composed
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 LR, H = 0.05, 4
 

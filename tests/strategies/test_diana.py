@@ -13,6 +13,8 @@ from tests.support.strategies.shifted import (
     random_k,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("alpha", [None, 0.2])
 def test_diana_follows_the_paper(alpha):

@@ -15,6 +15,7 @@ PROBLEM = least_squares()
 ROUNDS = 6
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("period", [1, 4])
 def test_follows_the_paper(period):
     result = simulate(PROBLEM, diloco(0.03, period), ROUNDS)
@@ -25,6 +26,7 @@ def test_follows_the_paper(period):
     assert distance(result.client_params, [x] * 5) < 1e-12
 
 
+@pytest.mark.extended
 def test_every_hyperparameter_counts():
     strategy = diloco(
         StepRate(0.05, {3: 0.2}),
@@ -40,6 +42,7 @@ def test_every_hyperparameter_counts():
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 def test_clients_may_count_by_their_examples():
     result = simulate(PROBLEM, diloco(0.03, 4, weights="examples"), ROUNDS)
     rates, betas = [0.03] * ROUNDS, (0.9, 0.95)
@@ -50,6 +53,7 @@ def test_clients_may_count_by_their_examples():
     assert distance(result.params, simulate(PROBLEM, diloco(0.03, 4), ROUNDS).params) > 1e-4
 
 
+@pytest.mark.extended
 def test_a_schedule_of_the_outer_step_size_counts_rounds():
     weight = torch.tensor(PROBLEM.start)
     outer = torch.optim.SGD([weight], 0.7, momentum=0.9, nesterov=True)

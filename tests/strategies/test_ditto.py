@@ -25,6 +25,7 @@ def test_worked_example(pull, expected):
     assert distance(of_each(two_steps, vector(0.5), vector(3.0)), expected) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("pull", "own_lr"), [(0.0, None), (0.7, None), (2.0, 0.03)])

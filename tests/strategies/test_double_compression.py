@@ -47,6 +47,7 @@ def test_follows_the_paper(period, up, down):
     check(strategy, [0.05] * ROUNDS, period, theirs_up, theirs_down)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("buffers", ["keep", "reset", "average"])

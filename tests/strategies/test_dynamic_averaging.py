@@ -23,6 +23,7 @@ def expected(period, threshold, momentum=0.0, nesterov=False, lr=0.02):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("threshold", [0.0, 0.05, 0.4, 1e9])
@@ -44,6 +45,7 @@ def test_the_thresholds_above_average_always_sometimes_and_never():
     assert {int(alarms.sum()) for alarms in rounds[1]} >= {0, 1}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("threshold", [pytest.param(0.0, marks=pytest.mark.slow), 0.05, 0.4, 1e9])
 def test_bytes_are_those_of_the_words_and_models_that_the_protocol_sends(threshold):
     result = simulate(PROBLEM, dynamic_averaging(0.02, 4, threshold), ROUNDS)
@@ -62,6 +64,7 @@ def test_bytes_are_those_of_the_words_and_models_that_the_protocol_sends(thresho
     assert result.history[-1]["downlink_bytes"] == result.ledger.downlink_bytes
 
 
+@pytest.mark.extended
 def test_calm_rounds_are_short():
     far, near = (simulate(PROBLEM, dynamic_averaging(0.02, 4, t), 3) for t in (0.0, 1e9))
     assert far.history[-1]["sim_seconds"] > near.history[-1]["sim_seconds"]

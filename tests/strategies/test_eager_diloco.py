@@ -10,6 +10,7 @@ from tests.support.problems.least_squares import RUNTIMES, distance, least_squar
 PROBLEM = least_squares()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_follows_the_paper(runtime):
     result = simulate(PROBLEM, eager_diloco(0.03, 4), 6, runtime=runtime)
@@ -24,6 +25,7 @@ def test_with_one_client_it_is_diloco_to_the_bit():
     assert torch.equal(*ends)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("latency", "seconds"), [(1.0, 4.0), (3.0, 6.0)])
 def test_the_bytes_of_diloco_travel_during_the_steps(latency, seconds):
     clock = Clock(seconds_per_step=1.0, latency_seconds=latency, bandwidth_bytes=np.inf)

@@ -49,6 +49,7 @@ def test_alpha_beyond_stability_is_refused_once_k_is_known():
         simulate(PROBLEM, easgd(0.1, 4, 0.34), 1, runtime="loop")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("clock", CLOCKS, ids=["constant", "exponential"])
 def test_asynchronous_clients_pull_when_they_are_done(clock):
     strategy = easgd(0.02, 4, 0.1, timing="asynchronous")

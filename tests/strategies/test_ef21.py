@@ -18,6 +18,8 @@ from tests.support.strategies.shifted import (
     random_k,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     ("ours", "theirs"),

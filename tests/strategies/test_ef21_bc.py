@@ -19,6 +19,8 @@ from tests.support.strategies.shifted import (
     random_k,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     ("ours", "theirs"),

@@ -22,6 +22,7 @@ def check(strategy, rates, period, sizes=SIZES, **options):
     assert distance(-result.client_states.uplink.residual, e) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
@@ -51,6 +52,7 @@ def test_feedback_is_not_wrapped_twice():
     assert ef_sign_sgd().uplink == ErrorFeedback(PerLayer(ScaledSign()))
 
 
+@pytest.mark.extended
 def test_it_is_error_feedback_with_another_compressor():
     one, other = ef_sign_sgd(0.02, 3, TopK(0.3)), qsparse_local_sgd(0.02, 3, TopK(0.3))
     ends = [simulate(PROBLEM, strategy, ROUNDS).params for strategy in (one, other)]

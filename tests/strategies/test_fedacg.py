@@ -8,6 +8,8 @@ from strategies import bmuf, fedacg, fedprox
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.strategies.samplings import StatedChances
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 LR, H = 0.05, 4
 

@@ -34,6 +34,7 @@ def test_worked_example():
     assert state.weights.item() == 0 and companion.start(state, vector(1.0)).item() == 2
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("steps", "last_tensors", "first"), [(1, 0, 0), (3, 1, 21)])
@@ -73,6 +74,7 @@ def learn_blend(problem, client, round_index, shared, last, weights, is_first):
     return weights, len(losses)
 
 
+@pytest.mark.extended
 @every_pair
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("participation", [1.0, 0.6])
@@ -116,6 +118,7 @@ def test_passes_end_without_convergence_and_leave_the_lower_layers():
     assert next(losses) == 100 and state.weights.tolist() == pytest.approx([1, 0.9], abs=1e-5)
 
 
+@pytest.mark.extended
 def test_evaluation_scores_the_adapted_models_and_does_not_change_training():
     problem, strategy = repeated_rows(), fedala(0.05, 4)
     often, once = (
@@ -130,6 +133,7 @@ def test_evaluation_scores_the_adapted_models_and_does_not_change_training():
         pickle.loads(pickle.dumps(once)).client_model(0)
 
 
+@pytest.mark.extended
 def test_a_call_of_release_5_resumes_with_single_steps(tmp_path, monkeypatch):
     former = fedala(0.05, 4, weight_steps=1)
     with monkeypatch.context() as patch:
@@ -142,6 +146,7 @@ def test_a_call_of_release_5_resumes_with_single_steps(tmp_path, monkeypatch):
         assert torch.equal(resumed.params, simulate(PROBLEM, former, rounds).params)
 
 
+@pytest.mark.extended
 def test_without_steps_of_the_weights_it_is_fedavg():
     # Batched products round otherwise where clients share their start.
     options = {"participation": 0.6, "batch_size": 3, "runtime": Loop()}

@@ -8,6 +8,7 @@ PROBLEM = least_squares()
 LR, H = 0.05, 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_follows_the_paper(runtime):
     eta, beta1, beta2, eps = 0.2, 0.8, 0.5, 0.01

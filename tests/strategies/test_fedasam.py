@@ -35,6 +35,7 @@ def test_biases_move_by_the_plain_distance():
     assert distance(direction_at([1.0, 0.2], one_of_each), expected) < 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_follows_the_paper(runtime):
     problem = two_layers()

@@ -18,6 +18,7 @@ TRUST = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["0.0-constant-constant"])
 @pytest.mark.parametrize("clock", CLOCKS, ids=["constant", "exponential"])
 @pytest.mark.parametrize("staleness", TRUST)
@@ -39,6 +40,7 @@ def test_the_functions_of_the_staleness():
     assert hinge.trust(ages).tolist() == pytest.approx([1, 1, 1 / 41])
 
 
+@pytest.mark.extended
 def test_alone_it_is_local_sgd_and_a_buffer_of_one():
     alone = least_squares((6,))
     ours = simulate(alone, fedasync(0.05, 3, 1.0), ROUNDS)

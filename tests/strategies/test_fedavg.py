@@ -8,6 +8,8 @@ from tests.oracles import fedavg as oracle
 from tests.support.choices import every_pair
 from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 ROUNDS = 5
 

@@ -18,6 +18,7 @@ K = len(PROBLEM.sizes)
 ROUNDS = 6
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("clock", CLOCKS, ids=["constant", "exponential"])
 @pytest.mark.parametrize(("size", "momentum"), [(1, 0.0), (2, 0.0), (3, 0.9), (7, 0.0)])
@@ -47,6 +48,7 @@ def test_three_changes_of_the_reference():
     assert [leaf.item() for leaf in state] == [0, 0]
 
 
+@pytest.mark.extended
 def test_a_buffer_for_everyone_and_equal_speeds_are_fedavg():
     ours = simulate(PROBLEM, fedbuff(0.05, 4, K), ROUNDS, batch_size=2, seed=1, clock=CLOCKS[0])
     theirs = simulate(PROBLEM, fedavg(0.05, 4, weights="uniform"), ROUNDS, batch_size=2, seed=1)
@@ -54,6 +56,7 @@ def test_a_buffer_for_everyone_and_equal_speeds_are_fedavg():
     assert {row["staleness"] for row in ours.history} == {0}
 
 
+@pytest.mark.extended
 def test_the_servers_optimiser_steps_with_the_buffer_and_not_with_arrivals():
     theirs = fedopt(0.05, 4, weights="uniform")
     ours = replace(fedbuff(0.05, 4, K), outer=theirs.outer)
@@ -66,6 +69,7 @@ def test_the_server_waits_for_a_full_buffer():
     assert distance(moved[0], PROBLEM.start) == 0 < distance(moved[1], PROBLEM.start)
 
 
+@pytest.mark.extended
 def test_behind_a_barrier_a_cohort_fills_the_buffer():
     strategy = replace(fedbuff(0.05, 4, K), timing=Timing.BARRIER)
     ours = simulate(PROBLEM, strategy, ROUNDS)

@@ -10,6 +10,7 @@ PROBLEM = least_squares()
 LR, H = 0.05, 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("alpha", [0.1, 0.7])
 def test_follows_the_paper(runtime, alpha):

@@ -12,6 +12,7 @@ PROBLEM = least_squares()
 ROUNDS = 6
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 5])
 @pytest.mark.parametrize("alpha", [0.05, 1.0])
@@ -26,6 +27,7 @@ def test_follows_the_paper(period, alpha, participation):
     assert distance(result.client_states.correction.own, g) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("link", ["uplink", "downlink"])
 def test_h_stays_the_mean_of_the_clients_terms_behind_a_lossy_link(link):
     strategy = replace(feddyn(0.05, 4, 0.5), **{link: ErrorFeedback(TopK(0.3))})

@@ -29,6 +29,7 @@ def test_three_clients_of_the_reference(rows, eps, factor):
     assert distance(mixing.consensus(state, start + move), start[0] + move[0] / 2) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("weights", ["uniform", "examples"])
 def test_follows_the_paper(runtime, weights):

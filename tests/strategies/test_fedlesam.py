@@ -21,6 +21,7 @@ def test_a_perturbation_of_the_reference():
     assert distance(at - start, [0.03, -0.04]) < 1e-8
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_follows_the_paper(runtime):
     options = {"runtime": runtime, "participation": 0.6}
@@ -41,6 +42,7 @@ def test_follows_the_paper(runtime):
     assert distance(result.client_states.correction.last, last) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("rho", "rounds"), [(0.0, 3), (RHO, 1)])
 def test_at_distance_zero_and_in_the_first_round_it_is_fedavg_to_the_bit(rho, rounds):
     ours, theirs = (

@@ -25,6 +25,7 @@ def test_two_clients_of_the_reference():
     assert distance(simulate(toy, fedlin(0.1, 2), 1).params, [1.19]) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("weights", ["uniform", "examples"])
@@ -54,6 +55,7 @@ def test_a_single_step_is_gradient_descent():
     assert distance(simulate(PROBLEM, fedlin(0.05, 1), 4).params, x) < 1e-12
 
 
+@pytest.mark.extended
 def test_it_stays_at_the_optimum_where_fedavg_leaves_it():
     a, b = np.concatenate(PROBLEM.features), np.concatenate(PROBLEM.targets)[:, 0]
     there = replace(PROBLEM, start=np.linalg.lstsq(a, b, rcond=None)[0])

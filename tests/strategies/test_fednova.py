@@ -19,6 +19,7 @@ ROUNDS = 5
 TAU = [math.ceil(2 * n / 4) for n in PROBLEM.sizes]
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("weights", ["examples", "uniform"])
 @pytest.mark.parametrize(
@@ -43,6 +44,7 @@ def test_follows_the_paper(weights, momentum, mu, server_momentum):
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mu", [0.0, 1.0])
 def test_nesterov_momentum_has_a_length_of_its_own(mu):
     strategy = fednova(0.05, epochs=2, momentum=0.6, mu=mu, nesterov=True)

@@ -10,6 +10,7 @@ ROUNDS = 8
 OPTIMISERS = {"sgd": 0.5, "adam": 0.1, "yogi": 0.1, "adagrad": 0.1}
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("weights", ["examples", "uniform"])
@@ -36,6 +37,7 @@ def test_follows_the_paper(period, weights, optimiser):
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("optimiser", OPTIMISERS)
 @pytest.mark.parametrize("v0", [0.0, 0.01])

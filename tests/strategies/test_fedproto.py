@@ -84,6 +84,7 @@ def linear() -> nn.Module:
     return model
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("weights", "momentum"), [("uniform", 0.9), ("examples", 0.0)])
@@ -102,6 +103,7 @@ def test_follows_the_paper(runtime, weights, momentum):
         assert distance(found["1.weight"], own[1]) < 1e-9
 
 
+@pytest.mark.extended
 def test_clients_count_by_the_examples_that_they_have_and_not_by_those_of_a_step():
     """Four of 8 examples, whose features are 1, and four of 40 with 2."""
     clients = [(torch.full((n, 4), value), torch.zeros(n).long()) for n, value in ((8, 1), (40, 2))]
@@ -123,6 +125,7 @@ def test_clients_count_by_the_examples_that_they_have_and_not_by_those_of_a_step
     assert found == pytest.approx({"uniform": 1.5, "examples": (8 + 2 * 40) / 48}, rel=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("correction", [Proximal(0.5), SharpnessAware(0.05)], ids=str)
 def test_a_correction_does_not_weigh_features(correction):
     given = {"device": "cpu", "dtype": torch.float64, "evaluate": Evaluate(clients=False)}
@@ -133,6 +136,7 @@ def test_a_correction_does_not_weigh_features(correction):
     assert torch.equal(plain, corrected)
 
 
+@pytest.mark.extended
 def test_without_the_term_it_is_local_training_and_sends_class_means():
     given = {"device": "cpu", "dtype": torch.float64, "participation": 0.6}
     ours, alone = (
@@ -143,6 +147,7 @@ def test_without_the_term_it_is_local_training_and_sends_class_means():
     assert alone.ledger.uplink_bytes == 0
 
 
+@pytest.mark.extended
 def test_only_gradients_are_clipped():
     """A bound that no gradient reaches, and every sum of features does."""
     given = {"device": "cpu", "dtype": torch.float64}

@@ -6,6 +6,8 @@ from strategies.fedprox import fedprox
 from tests.oracles import fedprox as oracle
 from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 ROUNDS = 5
 

@@ -25,6 +25,7 @@ def test_at_an_optimum_there_is_no_worse_direction():
     assert direction_at([0.0, 0.0], SharpnessAware(0.05)).tolist() == [0.0, 0.0]
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("rho", "participation"), [(0.05, 1.0), (0.5, 0.6)])
@@ -37,6 +38,7 @@ def test_follows_the_paper(runtime, rho, participation):
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_at_distance_zero_it_is_fedavg_to_the_bit(runtime):
     problem, options = least_squares(), {"batch_size": 2, "runtime": runtime}

@@ -5,6 +5,8 @@ import torch
 from strategies import feddyn, fedsmoo
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = two_layers()
 LR, H = 0.05, 4
 

@@ -11,6 +11,7 @@ PROBLEM = two_layers()
 LR, H = 0.05, 4
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("share", [1.0, 0.3])
@@ -33,6 +34,7 @@ def test_follows_the_paper(runtime, share):
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 def test_at_distance_zero_it_is_feddyn_to_the_bit():
     ours, theirs = (
         simulate(PROBLEM, one, 3, batch_size=2)

@@ -10,6 +10,8 @@ from tests.support.strategies.samplings import (
     StatedChances,
 )
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 LR, H = 0.05, 4
 

@@ -23,6 +23,8 @@ from tests.support.problems.adapted import (
 from tests.support.problems.least_squares import RUNTIMES
 from tests.support.problems.ragged import ragged_clients, small_model
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_the_weight_moves_by_the_mean_of_the_clients(runtime):

@@ -24,6 +24,7 @@ def losses_after(steps, lr, x):
     return np.mean(found)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("steps", "own_lr"), [(0, None), (3, None), (5, 0.02)])
@@ -35,6 +36,7 @@ def test_clients_take_steps_before_they_are_evaluated(runtime, steps, own_lr):
     assert row["global_client_loss_mean"] == pytest.approx(shared, rel=1e-12)
 
 
+@pytest.mark.extended
 def test_the_shared_model_is_that_of_fedavg():
     tuned = evaluated(fine_tuned(0.05, 4, momentum=0.9), participation=0.6, batch_size=3)
     plain = evaluated(fedavg(0.05, 4, momentum=0.9), participation=0.6, batch_size=3)

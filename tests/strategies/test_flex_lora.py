@@ -18,6 +18,8 @@ from tests.support.problems.adapted import (
     simulate,
 )
 
+pytestmark = pytest.mark.extended
+
 
 def best(product, rank=RANK):
     u, values, v = np.linalg.svd(product, full_matrices=False)

@@ -27,6 +27,8 @@ from tests.support.problems.adapted import (
 from tests.support.problems.ragged import model_for, simulation
 from tests.support.runs import final
 
+pytestmark = pytest.mark.extended
+
 RANKS = [1, 3, 2, 1, 3]
 
 

@@ -13,6 +13,8 @@ from tests.oracles.regions import halos as oracle
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 from tests.support.strategies.timing import away
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 K, SIZE = len(PROBLEM.sizes), OVERHEAD + 8 * len(PROBLEM.start)
 CLOCK = RegionClock("exponential", [0.1, 0.13, 0.2, 0.37, 0.9], 0.01, 1e4)

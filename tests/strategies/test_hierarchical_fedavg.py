@@ -26,6 +26,7 @@ def column(result, name):
     return [row[name] for row in result.history]
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["2-listed0-examples-0.4-vmapped"])
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("participation", [1.0, 0.4])
@@ -47,6 +48,7 @@ def test_is_means_of_means(runtime, participation, regions, listed, weights):
         assert column(result, name) == [t // 3 * len(models) * SIZE for t in range(1, 9)]
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("participation", [1.0, 0.6])
 @pytest.mark.parametrize(("regions", "every"), [(1, 3), (3, 1)])
@@ -83,6 +85,7 @@ def test_seconds_are_those_computed_by_hand():
     assert column(result, "sim_seconds") == [3.5, 13, 16.5, 26]
 
 
+@pytest.mark.extended
 def test_a_stored_ledger_gives_the_seconds_of_a_run_under_another_clock(tmp_path):
     other = RegionClock("exponential", [0.1, 0.3], region_latency_seconds=[2.0, 0.1], spread=0.5)
     first, second = (

@@ -64,6 +64,7 @@ def test_the_first_changes_make_the_models():
     assert distance(result.server_state.anchor[:, 0], [0.925, 1.35]) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("participation", [1.0, 0.6])
 def test_follows_the_paper(participation):
     problem, centres = least_squares(), [np.full(7, at) for at in (-1.0, 0.0, 1.0)]
@@ -85,6 +86,7 @@ def test_follows_the_paper(participation):
     assert distance(result.server_state.anchor, centres) < 1e-12
 
 
+@pytest.mark.extended
 def test_one_cluster_is_fedavg_to_the_bit():
     options = {"batch_size": 3, "participation": 0.6}
     problem = least_squares()

@@ -15,6 +15,7 @@ from tests.support.strategies.decentralized import PROBLEM, from_the_minimum, se
 from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("graph", ["ring", "star", "one_peer_exponential"])
@@ -26,6 +27,7 @@ def test_follows_the_paper(runtime, graph):
     assert distance(result.server_state.correction.value, corrections) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "base",
     [
@@ -49,6 +51,7 @@ def test_a_message_has_two_vectors():
     assert sent(k_gt(0.02)) == [2 * (OVERHEAD + 2 * 7 * 8)] * 5
 
 
+@pytest.mark.extended
 def test_in_a_chain_each_client_still_has_its_own_correction():
     alone = k_gt(0.02, 4)
     assert gap(PROBLEM, alone, replace(alone, correction=Chain(Proximal(0), alone.correction))) == 0

@@ -4,6 +4,8 @@ from strategies import local_adam
 from tests.oracles.local_adam import local_adam as oracle
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 LR, H = 0.05, 4
 

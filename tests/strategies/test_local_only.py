@@ -27,6 +27,7 @@ def test_clients_that_wait_keep_their_models():
     assert moved.sum() == 2 and result.ledger.uplink_bytes == 0
 
 
+@pytest.mark.extended
 def test_running_statistics_stay_with_their_client():
     model = nn.Sequential(nn.Linear(5, 4), nn.BatchNorm1d(4), nn.Linear(4, 3))
     result = fedlocal.simulate(model, ragged_clients(), local_only(), 2, 4)

@@ -26,6 +26,7 @@ def test_follows_the_paper(period, weights):
     assert distance(result.client_params, [x] * len(PROBLEM.sizes)) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("buffers", ["keep", "reset", "average"])
 @pytest.mark.parametrize("nesterov", [False, True])
@@ -44,6 +45,7 @@ def test_the_three_treatments_of_buffers_differ():
     assert distance(ends[1], ends[2]) > 1e-3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_weight_decay_joins_the_gradient(momentum):
     strategy = local_sgd(0.02, 4, momentum=momentum, weight_decay=0.3)
@@ -52,6 +54,7 @@ def test_weight_decay_joins_the_gradient(momentum):
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_every_rate_drop_multiplies_the_rate(momentum):
     strategy = local_sgd(StepRate(0.05, {2: 0.5, 4: 0.2}), 4, momentum=momentum)

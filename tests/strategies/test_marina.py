@@ -19,6 +19,8 @@ from tests.support.strategies.shifted import (
     random_k,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(("probability", "batch_size"), [(None, None), (0.3, 2)])
 def test_marina_follows_the_paper_and_counts_its_full_rounds(probability, batch_size):

@@ -5,6 +5,8 @@ from fedlocal.slots.inner import ExponentialRate
 from strategies import fedavg, mifa
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 LR, H = 0.05, 4
 

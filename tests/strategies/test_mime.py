@@ -40,6 +40,7 @@ def data():
     return PROBLEM.features, PROBLEM.targets
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("lite", [False, True])
 @pytest.mark.parametrize(

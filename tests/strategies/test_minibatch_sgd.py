@@ -5,6 +5,8 @@ from strategies.minibatch_sgd import minibatch_sgd
 from tests.oracles import minibatch_sgd as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 
 

@@ -5,6 +5,8 @@ import torch
 from strategies import fedcm, fedsam, mofedsam
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = two_layers()
 LR, H = 0.05, 4
 

@@ -22,6 +22,7 @@ def nearest(values, t):
     return np.round(64 * values) / 64
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("quantise", "delta"), [(stochastic, 1 / 64), (nearest, 1 / 128)])
 def test_follows_the_paper(quantise, delta):
     result = simulate(

@@ -11,6 +11,8 @@ from strategies import ad_psgd, choco_sgd, d_psgd, diloco, noloco
 from tests.oracles import diloco_variants as oracle
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 
 

@@ -32,6 +32,7 @@ def refusal(name: str, option: str, value: Any) -> str:
     return line
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", NAMES)
 def test_text_infinity_and_nan_are_refused(name):
     options = [

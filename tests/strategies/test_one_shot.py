@@ -4,6 +4,8 @@ from strategies.one_shot import one_shot
 from tests.oracles import one_shot as oracle
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 
 

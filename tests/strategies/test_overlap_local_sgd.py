@@ -33,6 +33,7 @@ def test_follows_the_paper(period, alpha, momentum, local_momentum, nesterov):
     assert distance(z, coming) > 1e-4
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [1, 4])
 @pytest.mark.parametrize("alpha", [0.6, 0.1])
@@ -44,6 +45,7 @@ def test_without_momentum_the_coming_anchor_is_the_mean(period, alpha):
     assert distance(result.params, history[-1][2][0]) < 1e-12
 
 
+@pytest.mark.extended
 def test_a_round_lasts_as_long_as_the_slower_of_compute_and_travel():
     size = len(PROBLEM.start)
     # 8 bytes a number, 32 of header, both ways.
@@ -68,6 +70,7 @@ def test_a_lossy_uplink_ends_where_an_exact_one_does():
         assert distance(one.server_state.anchor, exact.server_state.anchor) < 0.02
 
 
+@pytest.mark.extended
 def test_an_exact_uplink_is_no_uplink():
     named = simulate(PROBLEM, overlap_local_sgd(0.02, 4, uplink=Identity()), ROUNDS)
     plain = simulate(PROBLEM, overlap_local_sgd(0.02, 4), ROUNDS)

@@ -43,6 +43,7 @@ def pairs(client, steps, size, t):
         yield first, second, 2 * a[halves[0]].T @ a[halves[0]] / len(halves[0])
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["5-difference-vmapped"])
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("form", ["first_order", "difference"])
@@ -70,6 +71,7 @@ def test_follows_the_paper(runtime, form, size):
         assert result.history[-1]["client_loss_mean"] == pytest.approx(np.mean(losses), rel=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", ["first_order", "difference"])
 def test_without_a_look_ahead_it_is_fedavg(form):
     # Both mini-batches of a step have the gradient of all examples.

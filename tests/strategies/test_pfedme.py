@@ -21,6 +21,7 @@ def test_worked_example(server_lr, expected):
     assert distance(result.params, [expected]) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("weight_decay", [0.0, 0.1])
@@ -43,6 +44,7 @@ def test_follows_the_paper(runtime, weight_decay):
     assert distance(result.params, shared) < 1e-12
 
 
+@pytest.mark.extended
 def test_with_a_strong_pull_it_is_fedavg():
     near = simulate(PROBLEM, pfedme(0.05, 4, 1e6, 10, 1e-6), ROUNDS)
     assert distance(near.params, simulate(PROBLEM, fedavg(0.05, 4), ROUNDS).params) < 1e-4

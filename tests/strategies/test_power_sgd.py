@@ -8,6 +8,8 @@ from tests.oracles import power_sgd as oracle
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate
 from tests.support.problems.matrices import SHAPES, many_outputs
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = many_outputs()
 ROUNDS = 8
 LR = 0.02

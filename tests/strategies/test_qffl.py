@@ -19,6 +19,7 @@ PROBLEM = least_squares()
 K = len(PROBLEM.sizes)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(("period", "q"), [(1, 1.0), (4, 0.1), (4, 5.0)])
@@ -42,6 +43,7 @@ def test_two_clients_of_the_reference(q, moved):
     assert move.item() == pytest.approx(moved, abs=5e-5)
 
 
+@pytest.mark.extended
 def test_without_fairness_it_is_fedavg():
     ours = simulate(PROBLEM, qffl(0.05, 4, 0.0), 5, batch_size=2, seed=1)
     theirs = simulate(PROBLEM, fedavg(0.05, 4, weights="uniform"), 5, batch_size=2, seed=1)

@@ -10,6 +10,8 @@ from tests.support.problems.least_squares import distance, simulate
 from tests.support.strategies.decentralized import PROBLEM, RATE, RATES, ROUNDS, sent
 from tests.support.strategies.gaps import EXACT, client_gap
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_follows_the_paper(nesterov):

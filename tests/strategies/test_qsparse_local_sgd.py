@@ -7,6 +7,8 @@ from tests.oracles import qsparse_local_sgd as oracle
 from tests.oracles.compressors import per_layer, scaled_sign, top_k
 from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 ROUNDS = 6
 

@@ -21,6 +21,7 @@ from tests.support.strategies.decentralized import (
 from tests.support.strategies.gaps import EXACT, gap
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("graph", "count"),
     [("binary_tree", 10), ("chain", 5), ("chain", 100), ("star", 5), ("chain", 1)],
@@ -37,6 +38,7 @@ def test_two_clients_are_minibatch_sgd():
     assert gap(pair, relay_sgd(0.02, momentum=0.5), minibatch_sgd(0.02, momentum=0.5)) < EXACT
 
 
+@pytest.mark.extended
 def test_reaches_the_minimum():
     assert from_the_minimum(relay_sgd(0.3), 250) < 1e-10
 

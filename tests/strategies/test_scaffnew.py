@@ -10,6 +10,7 @@ from tests.support.strategies_in_conf import strategy_of
 PROBLEM = least_squares()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("period", "weights"), [(4, "uniform"), (2.5, "examples")])
 def test_follows_the_paper(period, weights):
     result = simulate(PROBLEM, scaffnew(0.05, period, seed=1, weights=weights), 8)
@@ -30,6 +31,7 @@ def test_with_probability_one_it_is_gradient_descent():
     assert distance(simulate(PROBLEM, scaffnew(0.05, 1), 8).params, x) < 1e-12
 
 
+@pytest.mark.extended
 def test_reaches_the_minimum_of_unequal_quadratics():
     problem = least_squares((6, 9, 8), dim=3, spread=3.0)
     x = simulate(problem, scaffnew(0.1, 5), 120).params.numpy()

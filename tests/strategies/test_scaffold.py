@@ -16,6 +16,7 @@ PROBLEM = least_squares()
 ROUNDS = 6
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["0.4-4-0.6-II"])
 @pytest.mark.parametrize("option", ["I", "II"])
 @pytest.mark.parametrize(("period", "server_lr"), [(1, 1.0), (4, 1.0), (4, 0.6)])
@@ -33,6 +34,7 @@ def test_follows_the_paper(option, period, server_lr, participation):
     assert distance(result.client_states.correction.own, c_i) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("option", ["I", "II"])
 def test_mini_batches_give_option_i_its_full_gradient(option):
     problem = repeated_rows()
@@ -64,6 +66,7 @@ def test_option_two_sends_nothing_but_the_model():
     assert both.downlink_bytes == one.downlink_bytes
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("option", ["I", "II"])
 @pytest.mark.parametrize("link", ["uplink", "downlink"])
@@ -80,6 +83,7 @@ def test_an_unknown_option_is_refused():
         scaffold(0.1, 5, option="III")  # type: ignore[arg-type]
 
 
+@pytest.mark.extended
 @every_pair
 @pytest.mark.parametrize("option", ["I", "II"])
 @pytest.mark.parametrize("nesterov", [False, True])

@@ -32,6 +32,7 @@ def compute_reference(cohorts, mu):
     return x
 
 
+@pytest.mark.extended
 @every_pair
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("participation", [1.0, 0.4])

@@ -38,6 +38,7 @@ def reference(problem, lr, steps, cohorts, option, server_lr=1.0):
     return x, shares @ own, own
 
 
+@pytest.mark.extended
 @every_pair
 @pytest.mark.parametrize("option", ["I", "II"])
 @pytest.mark.parametrize("participation", [1.0, 0.4])

@@ -19,6 +19,8 @@ from tests.support.strategies.shifted import (
     random_k,
 )
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(("alpha", "participation"), [(None, 1.0), (0.2, 0.6)])
 def test_scallion_follows_the_paper(alpha, participation):

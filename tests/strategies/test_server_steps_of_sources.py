@@ -12,6 +12,7 @@ from tests.support.problems.least_squares import distance, repeated_rows, simula
 PROBLEM = repeated_rows()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cohort", [nullcontext, as_if_large])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_flowers_fednova_has_weights_that_sum_to_one(cohort, momentum):
@@ -32,6 +33,7 @@ def test_flowers_fednova_has_weights_that_sum_to_one(cohort, momentum):
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", [fedadam, fedyogi])
 def test_bias_correction_scales_the_learning_rate(method):
     strategy = method(0.05, 1, 0.03, 0.9, 0.999, 1e-4, 0.0, bias_correction=True)

@@ -19,6 +19,7 @@ def test_every_such_strategy_has_a_test():
     assert sorted(SETTINGS) == sorted([*SHARED, "moon", "pooled"])
 
 
+@pytest.mark.extended
 def test_pooled_is_gradient_descent_on_all_examples():
     given = "model=logistic", "batch_size=0", "steps=5", "dtype=float64", "partition=quantity"
     pooled, single = (
@@ -35,6 +36,7 @@ def test_moon_is_its_loss():
     assert type(build(composed("strategy=moon")).simulation.objective.loss) is MOON
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SHARED)
 def test_clients_share_the_other_layers(name):
     cfg = composed(f"strategy={name}", "model.batch_norm=true", "model.hidden=[4]", "H=10")
@@ -44,6 +46,7 @@ def test_clients_share_the_other_layers(name):
     assert sim.buffers == ("personal" if name in {"fedbn", "lg_fedavg"} else "average")
 
 
+@pytest.mark.extended
 def test_running_statistics_that_are_averaged_below_own_layers_are_named(caplog):
     line = "strategy=fedavg", "model.batch_norm=true", "model.hidden=[4]"
     build(composed(*line, "model.personal=[last_layer]"))

@@ -40,6 +40,7 @@ def check(result, numerators, weights, x):
     assert distance(result.params, x.mean(0)) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 3])
 @pytest.mark.parametrize("momentum", [0.0, 0.8])
@@ -51,6 +52,7 @@ def test_one_peer_at_a_time(period, momentum):
     assert distance(result.server_state.mixing.weights, np.ones(K)) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 3])
 @pytest.mark.parametrize("momentum", [0.0, 0.8])
@@ -72,6 +74,7 @@ def test_a_directed_random_graph():
     assert (result.server_state.mixing.weights - 1).abs().max() > 0.1
 
 
+@pytest.mark.extended
 def test_what_is_pushed_around_ends_at_the_plain_mean():
     # One step each, then none: with P alone all would end at a mean weighted by who is heard.
     vectors = np.random.default_rng(0).standard_normal((K, P))

@@ -44,6 +44,7 @@ from tests.support.strategies.shifted import (
 from tests.support.strategies_in_conf import strategy_of
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "strategy",
     [

@@ -24,6 +24,7 @@ def check(strategy, rates, problem=PROBLEM, **options):
     return result
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["ScaledSign(toss=True)-even-0.9"])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("problem", [PROBLEM, EVEN], ids=["odd", "even"])
@@ -45,6 +46,7 @@ def test_every_scalar_moves_by_lr_or_stays_where_the_vote_is_tied():
     assert set(steps) == {-1.0, 0.0, 1.0}
 
 
+@pytest.mark.extended
 def test_the_broadcast_is_exact():
     assert sign_sgd().downlink == TernGrad()
     exact = simulate(EVEN, sign_sgd(0.03, downlink=Identity()), ROUNDS)
@@ -65,6 +67,7 @@ def test_a_correction_that_needs_the_mean_is_refused():
         replace(sign_sgd(downlink=Identity()), correction=DriftCorrection())
 
 
+@pytest.mark.extended
 def test_nesterov_momentum_is_voted_on():
     strategy = sign_sgd(0.03, 0.9, nesterov=True)
     check(strategy, [0.03] * ROUNDS, beta=0.9, nesterov=True)

@@ -24,6 +24,7 @@ def test_follows_the_paper(period, alpha, beta):
     check(strategy, [0.02] * ROUNDS, period, alpha, beta)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("buffers", ["reset", "keep", "average"])

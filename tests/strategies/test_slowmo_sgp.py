@@ -17,6 +17,7 @@ from tests.support.strategies.decentralized import PROBLEM, RATE, sent
 from tests.support.strategies.gaps import EXACT, client_gap, gap
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("graph", ["one_peer_exponential", "erdos_renyi:0.4:2:directed"])
 @pytest.mark.parametrize(("momentum", "buffers"), [(0.0, "reset"), (0.6, "reset"), (0.6, "keep")])
@@ -42,6 +43,7 @@ def test_it_takes_other_outer_optimisers():
     assert gap(PROBLEM, slow, other, rounds=6) < EXACT
 
 
+@pytest.mark.extended
 def test_the_exact_mean_takes_the_place_of_the_gossip():
     strategy, message = slowmo_sgp(0.02, 3, "ring"), OVERHEAD + 7 * 8
     assert [sent(strategy, rounds)[0] // message for rounds in (2, 3, 4)] == [2, 1, 2]

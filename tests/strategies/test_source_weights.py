@@ -126,11 +126,13 @@ def test_no_stored_result_is_left_out():
     assert (len(STORED["cases"]), len(CASES.keys() - GAPS), len(GAPS)) == (76, 60, 16)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sorted(CASES.keys() - GAPS))
 def test_a_method_equals_its_source(name):
     assert measure_gap(CASES[name]) < TOLERANCES.get(name, ROUNDING)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", GAPS)
 def test_a_method_differs_by_the_recorded_gap(name):
     assert measure_gap(CASES[name]) == pytest.approx(GAPS[name], rel=1e-5)

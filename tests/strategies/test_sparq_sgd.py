@@ -17,6 +17,8 @@ from tests.oracles import sparq_sgd as oracle
 from tests.oracles.compressors import identity, scaled_sign, top_k
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)
 ROUNDS = 8

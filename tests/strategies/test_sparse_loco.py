@@ -11,6 +11,8 @@ from tests.oracles.low_communication import adam, compressed_diloco
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 from tests.support.strategies_in_conf import composed
 
+pytestmark = pytest.mark.extended
+
 PROBLEM, SHAPES = two_layers(), [(3, 7), (1, 3)]
 
 

@@ -8,6 +8,8 @@ from strategies import diloco, sparta
 from tests.oracles import streaming as oracle
 from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = two_layers()
 
 

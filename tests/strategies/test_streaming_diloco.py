@@ -28,6 +28,7 @@ PROBLEM = least_squares()
 THIRDS = [[0, 1, 2], [3, 4, 5], [6]]
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(
@@ -49,6 +50,7 @@ def test_follows_the_paper(runtime, period, parts, stripes, delay, mix):
     assert distance(result.params, x) < 1e-12 and distance(result.client_params, models) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", sample(RUNTIMES, 2))
 def test_one_fragment_without_delay_is_diloco_to_the_bit(runtime):
     whole, streamed = (
@@ -66,6 +68,7 @@ def test_a_message_is_one_fragment_once_clients_have_the_model():
     assert [int(one.downlink_bytes.max()) - OVERHEAD for one in records] == [24 * 8] + [48] * 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("delay", "seconds"),
     [(0, 10 + 3), (1, 9 + 3), (3, 10), pytest.param(9, 10, marks=pytest.mark.slow)],
@@ -94,6 +97,7 @@ def test_a_client_that_was_absent_merges_what_it_has_missed():
     assert distance(result.params, x) < 1e-12
 
 
+@pytest.mark.extended
 def test_a_random_compressor_inside_has_each_clients_own_noise():
     ends = [
         simulate(two_layers(), streaming_diloco(0.03, 6, 3, uplink=link), 6, runtime=runtime).params

@@ -38,6 +38,7 @@ def test_warm_up_is_a_first_round_of_one_step():
     check(vrl_sgd(0.05, 4, warmup=True), [0.05] * ROUNDS, [1] + [4] * (ROUNDS - 1))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("warmup", [False, True])
 def test_the_drift_uses_the_rate_of_its_own_round(warmup):
     rates = [0.05] * 3 + [0.005] * 3
@@ -45,6 +46,7 @@ def test_the_drift_uses_the_rate_of_its_own_round(warmup):
     check(vrl_sgd(StepRate(0.05, {3: 0.1}), 4, warmup=warmup), rates, periods)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("period", [pytest.param(1, marks=pytest.mark.slow), 4])
 @pytest.mark.parametrize("nesterov", [False, True])

@@ -12,7 +12,7 @@ from fedlocal.tracking.tracker import load_tracker_run_id
 from tests.support.report.metrics_file import write_rounds
 
 # MLflow's store uses what SQLAlchemy is about to drop.
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 CONFIG = {
     "K": 2,

@@ -2,6 +2,8 @@ import pytest
 
 from fedlocal.tracking import MlflowTracker, TensorBoardTracker, WandbTracker, several
 
+pytestmark = pytest.mark.extended
+
 TRACKERS = (WandbTracker(), TensorBoardTracker(), MlflowTracker())
 
 

@@ -8,6 +8,8 @@ from tensorboard.plugins.hparams.plugin_data_pb2 import HParamsPluginData
 from fedlocal.tracking import TensorBoardTracker
 from tests.support.report.metrics_file import write_rounds
 
+pytestmark = pytest.mark.extended
+
 CONFIG = {"K": 2, "partition": {"alpha": 0.1, "sizes": [1, 2]}, "period": None, "dtype": "float32"}
 
 

@@ -72,6 +72,7 @@ def test_no_service_is_fine(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended
 def test_ids_are_kept_while_a_run_is_resumed_and_not_for_another(tmp_path):
     assert load_tracker_run_id(tmp_path, "wandb") is None
     save_tracker_run_id(tmp_path, "wandb", "a")
@@ -89,6 +90,7 @@ def test_ids_are_kept_while_a_run_is_resumed_and_not_for_another(tmp_path):
     delete_tracker_run_ids(tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("service", "module", "extra"),
     [

@@ -7,7 +7,7 @@ import pytest
 from fedlocal.tracking import TrackerGroup, WandbTracker
 from tests.support.report.metrics_file import write_rounds
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
 @pytest.fixture

@@ -15,6 +15,8 @@ from strategies import local_sgd, mime
 from tests.support.choices import sample
 from tests.support.usercode import plain
 
+pytestmark = pytest.mark.extended
+
 torch.manual_seed(0)
 LIMITS = (2, 8, 12, 23, 27, 31, 40)
 

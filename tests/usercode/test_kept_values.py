@@ -189,6 +189,7 @@ def test_a_loss_that_depends_on_the_number_of_its_calls():
     assert STATE in refused(nn.Linear(6, 3), Counting(reads=True))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", [Counting(reads=False), Plain()])
 def test_a_loss_that_only_counts_its_calls(loss):
     runs = {"runtime": "vmapped", "rounds": 2, "device": "cpu"}
@@ -217,6 +218,7 @@ def test_state_in_an_attribute_that_is_a_tensor():
     assert STATE in refused(Previous())
 
 
+@pytest.mark.extended
 def test_an_operation_that_vmap_takes_one_by_one_is_never_padded():
     torch.manual_seed(0)
     data = []

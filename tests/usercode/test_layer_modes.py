@@ -7,6 +7,8 @@ from torch import nn
 from fedlocal import Method, simulate
 from strategies import fedavg
 
+pytestmark = pytest.mark.extended
+
 CLIENTS = [(torch.eye(4), torch.arange(4) % 2)]
 
 

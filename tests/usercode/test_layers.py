@@ -22,7 +22,10 @@ from tests.support.usercode.layers import (
 )
 
 # torch says of some of its layers that it has no fast rule for many at once.
-pytestmark = pytest.mark.filterwarnings("ignore:There is a performance drop")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:There is a performance drop"),
+]
 
 # Bytes of a message's header.
 HEADER = 32

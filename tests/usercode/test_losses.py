@@ -22,7 +22,10 @@ from tests.support.choices import sample
 from tests.support.usercode import plain
 
 # torch says of some of its losses that it has no fast rule for many at once.
-pytestmark = pytest.mark.filterwarnings("ignore:There is a performance drop")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:There is a performance drop"),
+]
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 WEIGHTS = torch.tensor([0.2, 3.0, 1.1], dtype=torch.float64)

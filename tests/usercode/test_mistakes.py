@@ -27,6 +27,8 @@ from strategies import local_sgd
 from tests.support.choices import sample
 from tests.usercode import mine
 
+pytestmark = pytest.mark.extended
+
 FILE = "tests.usercode.mine"
 LINE = f"K=2 H=2 rounds=1 partition=iid dataset=own dataset._target_={FILE}.data"
 X, Y = mine.features(), mine.labels()

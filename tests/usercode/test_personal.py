@@ -17,6 +17,8 @@ from tests.support.choices import sample
 from tests.support.strategies_in_conf import CONF, one_of_each, strategy_of
 from tests.support.usercode import plain
 
+pytestmark = pytest.mark.extended
+
 RUNTIMES = {
     "loop": "loop",
     "direct": Vmapped(program="direct"),

@@ -17,6 +17,8 @@ from strategies import local_sgd, scaffold, vrl_sgd
 from tests.support.choices import sample
 from tests.support.strategies_in_conf import ANY_MODEL, one_of_each, strategy_of
 
+pytestmark = pytest.mark.extended
+
 RUNTIMES = {
     "loop": "loop",
     "direct": Vmapped(program="direct"),

@@ -12,6 +12,8 @@ from strategies import local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.layers import LOSS, RUNTIMES, Writes, clients, dense, trained
 
+pytestmark = pytest.mark.extended
+
 
 class Branching(nn.Linear):
     """Takes one of two ways, by the values of the batch."""

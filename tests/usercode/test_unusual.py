@@ -22,6 +22,8 @@ from strategies import local_sgd
 from tests.support.usercode import plain
 from tests.usercode import mine
 
+pytestmark = pytest.mark.extended
+
 RUNTIMES = {
     "loop": "loop",
     "direct": Vmapped(program="direct"),

@@ -12,6 +12,8 @@ from fedlocal.utils.atomic import write_atomically
 from tests.support.problems.adapted import adapted, simulate
 from tests.support.problems.ragged import ragged_clients, small_model
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(params=[0o022, 0o007, 0o077], ids=oct)
 def usual_mode(request):

@@ -7,6 +7,8 @@ import pytest
 
 from fedlocal.report.runs import read_runs
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def folder(cli, here):

@@ -9,6 +9,8 @@ from fedlocal.rounds import cohort_runner
 from fedlocal.utils import memory
 from tests.support.strategies_in_conf import composed
 
+pytestmark = pytest.mark.extended
+
 GB = 1 << 30
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from fedlocal.utils.interrupt import defer_signals
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def heard():

@@ -19,6 +19,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="only glibc gives memory back at once")
 def test_freed_memory_is_taken_again_without_page_faults():
     run = [sys.executable, "-c", TURNS]
@@ -41,6 +42,7 @@ print(before - pages())
 """
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="only glibc keeps memory between blocks")
 def test_memory_between_blocks_in_use_is_returned():
     run = [sys.executable, "-c", PIECES]

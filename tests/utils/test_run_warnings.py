@@ -120,6 +120,7 @@ def collect_from_new_thread():
     return [*collected.messages]
 
 
+@pytest.mark.extended
 def test_a_thread_warns_the_innermost_block(pool):
     with collect_warnings() as outer:
         assert collect_from_new_thread() == ["odd"]

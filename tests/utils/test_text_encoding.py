@@ -42,6 +42,7 @@ RUNNING_TEXT = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "mark", "codec"),
     [(kind, *each) for kind in FORMATS for each in MARKED + WITH_ZEROS]

@@ -51,6 +51,7 @@ def trained(runtime, strategy, data=None):
     )  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["fedavg-3-recorded", "fedavg-None-direct"])
 @pytest.mark.parametrize("program", ["direct", "recorded"])
 @pytest.mark.parametrize("size", [None, 3, 1])
@@ -92,6 +93,7 @@ def test_few_tasks_are_begun_before_their_results_are_read(two_threads):
     assert len(begun) == 20
 
 
+@pytest.mark.extended
 def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_threads, cohort):
     monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
     monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)
@@ -114,6 +116,7 @@ def test_groups_on_threads_give_the_bits_of_one_after_another(monkeypatch, two_t
     assert torch.equal(ours.params, trained(runtime, strategy).params)
 
 
+@pytest.mark.extended
 def test_models_that_cannot_be_traced_run_one_after_another(monkeypatch, two_threads):
     monkeypatch.setattr(execution_plan, "MIN_THREADED_FLOPS", 0)
     monkeypatch.setattr(group_size, "MIN_FLOPS_PER_OP", 0)

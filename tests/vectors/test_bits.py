@@ -14,6 +14,7 @@ def by_bits(values, bits):
     return np.packbits(each.astype(np.uint8).reshape(-1), bitorder="little")
 
 
+@pytest.mark.extended
 @in_one_item
 @pytest.mark.parametrize("bits", [1, 2, 5, 6, 8, 9, 14, 16, 23, 24, 32, 33, 48, 63])
 @pytest.mark.parametrize("length", [0, 1, 63, 1000, BLOCK - 1, BLOCK, 2 * BLOCK + 3])

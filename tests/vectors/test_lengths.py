@@ -1,3 +1,4 @@
+import pytest
 import torch
 
 from fedlocal.slots.mixing.private import sum_clipped_rows
@@ -7,6 +8,7 @@ from fedlocal.vectors.lengths import NORM_CHUNK_SIZE, l2_norm
 LONG = 11_000_000
 
 
+@pytest.mark.extended
 def test_no_entry_of_a_long_vector_is_lost():
     x = torch.randn(2, LONG, generator=torch.Generator().manual_seed(0))
     exact = x.double().square().sum(1).sqrt()

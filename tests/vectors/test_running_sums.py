@@ -33,6 +33,7 @@ def test_a_sum_of_parts_is_that_of_numpy(seed, count):
     assert np.array_equal(assemble_rows(parts, count), rows)
 
 
+@pytest.mark.extended
 @given(st.integers(0, 1000), st.integers(1, 9), st.integers(1, 4))
 def test_blocks_do_not_depend_on_the_order_of_arrival(seed, count, width):
     rng = np.random.default_rng(seed)

@@ -42,6 +42,7 @@ def marked(name, float64):
     return pytest.param(name, float64, marks=() if is_quick else pytest.mark.slow)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "float64"), [marked(n, f) for n in IN_PROCESS for f in (True, False)]
 )
@@ -56,6 +57,7 @@ def test_a_case_has_the_numbers_of_the_cpu(here, name, float64):
     assert name not in SAMPLE or "captured as a CUDA graph" in outcome.detail
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["precision=bf16", "precision=tf32"])
 def test_mixed_precision_is_compared_with_float32(here, monkeypatch, name):
     write_synthetic_data_files(here)
@@ -77,6 +79,7 @@ def compile_wrongly(graph, inputs):
     return lambda *tensors: [one + 1 for one in graph(*tensors)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("compiler", "code", "line"),
     [
@@ -95,6 +98,7 @@ def test_a_step_that_runs_uncompiled_does_not_pass(check, gpu, monkeypatch, comp
     assert ("with skipped cases" in text) == (compiler is refuse_to_compile)
 
 
+@pytest.mark.extended
 def test_flowers_nodes_must_train_on_the_device(here, gpu, engine_in_process, monkeypatch):
     write_synthetic_data_files(here)
     outcome = compare_with_cpu(FLOWER, torch.device("gpu:0"))
@@ -113,6 +117,7 @@ def test_the_real_compiler_and_engine_on_the_cpu(here, case):
     assert outcome.status == "passed", outcome.detail
 
 
+@pytest.mark.extended
 def test_windows_skips_what_it_lacks(monkeypatch):
     monkeypatch.setattr(cases, "is_windows", lambda: True)
     skipped = [name for name, case in CASES.items() if "Windows" in case.skip_reason]
@@ -160,6 +165,7 @@ def test_the_report_of_a_working_device(check, gpu, device):
     assert ("Fake GPU" in text) == (device == "gpu")
 
 
+@pytest.mark.extended
 def test_a_device_with_wrong_convolutions_fails(check, gpu, monkeypatch):
     monkeypatch.setattr(report, "WORKLOADS", ())
     monkeypatch.setattr(report, "REPRODUCIBILITY_CASES", ())
@@ -170,6 +176,7 @@ def test_a_device_with_wrong_convolutions_fails(check, gpu, monkeypatch):
     assert "| model=lenet5 | failed | differs by " in text
 
 
+@pytest.mark.extended
 def test_runs_with_other_bits_are_reported(check, gpu, monkeypatch):
     monkeypatch.setattr(report, "WORKLOADS", ())
     gpu.jitter, jittered = 1e-6, fake_cuda._jittered
@@ -180,6 +187,7 @@ def test_runs_with_other_bits_are_reported(check, gpu, monkeypatch):
     assert "| model=lenet5 | no |" in check("gpu", CASES["model=lenet5"])[1]
 
 
+@pytest.mark.extended
 def test_tf32_is_off_in_comparisons(here):
     write_synthetic_data_files(here)
     with fake_cuda.present(float64=False, tf32=True):

@@ -69,6 +69,7 @@ CASES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 @pytest.mark.parametrize("case", CASES)
@@ -77,6 +78,7 @@ def test_unequal_batches_equal_a_plain_loop(case, runtime):
     assert_close(run(method, runtime=runtime), train_plainly(**plain))
 
 
+@pytest.mark.extended
 def test_traced_steps_and_running_sums():
     expected = train_plainly(WIDTHS)
     assert_close(run(BY_BATCH, runtime=Vmapped(program="recorded")), expected)
@@ -100,12 +102,14 @@ def test_scaffold_keeps_its_weighted_mean_under_partial_participation():
     assert_close(result, train_plainly(WIDTHS, corrects=True, cohorts=cohorts))
 
 
+@pytest.mark.extended
 @both_kinds
 def test_batch_norm_sees_no_padding(method):
     expected = train_plainly(model=create_model(nn.BatchNorm1d))
     assert_close(run(method, layer=nn.BatchNorm1d), expected)
 
 
+@pytest.mark.extended
 @both_kinds
 def test_streams_and_loaders_follow_the_list(method, caplog):
     assert_close(run(method, np.array(SIZES), SETS, stream=True), train_plainly())
@@ -121,6 +125,7 @@ def test_both_batches_of_a_step_have_the_size_of_their_client():
         assert np.array_equal(rows, CLIENTS.cohort_pairs(*cohort, SIZES[k], 0, 0)[k])
 
 
+@pytest.mark.extended
 @both_kinds
 def test_a_resume_needs_the_same_sizes(method, tmp_path):
     run(method, rounds=1, resume=tmp_path)
@@ -130,6 +135,7 @@ def test_a_resume_needs_the_same_sizes(method, tmp_path):
     assert_close(run(method, resume=tmp_path), train_plainly())
 
 
+@pytest.mark.extended
 @both_kinds
 def test_equal_sizes_are_the_run_of_one_number(method, tmp_path):
     run(method, 6, rounds=1, resume=tmp_path)
@@ -138,6 +144,7 @@ def test_equal_sizes_are_the_run_of_one_number(method, tmp_path):
     assert listed.history[-1]["sim_seconds"] == plain.history[-1]["sim_seconds"]
 
 
+@pytest.mark.extended
 @both_kinds
 @pytest.mark.parametrize(("per_example", "slowest"), [(None, 3 * 8 / 2), (0.25, 3 + 8 * 0.25)])
 def test_the_clock_and_the_ledger_follow_the_sizes(method, per_example, slowest):
@@ -160,6 +167,7 @@ def test_a_new_client_adapts_with_the_smallest_size():
     assert_close(*(flatten(one.adapted_model(*PAIRS[0], lr=LR)) for one in models))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

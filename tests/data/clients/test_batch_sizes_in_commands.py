@@ -16,6 +16,8 @@ from fedlocal.report.runs import read_runs
 from tests.support.flower.lab import Lab
 from tests.support.problems.batch_sizes import BY_BATCH, assert_close, train_plainly
 
+pytestmark = pytest.mark.extended
+
 DATA = "dataset=digits K=3"
 RUN = f"{DATA} H=2 rounds=3 dtype=float64 device=cpu model=mlp model.hidden=[3]"
 

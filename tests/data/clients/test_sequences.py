@@ -32,6 +32,7 @@ def draw_in_pieces(clients, width, order, smallest_half=0):
     return whole
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize(("size", "width"), [(3, 4), (5, 4), (256, 1), (257, 4), (1500, 600)])
 def test_the_batches_are_those_of_a_plain_loop(order, size, width):
@@ -73,6 +74,7 @@ def test_a_weighted_sampler_keeps_its_probabilities(order, replacement, shares):
     np.testing.assert_allclose(np.bincount(batches.ravel()) / 1200, shares, atol=0.04)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("order", "blocks"), [("epoch", 1), ("replacement", 4)])
 def test_single_steps_of_a_large_client_share_their_draws(order, blocks, monkeypatch):
     monkeypatch.setattr(sequences, "_MAX_CACHED_CLIENTS", 0)

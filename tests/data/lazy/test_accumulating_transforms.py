@@ -14,6 +14,8 @@ from strategies import fedavg
 from tests.support.data.streamed_sets import simulate
 from tests.support.methods.problem import TEST
 
+pytestmark = pytest.mark.extended
+
 WARNING = "changes stored values in place. Such changes accumulate"
 
 

@@ -37,6 +37,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["differs from the dataset's list of labels-0"])
 @pytest.mark.parametrize("workers", [0, 1])
 @pytest.mark.parametrize("message", DAMAGES)
@@ -47,6 +48,7 @@ def test_a_bad_example_is_named_when_it_is_read(message, workers):
     assert "\n" not in str(raised.value)
 
 
+@pytest.mark.extended
 def test_an_error_in_a_worker_has_the_users_frames():
     with pytest.raises(ZeroDivisionError) as raised:
         simulate(FEDAVG, [Damaged(lambda x, y: 1 / 0)], stream=True, workers=1)
@@ -54,6 +56,7 @@ def test_an_error_in_a_worker_has_the_users_frames():
     assert raised.value.__notes__[0] == "while reading example 1 of client 0"
 
 
+@pytest.mark.extended
 def test_invalid_settings():
     class Endless(IterableDataset):
         def __iter__(self):
@@ -94,6 +97,7 @@ def test_a_full_device_names_the_key():
     )
 
 
+@pytest.mark.extended
 def test_a_read_that_will_not_fit_is_refused(monkeypatch):
     monkeypatch.setattr(inputs, "_LARGE_READ_BYTES", 0)
     monkeypatch.setattr(inputs, "read_available_memory", lambda: 2 * 200 * 5 * 8)

@@ -17,6 +17,8 @@ import fedlocal
 from fedlocal import Evaluate, Method
 from strategies import fedavg, mime
 
+pytestmark = pytest.mark.extended
+
 both_kinds = pytest.mark.parametrize("kind", [fedavg, Method])
 # For tests of the workers, which serve both kinds alike and are slow to start.
 one_kind = pytest.mark.parametrize("kind", [pytest.param(fedavg, marks=pytest.mark.slow), Method])

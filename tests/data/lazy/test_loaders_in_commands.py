@@ -7,6 +7,8 @@ from safetensors.torch import load_file
 
 from tests.support.flower.saved_models import are_equal, run_flower
 
+pytestmark = pytest.mark.extended
+
 MINE = """
 import torch
 from torch.utils.data import DataLoader, Dataset

@@ -18,6 +18,8 @@ from tests.support.data.streamed_sets import Noisy, simulate
 from tests.support.methods.problem import TEST, draw_clients, drop_times
 from tests.support.strategies_in_conf import ANY_MODEL, strategy_of
 
+pytestmark = pytest.mark.extended
+
 
 def assert_same_runs(strategy, pairs=None, test=TEST, lists_labels=False, workers=0, **given):
     pairs = pairs or draw_clients()

@@ -19,6 +19,8 @@ from tests.support.flower.saved_models import (
 )
 from tests.support.runs import MEASURED
 
+pytestmark = pytest.mark.extended
+
 RUN = "K=3 H=2 rounds=2 batch_size=4 model=mlp model.hidden=[4] lr=0.01".split()
 FOLDER = ["dataset=imagefolder", "dataset.path=images", "dataset.size=6", *RUN]
 OWN = ["dataset=own", *RUN]

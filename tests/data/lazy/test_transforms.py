@@ -18,6 +18,8 @@ from fedlocal.runtime import Vmapped
 from tests.support.data.streamed_sets import Noisy, simulate
 from tests.support.methods.problem import BATCH, SEED, TEST, create_mlp, draw_clients, drop_times
 
+pytestmark = pytest.mark.extended
+
 FEDAVG = strategies.fedavg(lr=0.2, period=3)
 
 

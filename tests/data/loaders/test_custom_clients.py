@@ -19,6 +19,8 @@ from fedlocal.utils.run_warnings import collect_warnings
 from tests.support.flower.saved_models import are_equal, run_flower
 from tests.support.problems import tasks
 
+pytestmark = pytest.mark.extended
+
 # An input is the one-hot number of its row, and row r belongs to site r % 3.
 MINE = """
 import numpy as np, pandas as pd, torch

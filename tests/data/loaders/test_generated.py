@@ -47,6 +47,7 @@ def test_digits_image_form_and_no_test_set():
     assert len(flat.x_train) == 1797
 
 
+@pytest.mark.extended
 def test_synthetic_sizes_and_split():
     data = synthetic(num_clients=400, seed=1)
     sizes = np.bincount(data.client_ids, minlength=400)
@@ -66,6 +67,7 @@ def by_client(data, values):
     return torch.split(values, np.bincount(data.client_ids).tolist())
 
 
+@pytest.mark.extended
 def test_synthetic_inputs_follow_the_definition():
     num_clients, beta = 300, 3.0
     data = synthetic(num_clients=num_clients, alpha=0.0, beta=beta, seed=2)

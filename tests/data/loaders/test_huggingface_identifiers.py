@@ -26,6 +26,7 @@ def save(folder, train, test=None):
     return folder
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "values", "width", "former_width", "warns"),
     [
@@ -108,6 +109,7 @@ def test_options_without_effect_warn(tmp_path, caplog):
     assert caplog.text.count("has no effect") == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("labels", [[2, 0], np.int32([2, 0]), ["c", "a"]])
 @pytest.mark.parametrize("step", [1, -1])
 def test_splits_of_different_types_are_joined(tmp_path, caplog, labels, step):

@@ -140,6 +140,7 @@ def test_libsvm_missing(tmp_path):
         libsvm(tmp_path / "no")
 
 
+@pytest.mark.extended
 def test_libsvm_w8a():
     data = libsvm(find_real_data("w8a/w8a.gz"), test_fraction=0)
     assert data.x_train.shape == (49_749, 300)

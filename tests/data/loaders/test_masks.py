@@ -50,6 +50,7 @@ def test_a_users_function_may_return_masks():
     assert as_dataset((X, Y, X, Y), "mine.data").num_classes == 3
 
 
+@pytest.mark.extended
 def test_a_run_learns_masks_with_unlabeled_pixels(cli):
     y = np.where(np.arange(5) < 2, 255, Y).astype("uint8")
     np.savez("a.npz", x_train=X[:50], y_train=y[:50], x_test=X[50:], y_test=y[50:])

@@ -98,6 +98,7 @@ def test_text_csv(tmp_path):
     assert text_csv(tmp_path / "a.csv", test_fraction=0).y_train.tolist() == IDS
 
 
+@pytest.mark.extended
 def test_a_folder_of_tables_and_the_runs_that_read_it(tmp_path, caplog):
     folder, stored = tmp_path / "sites", tmp_path / "preparation.json"
     folder.mkdir()

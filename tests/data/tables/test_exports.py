@@ -14,6 +14,7 @@ BASE = pd.DataFrame({"age": RNG.normal(50, 9, 60).round(1), "outcome": ["ill", "
 NUMBERS = RNG.permutation(5000)[:60]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("different", [60, 30, 6])
 @pytest.mark.parametrize(
     "name", ["MRN", "Fallnummer", "Patientennummer", "rownames", "Pat-Nr", "patient_nbr", "subject"]
@@ -48,6 +49,7 @@ def test_names_that_are_alike_stay_inputs(saved, name, cells):
     assert read_table(path, target="outcome").preparation.left_out == {}
 
 
+@pytest.mark.extended
 def test_a_column_more_is_dropped(saved):
     first, other = saved(BASE, "h/a.csv"), saved(BASE.assign(ward=[*"xyz"] * 20), "h/b.csv")
     with pytest.raises(ValueError, match=r"a\.csv: there is no column ward.*dataset\.drop=\[ward"):
@@ -59,6 +61,7 @@ def test_a_column_more_is_dropped(saved):
     assert build_shared_preprocessing(told, drop=["ward"]).feature_names == ["age"]
 
 
+@pytest.mark.extended
 def test_names_in_other_letter_case_are_matched(saved, tmp_path, caplog):
     first, other = saved(BASE, "h/a.csv"), saved(BASE.rename(columns=str.upper), "h/b.csv")
     table = read_table(first.parent, target="Outcome")
@@ -78,6 +81,7 @@ def test_names_in_other_letter_case_are_matched(saved, tmp_path, caplog):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("values", "named"),
     [
@@ -101,6 +105,7 @@ def test_values_of_some_clients_are_named(saved, caplog, values, named):
     assert named in caplog.text or values[0] == [0, 1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("value", "count", "is_named"),
     [("Ireland", 2, False), ("Mexcio", 1, True), ("U.S.", 1, True), ("America", 20, True)],
@@ -117,6 +122,7 @@ def test_a_rare_category_is_named_if_it_resembles_another(saved, caplog, value, 
 COUNTRIES = ["US", "Mexico", "Iran", "India", "Peru", "Cuba"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("first", "second", "named"),
     [

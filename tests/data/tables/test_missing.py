@@ -17,6 +17,7 @@ def patients(values, **more):
     return pd.DataFrame({"chol": values, **more, "label": np.arange(len(values)) % 2})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("values", "code"),
     [
@@ -33,6 +34,7 @@ def test_a_repeated_value_far_outside_is_named(saved, caplog, values, code):
     assert f"'dataset.missing=[chol:{code}]'" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "values",
     [
@@ -56,6 +58,7 @@ def test_ordinary_numbers_are_not(saved, caplog, values):
     assert caplog.messages == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("given", [[-999], -999, ["chol:-999"], ["CHOL: -999.0"], {"ch*": [-999]}])
 def test_a_code_is_an_empty_cell(saved, caplog, given):
     coded = read_table(saved(patients(np.r_[CHOL, -999, -999])), missing=given)
@@ -101,6 +104,7 @@ def test_test_files_and_machines_have_the_codes(saved, tmp_path, caplog):
     assert found[:, 0].tolist() == pytest.approx([median] * 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("setting", "is_refused"),
     [

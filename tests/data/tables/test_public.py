@@ -90,6 +90,7 @@ def sets(path, known):
     return [part.numpy() for part in parts], data.preparation.to_json()
 
 
+@pytest.mark.extended
 def test_one_value_changes_the_inputs_of_its_row_alone(tmp_path, known):
     """Also one that would make text of a column of numbers, or whole numbers of fractions."""
     rng, before = np.random.default_rng(1), patients()
@@ -119,6 +120,7 @@ def test_one_value_changes_the_inputs_of_its_row_alone(tmp_path, known):
             assert again == stored
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("aside", ["limit=40", "validation_fraction=0.25"])
 def test_a_label_does_not_decide_who_else_is_trained_on(tmp_path, known, aside):
     before = patients()
@@ -149,6 +151,7 @@ def moved(folder, before, after, settings):
     return simulation, float((models[0] - models[1]).norm()) / 0.01
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("privacy", ["client", "example"])
 def test_the_sum_moves_by_no_more_than_the_account_allows(tmp_path, privacy):
     """Two clipping norms where one who is protected is replaced; rows of others are prepared."""
@@ -239,6 +242,7 @@ def test_a_name_may_stand_for_several_columns(tmp_path):
     assert table.x == pytest.approx(np.array([[-1, 0], [-0.6, -1]]))
 
 
+@pytest.mark.extended
 def test_the_preparation_of_other_rows(tmp_path, caplog):
     """That of the same table is no public knowledge, also where machines share it."""
     for seed, name in enumerate(("ours.csv", "theirs.csv")):

@@ -4,6 +4,7 @@ import json
 
 import numpy as np
 import pandas as pd
+import pytest
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
@@ -11,6 +12,8 @@ from fedlocal.data import csv, digits
 from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
 from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.data.tables.public_template import build_column_metadata_template
+
+pytestmark = pytest.mark.extended
 
 
 def test_a_table_has_its_header(tmp_path):

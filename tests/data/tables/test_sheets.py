@@ -180,6 +180,7 @@ def test_clients_of_parquet_that_are_one_number(tmp_path):
     assert read_table_file(tmp_path / "t.parquet", client="site").frame.site.tolist() == ["01", "1"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "notes"),
     [
@@ -219,6 +220,7 @@ def test_values_that_are_mostly_below_a_limit_are_named_in_few_columns(tmp_path,
     assert caplog.text.count("'<0.1' in line 3 and 1 more") == 5 and "2 more columns" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize(("separator", "decimal"), [(",", "."), (";", ","), ("\t", ",")])
 @pytest.mark.parametrize("at_once", [0, parsing.MAX_UNCHUNKED_BYTES])

@@ -88,6 +88,7 @@ def test_columns_without_a_use_are_named(written, column, reason):
     assert table.preparation.left_out == {"what": reason}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rows", [7, 30_000, 30_001])
 def test_scales_are_those_of_numpy(written, rows):
     """Also where every third row, of which a sample consists, is unlike the others."""
@@ -201,6 +202,7 @@ def test_classes_that_are_whole_numbers_are_predicted_as_such(written):
     assert answers["y"].dtype == np.int64
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "aside",
     [
@@ -244,6 +246,7 @@ def test_columns_that_only_test_examples_fill_are_no_inputs(written):
     assert part.preparation.left_out == {"kind": "one value"}
 
 
+@pytest.mark.extended
 def test_clients_are_tested_on_their_rows_of_a_test_file(written, caplog):
     path = written("size,shop,label\n" + "".join(f"{k % 7},{k % 3},{k % 2}\n" for k in range(60)))
     test = written("label,size,shop\n1,9,2\n0,8,0\n1,7,new\n0,6,2\n", "test.csv")
@@ -276,6 +279,7 @@ def test_classes_that_seem_to_be_one_are_named(written, classes):
     assert classes[0] in str(refused.value) and classes[1] in str(refused.value)
 
 
+@pytest.mark.extended
 def test_clients_that_a_partition_does_not_take_are_told(written, caplog):
     rows = "".join(f"{k % 7},{'ab'[k % 2]},{k % 3}\n" for k in range(60))
     path = written("size,hospital,label\n" + rows)
@@ -311,6 +315,7 @@ def test_files_with_and_without_names_do_not_fit(written):
         read_table(folder)
 
 
+@pytest.mark.extended
 def test_a_logistic_regression_is_that_of_scikit_learn(written):
     frame = load_breast_cancer(as_frame=True).frame
     path = written(frame.to_csv(index=False))

@@ -38,6 +38,7 @@ def case(request, saved):
     return saved(people(VALUES, unit), "h/a.csv"), saved(people(values, other), "h/b.csv"), equation
 
 
+@pytest.mark.extended
 def test_files_of_a_folder(case):
     first, _, equation = case
     with pytest.raises(
@@ -50,6 +51,7 @@ def test_files_of_a_folder(case):
     assert f"converted: {equation}" in table.preparation.lines()
 
 
+@pytest.mark.extended
 def test_a_test_file(case):
     first, other, equation = case
     with pytest.raises(ValueError, match=r"size .*b\.csv, and is in .* in the training examples"):
@@ -58,6 +60,7 @@ def test_a_test_file(case):
     assert data.x_test.numpy() == pytest.approx(data.x_train.numpy(), abs=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", sample(OTHERS, 4, keep=["fahrenheit"]), indirect=True)
 def test_machines(case, tmp_path):
     first, other, equation = case
@@ -172,6 +175,7 @@ def test_only_a_difference_that_units_explain_is_named(first, second, warns):
     )
 
 
+@pytest.mark.extended
 def test_ranges_that_do_not_overlap_are_named(saved, caplog):
     first = saved(people(VALUES, ""), "h/a.csv")
     other = saved(people(VALUES * 2.2, ""), "h/b.csv")

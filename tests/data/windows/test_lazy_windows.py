@@ -144,6 +144,7 @@ def described(value):
     return [*map(described, value)] if type(value) in (list, tuple) else value
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_an_operation_gives_what_it_gives_in_memory_and_reads_what_it_needs(name, read):
     operation, rows = OPERATIONS[name]
@@ -223,6 +224,7 @@ def test_a_subset_is_lazy_and_contiguous(read):
     assert part.view(-1).tolist() == expected.view(-1).tolist()
 
 
+@pytest.mark.extended
 @given(st.lists(st.integers(0, 999), min_size=1, max_size=40), st.data())
 def test_extremes_of_any_range(values, data):
     start = data.draw(st.integers(0, len(values) - 1))

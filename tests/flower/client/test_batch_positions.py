@@ -14,6 +14,7 @@ from tests.support.flower.traffic import masked_payloads, run
 from tests.support.problems.ragged import simulation
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "participation", "order"),
     [("fedavg", 0.6, "epoch"), ("mime", 0.6, "replacement"), ("fedasync", 1.0, "epoch")],
@@ -31,6 +32,7 @@ def test_a_request_needs_a_position_for_each_member(positions):
         read_batch_positions(RecordDict({"pact": ConfigRecord(head)}), "epoch")
 
 
+@pytest.mark.extended
 def test_a_node_with_masks_does_not_rely_on_the_servers_check(lab, monkeypatch):
     monkeypatch.setattr(
         "fedlocal.flower.server.run_start.check_supports_secure_aggregation", lambda sim: None

@@ -16,6 +16,8 @@ from tests.support.flower.numbered_rows import FORMS, NumberedLab, Row, create_r
 from tests.support.flower.ruled_lab import PRIVATE, RuledLab, write_budget
 from tests.support.flower.site_files import read_scores
 
+pytestmark = pytest.mark.extended
+
 METHOD = "strategy=fedlocal.Method"
 FIRST = create_rows(range(40))
 MORE = create_rows(range(46))

@@ -12,6 +12,8 @@ from fedlocal.report.runs import read_rows
 from tests.support.flower import site_examples, training_code
 from tests.support.run_folders import drop_wall_time, read_bits
 
+pytestmark = pytest.mark.extended
+
 MINE = training_code.__name__
 SITES = site_examples.__name__
 RUN = "K=3 H=2 rounds=2 batch_size=8 dtype=float32 device=cpu evaluate.every=1"

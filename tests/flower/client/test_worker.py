@@ -29,7 +29,10 @@ from fedlocal.flower.client.worker import (
     is_process_alive,
 )
 
-pytestmark = pytest.mark.skipif(not PROC.is_dir(), reason="without /proc there are no workers")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not PROC.is_dir(), reason="without /proc there are no workers"),
+]
 
 ENTRIES = """
 import gc, os, signal

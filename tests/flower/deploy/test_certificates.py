@@ -101,6 +101,7 @@ def test_what_is_no_host_is_refused(authority, host):
         issue_server_certificate(authority, [host], 10)
 
 
+@pytest.mark.extended
 def test_openssl_agrees(authority, tmp_path):
     server = issue_server_certificate(authority, ["a"], 10)
     (tmp_path / "ca").write_bytes(certificate_to_pem(authority))

@@ -64,6 +64,7 @@ def test_a_deployment_on_one_machine_is_not_open_to_others(capsys, tmp_path):
     assert "--proxy 0.0.0.0:8000" in output
 
 
+@pytest.mark.extended
 def test_doctor_fails_with_a_line(capsys, deployment):
     (deployment / "ca.key").chmod(0o644)
     code, output = called(capsys, "doctor", deployment)
@@ -156,6 +157,7 @@ def test_what_is_supervised(capsys, deployment, monkeypatch):
     assert seen[-1][1] is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [

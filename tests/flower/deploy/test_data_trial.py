@@ -23,6 +23,7 @@ def test_the_manual_shows_the_line_of_a_frame(tmp_path):
     assert f"data: {line}\n" in (ROOT / "docs/site-data.md").read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("seconds", "size"), [(0, 256), (2, 3)])
 def test_a_stream_is_sampled_for_a_limited_time(tmp_path, monkeypatch, seconds, size):
     monkeypatch.setattr(input_summary, "monotonic", count(0, seconds).__next__)

@@ -14,6 +14,8 @@ import pytest
 from fedlocal.flower.deploy import command, demo
 from tests.support.run_folders import find_warnings
 
+pytestmark = pytest.mark.extended
+
 
 def find_processes(folder):
     found = psutil.process_iter(["cwd"])

@@ -22,6 +22,7 @@ def failures(folder, **named):
     return {name: check.text for name, check in findings(folder, **named).items() if not check.ok}
 
 
+@pytest.mark.extended
 def test_all_is_well(deployment, superlink_like, tmp_path):
     np.savez(tmp_path / "d.npz", x=np.zeros((5, 3)), y=np.arange(5) % 2)
     with served(deployment, superlink_like) as node:
@@ -53,6 +54,7 @@ def test_a_port_that_another_has(deployment, superlink_like):
             assert found == {}
 
 
+@pytest.mark.extended
 def test_readable_secrets(deployment):
     for key in ("ca.key", "superlink/server.key", "nodes/1/node.key"):
         (deployment / key).chmod(0o640)
@@ -61,6 +63,7 @@ def test_readable_secrets(deployment):
     assert all("mode 640); chmod 600 " in text for text in found.values())
 
 
+@pytest.mark.extended
 def test_files_of_another_deployment(deployment, tmp_path):
     create_deployment(tmp_path / "other", ["127.0.0.1"], 1, port=8000, days=30)
     shutil.copy(tmp_path / "other/superlink/server.key", deployment / "superlink")
@@ -89,6 +92,7 @@ def test_missing_files(deployment):
     assert all("no file" in text for text in found.values())
 
 
+@pytest.mark.extended
 def test_keys_of_nodes(deployment):
     keys = deployment / "superlink/nodes"
     shutil.copy(keys / "0.pub", keys / "1.pub")
@@ -101,6 +105,7 @@ def test_keys_of_nodes(deployment):
     assert "not an OpenSSH private key" in failures(deployment)["node 0 key"]
 
 
+@pytest.mark.extended
 def test_partitions(deployment, superlink_like):
     set_node(deployment / "nodes/1", partition_id=0)
     assert "once each" in failures(deployment)["partitions"]
@@ -157,12 +162,14 @@ def test_no_encryption(deployment, superlink_like):
     assert "key" not in found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("said", [{"status": 404, "software": None}, {"time": "soon"}])
 def test_another_server(deployment, superlink_like, said):
     with served(deployment, superlink_like, **said) as node:
         assert "is not a SuperLink that fedlocal-deploy started" in failures(node)["SuperLink"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "version", "ok"),
     [
@@ -181,6 +188,7 @@ def test_versions(deployment, superlink_like, name, version, ok):
     assert ok or f"{name} {get_software_versions()[name]} here and {version} there" in check.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("ahead", "ok"), [(-200, True), (-400, False), (0, True), (60, False)])
 def test_clocks(deployment, superlink_like, ahead, ok):
     with served(deployment, superlink_like, time=time.time() - ahead) as node:
@@ -190,6 +198,7 @@ def test_clocks(deployment, superlink_like, ahead, ok):
         assert ("ahead of" if ahead > 0 else "behind") in check.text
 
 
+@pytest.mark.extended
 def test_data_and_state(deployment, superlink_like, tmp_path):
     (tmp_path / "d.csv").write_text("a,y\n1,2.5\n")
     (tmp_path / "file").touch()

@@ -24,6 +24,7 @@ def modes(folder):
     }
 
 
+@pytest.mark.extended
 def test_secrets_are_secret_whatever_the_umask(tmp_path):
     old = os.umask(0)
     try:
@@ -82,6 +83,7 @@ def test_what_cannot_be_leaves_nothing(tmp_path, hosts, nodes, days):
     assert not (tmp_path / "d").exists()
 
 
+@pytest.mark.extended
 def test_renewal_keeps_hosts_and_nodes(deployment):
     superlink = deployment / "superlink"
     kept = [*deployment.glob("*.*"), *deployment.glob("nodes/*/*"), *superlink.glob("nodes/*")]

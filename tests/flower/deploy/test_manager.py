@@ -18,6 +18,8 @@ from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.run_layout import STOP
 from tests.support.deploy.commands import called
 
+pytestmark = pytest.mark.extended
+
 
 class Played:
     """Flower's side of a SuperLink, with its manager and one run folder."""

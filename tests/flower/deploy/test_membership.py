@@ -24,6 +24,8 @@ from fedlocal.flower.sites import Site, save_sites
 from fedlocal.utils.folder_lock import lock_folder
 from tests.support.deploy.commands import called
 
+pytestmark = pytest.mark.extended
+
 NAMES = ["west", "north", "south"]
 LINK = Path("d/superlink")
 ROSTER = LINK / "roster.json"

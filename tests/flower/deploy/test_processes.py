@@ -20,7 +20,10 @@ from fedlocal.flower.deploy.processes import (
     start_program,
 )
 
-pytestmark = pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="needs /proc")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not Path("/proc/self/environ").exists(), reason="needs /proc"),
+]
 
 # One in the background, one detached from the session, one in front.
 FAMILY = "sleep 600 & setsid sleep 600 & sleep 600"

@@ -10,6 +10,8 @@ import pytest
 from fedlocal.flower.deploy import register_keys
 from fedlocal.flower.isolation import find_free_port
 
+pytestmark = pytest.mark.extended
+
 # A flwr that answers from a list, one line per call, and notes how it was called.
 FLWR = """
 import sys

@@ -17,6 +17,8 @@ from fedlocal.utils.source_code import get_version_with_source_hash
 from fedlocal.utils.version import __version__
 from tests.support.deploy.commands import called, findings, served
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("version", ["0.7.0+3f2a9c41d07e", f"{__version__}+3f2a9c41d07e"])
 @pytest.mark.parametrize(("machine", "lock"), [("nodes/0", ""), ("superlink", "submitted")])

@@ -43,6 +43,7 @@ def test_freeze_prints_the_file_of_init(deployment, capsys):
     assert capsys.readouterr().out == (deployment / "superlink/constraints.txt").read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("machine", ["superlink", "nodes/0"])
 def test_doctor_warns_about_other_versions(deployment, superlink_like, machine):
     file = deployment / machine / "constraints.txt"
@@ -62,6 +63,7 @@ def test_doctor_warns_about_other_versions(deployment, superlink_like, machine):
         assert "versions" not in findings(file.parent)
 
 
+@pytest.mark.extended
 def test_the_remedies_for_old_pins_work(deployment, superlink_like, capsys):
     deployment = deployment.rename(deployment.with_name("my study"))
     with served(deployment, superlink_like) as node:
@@ -82,6 +84,7 @@ def test_only_extras_may_be_absent(deployment, monkeypatch):
     assert "numpy is not installed here" in text and "openpyxl" not in text
 
 
+@pytest.mark.extended
 def test_git_ignores_keys_but_not_the_users_files(deployment, tmp_path):
     for machine in ("superlink", "nodes/0"):
         shutil.copytree(deployment / machine, tmp_path / machine)

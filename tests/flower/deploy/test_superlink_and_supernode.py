@@ -89,6 +89,7 @@ def test_registration(deployment):
     assert list(command)[-3:] == ["fedlocal", f"{folder}/nodes/0.pub", f"{folder}/nodes/1.pub"]
 
 
+@pytest.mark.extended
 def test_machines_have_their_own_files_and_find_the_programs(deployment, monkeypatch):
     monkeypatch.setenv("PATH", "/nowhere")
     node = deployment / "nodes/1"
@@ -143,6 +144,7 @@ texts = st.text(st.characters(codec="utf-8", categories=["L", "N", "P", "S", "Zs
 values = st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.floats(allow_nan=False) | texts
 
 
+@pytest.mark.extended
 @given(config=st.dictionaries(keys, values))
 def test_flower_reads_what_was_meant(config):
     from flwr.common.config import parse_config_args
@@ -156,6 +158,7 @@ def test_what_flower_would_misread_is_refused(config):
         format_flower_config(config)
 
 
+@pytest.mark.extended
 def test_what_is_shown_can_be_run(tmp_path):
     program = Program(["sh", "-c", 'echo "$FLWR_A" "$1"', "sh", "a 'b"], {"FLWR_A": "x y"})
     done = subprocess.run(

@@ -14,6 +14,8 @@ import pytest
 from fedlocal.flower.deploy import watchdog
 from fedlocal.flower.deploy.superlink_and_supernode import find_free_port
 
+pytestmark = pytest.mark.extended
+
 # Says what reached it: the path, who asked, the body.
 SERVER = """
 import sys

@@ -35,6 +35,8 @@ from tests.support.flower.traffic import SECURE, site_of
 from tests.support.paths import ROOT
 from tests.support.rounds.private_runs import is_epsilon_of
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def lab(lab):

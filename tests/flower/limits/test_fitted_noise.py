@@ -19,6 +19,8 @@ from fedlocal.objective.steps.site_gradients import SiteGradients
 from tests.support.flower.ruled_lab import compute_filter_epsilon, write_budget
 from tests.support.flower.traffic import SECURE
 
+pytestmark = pytest.mark.extended
+
 RUN = "privacy=example privacy.epsilon=8 H=3 rounds=3"
 
 

@@ -33,6 +33,7 @@ def check_run(lab, settings, reason):
     assert "refused" in last.content and reason in (lab.home / "west/audit.jsonl").read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("rules", "settings", "reason"),
     [
@@ -103,6 +104,7 @@ def test_a_rule_decides_on_a_run(lab, rules, settings, reason):
     check_run(lab, settings, reason)
 
 
+@pytest.mark.extended
 def test_a_pinned_description_is_the_only_preprocessing(lab):
     lab.use_only("west")
     lab.set_rules('preparation = "../columns.json"')
@@ -112,6 +114,7 @@ def test_a_pinned_description_is_the_only_preprocessing(lab):
     check_run(lab, "dataset.missing=[age:0] dataset.reading=1", "omit dataset.missing")
 
 
+@pytest.mark.extended
 def test_a_roster_has_one_weighting(lab):
     lab.set_rules("secure_aggregation = true\nfixed_weights = true")
     check_run(lab, SECURE, "")
@@ -119,6 +122,7 @@ def test_a_roster_has_one_weighting(lab):
     check_run(lab, f"{SECURE} strategy=scaffold strategy.weights=examples dtype=float32", "")
 
 
+@pytest.mark.extended
 def test_masks_do_not_cancel_between_sites_with_different_settings(lab, caplog):
     def carry(message):
         if "terms" in message.content and site_of(lab, message) == "west":
@@ -132,6 +136,7 @@ def test_masks_do_not_cancel_between_sites_with_different_settings(lab, caplog):
     assert "the masks do not cancel" in caplog.text
 
 
+@pytest.mark.extended
 def test_another_client_app_cannot_ignore_the_limits(lab, tmp_path):
     lab.use_only("west")
     (app := tmp_path / "app").mkdir()

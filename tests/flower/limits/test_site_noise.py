@@ -22,6 +22,8 @@ from tests.support.flower.ruled_lab import PRIVATE, write_budget
 from tests.support.flower.traffic import SECURE, site_of
 from tests.support.rounds.private_runs import is_epsilon_of
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def keys(monkeypatch):

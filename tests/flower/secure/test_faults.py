@@ -16,6 +16,8 @@ from fedlocal.flower.transport import NodesMissing
 from fedlocal.vectors.trees import tree_map
 from tests.support.flower.traffic import masked_payloads, payload, run, site_of, step_of
 
+pytestmark = pytest.mark.extended
+
 # Both sides keep a state, and broadcasts are changes.
 RUN = "strategy=scaffold downlink=qsgd rounds=3"
 STEPS = ["request for an offer", "offer", "terms", "masked reply"]

@@ -18,6 +18,8 @@ from tests.support.flower.lab import ROWS, Lab
 from tests.support.flower.maskable_methods import FIRST, NEEDS, OTHERS
 from tests.support.flower.traffic import SECURE
 
+pytestmark = pytest.mark.extended
+
 RUN = f"{SECURE} runtime.patience_seconds=0"
 
 

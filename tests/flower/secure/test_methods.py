@@ -21,6 +21,8 @@ from tests.support.flower.maskable_methods import (
 from tests.support.flower.traffic import SECURE, masked_payloads, run
 from tests.support.strategies_in_conf import FILES, OF_ADAPTERS
 
+pytestmark = pytest.mark.extended
+
 # `pooled` has one client.
 REFUSED = sorted({*FILES} - {*FIRST, *OTHERS, *OF_ADAPTERS, "own", "pooled"})
 

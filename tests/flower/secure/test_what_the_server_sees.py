@@ -12,6 +12,8 @@ from fedlocal.rounds.ledger import load_ledger
 from tests.support.flower.site_numbers import find_numbers, record_numbers
 from tests.support.flower.traffic import masked_payloads, payload, run, site_of, step_of
 
+pytestmark = pytest.mark.extended
+
 GREETING = {
     "machine": {
         *("partition-id", "num-partitions", "examples", "outline", "device"),

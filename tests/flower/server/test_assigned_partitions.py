@@ -4,6 +4,8 @@ import pytest
 
 from fedlocal.flower.transport import NodesMissing
 
+pytestmark = pytest.mark.extended
+
 
 def test_a_run_has_the_sites_that_the_server_names(lab, caplog):
     lab.pin_keys()

@@ -10,6 +10,8 @@ from fedlocal.flower.transport import NodesMissing
 from fedlocal.report.runs import read_rows
 from tests.support.flower.lab import NAMES, write_table
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize(
     "rows", [12, pytest.param(30, marks=pytest.mark.slow)], ids=["fewer", "as many"]

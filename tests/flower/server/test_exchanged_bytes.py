@@ -53,6 +53,7 @@ def test_every_kind_of_value_has_its_size():
     assert count_payload_bytes(content) == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "overrides",
     [
@@ -86,6 +87,7 @@ def test_all_messages_are_counted_across_a_stop(lab, capsys, caplog, overrides):
         assert S_IMODE((lab.folder / "summary.json").stat().st_mode) == 0o600
 
 
+@pytest.mark.extended
 def test_the_repeated_requests_of_a_failed_run_are_counted(lab):
     lost = []
 
@@ -133,6 +135,7 @@ def test_a_logged_metric_of_the_same_name_stays(lab):
     assert lab.summary()["exchanged_bytes"] == pytest.approx(7)
 
 
+@pytest.mark.extended
 def test_the_simulation_engine_has_no_count_and_no_notice(tmp_path, caplog):
     config = {
         "overrides": "dataset=synthetic strategy=cocod_sgd K=2 H=1 rounds=1 runtime=loop",

@@ -62,6 +62,7 @@ def registry(nodes, monkeypatch):
     return created
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["", pytest.param(METHOD, marks=pytest.mark.slow)])
 def test_an_outdated_site_misses_no_round(lab, method):
     lab.use_only("north", "south")
@@ -82,6 +83,7 @@ def test_an_outdated_site_misses_no_round(lab, method):
     assert lab.weights() == lab.undisturbed(settings)
 
 
+@pytest.mark.extended
 def test_an_objection_does_not_stop_the_delivery(lab):
     downgrade_south(lab, kinds=("evaluate",))
     lab.events[1] = lambda: lab.down.add("west")
@@ -102,6 +104,7 @@ def test_a_site_that_greets_but_refuses_every_round_stops_the_run(lab):
         lab.run()
 
 
+@pytest.mark.extended
 def test_a_transient_error_of_a_restarted_site_is_lasting_in_the_third_round(lab, monkeypatch):
     lab.use_only("north", "south")
     build = node_build._build_cached_node

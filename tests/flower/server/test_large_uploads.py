@@ -27,6 +27,8 @@ from tests.support.large_cohorts import as_if_large
 from tests.support.problems.ragged import simulation, with_options
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def large(monkeypatch):

@@ -17,6 +17,8 @@ from fedlocal.utils.run_layout import STOP
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
 from tests.support.flower.lab import NAMES
 
+pytestmark = pytest.mark.extended
+
 
 def weights_at(folder):
     return {name: one.tolist() for name, one in load_file(folder / "model.safetensors").items()}

@@ -18,6 +18,8 @@ from fedlocal.utils.run_layout import STOP
 from tests.support.flower.lab import NAMES, Lab
 from tests.support.flower.traffic import SECURE
 
+pytestmark = pytest.mark.extended
+
 WIDE = "model.hidden=[400]"
 # The 2,002 parameters of that model on the sites' tables, in float64.
 MODEL_BYTES = 8 * 2002

@@ -14,6 +14,8 @@ from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.version import __version__
 from tests.support.flower.lab import NAMES
 
+pytestmark = pytest.mark.extended
+
 
 def outage(lab, after_round, sites, looks):
     """Disconnect sites after a round, until the server has looked for them so many times."""

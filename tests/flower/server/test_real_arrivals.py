@@ -33,6 +33,8 @@ from tests.support.flower.delays import (
 )
 from tests.support.flower.lab import Lab
 
+pytestmark = pytest.mark.extended
+
 REAL = "runtime=flower runtime.arrivals=real"
 PLAIN = "strategy=async_local_sgd"
 FEDASYNC = "strategy=fedasync strategy.mu=0.1 strategy.epochs=1 uplink=qsgd"

@@ -1,5 +1,7 @@
 """The report and the log of a run with real arrivals."""
 
+import pytest
+
 from fedlocal.flower.runtime import _print_log_line_if_relevant
 from fedlocal.report.analysis.measured_seconds import has_measured_seconds
 from fedlocal.report.analysis.update_shares import list_site_update_share_notes
@@ -11,6 +13,8 @@ from fedlocal.report.tabular.for_paper import build_paper_tables
 from fedlocal.report.webpage.page import write_html_report
 from tests.support.flower.delays import is_update, name_site
 from tests.support.report.folders import amended, run_folder
+
+pytestmark = pytest.mark.extended
 
 JOB = "strategy=async_local_sgd K=3 rounds=2"
 REAL = "runtime=flower runtime.arrivals=real"

@@ -8,6 +8,8 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.flower.server.simulated_savings import describe_simulation_only_savings
 
+pytestmark = pytest.mark.extended
+
 SAVINGS = {
     "double_compression": "",
     "des_loc": "",

@@ -8,6 +8,8 @@ from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.site_examples import frame
 from tests.support.flower.site_files import write_function, write_images
 
+pytestmark = pytest.mark.extended
+
 AB = "labeled(classes=['a', 'b'])"
 BA = "labeled(class_to_idx=dict(a=1, b=0))"
 SWAP = "class 'a' has the number 0 in site north, but 1 in site west"

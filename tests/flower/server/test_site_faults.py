@@ -15,6 +15,8 @@ from fedlocal.flower.node import Node
 from fedlocal.flower.transport import NodesMissing
 from tests.support.flower.lab import NAMES
 
+pytestmark = pytest.mark.extended
+
 METHOD = "strategy=tests.support.flower.own_methods.Stateful"
 FAULT = "^site north cannot read its data: .*own log gives the reason. The run stops"
 

@@ -47,6 +47,7 @@ def test_the_place_of_the_list_of_classes(tmp_path, place, held, labels):
     assert on_nodes(1, [3, 5, 7], 3, own=own).y_train.tolist() == labels
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "settings",
     [pytest.param("", marks=pytest.mark.slow), "strategy=fedlocal.Method dataset.stream=true"],
@@ -60,6 +61,7 @@ def test_each_site_is_scored_on_its_test_set(lab, settings):
     assert read_scores(lab)["test_examples"] == [2, 4, 6]
 
 
+@pytest.mark.extended
 def test_least_rows_applies_to_the_test_set(tmp_path):
     give_images(lab := RuledLab(tmp_path))
     lab.set_rules("least_rows = 7")
@@ -75,6 +77,7 @@ def test_rules_bound_the_size(size):
         check(f"dataset.size={size}")
 
 
+@pytest.mark.extended
 def test_a_pretrained_network_gets_its_scaling(lab, caplog):
     timm = pytest.importorskip("timm")
     network = timm.create_model("test_vit", img_size=16, depth=1)
@@ -103,6 +106,7 @@ def test_the_server_converts_its_test_images_only_if_the_sites_do(tmp_path, has_
     assert (on_nodes(1, num_classes=2, **options).scaling is not None) == has_images
 
 
+@pytest.mark.extended
 def test_the_sets_of_a_function_must_number_their_classes_alike(tmp_path):
     folders = write_images(tmp_path / "train", "abc", 1), write_images(tmp_path / "test", "bc", 1)
     (tmp_path / "own.py").write_text(

@@ -16,6 +16,8 @@ from tests.support.choices import FUZZ
 from tests.support.flower.mutations import mutated
 from tests.support.flower.user_loop import METHODS, K, app, params
 
+pytestmark = pytest.mark.extended
+
 ROUNDS = 4
 NAMES = ["local_sgd", "scaffold", "double_compression"]
 

@@ -40,6 +40,8 @@ from tests.support.flower.user_loop import (
 )
 from tests.support.slots.stateful import HighestLoss, SecondModel
 
+pytestmark = pytest.mark.extended
+
 
 def params_of(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach()

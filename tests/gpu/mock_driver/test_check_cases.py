@@ -10,6 +10,8 @@ from fedlocal.cli.check.cases import AUTOCAST, list_all_cases
 from fedlocal.cli.check.comparison import compare_with_cpu
 from fedlocal.cli.check.inputs import write_language_model, write_synthetic_data_files
 
+pytestmark = pytest.mark.extended
+
 CASES = {case.name: case for case in list_all_cases()}
 # CI runs these cases, most of which need a part of CUDA that `fake_cuda.py` lacks.
 SAMPLE_WITH_GRAPHS = (

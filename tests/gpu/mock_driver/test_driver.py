@@ -13,6 +13,8 @@ from tests.support.host_cuda import build
 from tests.support.host_cuda.rounding import perturb_sums
 from tests.support.host_cuda.tensors import list_tensors
 
+pytestmark = pytest.mark.extended
+
 
 class Attention(nn.Module):
     def forward(self, x):

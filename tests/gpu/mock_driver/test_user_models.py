@@ -16,6 +16,8 @@ from fedlocal.runtime import Loop, Vmapped
 from strategies import fedavg
 from tests.support.host_cuda.rounding import noise_generator, perturb_sums
 
+pytestmark = pytest.mark.extended
+
 BATCH_SIZE = 2
 EVALUATE = fedlocal.Evaluate(batch_size=BATCH_SIZE)
 RECORDED = Vmapped(program="recorded")

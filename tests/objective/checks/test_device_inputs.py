@@ -35,6 +35,7 @@ def test_only_a_direct_argument_of_fused_attention_needs_alignment():
     assert find_parameters_to_align(DryRun(model, F.cross_entropy, X, Y)) == {"query"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "forward",
     [pytest.param(None, marks=pytest.mark.slow), lambda model, batch: (model(batch[0]), batch[1])],
@@ -55,6 +56,7 @@ def test_such_a_parameter_is_aligned_and_trained(forward, monkeypatch):
     torch.testing.assert_close(found, run("cpu"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [False, True])
 def test_a_dataclass_is_moved_as_a_copy_with_its_dtypes(slots):
     @dataclass(frozen=True, slots=slots)

@@ -9,6 +9,8 @@ import fedlocal
 from fedlocal import models
 from strategies import fedavg
 
+pytestmark = pytest.mark.extended
+
 
 class TwoHeads(nn.Module):
     def __init__(self):

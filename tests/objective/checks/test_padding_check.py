@@ -14,6 +14,8 @@ from fedlocal.runtime import Vmapped
 from strategies import local_sgd
 from tests.support.usercode import plain
 
+pytestmark = pytest.mark.extended
+
 Loss = Callable[[Tensor, Tensor], Tensor]
 
 

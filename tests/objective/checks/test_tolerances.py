@@ -52,6 +52,7 @@ def run(model, **options):
     return fedlocal.simulate(model, [(X, Y)], fedavg(0.1, 1), 1, 4, **options)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", COARSE)
 def test_gradients_may_vary_within_a_coarse_dtype(kind):
     assert run(Layer(lambda x: vary_gradient(COARSE[kind](x)))).is_finished
@@ -82,6 +83,7 @@ def test_a_coarse_dtype_hides_no_listed_parameter_with_a_small_gradient():
         run(model)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", COARSE)
 def test_rounding_that_depends_on_the_batch_size_keeps_evaluations_in_batches(kind, caplog):
     model = Layer(lambda x: COARSE[kind](x) * (1 + 0.004 * (len(x) % 3)))

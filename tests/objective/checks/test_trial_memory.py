@@ -52,6 +52,7 @@ def run(model, batch=2, evaluation=2, method=None, client=(X, Y), **options):
     return fedlocal.simulate(model, [client], method, 1, batch, test=(X, Y), **options)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(
     keep=["1-1-1-pairs", "1-1-1-forward", "1-1-1-method", "1-1-1-on_round", "1-1-1-personal"]
 )
@@ -66,6 +67,7 @@ def test_trials_follow_the_batch_sizes(kind, batch, evaluation, accumulate):
     assert max(seen[False]) <= max(8, evaluation)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", sample(KINDS, 5, keep=["forward", "method"]))
 def test_a_run_needs_memory_only_for_its_own_batches(kind, caplog):
     found = run(build_model(lambda count: exhaust() if count > 2 else None), **KINDS[kind])
@@ -76,6 +78,7 @@ def test_a_run_needs_memory_only_for_its_own_batches(kind, caplog):
     assert "memory" not in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "kind", [pytest.param(one, marks=pytest.mark.slow if one == "forward" else ()) for one in KINDS]
 )
@@ -115,6 +118,7 @@ def test_a_loaders_batch_that_only_hooks_can_split_is_tried_in_parts():
     assert max(seen) == 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("owner", "name", "message"),
     [
@@ -152,6 +156,7 @@ class Rare(nn.Linear):
         return super().forward(x)
 
 
+@pytest.mark.extended
 def test_small_batches_still_try_eight_examples():
     with pytest.raises(ValueError, match="is not the one that backward"):
         run(Rare(uses_list=True), 1)
@@ -159,6 +164,7 @@ def test_small_batches_still_try_eight_examples():
     assert result.model.count == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("labels", [[0, 1, 2, 0, 1, 2, 0, 1], [0, 0, 1, 2, 0, 1, 2, 0]])
 def test_a_loss_may_be_constant_on_small_batches(labels):
     def loss(output, targets):

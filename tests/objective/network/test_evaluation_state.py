@@ -12,6 +12,8 @@ import fedlocal
 from fedlocal.objective.network.evaluation_state import CopyingObjective
 from strategies import ditto, fedavg, ifca, per_fedavg
 
+pytestmark = pytest.mark.extended
+
 
 class Plain(nn.Module):
     """A linear model whose subclasses cache its weight in eval mode."""

@@ -17,6 +17,8 @@ from fedlocal.runs.results import shared_model
 from strategies import fedavg, flora
 from tests.support import fake_cuda
 
+pytestmark = pytest.mark.extended
+
 VOCABULARY = 32
 CPU = {"device": "cpu", "progress": False}
 

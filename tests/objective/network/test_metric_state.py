@@ -11,6 +11,8 @@ import fedlocal
 from fedlocal import Method
 from strategies import fedavg
 
+pytestmark = pytest.mark.extended
+
 DATA = torch.linspace(-1, 1, 48).reshape(12, 4).double(), torch.arange(12) % 3
 
 

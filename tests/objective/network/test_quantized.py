@@ -16,6 +16,8 @@ from fedlocal.runs.slot_trainer import SlotTrainer
 from strategies import fedavg
 from tests.support.methods.plain_loop import average_states
 
+pytestmark = pytest.mark.extended
+
 bnb = pytest.importorskip("bitsandbytes")
 
 X = torch.randn(12, 5, generator=torch.Generator().manual_seed(0))

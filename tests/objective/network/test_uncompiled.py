@@ -29,6 +29,7 @@ def trained(model):
     return simulate(model, clients, local_sgd(0.1, 2), rounds=2, device="cpu").model.state_dict()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", [lambda: compiled(network()), lambda: network(compiled)])
 def test_the_numbers_are_those_of_the_model_inside(make):
     model = make()

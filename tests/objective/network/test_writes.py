@@ -23,7 +23,7 @@ from tests.support.usercode.writers import (
     make_zero_branch,
 )
 
-pytestmark = pytest.mark.filterwarnings("error::UserWarning")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("error::UserWarning")]
 TRACED = Vmapped(program="recorded")
 CLIENTS = make_clients()
 

@@ -94,6 +94,7 @@ class Padded(nn.Module):
         return self.head(mixed[:, -1])
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
 def test_left_padded_texts_train():
     torch.manual_seed(0)

@@ -155,6 +155,7 @@ def trained(make, runtime, seed: int = 0, rounds: int = 2, method=None, **option
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", sample(MODELS, 18, keep=["alpha_dropout", "gumbel"]))
 def test_every_runtime_draws_the_same(name):
     loop = trained(MODELS[name], "loop")
@@ -170,6 +171,7 @@ def test_every_runtime_draws_the_same(name):
     assert loop.history[-1]["train_loss"] == pytest.approx(whole, rel=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("name", UNKEYED)
 @pytest.mark.parametrize("runtime", RUNTIMES)
@@ -185,6 +187,7 @@ def test_other_functions_draw_from_seeded_generators(name, runtime, tmp_path):
     assert torch.equal(trained(make, "vmapped", resume=tmp_path).params, loop.params)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", UNKEYED)
 def test_a_gradient_is_that_of_a_plain_loop_with_its_seed(name):
     make, _ = UNKEYED[name]
@@ -199,12 +202,14 @@ def test_a_gradient_is_that_of_a_plain_loop_with_its_seed(name):
     assert torch.allclose(ours.params, moved, rtol=0, atol=1e-15)
 
 
+@pytest.mark.extended
 def test_full_gradients_are_drawn_one_client_at_a_time():
     """The first gradients of a control variate come before the first cohort."""
     results = [trained(Recurrent, runtime, method=mime(0.05, 2)) for runtime in ("loop", "vmapped")]
     assert torch.equal(*(result.params for result in results))
 
 
+@pytest.mark.extended
 def test_a_loss_draws_the_same_in_every_evaluation():
     def noisy(output: Tensor, target: Tensor) -> Tensor:
         return F.cross_entropy(output + 0.5 * torch.randn_like(output), target)
@@ -213,6 +218,7 @@ def test_a_loss_draws_the_same_in_every_evaluation():
     assert runs[0].history[-1]["train_loss"] == runs[1].history[-1]["train_loss"]
 
 
+@pytest.mark.extended
 def test_draws_differ_between_seeds_with_the_same_batches():
     """With full batches a seed changes nothing but the draws."""
 
@@ -284,6 +290,7 @@ def test_laws(name):
     assert torch.equal(values, drawn(draw)) and not torch.equal(values, drawn(draw, key=8))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
 def test_no_draw_is_at_the_end_of_its_range(dtype, monkeypatch):
     """All bits set are the largest uniform number, and none the smallest."""
@@ -348,6 +355,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 @pytest.mark.parametrize("name", REFUSED)
 def test_refused_in_one_line(name, runtime):

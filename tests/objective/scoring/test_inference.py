@@ -21,6 +21,8 @@ from tests.support.scoring.runs import (
     train,
 )
 
+pytestmark = pytest.mark.extended
+
 PAIRS = usual_pairs.PAIRS | public_pairs.PAIRS | further_public_pairs.PAIRS
 # The setting that a warning names.
 WARNED = {

@@ -123,7 +123,7 @@ CONFLICTS = {
         Scoring("multiclass"),
     ),
 }
-pytestmark = pytest.mark.parametrize("kind", METHODS)
+pytestmark = [pytest.mark.extended, pytest.mark.parametrize("kind", METHODS)]
 
 
 @pytest.mark.each_value(

@@ -14,6 +14,8 @@ from fedlocal.rounds.privacy import ExamplePrivacy
 from fedlocal.runtime import Vmapped
 from strategies import adamw, fedsam, local_sgd, mime
 
+pytestmark = pytest.mark.extended
+
 RUNTIMES = {"loop": "loop", "vmapped": "vmapped", "traced": Vmapped(program="recorded")}
 WEIGHTS = torch.tensor([1.0, 5.0, 0.0])
 

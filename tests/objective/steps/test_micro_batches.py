@@ -62,6 +62,7 @@ def add_two_means(model, batch):
     return logits[:, 0].cos().sum() / len(logits) + logits.sin().mean()
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["weight_classes-Method"])
 @BOTH
 @pytest.mark.parametrize(
@@ -91,6 +92,7 @@ class Texts:
     name: list[str]
 
 
+@pytest.mark.extended
 @BOTH
 def test_a_dataclass_is_split_by_its_fields(kind):
     def collate(examples):
@@ -100,12 +102,14 @@ def test_a_dataclass_is_split_by_its_fields(kind):
     assert split.params.equal(run(kind, shift, 3).params)
 
 
+@pytest.mark.extended
 def test_penalties_clipping_and_personal_layers_act_once():
     options = {"l2": 0.1, "clip_norm": 0.3, "personal": ["2"]}
     whole, split = (run(fedavg, shift, parts, **options).client_model(0) for parts in (1, 3))
     torch.testing.assert_close(split.state_dict(), whole.state_dict(), rtol=0, atol=1e-13)
 
 
+@pytest.mark.extended
 @BOTH
 @pytest.mark.parametrize(
     ("forward", "options", "message"),

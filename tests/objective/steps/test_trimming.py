@@ -121,6 +121,7 @@ def assert_close(ours, theirs):
         assert row | {"wall_seconds": 0} == pytest.approx(other | {"wall_seconds": 0}, rel=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options",
     [
@@ -164,6 +165,7 @@ def test_trimmed_dropout_can_be_compiled():
     assert_close(compiled, run(runtime=Loop(), **options))
 
 
+@pytest.mark.extended
 def test_examples_that_fill_the_context_stay_whole(untrimmed):
     lengths = ((5, CONTEXT, 9, 12), (68, 4, 17, 8))
     trimmed = run(lengths=lengths)
@@ -171,6 +173,7 @@ def test_examples_that_fill_the_context_stay_whole(untrimmed):
     assert trimmed.history[-1]["tokens"] == 2 * 2 * 3 * 2 * CONTEXT
 
 
+@pytest.mark.extended
 def test_without_padding_no_bit_changes(untrimmed):
     options = {"lengths": [[CONTEXT] * 3] * 2, "test": padded([CONTEXT] * 2)}
     ours, theirs = run(**options), untrimmed(**options)
@@ -178,12 +181,14 @@ def test_without_padding_no_bit_changes(untrimmed):
     assert ours.history[-1]["test_loss"] == theirs.history[-1]["test_loss"]
 
 
+@pytest.mark.extended
 def test_torchs_loss_takes_classes_along_the_second_axis(untrimmed):
     model = made(lambda: Then(lambda _, output: output.transpose(1, 2)))
     assert lengths_of(model, nn.CrossEntropyLoss()) == (17, 37, 67)
     assert_close(*(each(model, loss=F.cross_entropy) for each in (run, untrimmed)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "runtime",
     [pytest.param(Loop(), marks=pytest.mark.slow), Vmapped(1, program="direct")],
@@ -208,6 +213,7 @@ def test_each_step_is_as_long_as_its_longest_example(runtime, monkeypatch):
     assert set(expected) == {17, 37, 67}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "heavy",
     [pytest.param(execution_plan.MIN_THREADED_FLOPS, marks=pytest.mark.slow), 0],
@@ -247,6 +253,7 @@ def test_evaluations_group_examples_by_length(monkeypatch):
     assert scored() == pytest.approx(whole, rel=1e-12) and max(SEEN)[0] == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("batch_size", "accumulate"), [(17, 1), (34, 1), (35, 2)])
 def test_a_batch_size_is_not_taken_for_a_length(batch_size, accumulate, untrimmed):
     options = {"lengths": [[9] * 35], "batch_size": batch_size, "accumulate": accumulate}
@@ -267,6 +274,7 @@ def dropout_with_positions_first(module, output):
     return rows.unflatten(0, (-1, len(output))).transpose(0, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "make",
     [
@@ -294,6 +302,7 @@ def test_only_the_lengths_with_equal_outputs_are_used():
     assert lengths_of(model) == (37, 67)
 
 
+@pytest.mark.extended
 def test_a_bidirectional_model_keeps_its_bits(untrimmed):
     model = made(partial(Decoder, causal=False))
     assert torch.equal(run(model).params, untrimmed(model).params)
@@ -333,6 +342,7 @@ def test_another_loss_ends_the_trimming():
     assert own.examples(Batch(torch.tensor([0])))[0].shape == (1, CONTEXT)
 
 
+@pytest.mark.extended
 def test_metrics_get_the_padding(untrimmed):
     metrics = {"mean_score": lambda output, target: float(output.mean())}
     ours = run(metrics=metrics)
@@ -347,6 +357,7 @@ def test_targets_beyond_the_trimmed_trial_are_checked():
         run(test=(x, y))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "runtime",
     [pytest.param(Loop(), marks=pytest.mark.slow), Vmapped(program="recorded")],
@@ -358,6 +369,7 @@ def test_a_resumed_run_has_equal_bits(runtime, tmp_path):
     assert torch.equal(run(rounds=2, **kept).params, run(rounds=2, runtime=runtime).params)
 
 
+@pytest.mark.extended
 def test_planning_does_not_depend_on_the_first_batch():
     # A resumed run plans with other batches.
     sim = prepared(MIXED, Vmapped())
@@ -367,6 +379,7 @@ def test_planning_does_not_depend_on_the_first_batch():
     assert SEEN == [(2, 67), (2, 67)]
 
 
+@pytest.mark.extended
 def test_in_a_loop_a_client_does_not_depend_on_the_examples_of_others():
     # A node of Flower may hold only its own.
     sim = prepared((MIXED[0], (CONTEXT,) * 7), Loop(), mime(0.1, 2))
@@ -376,6 +389,7 @@ def test_in_a_loop_a_client_does_not_depend_on_the_examples_of_others():
     assert {length for size, length in SEEN if size == 6} == {37}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "kind", ["gpt2", "opt", "bloom", pytest.param("llama", marks=pytest.mark.slow)]
 )
@@ -421,6 +435,7 @@ class ForLeftPadding(nn.Module):
         return self.tokens(x) * (torch.arange(x.shape[1]) - padding).cos()[..., None]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "make",
     [
@@ -439,6 +454,7 @@ def test_a_model_that_counts_padding_tokens_is_not_trimmed(padding_idx):
     assert lengths_of(made(partial(ForLeftPadding, padding_idx))) is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("counted", [40_123, 40_124], ids=["training set", "test set"])
 def test_a_model_that_counts_the_padding_token_of_the_data_keeps_its_bits(counted, monkeypatch):
     def padded_with(token):

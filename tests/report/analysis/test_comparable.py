@@ -119,6 +119,7 @@ def test_a_result_saved_from_python_tells_by_its_files(tmp_path):
     assert choose_accuracy_metric(group_runs(read_runs([tmp_path]))) == "client_accuracy_mean"
 
 
+@pytest.mark.extended
 def test_a_report_leaves_the_checksums_of_a_run_valid(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     for number in (0, 1):
@@ -136,6 +137,7 @@ def test_a_report_leaves_the_checksums_of_a_run_valid(tmp_path, monkeypatch, cap
     subprocess.run(["sha256sum", "-c", "--quiet", "SHA256SUMS"], cwd="0", check=True)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_drawing")
 def test_a_file_without_a_folder_goes_to_out(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -63,6 +63,7 @@ def test_an_extended_schedule_is_kept_apart(tmp_path):
     assert [one["scheduled_for"] for one, *_ in lines_over_periods(found)] == ["2 rounds", ""]
 
 
+@pytest.mark.extended
 def test_given_schedules_are_kept_apart_unless_they_are_compared(tmp_path):
     found = sweep(tmp_path, "ab", lambda method, _: [f"rate.shift={2 if method == 'a' else 3}"])
     assert [*maps(found)] == ["shift = 2", "shift = 3"] and cheapest(found) == set()
@@ -78,6 +79,7 @@ def test_a_line_over_a_setting_does_not_join_different_schedules(tmp_path):
     assert [x for _, x, _ in lines_over_periods(found)] == [[1], [5], [1], [5]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_tuned_by_period", [False, True])
 def test_methods_with_their_own_learning_rates_are_compared(tmp_path, is_tuned_by_period):
     def rate(method, period):
@@ -104,6 +106,7 @@ def test_a_grid_of_learning_rates_stays_a_dimension(tmp_path):
     }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("metric", "best"), [("test_perplexity", 10), ("test_r2", 40)])
 def test_the_best_cell_of_a_heat_map_is_the_brightest(tmp_path, monkeypatch, metric, best):
     for value, (clients, period) in zip((20, 10, 40, 30), ("21", "25", "41", "45"), strict=True):

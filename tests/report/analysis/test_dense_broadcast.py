@@ -10,6 +10,8 @@ from fedlocal.report.runs import read_runs
 from tests.support.problems.least_squares import least_squares, simulate
 from tests.support.report.folders import method_folder
 
+pytestmark = pytest.mark.extended
+
 NOTE = (
     ": bytes and simulated seconds are not those of the published method, whose workers exchange"
     " only compressed messages. This variant has a dense broadcast, unless downlink compresses it."

@@ -44,6 +44,7 @@ def test_a_given_target_is_an_accuracy(tmp_path):
     assert rounds_of(report) == {"fedavg": None, "diloco": 2}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_drawing")
 def test_the_column_of_a_paper_names_the_metric(tmp_path):
     sweep(tmp_path / "runs")

@@ -62,6 +62,7 @@ def test_what_is_no_bandwidth_is_refused(text):
         parse_bandwidth(text)
 
 
+@pytest.mark.extended
 def test_what_is_named_is_replaced_and_the_rest_stays(tmp_path):
     # Two clients in turn, of which the second is the slower.
     clock = {"clock": {"seconds_per_step": [0.01, 0.03]}}
@@ -85,6 +86,7 @@ def test_times_to_accuracy_follow(tmp_path):
     assert float(row["rounds"]) == 2
 
 
+@pytest.mark.extended
 def test_the_links_of_regions_have_columns_and_a_clock_of_their_own(tmp_path):
     run_folder(tmp_path / "runs/flat", "name=flat")
     # Two regions send a kilobyte in every round, each way; a round has 0.2016 seconds without them.
@@ -129,6 +131,7 @@ def test_seconds_without_those_of_copies_are_said(tmp_path, capsys):
     )
 
 
+@pytest.mark.extended
 def test_batches_of_several_sizes_need_a_price_of_an_example(tmp_path, capsys):
     for size in (32, 128):
         config = {"batch_size": size}
@@ -150,12 +153,14 @@ def test_by_default_the_files_go_beside_the_folder(tmp_path):
     assert "0" in seconds_in(tmp_path / "sweep-replayed")
 
 
+@pytest.mark.extended
 def test_a_run_s_own_folder_is_no_place_for_other_seconds(tmp_path, capsys):
     run = run_folder(tmp_path / "0")
     err = refused(capsys, run, "--latency", "1ms", "--out", run)
     assert "is a run's folder, which keeps the simulated times of its own clock" in err
 
 
+@pytest.mark.extended
 def test_runs_whose_course_the_clock_decided_lose_their_seconds_and_are_named(tmp_path, capsys):
     run_folder(tmp_path / "a", "K=2")
     run_folder(tmp_path / "b", "K=3", clock_decided="a deadline decided who answered with what")
@@ -170,6 +175,7 @@ def test_runs_whose_course_the_clock_decided_lose_their_seconds_and_are_named(tm
     assert rows["3"]["seconds"] == "" and float(rows["3"]["rounds"]) == 3
 
 
+@pytest.mark.extended
 def test_if_no_run_can_be_timed_again_nothing_is_written(tmp_path, capsys):
     run = run_folder(tmp_path / "a", clock_decided="the period followed the simulated seconds")
     err = refused(capsys, run, "--latency", "1s", "--out", tmp_path / "out")
@@ -183,6 +189,7 @@ def test_a_run_without_a_ledger_is_not_timed(tmp_path, capsys):
     assert "has no ledger" in refused(capsys, run, "--latency", "1s")
 
 
+@pytest.mark.extended
 def test_a_clock_that_does_not_give_the_run_s_own_seconds_is_not_trusted(tmp_path, capsys):
     run = run_folder(tmp_path / "a")
     summary = json.loads((run / "summary.json").read_text())
@@ -193,6 +200,7 @@ def test_a_clock_that_does_not_give_the_run_s_own_seconds_is_not_trusted(tmp_pat
     )
 
 
+@pytest.mark.extended
 def test_a_clock_whose_file_has_gone_is_said(tmp_path, capsys):
     np.save(tmp_path / "trace.npy", np.ones((1, 1)))
     run = run_folder(tmp_path / "a")
@@ -204,6 +212,7 @@ def test_a_clock_whose_file_has_gone_is_said(tmp_path, capsys):
     assert "the clock cannot be built again" in err and "gone.npy" in err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("law", [{"_target_": "os.mkdir"}, "${oc.create:{_target_:os.mkdir}}"])
 def test_a_clock_of_others_code_is_not_built(tmp_path, capsys, law):
     run = run_folder(tmp_path / "a")
@@ -215,6 +224,7 @@ def test_a_clock_of_others_code_is_not_built(tmp_path, capsys, law):
     )
 
 
+@pytest.mark.extended
 def test_a_value_that_no_clock_has_is_refused(tmp_path, capsys):
     assert "clock.bandwidth_bytes must be positive" in refused(
         capsys, run_folder(tmp_path / "a"), "--bandwidth", "0Mbit"

@@ -66,6 +66,7 @@ def test_a_mean_ends_where_a_seed_diverges(tmp_path):
     assert one.mean[0] == pytest.approx(0.3) and one.mean[1] != one.mean[1]
 
 
+@pytest.mark.extended
 def test_seeds_without_a_common_round_have_no_curve(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.1, None))
     run_folder(tmp_path / "1", "seed=1", accuracies=(None, 0.2))
@@ -86,6 +87,7 @@ def test_usual_metrics_come_first_and_axes_are_none(tmp_path):
     ]
 
 
+@pytest.mark.extended
 def test_the_legend_says_which_lines_are_not_seen(tmp_path, monkeypatch):
     from matplotlib.figure import Figure
 
@@ -101,6 +103,7 @@ def test_the_legend_says_which_lines_are_not_seen(tmp_path, monkeypatch):
     assert drawn[0].axes[0].get_ylim()[1] < 2.1
 
 
+@pytest.mark.extended
 def test_labels_are_inside_the_picture(tmp_path, monkeypatch):
     from matplotlib.figure import Figure
 
@@ -113,6 +116,7 @@ def test_labels_are_inside_the_picture(tmp_path, monkeypatch):
         assert all(plot.yaxis.label.get_window_extent().x0 > 0 for plot in drawn[-1].axes[::4])
 
 
+@pytest.mark.extended
 def test_the_picture_has_four_axes_and_the_bands_of_several_seeds(tmp_path, monkeypatch):
     from matplotlib.figure import Figure
 

@@ -8,6 +8,8 @@ from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from tests.support.report.folders import amended, run_folder
 
+pytestmark = pytest.mark.extended
+
 
 def read_notes(folder):
     return build_report(read_runs([folder]), ReportOptions()).run_table_notes

@@ -68,6 +68,7 @@ def test_a_target_below_a_percent_is_not_rounded_to_nothing(tmp_path):
     assert choose_target_accuracy(groups(tmp_path)) == 0.004
 
 
+@pytest.mark.extended
 def test_the_goal_that_all_runs_share_is_the_target(tmp_path):
     def goal(target, metric="test_accuracy"):
         return {"goal": {"metric": metric, "target": target}}

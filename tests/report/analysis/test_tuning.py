@@ -6,7 +6,7 @@ from fedlocal.report.command import main as report
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells, method_folder
 
-pytestmark = pytest.mark.usefixtures("no_drawing")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_drawing")]
 
 
 def tried(folder, method, lr, validation, test, *more):

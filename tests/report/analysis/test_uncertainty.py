@@ -53,6 +53,7 @@ def exact_p(each):
     return float(np.mean(np.abs(each @ signs) >= abs(each.sum()) - 1e-12))
 
 
+@pytest.mark.extended
 def test_intervals_and_p_within_each_setting(tmp_path):
     rows = compared(sweep(tmp_path))
     assert [*rows[0]][:9] == ["H", *"metric a b pairs difference low high p".split()]
@@ -76,17 +77,20 @@ def test_intervals_and_p_within_each_setting(tmp_path):
     assert "VRL-SGD & Local SGD & 7 & \\textbf{0.0" in (tmp_path / "comparison.tex").read_text()
 
 
+@pytest.mark.extended
 def test_few_seeds_have_no_p_and_say_how_many_would_do(tmp_path):
     rows = compared(sweep(tmp_path, {key: values[:3] for key, values in RESULTS.items()}))
     assert {(row["p"], row["seeds_needed"]) for row in rows} == {("", "7")}
     assert "needs 7 seeds" in (tmp_path / "comparison.md").read_text()
 
 
+@pytest.mark.extended
 def test_seeds_that_one_method_lacks_are_no_pairs(tmp_path):
     (row,) = compared(sweep(tmp_path, {("a", 5): [0.5, 0.6, 0.9], ("b", 5): [0.4, 0.4]}))
     assert (row["pairs"], float(row["difference"])) == ("2", pytest.approx(0.15))
 
 
+@pytest.mark.extended
 def test_a_diverged_run_is_not_left_out_of_the_pairs(tmp_path):
     sweep(tmp_path, {("a", 5): [0.5, 0.6, 0.7], ("b", 5): [0.9, 0.9]})
     amended(method_folder(tmp_path, "b", "H=5", "seed=2"), divergence="lr")
@@ -94,6 +98,7 @@ def test_a_diverged_run_is_not_left_out_of_the_pairs(tmp_path):
     assert [(row["a"], row["difference"], row["low"]) for row in rows] == [("a", "", "")] * 2
 
 
+@pytest.mark.extended
 def test_methods_in_different_settings_are_not_compared(tmp_path, capsys):
     with pytest.raises(SystemExit):
         compared(sweep(tmp_path, {("a", 5): [0.5, 0.6], ("b", 20): [0.4, 0.4]}))
@@ -102,6 +107,7 @@ def test_methods_in_different_settings_are_not_compared(tmp_path, capsys):
     assert (row["a"], row["b"]) == ("a H=5", "b H=20")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seeds", [1, 3])
 def test_folds_have_the_wider_interval_and_no_p(tmp_path, seeds):
     values = {name: RNG.uniform(0.7, 0.9, (6, seeds)) + 0.05 * (name == "a") for name in "ab"}
@@ -118,6 +124,7 @@ def test_folds_have_the_wider_interval_and_no_p(tmp_path, seeds):
     assert (row["pairs"], row["p"], row["seeds_needed"]) == ("6", "", "")
 
 
+@pytest.mark.extended
 def test_many_pairs_have_drawn_flips_that_repeat():
     each = RNG.standard_normal(18) + 0.4
     assert (
@@ -169,6 +176,7 @@ def test_contenders_and_conditions(rows, contenders, conditions):
     assert split_comparison_keys(settings) == (contenders.split(), conditions.split())
 
 
+@pytest.mark.extended
 def test_a_method_without_h_is_compared_at_each(tmp_path):
     sweep(tmp_path, {("local_sgd", 5): [0.8, 0.7], ("local_sgd", 20): [0.6, 0.6]})
     for seed in (0, 1):
@@ -191,6 +199,7 @@ def test_a_moved_target_makes_no_other_setting(tmp_path):
     assert "options" in json.dumps([path.read_text() for path in tmp_path.glob("*/summary.json")])
 
 
+@pytest.mark.extended
 def test_what_is_missing_or_unequal_is_said(tmp_path, capsys):
     given = "dataset.folds=3", "dataset.fold=0"
     for method, seed, rounds in (("a", 0, 2), ("a", 1, 2), ("b", 0, 3)):
@@ -204,6 +213,7 @@ def test_what_is_missing_or_unequal_is_said(tmp_path, capsys):
     assert "local steps: 20 (a), 30 (b)" in (tmp_path / "comparison.tex").read_text()
 
 
+@pytest.mark.extended
 def test_every_method_against_a_named_baseline(tmp_path):
     rows = compared(sweep(tmp_path), "--against", "fedavg")
     assert [(row["H"], row["a"], row["b"]) for row in rows] == [
@@ -229,6 +239,7 @@ def test_a_baseline_that_does_not_fit_is_refused(tmp_path, capsys, options, says
     assert says in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["6-float32", "5-float32"])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("seeds", [2, 5, 6])

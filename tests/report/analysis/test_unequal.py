@@ -45,6 +45,7 @@ def build_tables(folder, *compared):
     return build_paper_tables(build_report(read_runs([folder]), ReportOptions(compared=compared)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("key", "settings"),
     [
@@ -90,6 +91,7 @@ def test_a_copy_of_the_data_is_equal_but_another_split_is_not(tmp_path):
     assert build_tables(tmp_path).comparison_keys.conditions == ["dataset.test_fraction"]
 
 
+@pytest.mark.extended
 def test_every_form_of_table_has_the_note(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(write, "draw_training_curves", lambda groups, path, *_: path.touch())
     config = {"clip_norm": 2, "strategy": {"momentum": 0.9}, "rate": {"factor": 0.5}, "H": 3}
@@ -132,6 +134,7 @@ class Own(fedlocal.Method):
         return super().aggregate(*arguments)
 
 
+@pytest.mark.extended
 def test_results_from_python_state_only_what_is_known(tmp_path):
     methods = {"a": strategies.local_sgd(0.1, 2, momentum=0.5), "b": fedlocal.Method(0.1, 2)}
     for name, method in (methods | {"c": Own(0.1, 2)}).items():
@@ -144,6 +147,7 @@ def test_results_from_python_state_only_what_is_known(tmp_path):
     )
 
 
+@pytest.mark.extended
 def test_an_unknown_protocol_is_no_certain_difference(tmp_path):
     for name, kind in {"a": fedlocal.Method, "b": Own}.items():
         given = ragged.small_model(), ragged.ragged_clients(), kind(0.1, 2), 1
@@ -161,6 +165,7 @@ def test_a_setting_that_an_own_train_had_to_use_is_known(tmp_path):
     assert (protocol["clipping"], protocol["client weights"]) == ("2", UNKNOWN)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", NAMES)
 def test_the_settings_of_an_earlier_run_give_the_stored_protocol(name):
     cfg = with_strategy(name, "H=4", "rounds=4")
@@ -196,6 +201,7 @@ class Grouped(fedlocal.Method):
         return client.model.state_dict()
 
 
+@pytest.mark.extended
 def test_the_note_names_parameter_groups(tmp_path):
     for name, kind in {"a": fedlocal.Method, "b": Own, "c": Grouped}.items():
         given = ragged.small_model(), ragged.ragged_clients(), kind(0.1, 2), 1
@@ -206,6 +212,7 @@ def test_the_note_names_parameter_groups(tmp_path):
     ) in build_tables(tmp_path).results.notes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("other", "is_noted"), [(fedlocal.Method, False), (Grouped, True)])
 def test_unknown_groups_are_named_only_beside_known_groups(tmp_path, other, is_noted):
     # The second call of "b" resumes after the last round, and so sees no step.
@@ -219,6 +226,7 @@ def test_unknown_groups_are_named_only_beside_known_groups(tmp_path, other, is_n
     assert "also differ" not in notes
 
 
+@pytest.mark.extended
 def test_the_note_names_the_examples_per_step(cli):
     outcome = cli("-m", "strategy=local_sgd,ri_sgd", "partition=iid", "rounds=1", "H=1", "K=4")
     # With mu = 1 / K, a client holds two chunks and takes a batch of each.

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pandas as pd
+import pytest
 
 from fedlocal.report.figures.client_curves import (
     compute_ecdf,
@@ -23,6 +24,7 @@ def test_the_worst_come_first():
     assert compute_ecdf(np.array([0.2, 0.1]), lower_is_better=True)[0].tolist() == [0.2, 0.1]
 
 
+@pytest.mark.extended
 def test_a_picture_of_accuracies_or_of_losses(tmp_path):
     one = run(tmp_path / "a", client=[0, 1], name=["A", "B"], accuracy=[0.5, 1.0], loss=[1.0, 0.1])
     tuned = run(tmp_path / "b", client=[0], accuracy=[0.7], loss=[1.0], tuned_accuracy=[0.8])

@@ -17,6 +17,8 @@ from fedlocal.report.tabular.for_paper import build_paper_tables
 from fedlocal.utils.reading import read_json
 from tests.support.report.folders import run_folder
 
+pytestmark = pytest.mark.extended
+
 
 def groups(folder):
     return group_runs(read_runs([folder]))

@@ -56,6 +56,7 @@ def named_lines(figure):
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("number", "name"),
     [
@@ -83,6 +84,7 @@ def test_lines_that_end_early_are_in_the_legend():
     assert markers == {"H = 1": "None", "H = 5": "None", "H = 9": "."}
 
 
+@pytest.mark.extended
 def test_a_line_without_values_has_no_name(tmp_path, capsys):
     for steps, accuracy in ((5, 0.5), (10, 0.6), (20, None)):
         run_folder(tmp_path / str(steps), f"H={steps}", columns={"test_accuracy": (accuracy,) * 3})
@@ -109,6 +111,7 @@ def test_a_diverged_run_does_not_flatten_the_others():
     assert plot.get_ylim()[1] < 2.1
 
 
+@pytest.mark.extended
 def test_colours_are_methods_and_dashes_the_rest():
     figure = figure_of(curves(), "x", "y", "partition")
     assert [plot.get_title() for plot in figure.axes] == [
@@ -129,6 +132,7 @@ def test_colours_are_methods_and_dashes_the_rest():
         figure_of(curves()[:2], "x", "y", "K")
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["ends0-3.3", "ends1-7.0", "ends3-3.3"])
 @pytest.mark.parametrize("width", [3.3, 7.0])
 @pytest.mark.parametrize(
@@ -162,6 +166,7 @@ def test_many_lines_get_panels_whose_ticks_do_not_touch(width, ends):
     assert len(boxes) > 12 and not any(a.overlaps(b) for a, b in combinations(boxes, 2))
 
 
+@pytest.mark.extended
 def test_equal_curves_give_equal_files(tmp_path):
     for name in ("a", "b"):
         draw_panels(curves(), tmp_path / f"{name}.svg", "local steps", "train loss")
@@ -174,6 +179,7 @@ def test_lengths_that_are_far_apart_have_a_logarithmic_axis(length, logarithmic)
     assert (figure_of(found, "bytes", "y").axes[0].get_xscale() == "log") == logarithmic
 
 
+@pytest.mark.extended
 def test_other_files(tmp_path):
     for name in ("a.pdf", "a.png"):
         draw_panels(curves()[:1], tmp_path / name, "x", "y")
@@ -193,6 +199,7 @@ def test_every_value_of_a_setting_is_marked(tmp_path, monkeypatch):
     assert [figure.axes[0].get_lines()[0].get_markevery() for figure in drawn] == [(0, 1), None]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_drawing")
 def test_the_command(tmp_path, capsys):
     folder = tmp_path / "runs"

@@ -1,5 +1,7 @@
 import json
 
+import pytest
+
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
@@ -11,6 +13,7 @@ def members(folder):
     return {group.label: [run.label for run in group.runs] for group in groups}
 
 
+@pytest.mark.extended
 def test_runs_that_differ_in_their_seed_alone_are_one_group(tmp_path):
     run_folder(tmp_path / "0", "K=2", "seed=1")
     # seed=0 by default, and lr as it is anyway, in other spellings.

@@ -11,7 +11,7 @@ from fedlocal.report.command import main as report
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells, method_folder
 
-pytestmark = pytest.mark.usefixtures("no_drawing")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_drawing")]
 
 SWEEP = ("-m", "model=logistic", "K=2", "H=3", "partition=iid", "hydra.sweep.dir=sweep")
 GOAL = {"goal": {"stop": True, "target": 0.8, "metric": "test_accuracy"}}

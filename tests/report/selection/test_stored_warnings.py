@@ -2,9 +2,13 @@
 
 import sys
 
+import pytest
+
 from fedlocal.report import command, write
 from fedlocal.utils.warnings_file import write_warnings
 from tests.support.report.folders import amended, run_folder
+
+pytestmark = pytest.mark.extended
 
 
 def test_warnings_are_grouped_and_escaped_and_private_ones_are_counted(

@@ -20,6 +20,8 @@ from tests.support.report.stopped_runs import (
     stopped,  # noqa: F401
 )
 
+pytestmark = pytest.mark.extended
+
 RELEASED = ROOT / "tests/released"
 STORED = [
     path.parent.relative_to(RELEASED).as_posix()

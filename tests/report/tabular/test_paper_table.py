@@ -29,6 +29,7 @@ def table(folder, *options):
     return cells(folder / "t.md")
 
 
+@pytest.mark.extended
 def test_a_table_has_the_settings_that_vary_and_the_best_in_bold(sweep):
     head, *rows = table(sweep, "--columns", "test_accuracy,uplink_bytes")
     assert "± is the standard deviation over 2 seeds." in (sweep / "t.md").read_text()
@@ -40,6 +41,7 @@ def test_a_table_has_the_settings_that_vary_and_the_best_in_bold(sweep):
     assert r"10 & \textbf{0.75 $\pm$ 0.07} \\" in file.read_text()
 
 
+@pytest.mark.extended
 def test_a_setting_may_have_a_column_for_each_value(sweep):
     run_folder(sweep / "more", "H=10", "K=9", "seed=0", accuracies=(0.1, 0.9))
     head, *rows = table(sweep, "--across", "K")
@@ -47,6 +49,7 @@ def test_a_setting_may_have_a_column_for_each_value(sweep):
     assert rows == [["1", "0.55 ± 0.07", "-"], ["10", "**0.75 ± 0.07**", "0.90"]]
 
 
+@pytest.mark.extended
 def test_a_column_for_each_value_names_what_has_diverged(tmp_path):
     for steps, clients, accuracies in ((1, 2, (0.5, 0.6)), (1, 4, (0.5, 0.7)), (2, 4, (0.9,))):
         place = tmp_path / f"{steps}/{clients}"
@@ -57,6 +60,7 @@ def test_a_column_for_each_value_names_what_has_diverged(tmp_path):
     assert rows == [["1", "0.6", "**0.7**", "4", "8"], ["2", "-", "diverged", "-", "4"]]
 
 
+@pytest.mark.extended
 def test_bold_stays_within_a_setting_and_has_no_gaps(tmp_path):
     results = {
         "vrl_sgd": (0.90, 0.91, 0.92),
@@ -89,6 +93,7 @@ def test_moments_alone_never_mark_a_worse_mean_beside_a_better_one():
         assert best["test accuracy"].tolist() == [row < bold for row in range(4)]
 
 
+@pytest.mark.extended
 def test_the_cost_of_a_target_is_no_mean_of_the_lucky(tmp_path):
     curves = {"a": [(0.5, 0.9), (0.9, 0.9)], "b": [(0.9, 0.9), (0.5, 0.5)], "c": [(0.5, 0.5)] * 2}
     for method, seeds in curves.items():
@@ -113,6 +118,7 @@ def test_every_method_has_its_spelling():
     assert {*read_strategy_display_names()} == {*FILES} - {"own"}
 
 
+@pytest.mark.extended
 def test_the_best_values_of_a_run_are_in_its_summary(sweep):
     for path in sweep.rglob("summary.json"):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"best_test_accuracy": 0.875}))
@@ -124,6 +130,7 @@ def test_the_best_values_of_a_run_are_in_its_summary(sweep):
     assert ">best test accuracy<" in (sweep / "a.svg").read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("file", "column", "words"),
     [("t.docx", "test_accuracy", "ending in .md or .tex"), ("t.md", "accuracy", "must be among")],

@@ -15,6 +15,8 @@ from fedlocal.report.runs import FinishedRun, read_rows
 from fedlocal.report.tabular.published import compute_run_statistic
 from fedlocal.utils.published import PublishedResult
 
+pytestmark = pytest.mark.extended
+
 RECIPE = """# @package _global_
 defaults:
   - override /model: logistic

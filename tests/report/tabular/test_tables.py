@@ -25,6 +25,7 @@ def read_groups(folder):
     return format_table(tabulate_groups(group_runs(read_runs([folder])))).to_dict("records")
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_drawing")
 def test_groups_have_means_deviations_and_their_seeds(tmp_path):
     for seed, best in ((0, 0.8), (1, 0.9)):
@@ -46,6 +47,7 @@ def test_groups_have_means_deviations_and_their_seeds(tmp_path):
         assert [row["run"] for row in csv.DictReader(file)] == ["one", "two/0", "two/1"]
 
 
+@pytest.mark.extended
 def test_a_seed_that_diverged_leaves_no_mean(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.1, float("nan")))
     run_folder(tmp_path / "1", "seed=1")

@@ -1,5 +1,7 @@
 """Tables of the page, read back from their HTML."""
 
+import pytest
+
 from fedlocal.report.webpage.page_tables import (
     render_cost_to_target_tables,
     render_heat_map_tables,
@@ -11,6 +13,8 @@ from tests.support.report.html_tables import (
     cells,
     report,
 )
+
+pytestmark = pytest.mark.extended
 
 
 def test_the_cheapest_setting_comes_first_and_lower_targets_have_a_column(tmp_path):

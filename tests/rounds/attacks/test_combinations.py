@@ -12,6 +12,8 @@ from tests.support.runs import final, largest_difference
 from tests.support.slots.mixing_rules import RULES
 from tests.support.strategies_in_conf import one_of_each, strategy_of
 
+pytestmark = pytest.mark.extended
+
 # One that reads nothing of others, one that does, one on data.
 FEW = [SignFlip((1, 3)), Mimic((1, 3)), LabelFlip((1, 3))]
 OTHERS = [Gaussian((1, 3), std=0.1), ALIE((1, 3)), IPM((1, 3)), MinMax((1, 3))]

@@ -14,6 +14,7 @@ SHORT = {"rounds": 3, "batch_size": 4, "device": "cpu", "dtype": torch.float64}
 
 
 # Mime reads all examples of its clients for a full gradient.
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", [local_sgd(0.2, 3), mime(0.2, 3)], ids=["local_sgd", "mime"])
 def test_label_flip_is_a_run_with_flipped_labels(strategy):
     clients = ragged_clients()
@@ -82,6 +83,7 @@ def test_the_backdoor_replaces_the_model_if_others_stand_still():
     assert float((attacked.params - alone.params).abs().max()) < 1e-12
 
 
+@pytest.mark.extended
 def test_attack_success_is_that_of_triggered_examples_of_other_classes():
     clients, test = [pictures(seed) for seed in range(4)], pictures(9, 50)
     result = fedlocal.simulate(

@@ -13,6 +13,8 @@ from fedlocal.slots.mixing import Krum
 from strategies import d_psgd, local_sgd
 from tests.support.problems.ragged import ragged_clients, small_model
 
+pytestmark = pytest.mark.extended
+
 GIVEN = {"rounds": 2, "batch_size": 6, "seed": 3, "device": "cpu", "dtype": torch.float64}
 COLUMNS = ("train_loss", "local_loss", "client_loss_mean", "drift_norm", "gradient_variance")
 RUN = ("dataset=synthetic", "model=logistic", "K=5", "H=2", "device=cpu", "evaluate.clients=true")

@@ -32,6 +32,8 @@ from tests.support.rounds.attacked_runs import (
 )
 from tests.support.runs import advanced, final, largest_difference
 
+pytestmark = pytest.mark.extended
+
 ATTACKS = [
     SignFlip((1, 3), from_round=1),
     Gaussian((1, 3), std=0.1),

@@ -86,6 +86,7 @@ def test_mimic_is_harmless_where_clients_are_equal():
     assert distance(move(Mimic(clients=(0, 3)), equal), move(None, equal)) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("attack", [SignFlip, Mimic, IPM])
 def test_nothing_changes_before_the_first_round_of_the_attack(attack):
     rows = np.vstack([HONEST, (5.0, 5.0)])
@@ -94,6 +95,7 @@ def test_nothing_changes_before_the_first_round_of_the_attack(attack):
     assert distance(move(late, rows, rounds=3), move(None, rows, rounds=3)) > 0.1
 
 
+@pytest.mark.extended
 def test_no_attackers():
     assert distance(move(SignFlip(clients=()), HONEST), move(None, HONEST)) == 0
     assert distance(move(SignFlip(share=0), HONEST), move(None, HONEST)) == 0

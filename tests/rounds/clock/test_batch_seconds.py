@@ -20,6 +20,8 @@ from fedlocal.slots import Timing
 from strategies import async_local_sgd, local_sgd
 from tests.support.problems import ragged
 
+pytestmark = pytest.mark.extended
+
 FREE = Clock(seconds_per_step=0.1, latency_seconds=0.0, bandwidth_bytes=float("inf"))
 LAWS = (
     "constant",

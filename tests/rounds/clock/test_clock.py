@@ -74,6 +74,7 @@ def samples(clients, steps, seeds, mean=0.5):
     return np.array([clock.seconds(cohort, seed) for seed in range(seeds)])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("clients", [1, 2, 5, pytest.param(16, marks=pytest.mark.slow)])
 def test_the_slowest_of_exponential_steps(clients):
     """E max of n exponentials is the n-th harmonic number; its variance is sum of 1 / i^2."""
@@ -83,6 +84,7 @@ def test_the_slowest_of_exponential_steps(clients):
     assert abs(drawn.mean() - 0.5 * (1 / index).sum()) < 5 * error
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("clients", "steps"), [(1, 10), (4, 5), pytest.param(8, 20, marks=pytest.mark.slow)]
 )
@@ -131,6 +133,7 @@ RUNS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("strategy", "options"), RUNS.values(), ids=RUNS)
 def test_the_ledger_can_be_replayed_under_any_law(strategy, options):
     seed = -7
@@ -146,6 +149,7 @@ def test_the_ledger_can_be_replayed_under_any_law(strategy, options):
             assert seconds == pytest.approx(np.cumsum(each).tolist(), rel=1e-14)
 
 
+@pytest.mark.extended
 def test_more_local_steps_take_longer_and_send_no_more():
     short = simulate(two_layers(), local_sgd(0.05, 2), 3)
     long = simulate(two_layers(), local_sgd(0.05, 20), 3)
@@ -326,6 +330,7 @@ def test_traces_of_spreadsheets(tmp_path, text):
     assert read_trace(str(tmp_path / "a.csv")) == Trace.of([[0.5, 0.25], [1, 2]])
 
 
+@pytest.mark.extended
 def test_columns_that_are_not_the_clients_are_said(caplog):
     x, y = np.zeros((4, 2)), np.array([0, 1, 0, 1])
     for columns in (3, 2):

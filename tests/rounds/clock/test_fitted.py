@@ -16,6 +16,8 @@ from fedlocal.slots.compress import QSGD, TopK
 from tests.support.fitted_clocks import write_clock_for
 from tests.support.ranks import on_ranks
 
+pytestmark = pytest.mark.extended
+
 # Bytes of the model, and of a tenth of its 10,000 values with indices of 14 bits.
 DENSE = 40_000
 SPARSE = 1000 * (32 + 14) / 8

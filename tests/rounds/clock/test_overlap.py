@@ -12,6 +12,8 @@ from strategies import choco_sgd, d_psgd, diloco, local_sgd
 from tests.support.problems.least_squares import least_squares, simulate
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 # Methods whose rounds begin without the result of the one before.
 LATE = {"choco_sgd", "cocod_sgd", "eager_diloco", "easgd", "overlap_local_sgd"}
 CLOCK = Clock(seconds_per_step=0.1, latency_seconds=0.25, bandwidth_bytes=float("inf"))

@@ -14,6 +14,8 @@ from fedlocal.rounds.evaluations import batch_scores, batching
 from fedlocal.runs.checkpoints import batch_corrections
 from strategies import fedavg
 
+pytestmark = pytest.mark.extended
+
 KINDS = pytest.mark.parametrize("kind", [fedavg, fedlocal.Method])
 
 

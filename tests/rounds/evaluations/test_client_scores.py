@@ -32,6 +32,7 @@ def by_hand(model, x, y) -> tuple[float, float]:
     return float(cross_entropy(output, y)), float((output.argmax(1) == y).double().mean())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "strategy, options",
     [
@@ -86,6 +87,7 @@ def simulation(strategy, runtime=None, options=None, steps: int = 2, **evaluate)
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [
@@ -109,6 +111,7 @@ def test_all_runtimes_have_the_same_scores(strategy, options):
         assert nodes[name] == pytest.approx(here[name], abs=1e-14)
 
 
+@pytest.mark.extended
 def test_fine_tuning_is_plain_sgd_on_the_clients_own_examples():
     clients = [(x.double(), y) for x, y in ragged_clients()]
     result = fedlocal.simulate(
@@ -133,6 +136,7 @@ def test_fine_tuning_is_plain_sgd_on_the_clients_own_examples():
         assert (one["tuned_loss"], one["tuned_accuracy"]) == pytest.approx(expected, abs=1e-12)
 
 
+@pytest.mark.extended
 def test_an_evaluation_changes_nothing_in_the_training():
     plain, tuned = (
         simulation(vrl_sgd(0.1, 3), steps=steps, client_fraction=0.3) for steps in (0, 3)

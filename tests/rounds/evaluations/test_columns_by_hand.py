@@ -14,6 +14,8 @@ from fedlocal.rounds.extensions.faults import DropOut
 from strategies import fedavg
 from tests.support.problems.ragged import SIZES, ragged_clients, small_model
 
+pytestmark = pytest.mark.extended
+
 CLIENTS = [(x.double(), y) for x, y in ragged_clients()]
 TESTS = [(x + 0.3, y) for x, y in CLIENTS]
 LR, STEPS, BAD = 0.8, 3, 1

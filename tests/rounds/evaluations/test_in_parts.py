@@ -76,6 +76,7 @@ def total(output, target):
     return F.cross_entropy(output.flatten(0, 1), target.flatten(), reduction="sum")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "loss", [total, CrossEntropy([*range(1, V + 1)]), CrossEntropy(label_smoothing=0.1)]
 )

@@ -19,6 +19,8 @@ from tests.support.methods.problem import SIZES, draw_clients, read_column, run
 from tests.support.problems.ragged import model_for, simulation
 from tests.support.run_folders import left
 
+pytestmark = pytest.mark.extended
+
 COLUMN = "train_objective"
 PLAIN = strategies.fedavg(0.1, 2)
 DECAYED = SGD(0.1, "reset", 0.3)

@@ -20,6 +20,8 @@ from fedlocal.rounds.directions import find_metric_direction, infer_higher_is_be
 from fedlocal.rounds.evaluations import batching
 from tests.support.model_metrics import count_hits
 
+pytestmark = pytest.mark.extended
+
 KINDS = pytest.mark.parametrize("kind", [strategies.fedavg, fedlocal.Method])
 INPUTS = torch.randn(70, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 SETS = [(x, x[:, :3].argmax(1)) for x in INPUTS.split([16, 16, 11, 10, 9, 8])]

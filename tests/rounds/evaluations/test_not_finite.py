@@ -103,6 +103,7 @@ def nansum(output, target):
     return torch.nansum((output - nn.functional.one_hot(target, 3)) ** 2) / len(target)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", [cross_entropy, nansum])
 def test_a_model_that_is_not_finite_is_never_the_best(loss):
     options = {
@@ -153,6 +154,7 @@ class Root(nn.Sequential):
         return super().forward(x) + 0 * (x[:, :1] + 100).sqrt()
 
 
+@pytest.mark.extended
 def test_a_client_without_predictions_leaves_the_clients_without_a_mean():
     clients = ragged_clients()
     tests = [(x.clone(), y) for x, y in clients]

@@ -13,6 +13,8 @@ from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.slots.mixing import Median
 
+pytestmark = pytest.mark.extended
+
 COMMON = "K=4 rounds=3 H=5 strategy=fedavg model.hidden=[8]"
 HEAD = "model.personal=[3.*]"
 CLIENTS = "evaluate.clients=true"

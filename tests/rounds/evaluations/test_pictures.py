@@ -12,6 +12,8 @@ from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
 
+pytestmark = pytest.mark.extended
+
 COUNT = 300
 LABELS = torch.arange(COUNT) % 3
 

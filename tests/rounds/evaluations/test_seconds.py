@@ -29,6 +29,7 @@ def simulate(strategy=None, **given):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", [local_sgd(0.1, 3), async_local_sgd(0.1, 3)])
 def test_seconds_are_those_of_what_takes_them(strategy, monkeypatch):
     """On a clock that stands still but for one second in each call of a metric or a loss."""
@@ -58,6 +59,7 @@ def slow_metric(outputs, targets):
     return 0.0
 
 
+@pytest.mark.extended
 def test_a_resumed_run_adds_up(tmp_path):
     slow = {"metrics": {"slow": slow_metric}, "resume": tmp_path / "run"}
     before = simulate(rounds=3, **slow).seconds

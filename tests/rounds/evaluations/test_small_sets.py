@@ -158,6 +158,7 @@ def test_classes_of_minus_one_and_one_all_count():
     assert row["client_accuracy_pooled"] == pytest.approx(sk.accuracy_score(right, signs))
 
 
+@pytest.mark.extended
 def test_what_torchmetrics_calls_meaningless_is_left_out():
     x, y = torch.eye(3)[[0, 1, 2, 0, 0]], torch.tensor([0, 1, 2, 0, 0])
     tests = [(x[:3], y[:3]), (x[:2], y[:2]), (x[3:], y[3:])]

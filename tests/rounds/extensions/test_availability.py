@@ -51,6 +51,7 @@ class Odd(Availability):
         return clients[clients % 2 == 1]
 
 
+@pytest.mark.extended
 def test_clients_that_never_leave_are_as_without_the_option(tmp_path):
     path = written(tmp_path, "client,start,end\n" + "".join(f"{k},0,1e9\n" for k in EVERYONE))
     plain = simulate(PROBLEM, METHOD, 6, participation=0.4)
@@ -89,6 +90,7 @@ def test_a_day():
     assert np.log(often).std() == pytest.approx(0.5, abs=0.02)
 
 
+@pytest.mark.extended
 def test_the_sampling_chooses_among_those_who_are_there():
     def chosen(sampling, participation=0.25):
         options = {"sampling": sampling, "participation": participation, "availability": Odd()}
@@ -128,6 +130,7 @@ def test_samplings_of_users_that_define_a_cohort():
     assert cohorts(learns) == [[1, 3], [5, 7]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("availability", [Markov(0.4, 0.4), Day(day_seconds=1.0)], ids=str)
 def test_the_same_in_every_runtime_on_nodes_and_after_a_resume(availability, tmp_path):
     def simulation(runtime=None):

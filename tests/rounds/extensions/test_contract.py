@@ -153,6 +153,7 @@ def reweighted(now):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("point", "method", "reason"),
     [
@@ -186,6 +187,7 @@ def test_what_an_extension_returns_is_checked(point, method, reason):
         simulate(extensions=[mine(point, method, x=True)])
 
 
+@pytest.mark.extended
 def test_no_column_of_a_row_can_be_taken():
     given = {"guard": Guard("skip"), "diagnostics": True, "availability": Markov(0.5, 0.1)}
     for column in simulate(**given).history[-1]:
@@ -203,6 +205,7 @@ def test_nothing_is_kept_outside_the_state():
         mine("measure", dict).count = 0
 
 
+@pytest.mark.extended
 def test_order_and_kind_of_ids_do_not_matter():
     def halved(plan):
         plan.steps[0] = 1
@@ -215,6 +218,7 @@ def test_order_and_kind_of_ids_do_not_matter():
     assert one.equal(other) and not one.equal(simulate().params)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("share", [slice(1), slice(None)])
 def test_an_update_that_is_left_out_is_as_none(share):
     out = list(range(len(ragged_clients())))[share]
@@ -224,6 +228,7 @@ def test_an_update_that_is_left_out_is_as_none(share):
     assert left.params.allclose(absent.params, rtol=0, atol=1e-14)
 
 
+@pytest.mark.extended
 def test_a_run_that_an_extension_steered_gets_no_other_clock():
     sim = simulation(local_sgd(0.1, 2))
     assert explain_clock_dependence(with_options(sim, extensions=[Norm()])) == ""
@@ -232,6 +237,7 @@ def test_a_run_that_an_extension_steered_gets_no_other_clock():
     )
 
 
+@pytest.mark.extended
 def test_the_extension_of_the_page_benches_a_client_and_goes_on_to_the_bit(cli, here):
     (here / "mine.py").write_text(MINE)
     assert cli(*BENCH, "rounds=10", "hydra.run.dir=whole").code == 0
@@ -247,6 +253,7 @@ def test_the_extension_of_the_page_benches_a_client_and_goes_on_to_the_bit(cli, 
     assert pd.read_csv("nodes/metrics.csv").benched.equals(rows.benched)
 
 
+@pytest.mark.extended
 def test_a_variable_called_extensions_stays_the_users(cli):
     outcome = cli("+extensions=[png,jpg]", "name=${extensions[0]}", "rounds=1", "H=1")
     assert outcome.code == 0 and "\npng  " in outcome.out

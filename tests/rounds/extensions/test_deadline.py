@@ -56,6 +56,7 @@ def seconds(result):
     return [b - a for a, b in pairwise(ends)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_partial_work_against_numpy(runtime):
     result = run(Deadline(0.55), runtime=runtime)
@@ -88,6 +89,7 @@ def test_a_deadline_that_nobody_meets_is_named_once(late, limit, needed, caplog)
     assert f"the fastest needs {needed} seconds, 0.2 of them for messages; raise it" in said
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -108,6 +110,7 @@ def test_the_slowest_member_is_in_time_if_the_deadline_is_what_a_round_takes(str
     assert answered == [5, 4]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_who_is_late_is_dropped(runtime):
     result = run(Deadline(0.61, "drop"), runtime=runtime)
@@ -120,6 +123,7 @@ def test_who_is_late_is_dropped(runtime):
     assert seconds(result) == pytest.approx([0.61] * 4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_who_is_late_counts_in_the_next_round(runtime):
     """Client 3 needs 1 second: it begins in every other round. Client 4 needs more than twice."""
@@ -177,6 +181,7 @@ def test_nobody_in_time_changes_nothing(late):
     assert seconds(result) == pytest.approx([0.1] * 4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("late", LATENESS)
 def test_who_is_silent_is_waited_for(late):
     everyone_quick = Clock("constant", 0.01, 0.1, float("inf"))
@@ -195,6 +200,7 @@ def test_messages_leave_less_time():
     ] * 4
 
 
+@pytest.mark.extended
 def test_compressed_messages_leave_more_time():
     thin = Clock("constant", 0.01, 0.0, 1000.0)
     one_value = double_compression(LR, 10, TopK(0.1), TopK(0.1))
@@ -205,6 +211,7 @@ def test_compressed_messages_leave_more_time():
     assert result.ledger.records[1].steps.tolist() == [10] * 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("late", LATENESS)
 def test_a_pickled_run_goes_on_to_the_same_bits(late):
     slow = Clock("exponential", (0.01, 0.03), spread=0.5)
@@ -258,6 +265,7 @@ def test_asynchronous_strategies_are_refused(late):
 LOSSY = double_compression(LR, 10, ErrorFeedback(TopK(0.3)), ErrorFeedback(TopK(0.3)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "late"),
     [
@@ -281,6 +289,7 @@ def test_the_others_train(strategy, late):
     assert all(length <= 0.61 * (1 + 1e-9) for length in seconds(result))
 
 
+@pytest.mark.extended
 def test_no_deadline_is_the_default():
     plain, none = (
         simulate(PROBLEM, vrl_sgd(LR, 5), 3, **o) for o in ({}, {"deadline": Deadline()})

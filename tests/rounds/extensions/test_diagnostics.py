@@ -73,6 +73,7 @@ def test_updates_are_what_the_messages_say():
     assert result.history[0]["drift_norm"] == pytest.approx(np.abs(moved).max(), rel=1e-12)
 
 
+@pytest.mark.extended
 def test_staleness():
     clock = Clock("constant", (0.01, 0.02, 0.04, 0.08, 0.1), 0.1, float("inf"))
     late = rows(local_sgd(LR, 10), 4, clock=clock, deadline=Deadline(0.61, "next_round"))
@@ -99,6 +100,7 @@ def test_gradients_that_cancel_have_no_diversity():
     assert found["update_cosine"] == pytest.approx(0.0, abs=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("asked", [(), ["staleness", "drift_norm"], True], ids=str)
 def test_asking_changes_nothing_else(asked):
     options = {"batch_size": 3, "participation": 0.6, "seed": 4}

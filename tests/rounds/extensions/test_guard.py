@@ -69,6 +69,7 @@ def over_nodes(sim):
         return finished(rig.over_nodes())
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", [Loop(), Vmapped()])
 @pytest.mark.parametrize("make", [local_sgd, vrl_sgd, scaffold, mime, choco_sgd, async_local_sgd])
@@ -80,6 +81,7 @@ def test_a_bad_client_ends_the_run_and_is_named(make, runtime):
     assert not np.isfinite(ended.history[-1]["test_loss"] or np.nan)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "runtime"), list(zip(LONELY, cycle([Loop(), Vmapped()]), strict=False))
 )
@@ -99,6 +101,7 @@ def test_a_skipped_client_is_one_that_does_not_answer(strategy, runtime):
     assert ours == theirs * 5 // 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", ["stop", "skip", "clip", "off"])
 def test_nodes_do_the_same(mode):
     sim = spoiled(with_options(simulation(local_sgd(0.1, 3), rounds=4), guard=Guard(mode)))
@@ -109,6 +112,7 @@ def test_nodes_do_the_same(mode):
     assert len(here.history) == len(there.history) == (1 if mode == "stop" else 4)
 
 
+@pytest.mark.extended
 def test_a_client_returns_with_the_state_of_its_last_counted_round():
     """Only the third round is spoiled; on nodes the state before it is the one on disk."""
     sim = with_options(simulation(scaffold(0.1, 3), rounds=6), guard=Guard("skip"))
@@ -160,12 +164,14 @@ def test_clipped_updates_by_hand():
     assert distance(result.params, problem.start - move) < 1e-6
 
 
+@pytest.mark.extended
 def test_a_loss_that_grows_is_said_once(capsys):
     simulated(least_squares(), local_sgd(1.0, 5), 8)
     lines = [line for line in capsys.readouterr().err.splitlines() if "the clients' loss" in line]
     assert len(lines) == 1 and "a smaller lr usually helps" in lines[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rounds", [3, 50])
 def test_a_run_without_any_answer_warns_once(capsys, rounds):
     result = simulated(least_squares(), local_sgd(0.1, 2), rounds, faults=DropOut(1.0))
@@ -194,6 +200,7 @@ def test_a_model_whose_norm_overflows_is_not_finite():
     assert not has_finite_norms((torch.ones(2), torch.tensor([1.0, np.inf])))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", [local_sgd, mime, minibatch_sgd, sparq_sgd])
 def test_huge_values_of_one_client_are_traced_to_it(make):
     """In float32; the model becomes NaN a round later, or only the client's own does."""
@@ -209,6 +216,7 @@ def test_a_run_without_any_good_update_ends():
     assert "no client's update is finite; a smaller lr" in result.divergence
 
 
+@pytest.mark.extended
 def test_only_one_run_at_a_time_uses_a_folder(tmp_path):
     with lock_folder(tmp_path), pytest.raises(BlockingIOError, match="is in use by process"):
         simulated(least_squares(), local_sgd(0.1, 5), 2, resume=tmp_path)

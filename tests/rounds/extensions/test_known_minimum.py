@@ -7,6 +7,8 @@ from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from tests.support.strategies_in_conf import composed
 
+pytestmark = pytest.mark.extended
+
 
 def test_it_is_the_distance_to_the_solution_of_least_squares():
     sim = build(composed("experiment=exact_minimum", "rounds=1", "seed=2")).simulation

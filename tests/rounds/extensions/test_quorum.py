@@ -13,6 +13,8 @@ from fedlocal.slots.period import BySpeed, FixedTime, GapSet, Quorum
 from strategies import fedbuff, local_sgd, vrl_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 CLOCK = Clock(seconds_per_step=[1, 2, 3, 4, 100], latency_seconds=0.5, bandwidth_bytes=np.inf)
 

@@ -29,6 +29,7 @@ HEADER = Header(client=3, round_index=17, examples=600, steps=20, loss=0.1)
 each_dtype = pytest.mark.parametrize("dtype", DTYPES, ids=str)
 
 
+@pytest.mark.extended
 @in_one_item
 @pytest.mark.parametrize("compressor", ALL)
 @each_dtype
@@ -53,6 +54,7 @@ def test_every_message_survives_the_trip(compressor, dtype):
         assert bits(decoded) == bits(compressor.decode(message, noise, SIZE))
 
 
+@pytest.mark.extended
 @in_one_item
 @pytest.mark.parametrize("compressor", ALL)
 def test_rows_of_messages_keep_their_values_and_dtypes(compressor):

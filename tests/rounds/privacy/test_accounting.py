@@ -17,6 +17,7 @@ DELTA = 1e-4
 POISSON = PoissonCohorts(1000, 0.05)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("cohorts", "noise", "rounds", "epsilon"),
     [
@@ -40,6 +41,7 @@ def test_one_release_to_everybody():
     assert replaced.epsilon(1) == pytest.approx(9.997, rel=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("cohorts", "moved"),
     [
@@ -60,6 +62,7 @@ def test_hardly_any_noise_costs_the_price_without_sampling():
     assert found == pytest.approx(gaussian_epsilon(0.002, 3, DELTA), rel=1e-5)
 
 
+@pytest.mark.extended
 def test_the_account_grows_with_the_rounds_and_agrees_with_the_accountant():
     from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, pld
 
@@ -71,6 +74,7 @@ def test_the_account_grows_with_the_rounds_and_agrees_with_the_accountant():
     assert account.epsilon(37) < account.epsilon(38)
 
 
+@pytest.mark.extended
 def test_rounds_within_a_budget():
     account = Account(POISSON, 1.0, DELTA)
     rounds = account.rounds_within(2.0, most=1000)
@@ -79,6 +83,7 @@ def test_rounds_within_a_budget():
     assert account.rounds_within(0.1, most=10) == 0
 
 
+@pytest.mark.extended
 def test_noise_for_an_epsilon():
     noise = calibrate_noise(8.0, POISSON, DELTA, 100)
     assert noise == pytest.approx(0.6435, abs=1.1e-4)

@@ -42,6 +42,7 @@ def test_what_does_not_compare_does_not_add_up():
     assert not list_tuning_privacy_cost_notes([run(2.5), FinishedRun(Path("nowhere"), "", [], {})])
 
 
+@pytest.mark.extended
 def test_the_line_stands_under_the_table(tmp_path):
     report = build_report([run(2.5, 0), run(3.25, 1)], ReportOptions())
     write_report(report, tmp_path)

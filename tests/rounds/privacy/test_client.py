@@ -88,6 +88,7 @@ def test_noise_of_clients_adds_up(count, deviation):
     assert mean.combines(4) and not mean.combines(3)
 
 
+@pytest.mark.extended
 def test_a_round_with_too_little_noise_of_clients_changes_nothing():
     privacy = ClientPrivacy(place="clients")
     options = {"participation": 0.4, "privacy": privacy, "faults": DropOut(outages=[[0, 0]])}
@@ -114,6 +115,7 @@ def test_what_components_know_of_a_round_is_the_same_for_any_cohort():
     assert few.fraction == 0.1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", [local_sgd, slowmo])
 def test_without_noise_and_clipping_it_is_the_method_to_the_bit(make):
     plain = simulate(PROBLEM, make(0.05, 4), 5)
@@ -135,6 +137,7 @@ def test_poisson_cohorts():
     assert sampling.cohort(5, 1.0, 0, 0).tolist() == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.extended
 def test_a_round_without_clients_releases_noise_all_the_same():
     privacy = ClientPrivacy(clip=1, noise=1)
     result = simulate(PROBLEM, local_sgd(0.05, 4), 12, participation=0.2, privacy=privacy)
@@ -158,6 +161,7 @@ def test_controls_read_the_released_row(make):
         assert (one - two).norm() <= 2 * 0.5 / 5 / 0.01
 
 
+@pytest.mark.extended
 def test_the_budget_ends_the_run_before_the_round_that_would_exceed_it():
     privacy = ClientPrivacy(clip=1, noise=1)
     goal, every = Goal("epsilon", 6.0), Evaluate(every=1)
@@ -177,6 +181,7 @@ def test_the_budget_ends_the_run_before_the_round_that_would_exceed_it():
     assert [row["epsilon"] for row in more.history[:-1]] == spent
 
 
+@pytest.mark.extended
 def test_the_account_goes_on_after_an_extension(tmp_path):
     given = {"privacy": ClientPrivacy(clip=1, noise=1), "participation": 0.4}
     whole = simulate(PROBLEM, local_sgd(0.05, 4), 6, **given)
@@ -187,6 +192,7 @@ def test_the_account_goes_on_after_an_extension(tmp_path):
     assert [row["epsilon"] for row in whole.history] == [row["epsilon"] for row in extended.history]
 
 
+@pytest.mark.extended
 def test_more_rounds_for_one_epsilon_name_the_way(tmp_path):
     private = ClientPrivacy(epsilon=30.0, delta=1e-3)
     given = {"resume": tmp_path, "checkpoint": Checkpointing(every=2, keep=True)}
@@ -282,6 +288,7 @@ def test_a_known_order_hides_nobody():
     )
 
 
+@pytest.mark.extended
 def test_cohorts_of_fixed_size_cost_more():
     costs = [
         simulate(

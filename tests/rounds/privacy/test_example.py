@@ -111,6 +111,7 @@ def step_by_hand(model: nn.Module, x: torch.Tensor, y: torch.Tensor, loss: Any) 
     return total / len(x)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", [focal, summed, branching])
 @pytest.mark.parametrize("runtime", [Loop(), Vmapped()])
 def test_a_loss_of_one_s_own_is_that_of_each_example_by_itself(loss, runtime):
@@ -144,6 +145,7 @@ def test_a_loss_in_which_examples_act_on_one_another_is_refused(loss):
         simulate(model=nn.Linear(3, 2), clients=[(torch.randn(201, 3), RARE)], loss=loss)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "runtime", [Loop(), pytest.param(Vmapped(program="recorded"), marks=pytest.mark.slow)]
 )
@@ -214,6 +216,7 @@ def test_each_example_joins_a_batch_independently():
     assert whole.tolist() == [[0, 1, 2, 3, 4]] * 2 and sizes.tolist() == [[5, 5]] * 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("sizes", "epsilon"), [((600,), 3.57), ((600, 100, 300), 28.6)])
 def test_the_worked_examples_of_the_account(sizes, epsilon):
     """B = 32, z = 1.1 and 200 steps: the smallest client decides."""
@@ -223,6 +226,7 @@ def test_the_worked_examples_of_the_account(sizes, epsilon):
     assert batches.curve(1.1, 1e-4)(20) == pytest.approx(epsilon, abs=0.05)
 
 
+@pytest.mark.extended
 def test_clients_pay_for_the_rounds_that_they_were_invited_to():
     def spent(**options: Any) -> list[float]:
         return [row["epsilon"] for row in simulate(rounds=4, participation=0.25, **options).history]
@@ -232,6 +236,7 @@ def test_clients_pay_for_the_rounds_that_they_were_invited_to():
     assert all_the_time == [row["epsilon"] for row in simulate(rounds=4).history]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("between", [pytest.param((), marks=pytest.mark.slow), (nn.Dropout(0.5),)])
 def test_every_runtime_gives_the_same_run(between):
     runs = [
@@ -242,12 +247,14 @@ def test_every_runtime_gives_the_same_run(between):
         torch.testing.assert_close(runs[0], other, rtol=0, atol=1e-12)
 
 
+@pytest.mark.extended
 def test_personal_parameters_are_clipped_with_the_others():
     given = {"personal": ["2"], "model": network(nn.Tanh())}
     runs = [simulate(runtime=runtime, **given).params for runtime in (Loop(), Vmapped())]
     torch.testing.assert_close(*runs, rtol=0, atol=1e-12)
 
 
+@pytest.mark.extended
 def test_a_run_goes_on_after_an_interruption(tmp_path):
     whole = simulate(rounds=4)
     keep = {"checkpoint": Checkpointing(every=1, keep=True), "resume": tmp_path}
@@ -269,6 +276,7 @@ def test_a_round_is_not_repeated_with_another_result():
     assert find_dp_resume_obstacle(run, "1.0", "1.1") == ""
 
 
+@pytest.mark.extended
 def test_goal_and_calibration():
     goal = {"goal": Goal("epsilon", 25.0), "evaluate": Evaluate(every=1)}
     ended = simulate(rounds=50, **goal).history
@@ -288,6 +296,7 @@ class Looking(Correction):
         return grad + view.gradient(view.start)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "options", "said"),
     [

@@ -63,6 +63,7 @@ def test_epsilon_is_exactly_that_of_the_noise_in_the_model(
     assert delta == pytest.approx(1e-4, rel=1e-6)
 
 
+@pytest.mark.extended
 def test_epsilon_is_below_the_bound_by_renyi_divergences():
     """The bound of the paper's appendix D; 100 rounds of one epoch with a noise of 2."""
     event = dp_accounting.SingleEpochTreeAggregationDpEvent(2.0, 100)

@@ -26,6 +26,8 @@ from fedlocal.utils.checksums import write_checksums
 from strategies.local_sgd import local_sgd
 from tests.support.rounds.closed_form_epsilon import gaussian_epsilon
 
+pytestmark = pytest.mark.extended
+
 pytest.importorskip("dp_accounting")
 
 DELTA = 1e-3

@@ -14,6 +14,8 @@ from fedlocal.slots.sampling import PoissonSampling, RoundRobin, Sampling, Unifo
 from strategies.local_sgd import local_sgd
 from tests.support.rounds.closed_form_epsilon import gaussian_epsilon
 
+pytestmark = pytest.mark.extended
+
 dp_accounting = pytest.importorskip("dp_accounting")
 
 K, ROUNDS, DELTA = 20, 8, 1e-3

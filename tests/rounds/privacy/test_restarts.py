@@ -44,6 +44,8 @@ from tests.support.rounds.private_runs import (
 )
 from tests.support.run_folders import digests
 
+pytestmark = pytest.mark.extended
+
 CPU = torch.device("cpu")
 AT_4 = [Restart(4, 8, "0.5.0")]
 

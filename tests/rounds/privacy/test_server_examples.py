@@ -13,6 +13,8 @@ from fedlocal.slots.mixing import FLTrust
 from strategies.local_sgd import local_sgd
 from tests.support.rounds.closed_form_epsilon import gaussian_epsilon
 
+pytestmark = pytest.mark.extended
+
 dp_accounting = pytest.importorskip("dp_accounting")
 
 INPUTS, DELTA = 400, 1e-3

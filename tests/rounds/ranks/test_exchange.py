@@ -15,6 +15,8 @@ from tests.support.rounds import attacked_runs
 from tests.support.runtime.rank_runs import COCOD, DOUBLE, FEDAVG, OVERLAP, UnderstatedBits
 from tests.support.strategies_in_conf import strategy_of
 
+pytestmark = pytest.mark.extended
+
 HALF = replace(FEDAVG, uplink=TopK(0.5))
 # A strategy, the options of a run with five clients, its exchange, and a part of its line.
 CASES = [

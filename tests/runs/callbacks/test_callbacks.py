@@ -59,6 +59,7 @@ def test_each_is_called_when_it_is_due():
     assert [line for line in sparse.lines if line[0] == "round"] == [("round", 4), ("round", 6)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", [vrl_sgd(0.3, 3), async_local_sgd(0.3, 3)])
 def test_a_callback_sees_the_models_and_cannot_change_the_run(strategy):
     class Vandal:
@@ -106,6 +107,7 @@ def test_what_is_no_callback_is_refused(given, reason):
         simulate(callbacks=given)
 
 
+@pytest.mark.extended
 def test_the_best_round_is_kept():
     # Labels that nobody can predict, so that the model overfits.
     test = (TEST[0], (TEST[1] + 1) % 3)
@@ -118,6 +120,7 @@ def test_the_best_round_is_kept():
     assert not torch.equal(result.best.params, result.params)
 
 
+@pytest.mark.extended
 def test_early_stopping_keeps_the_best_round():
     result = simulate(goal=Goal("test_loss", patience=2), rounds=50)
     values = [row["test_loss"] for row in result.history]
@@ -136,6 +139,7 @@ def test_a_function_needs_a_mode_to_be_a_goal():
         simulate(metrics=metrics, checkpoint=Checkpointing(best="test_wrst"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", [vrl_sgd(0.3, 3), async_local_sgd(0.3, 3)])
 def test_an_interrupted_run_returns_what_there_is_and_goes_on(strategy, tmp_path, capsys):
     class Impatient:
@@ -157,6 +161,7 @@ def test_an_interrupted_run_returns_what_there_is_and_goes_on(strategy, tmp_path
         simulate(fedavg(0.3, 3), resume=tmp_path / "run")
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_drawing")
 def test_saved_results_are_runs_of_the_report(tmp_path, monkeypatch):
     for name, strategy in {"local_sgd": local_sgd(0.1, 3), "vrl_sgd": vrl_sgd(0.1, 3)}.items():
@@ -182,6 +187,7 @@ def test_saved_results_are_runs_of_the_report(tmp_path, monkeypatch):
     assert table["strategy"].tolist() == ["local_sgd", "vrl_sgd"]
 
 
+@pytest.mark.extended
 def test_a_saved_result_replaces_its_own_kind_only(tmp_path):
     first = simulate(checkpoint=Checkpointing(best="test_loss"), client_test=ragged_clients())
     first.save(tmp_path)
@@ -198,6 +204,7 @@ def test_a_saved_result_replaces_its_own_kind_only(tmp_path):
             use(tmp_path)
 
 
+@pytest.mark.extended
 def test_a_finished_run_is_not_shortened(tmp_path):
     simulate(resume=tmp_path / "run")
     assert len(simulate(resume=tmp_path / "run").history) == 6

@@ -97,6 +97,7 @@ def test_a_run_goes_on_without_a_display_that_fails():
     display.on_end(run)
 
 
+@pytest.mark.extended
 def test_a_typed_text_does_not_steer_the_terminal(cli, here):
     # A warning of the data set, and the last line of the run.
     np.savez("a\x1b\n.npz", x_train=np.eye(20, dtype=np.uint8), y_train=np.arange(20) % 2)
@@ -118,6 +119,7 @@ def test_a_run_outlasts_its_terminal(here):
     assert run.returncode == 0 and (here / "run/summary.json").is_file()
 
 
+@pytest.mark.extended
 def test_help_is_short_and_shows_groups_and_examples(cli):
     outcome = cli("--help")
     assert outcome.code == 0

@@ -20,6 +20,8 @@ from tests.support.choices import FUZZ, sample
 from tests.support.problems.ragged import simulation
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 CPU = torch.device("cpu")
 
 

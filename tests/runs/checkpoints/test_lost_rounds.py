@@ -18,6 +18,8 @@ from fedlocal.utils import folder_lock
 from fedlocal.utils.run_layout import LOCK
 from tests.support.rounds.private_runs import EARLY, is_epsilon_of, resume, simulate  # noqa: F401
 
+pytestmark = pytest.mark.extended
+
 
 def charged_until(report: dict[str, Any]) -> list[int]:
     return [one["charged_until"] for one in report.get("restarts", ())]

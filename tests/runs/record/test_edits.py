@@ -16,6 +16,8 @@ from fedlocal.jobs import provenance
 from fedlocal.runs.record.record import load_record
 from tests.support.flower.saved_models import run_flower
 
+pytestmark = pytest.mark.extended
+
 MINE = '''
 import dataclasses
 import torch

@@ -90,6 +90,7 @@ class Scaled(nn.Module):
         return nn.functional.cross_entropy(output, target) / self.args.warmup_rounds
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", [fedavg(0.1, 1), fedlocal.Method(0.1, 1)])
 def test_a_loss_may_hold_the_number_of_rounds(here, method):
     for rounds in (1, 2):
@@ -105,6 +106,7 @@ def test_other_layers_only_warn_after_an_upgrade_of_their_library(here, caplog):
     assert "changes from round 2 on: model.1.p;" in caplog.text
 
 
+@pytest.mark.extended
 def test_a_report_compares_results_from_python(here):
     def list_notes():
         notes = build_report(read_runs([here]), ReportOptions()).comparability_notes

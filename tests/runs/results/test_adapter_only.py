@@ -7,6 +7,8 @@ from torch import nn
 import fedlocal
 from strategies import fedavg
 
+pytestmark = pytest.mark.extended
+
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
 BOTH = pytest.mark.parametrize("kind", [fedavg, fedlocal.Method])

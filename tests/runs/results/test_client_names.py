@@ -13,6 +13,7 @@ from tests.released.stored import write_files
 from tests.support.report.stopped_runs import PATIENTS, ROWS, stopped  # noqa: F401 - fixture
 
 
+@pytest.mark.extended
 def test_an_unfinished_run_knows_the_names_of_its_clients(stopped, cli, here, capsys):  # noqa: F811
     write_files(here / "files")
     stopped(*PATIENTS, "strategy=ditto", "hydra.run.dir=run")
@@ -28,6 +29,7 @@ def test_an_unfinished_run_knows_the_names_of_its_clients(stopped, cli, here, ca
         fedlocal.predict("run", new, "Bern")
 
 
+@pytest.mark.extended
 def test_a_number_that_names_another_client_is_refused(stopped, here):  # noqa: F811
     write_files(here / "files")
     new = pd.read_csv(ROWS)

@@ -12,6 +12,8 @@ from torch.nn import functional as F
 
 from fedlocal.runs.results.save_warnings import warn_of_stale_scores
 
+pytestmark = pytest.mark.extended
+
 MODEL = """
 from torch import nn
 

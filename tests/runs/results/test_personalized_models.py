@@ -19,6 +19,8 @@ from tests.support.choices import in_one_item, sample
 from tests.support.problems.ragged import ragged_clients, small_model
 from tests.support.strategies_in_conf import ANY_MODEL, strategy_of
 
+pytestmark = pytest.mark.extended
+
 TESTS = [(x + 0.1, y) for x, y in ragged_clients()]
 
 

@@ -15,7 +15,10 @@ from tests.support.problems.ragged import ragged_clients, small_model
 X = torch.from_numpy(DATA[0][0])
 
 # In peft 0.17, `unload` leaves this attribute on the base models that the tests build.
-pytestmark = pytest.mark.filterwarnings("ignore:Already found a `peft_config`:UserWarning")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:Already found a `peft_config`:UserWarning"),
+]
 
 
 @pytest.mark.each_value(keep=["config1-flora"])

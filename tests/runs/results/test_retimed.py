@@ -34,6 +34,7 @@ def seconds(result) -> list[float]:
     return [row["sim_seconds"] for row in result.history]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [
@@ -83,6 +84,7 @@ def test_another_file_is_refused(tmp_path):
         load_ledger(tmp_path / "ledger.npz")
 
 
+@pytest.mark.extended
 def test_where_the_clock_decided_it_is_said():
     for strategy, options, reason in [
         (local_sgd(0.1, 3), {}, ""),

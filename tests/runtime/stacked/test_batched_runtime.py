@@ -51,6 +51,8 @@ from tests.support.runtime.stacked import (
 )
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 # Each has code that no other stacked run reaches.
 KINDS = "choco_sgd", "ef21", "fedala", "power_sgd", "qg_dsgdm", "qsparse_local_sgd", "sgp"
 

@@ -5,6 +5,8 @@ import pytest
 
 from fedlocal.runtime.stacked.scheduling import run_in_lockstep, submit_and_wait
 
+pytestmark = pytest.mark.extended
+
 SETTING = ContextVar("setting", default="of nobody")
 
 

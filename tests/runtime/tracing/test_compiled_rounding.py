@@ -77,6 +77,7 @@ def reversed_sum(values, dims, *rest):
 REORDERED = {aten.mm.default: reversed_product, aten.sum.dim_IntList: reversed_sum}
 
 
+@pytest.mark.extended
 def test_adam_may_amplify_another_order_of_sums(monkeypatch):
     compiled = train_compiled(monkeypatch, REORDERED)
     assert "steps compiled" in compiled.executor
@@ -84,6 +85,7 @@ def test_adam_may_amplify_another_order_of_sums(monkeypatch):
     assert (compiled.params - eager.params).abs().max() > 1e-5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "fault",
     [
@@ -142,6 +144,7 @@ def test_integers_must_be_equal():
     assert not is_accepted(lambda count: count + 1, [counts], counts)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("large", "compilations"), [(1 << 60, 1), (1, 0)])
 def test_auto_does_not_compile_the_step_of_a_large_gpt(monkeypatch, large, compilations):
     graphs = []

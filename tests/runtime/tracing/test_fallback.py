@@ -31,6 +31,8 @@ from tests.support.runs import final, largest_difference
 from tests.support.runtime.stacked import batched, stack
 from tests.support.usercode import plain
 
+pytestmark = pytest.mark.extended
+
 RECORDED, DIRECT = Vmapped(program="recorded"), Vmapped(program="direct")
 ROWS = torch.randn(3, 6, 4, generator=torch.Generator().manual_seed(0)).double()
 CLIENTS = [(x, torch.arange(6) % 3) for x in ROWS]

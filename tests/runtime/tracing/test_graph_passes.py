@@ -166,6 +166,7 @@ def test_a_comparison_in_place_gives_numbers():
     assert torch.equal(graph(a)[0], function(a)) and graph(a)[0].dtype == a.dtype
 
 
+@pytest.mark.extended
 def test_a_kernel_that_lays_out_its_result_otherwise():
     """The gradient of Hardsigmoid does, which networks for phones have beside SiLU."""
 
@@ -266,6 +267,7 @@ def test_channels_last_change_the_layout_only(groups):
         assert torch.allclose(a, b, rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", [(2,), (3, 2, 1), (3, 2, 0, 1, True)])
 def test_pictures_of_many_clients_are_pooled_together(how):
     clients, channels = 3, 4

@@ -23,6 +23,8 @@ from tests.support.runs import final, largest_difference
 from tests.support.strategies_in_conf import one_of_each, strategy_of
 from tests.support.usercode import plain
 
+pytestmark = pytest.mark.extended
+
 P, STEPS = 12, 5
 
 

@@ -11,6 +11,8 @@ from strategies import fedavg
 from tests.support.choices import sample
 from tests.support.runtime.convolutions import assert_equal
 
+pytestmark = pytest.mark.extended
+
 # Layers on images [B, 4, 4, 4].
 LAYERS = {
     # So small a branch hardly changes the loss, by which a run checks its trace.

@@ -14,6 +14,8 @@ from strategies import fedavg
 from tests.support.runtime.convolutions import measure_errors, optimize, with_gradients
 from tests.support.usercode import plain
 
+pytestmark = pytest.mark.extended
+
 aten = torch.ops.aten
 FIRST, LAST = torch.contiguous_format, torch.channels_last
 

@@ -28,6 +28,7 @@ from tests.support.runs import advanced, final, largest_difference, served
 from tests.support.strategies_in_conf import one_of_each, strategy_of
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name",
     sample(
@@ -46,6 +47,7 @@ def test_recorded_steps_give_the_same_bits(name):
     assert largest_difference(direct, recorded) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "dtype"),
     [
@@ -63,6 +65,7 @@ def test_many_rounds_with_cohorts_of_changing_size(strategy, dtype):
     assert all(largest_difference(runs[0], run) < allowed for run in runs[1:])
 
 
+@pytest.mark.extended
 def test_pictures_with_the_channels_last():
     rng = torch.Generator().manual_seed(0)
     clients = [
@@ -82,6 +85,7 @@ def test_pictures_with_the_channels_last():
     assert torch.allclose(loop, recorded, rtol=0, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize(
     ("strategy", "clip_norm"),
@@ -233,6 +237,7 @@ class ThroughNumpy(Correction):
         return Halved.apply(grad)
 
 
+@pytest.mark.extended
 def test_a_piece_that_cannot_be_recorded_runs_as_long_as_others():
     strategy = replace(local_sgd(0.1, 3), correction=ThroughNumpy())
     # A run of 70 rounds is worth recording; the first ones show what became of it.
@@ -250,6 +255,7 @@ def test_words_that_mean_nothing_are_refused():
         Vmapped(0)
 
 
+@pytest.mark.extended
 def test_a_run_says_how_it_was_run():
     def said(runtime, rounds=1):
         sim = ragged.simulation(local_sgd(0.1, 3), runtime, rounds=rounds)
@@ -287,6 +293,7 @@ def test_clients_that_no_group_can_join_are_counted_apart(sizes, said):
     assert result.executor == f"{said}; local steps run eagerly"
 
 
+@pytest.mark.extended
 def test_padding_is_not_tried_where_two_clients_do_not_fit_into_memory(monkeypatch):
     def padding_is_exact(*_):
         raise AssertionError

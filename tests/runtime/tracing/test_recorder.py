@@ -10,6 +10,8 @@ from torch.fx.experimental.proxy_tensor import make_fx
 
 from fedlocal.runtime.tracing.recorder import record_graph
 
+pytestmark = pytest.mark.extended
+
 HELD = torch.tensor([1.0, 2.0, 3.0])
 
 

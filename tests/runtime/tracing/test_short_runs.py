@@ -16,12 +16,14 @@ def train(line):
     return run_to_result(sim, [], None, None, False), sim.runner.about
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("line", ["", "model=logistic strategy=vrl_sgd clip_norm=1"])
 def test_a_perceptron_is_traced_and_keeps_its_bits(line):
     (traced, about), (eager, _) = train(line), train(f"{line} runtime.program=direct")
     assert "recorded" in about and torch.equal(traced.params, eager.params)
 
 
+@pytest.mark.extended
 def test_convolutions_stay_eager():
     _, about = train(
         "model=cnn dataset.flat=false batch_size=1 H=1 goal.metric=train_loss goal.target=100"

@@ -32,6 +32,7 @@ def pairs(least, most):
     return st.tuples(st.integers(least, most), st.integers(least, most))
 
 
+@pytest.mark.extended
 @settings(max_examples=60)
 @given(
     image=pairs(1, 5),
@@ -107,12 +108,14 @@ def test_other_convolutions_are_left_to_torch(monkeypatch, convolve, image, weig
     assert_equal(step(*tensors), with_gradients(convolve)(*tensors))
 
 
+@pytest.mark.extended
 def test_convolutions_on_other_devices_are_left_to_torch():
     tensors = [torch.empty(shape, device="meta") for shape in [(2, 512, 1, 1), (512, 512, 1, 1)]]
     assert optimized(F.conv2d, tensors)[1] == (0, 0)
     assert optimized(F.conv2d, [torch.empty(t.shape) for t in tensors])[1] == (1, 0)
 
 
+@pytest.mark.extended
 def test_gradients_of_resnet18_with_batch_normalization_equal_those_of_torch():
     torch.manual_seed(0)
     model = torchvision.models.resnet18(num_classes=10).double()
@@ -130,6 +133,7 @@ def test_gradients_of_resnet18_with_batch_normalization_equal_those_of_torch():
     assert_equal(step(*weights), with_gradients(loss)(*weights))
 
 
+@pytest.mark.extended
 def test_a_run_with_products_equals_the_plain_runtime(monkeypatch):
     monkeypatch.setattr(small_images, "WEIGHTS_PER_PIXEL", 0)
     graphs = []

@@ -16,6 +16,8 @@ from fedlocal.runtime.tracing.traced_function import TracedFunction
 from fedlocal.utils.buffer_pool import BufferPool
 from tests.support.large_cohorts import PeakBytes, as_if_large
 
+pytestmark = pytest.mark.extended
+
 
 def chain(x, y):
     return (torch.addcdiv(x - y, (x + y) * 2, y) - x,)

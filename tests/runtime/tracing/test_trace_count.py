@@ -15,6 +15,8 @@ from fedlocal.slots.mixing.partial import PartialMean
 from fedlocal.slots.period import Epochs, StepPeriod
 from strategies import fedavg, mime, streaming_diloco
 
+pytestmark = pytest.mark.extended
+
 PERIODS = StepPeriod((3, 4, 5, 6), at=(1, 2, 3))
 
 

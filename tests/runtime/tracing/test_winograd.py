@@ -18,6 +18,8 @@ from tests.support.runtime.convolutions import (
     with_gradients,
 )
 
+pytestmark = pytest.mark.extended
+
 LAYOUTS = [torch.contiguous_format, torch.channels_last]
 
 

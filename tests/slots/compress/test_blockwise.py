@@ -38,6 +38,7 @@ def trip(compressor, v, noise):
     return *tensors(message), compressor.decode(message, noise, SIZE)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("compressor", QUANTISERS, ids=name)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_blocks_change_no_bit(compressor, dtype, request):
@@ -60,6 +61,7 @@ def test_blocks_take_what_is_batched_or_not_at_any_depth(tiny):
     assert torch.equal(shared, v[0, 0] * scale)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("k", [1, 10, 100, 400, SIZE])
 @pytest.mark.parametrize("values", ["normals", "ties", "nan", "zeros"])
 @pytest.mark.parametrize("short", [64, SIZE])

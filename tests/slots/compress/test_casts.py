@@ -59,6 +59,7 @@ def test_bytes_are_packed_and_divergence_arrives(name, body, odd):
     assert arrived[300].isfinite() == (odd == 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("size", [1, 300, 140_001])
 def test_rows_at_once_equal_one_by_one(name, size):

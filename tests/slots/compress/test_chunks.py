@@ -46,6 +46,7 @@ def test_a_change_arrives_as_its_pseudo_gradient_does_in_the_papers(compressor):
     assert distance(sent(compressor.bind(SPEC), v, NONE), theirs) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "compressor", [*ORACLES, DCT(ChunkedTopK(0.1, quantiser=QSGD()))], ids=repr
 )

@@ -64,6 +64,7 @@ def fields_of(layout):
             yield from fields_of(part)
 
 
+@pytest.mark.extended
 @in_one_item
 @each
 @each_dtype
@@ -93,6 +94,7 @@ def roundings(compressor) -> int:
     return 64 if "PowerSGD" in repr(compressor) else 8
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "dtype", [pytest.param(torch.float32, marks=pytest.mark.slow), torch.float64], ids=str
 )
@@ -134,6 +136,7 @@ def test_inputs_are_not_changed(compressor):
     assert [bits(t) for t in tensors(message)] == sent_bits
 
 
+@pytest.mark.extended
 @in_one_item
 @each
 @each_dtype
@@ -188,6 +191,7 @@ def test_huge_and_tiny_vectors_lose_no_more_than_others(compressor, scale):
     assert bits(sent(compressor, scale * v, noise)) == bits(scale * sent(compressor, v, noise))
 
 
+@pytest.mark.extended
 @in_one_item
 @each
 @each_dtype
@@ -203,6 +207,7 @@ def test_the_ends_of_the_number_range(compressor, dtype):
         assert float(arrived.abs().max()) <= max(4 * SIZE * extreme, 2.0**-126)
 
 
+@pytest.mark.extended
 @in_one_item
 @each_feedback
 @each_dtype
@@ -223,6 +228,7 @@ def test_what_is_sent_and_what_is_owed_make_up_the_input(compressor, dtype):
     assert torch.allclose(arrived_ + owed, given_, rtol=0, atol=64 * eps * size)
 
 
+@pytest.mark.extended
 @in_one_item
 # Each way of wrapping takes its turn.
 @pytest.mark.parametrize("compressor", [c for i, c in enumerate(FEEDBACK) if i % 3 == i // 3 % 3])
@@ -263,6 +269,7 @@ def test_per_layer_is_each_layer_by_itself():
         assert compressor.variance(SIZE) == max(inside.variance(n) for n in SIZES)
 
 
+@pytest.mark.extended
 @given(
     v=hnp.arrays("f8", SIZE, elements=st.floats(-1e6, 1e6, allow_subnormal=False)),
     seed=st.integers(0, 2**32),

@@ -53,6 +53,7 @@ def natural(x, u):
     return sign * min(nearest, 2.0**127)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("levels", [1, 3, 16, 1000])
 def test_qsgd(seed, levels):
@@ -61,6 +62,7 @@ def test_qsgd(seed, levels):
     assert np.allclose(ours, qsgd(v.numpy(), u.numpy(), levels), rtol=1e-13, atol=0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("clip", [None, 0.5, 1.0, 2.5])
 def test_terngrad(seed, clip):

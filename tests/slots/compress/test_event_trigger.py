@@ -247,6 +247,7 @@ def test_is_a_value_that_claims_no_more_than_it_does(outside, inside):
 KNOWN = [c for c in PLAIN if not (isinstance(c, TernGrad) and c.clip is not None)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("inside", [*KNOWN, *map(layered, KNOWN)], ids=name)
 def test_contractive_loses_no_more_than_its_delta_says(inside):
     compressor, draws = Contractive(inside), 200

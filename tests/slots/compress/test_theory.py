@@ -66,6 +66,7 @@ def standard_error(samples):
     return samples.std(0) / sqrt(DRAWS)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("compressor", "v"),
     [(c, v) for c in UNBIASED for v in vectors().values()]
@@ -130,6 +131,7 @@ def test_omega_by_hand():
     assert all(c.variance(50) == 0 for c in (TopK(0.1), ScaledSign(), ErrorFeedback(QSGD(4))))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("compressor", sample(UNBIASED + BIASED, 2), ids=name)
 @each_vector
 def test_error_feedback_applies_a_contraction(compressor, v):
@@ -138,6 +140,7 @@ def test_error_feedback_applies_a_contraction(compressor, v):
     assert errors.mean() <= limit + 6 * standard_error(errors) + 1e-12 * float(v @ v)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("compressor", FEEDBACK, ids=name)
 def test_a_contraction_is_one_and_not_more(compressor):
     assert 0 < contraction(compressor, SIZE) <= 1

@@ -82,6 +82,7 @@ ALONE = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", sample(ALONE, 7, keep=["vrl_sgd", "scaffold-I", "feddyn", "mime", "mimelite"])
 )
@@ -100,6 +101,7 @@ def test_a_part_gives_the_same_numbers_as_alone_to_the_bit(name):
         assert one.ledger.downlink_bytes == other.ledger.downlink_bytes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", [*RUNTIMES, Vmapped(program="recorded")])
 def test_a_proximal_term_and_control_variates(runtime):
     strategy = replace(scaffold(LR, H), correction=Chain(Proximal(0.5), ControlVariates()))
@@ -155,6 +157,7 @@ class Momentum(Correction):
         return velocity, velocity
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_a_part_may_update_its_state_in_every_step(runtime):
     mine = replace(local_sgd(LR, H), correction=Chain(Proximal(0.5), Momentum()))
@@ -209,6 +212,7 @@ def test_the_command_line_puts_one_before_the_strategys_own(strategy, correction
     assert chosen.correction == Chain(*parts)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize(
@@ -227,6 +231,7 @@ def test_weight_decay_is_part_of_the_loss_beside_sharpness_aware_steps(strategy,
     assert distance(ours, without) > 1e-3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "part",
     [AdaptivelySharpnessAware(0.2), PartlySharpnessAware(0.2, 0.5), GloballySharpnessAware(0.2)],

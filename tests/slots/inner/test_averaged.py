@@ -48,6 +48,7 @@ def average(kept, shift):
     return np.einsum("t,ktp->p", weights, kept) / (len(kept) * weights.sum())
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("shift", [0.0, 1.0, 100.0])
@@ -64,6 +65,7 @@ def test_is_the_average_of_stichs_theorem(runtime, shift):
         assert distance(mine, average(theirs[None], shift)) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("buffers", ["keep", "reset", "average"])
@@ -105,6 +107,7 @@ def test_the_sum_of_weights(shift, steps):
     assert shift < 1 or float(state.weight) >= steps**3 / 3
 
 
+@pytest.mark.extended
 def test_it_goes_around_other_strategies():
     strategy = slowmo(0.05, H)
     wrapped = replace(strategy, inner=WeightedIterate(strategy.inner, 1.0))

@@ -91,6 +91,7 @@ def test_many_clients_step_as_one_does():
     assert distance(many, torch.stack(alone)) < 1e-15
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_a_run_binds_it_to_the_models_layers(runtime):
     problem = two_layers()

@@ -186,6 +186,7 @@ def test_wrong_rates_are_refused(build, text):
         build()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 def test_every_local_step_is_taken_with_its_own_size(runtime):
     problem, rate = least_squares(), WarmupRate(CosineRate(0.1, 6), 5)

@@ -53,6 +53,7 @@ def chosen(*overrides):
     return build_configured_strategy(composed("inner=muon", *overrides, f"strategy.lr={LR}"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype, tolerance", [(torch.float64, 1e-11), (torch.bfloat16, 2e-2)])
 def test_on_the_server_it_is_torchs_on_the_joined_batch(dtype, tolerance):
     model, clients = deep()
@@ -60,6 +61,7 @@ def test_on_the_server_it_is_torchs_on_the_joined_batch(dtype, tolerance):
     assert distance(result.params, by_torch(model, clients, (1, 3, 5), dtype)) < tolerance
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", ["loop", "vmapped"])
 def test_on_clients_every_option_counts(runtime):
     model, clients = deep()

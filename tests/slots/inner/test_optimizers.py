@@ -80,6 +80,7 @@ def test_nesterov_is_torch_nesterov(momentum, weight_decay):
     check(sgd(0.1, **options), lambda p: torch.optim.SGD(p, lr=0.1, **options))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("weight_decay", [0.0, 0.01, 0.3])
 @pytest.mark.parametrize("betas", [(0.9, 0.999), (0.0, 0.9), (0.5, 0.0)])
 @pytest.mark.parametrize("eps", [1e-8, 1e-3])

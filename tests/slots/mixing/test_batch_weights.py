@@ -10,6 +10,8 @@ import fedlocal
 from fedlocal.slots.mixing import Mixing, WeightedMean
 from strategies import local_sgd
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass(frozen=True)
 class Delegating(Mixing):

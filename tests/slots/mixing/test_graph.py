@@ -75,6 +75,7 @@ def test_one_client_keeps_its_model(name):
 # Weights.
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("weights", ["metropolis", "uniform"])
 @pytest.mark.parametrize("name", UNDIRECTED)
 @pytest.mark.parametrize("nodes", [2, 4, 8, 16])
@@ -135,6 +136,7 @@ def test_random_graphs_are_drawn_until_connected(seed, directed):
     check_graph(graph, 8, rows=not directed)
 
 
+@pytest.mark.extended
 def test_a_hopeless_random_graph_is_refused():
     with pytest.raises(ValueError, match=r"none of 1000 random graphs .* log\(n\) / n = 0\.1"):
         matrix("erdos_renyi:0.001:0", 30)
@@ -200,6 +202,7 @@ def test_the_gap_of_columns_alone_is_how_fast_push_sum_forgets():
     assert 1 - spectral_gap(graph, 7) == pytest.approx(rate, rel=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", [*STATIC, "one_peer_exponential"])
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 8, 12, 16])
 def test_formulas_agree_with_the_matrices(name, nodes):
@@ -217,6 +220,7 @@ def test_formulas_agree_with_the_matrices(name, nodes):
 # Large graphs.
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", ["ring", "torus", "star", "exponential", "erdos_renyi:0.01:1"])
 def test_few_links_pull_as_the_whole_matrix_does(name, dtype):
@@ -240,6 +244,7 @@ def test_messages_are_counted_without_a_matrix(name):
     assert (few.sum(1) == links.sum(1)).all() and (sizes @ few == sizes @ links).all()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "line"),
     [

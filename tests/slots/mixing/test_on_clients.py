@@ -13,6 +13,8 @@ from strategies import beer, moniqua, noloco
 from tests.support.problems.least_squares import distance, simulate
 from tests.support.strategies.decentralized import PROBLEM, RATE, ROUNDS, from_the_minimum, sent
 
+pytestmark = pytest.mark.extended
+
 METHODS = {
     "beer": partial(beer, RATE, gossip_step=0.4),
     "beer with momentum": partial(beer, RATE, uplink=TopK(0.4), momentum=0.5, weight_decay=0.1),

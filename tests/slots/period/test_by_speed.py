@@ -8,6 +8,8 @@ from fedlocal.slots.period import AdaComm, BySpeed, GapSet
 from strategies import local_sgd
 from tests.support.problems.least_squares import least_squares, simulate
 
+pytestmark = pytest.mark.extended
+
 PROBLEM = least_squares()
 
 

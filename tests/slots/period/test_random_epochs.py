@@ -37,6 +37,7 @@ def test_the_draws_depend_on_the_seed_and_not_on_the_cohort_or_a_wrapper():
     assert (drawn_steps(RANDOM, 9, seed=1) != steps).any()
 
 
+@pytest.mark.extended
 def test_a_run_takes_the_drawn_steps():
     problem = repeated_rows()
     result = simulate(problem, fedavg(0.01, RANDOM), 4, batch_size=1)

@@ -64,6 +64,7 @@ def test_a_number_is_a_constant_period():
     assert period_of(3, epochs=2.0) == Epochs(2.0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("build", "text"),
     [
@@ -108,18 +109,21 @@ def path(period, rows):
     return [*found, int(period.steps(state, 0, EPOCH)[0])]
 
 
+@pytest.mark.extended
 def test_the_basic_rule_by_hand():
     # ceil(sqrt(F_l / F_0) 20) for F_l / F_0 = 1 / 4, then 0.09, then 1 / 10000.
     rows = [row(t, loss) for t, loss in enumerate([8.0, 2.0, 0.72, 0.0008])]
     assert path(AdaComm(20, block=1), rows) == [20, 20, 10, 6, 1]
 
 
+@pytest.mark.extended
 def test_a_constant_loss_decays_the_period_geometrically():
     rows = [row(t, 3.0) for t in range(8)]
     assert path(AdaComm(20, gamma=0.5, block=1), rows) == [20, 20, 10, 5, 3, 2, 1, 1, 1]
     assert path(AdaComm(20, gamma=0.8, block=1), rows) == [20, 20, 16, 13, 11, 9, 8, 7, 6]
 
 
+@pytest.mark.extended
 @given(
     initial=st.integers(1, 50),
     gamma=st.floats(0.05, 0.95),
@@ -134,6 +138,7 @@ def test_at_a_constant_rate_the_period_never_grows(initial, gamma, exponent, los
     assert found[0] == found[1] == initial
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("exponent", [1, 3])
 def test_the_rule_for_changing_rates(exponent):
     rows = [row(0, 4.0, 0.1), row(1, 1.0, 0.1), row(2, 1.0, 0.025), row(3, 1.0, 0.025)]
@@ -142,6 +147,7 @@ def test_the_rule_for_changing_rates(exponent):
     assert path(AdaComm(20, exponent=exponent, block=1), rows) == [20, 20, 10, grown, grown // 2]
 
 
+@pytest.mark.extended
 def test_the_same_mean_rate_of_a_longer_round_is_no_change():
     means = [float(np.full(n, 0.1).mean()) for n in (1, 3, 7, 10, 50)]
     assert len(set(means)) > 1
@@ -149,12 +155,14 @@ def test_the_same_mean_rate_of_a_longer_round_is_no_change():
     assert path(AdaComm(16, block=1), rows) == [16, 16, 8, 4, 2, 1]
 
 
+@pytest.mark.extended
 def test_rows_without_a_loss_decide_nothing():
     lost = [row(1, None), row(2, 5.0, lr=None), row(3, float("nan")), row(4, float("inf"))]
     assert path(AdaComm(20, block=1), [row(0, 8.0), *lost, row(5, 2.0)]) == [20] * 6 + [10]
     assert path(AdaComm(20, block=1), lost) == [20] * 5
 
 
+@pytest.mark.extended
 def test_blocks_end_with_their_length():
     rows = [row(t, 3.0, seconds=10.0 * (t + 1)) for t in range(7)]
     assert path(AdaComm(16, block=3), rows) == [16, 16, 16, 16, 8, 8, 8, 4]
@@ -162,6 +170,7 @@ def test_blocks_end_with_their_length():
     assert path(AdaComm(16, block=20.0, unit="seconds"), rows) == [16, 16, 16, 8, 8, 4, 4, 2]
 
 
+@pytest.mark.extended
 def test_a_loss_that_falls_below_zero_asks_for_every_step():
     assert path(AdaComm(20, block=1), [row(0, 1.0), row(1, -3.0)]) == [20, 20, 1]
 

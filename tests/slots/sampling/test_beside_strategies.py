@@ -17,6 +17,8 @@ from fedlocal.runtime import Vmapped
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies_in_conf import CONF, NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 GROUPS = ("sampling", "availability")
 OPTIONS = [
     (group, path)

@@ -70,6 +70,7 @@ def trained(x, client, steps=H):
     return x
 
 
+@pytest.mark.extended
 def test_the_same_clients_or_all_in_turn():
     def chosen(sampling, participation=0.4):
         return cohorts(simulate(PROBLEM, METHOD, 3, sampling=sampling, participation=participation))
@@ -80,6 +81,7 @@ def test_the_same_clients_or_all_in_turn():
     assert chosen(RoundRobin()) == [[0, 1, 2], [3, 4, 5], [0, 6, 7]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_power_of_choice_by_the_loss_of_the_rounds_model(runtime):
     clock = Clock(latency_seconds=0, bandwidth_bytes=1.0, seconds_per_step=0)
@@ -110,6 +112,7 @@ def test_power_of_choice_by_the_last_loss_begins_with_those_it_does_not_know():
     assert result.ledger.downlink_bytes == plain.ledger.downlink_bytes
 
 
+@pytest.mark.extended
 def test_candidates_for_every_place_are_a_plain_sampling():
     problem = identical_clients(8)
     plain = simulate(problem, METHOD, 6, participation=0.25)
@@ -120,6 +123,7 @@ def test_candidates_for_every_place_are_a_plain_sampling():
         ) == cohorts(plain)
 
 
+@pytest.mark.extended
 def test_of_candidates_with_equal_losses_none_is_preferred():
     """Sizes 1, 1 and 8: two are drawn in proportion to them, and either takes part."""
     everyone, sizes, rounds = np.arange(3), np.array([1.0, 1.0, 8.0]), 4000
@@ -151,6 +155,7 @@ def counts(sampling, rounds=200, losses=None, seconds=None, norms=None, first=0)
     return found / (rounds - first)
 
 
+@pytest.mark.extended
 def test_who_takes_part_how_often():
     even = pytest.approx(0.25, abs=0.1)
     loss = np.array([9.0, 1, 1, 1, 1, 1, 1, 1])
@@ -202,6 +207,7 @@ class Given(Importance):
         return np.array(self.met)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", [METHOD, fedavg(LR, H)], ids=["uniform", "examples"])
 def test_the_expected_move_of_importance_sampling_is_the_full_mean(method):
     few = least_squares((6, 9, 4, 11))
@@ -224,6 +230,7 @@ class Scripted(Importance):
         return np.flatnonzero(joined)
 
 
+@pytest.mark.extended
 def test_importance_sampling_by_the_last_updates_has_the_full_mean_after_several_rounds():
     """The mean over every course that two rounds can take; gradients are the same everywhere."""
     few = least_squares((6, 9), spread=3)
@@ -242,6 +249,7 @@ def test_importance_sampling_by_the_last_updates_has_the_full_mean_after_several
     assert distance(expected, everyone.params) < 1e-12
 
 
+@pytest.mark.extended
 def test_clients_join_independently_with_the_stated_chances():
     everyone, sampling, state = np.arange(8), Importance(), np.array([1.0, 1, 1, 2, 3, 4, 5, 40])
     joined = np.zeros((4000, 8))
@@ -259,6 +267,7 @@ def test_importance_sampling_of_everyone_is_the_mean():
     assert torch.equal(simulate(PROBLEM, METHOD, 2, sampling=Importance()).params, full.params)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sampling", OURS, ids=str)
 def test_in_every_runtime_and_after_a_resume(sampling, tmp_path):
     method, options = replace(local_sgd(0.1, 2), sampling=sampling), {"participation": 0.6}

@@ -7,6 +7,7 @@ import pytest
 from fedlocal.data import huggingface
 
 pytestmark = [
+    pytest.mark.extended,
     # pyarrow warns of what `datasets` calls.
     pytest.mark.filterwarnings("ignore::FutureWarning"),
     # Not imported here: it takes seconds, in every process that collects the tests.

@@ -154,6 +154,7 @@ def test_bad_csv_is_named(tmp_path, text, reason):
         load_local_tensors(path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arrays", "reason"),
     [
@@ -191,6 +192,7 @@ def test_pictures_of_two_sizes_are_refused(tmp_path):
         load_local_tensors(tmp_path)
 
 
+@pytest.mark.extended
 def test_what_is_not_there_is_named(tmp_path):
     with pytest.raises(FileNotFoundError, match="no local data at"):
         load_local_tensors(tmp_path / "a.npz")
@@ -261,6 +263,7 @@ def test_columns_that_may_name_the_rows_are_named(tmp_path, caplog):
     ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "inputs", "targets"),
     [

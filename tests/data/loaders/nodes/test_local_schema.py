@@ -56,6 +56,7 @@ def test_swapped_classes_are_refused(compare, swapped):
         compare(AB, "labeled()", swapped)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "other",
     [
@@ -176,6 +177,7 @@ def test_the_manual_numbers_a_folder_that_lacks_a_class(tmp_path):
     assert data.schema.classes == {"benign": 0, "malignant": 1, "normal": 2}
 
 
+@pytest.mark.extended
 def test_the_image_folder_of_the_manual_keeps_its_numbers_and_skips_no_folder(tmp_path):
     blocks = (ROOT / "docs/site-data.md").read_text(encoding="utf-8").split("```")
     (block,) = [one for one in blocks if "def find_classes" in one]

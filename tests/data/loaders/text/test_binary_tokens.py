@@ -29,6 +29,7 @@ def test_a_stated_dtype_is_read_without_a_line(dtype, caplog):
     assert not caplog.text
 
 
+@pytest.mark.extended
 def test_two_dtypes_of_one_file_share_neither_map_nor_scan(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(scan_cache, "MIN_CACHED_TOKENS", 1)

@@ -104,6 +104,7 @@ def test_given_vocabulary(tmp_path):
     assert data.x_train[0].tolist() == [0, 1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("content", "options", "message"),
     [
@@ -140,6 +141,7 @@ def test_another_text_is_not_tiny_shakespeare(play):
         tiny_shakespeare(play, 4)
 
 
+@pytest.mark.extended
 def test_tiny_shakespeare():
     file = find_real_data("tinyshakespeare/input.txt.gz")
     content = gzip.decompress(file.read_bytes()).decode()

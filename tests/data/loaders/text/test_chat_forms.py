@@ -138,6 +138,7 @@ def test_reading_1_ignores_what_version_0_4_ignored(targets):
     assert torch.equal(former.x_train, read(chat("q", "a")).x_train)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("template", [THINKING, TURNS, TRIMMING])
 def test_a_think_block_is_trained_on(template, targets, caplog):
     assert targets(chat("q", THOUGHT), template=template) == f"{THOUGHT}<end>"
@@ -153,6 +154,7 @@ def test_reasoning_is_trained_on_where_the_template_writes_it(key, targets, capl
     assert "leaves out the reasoning (reasoning_content or <think>) of 1 answers" in caplog.text
 
 
+@pytest.mark.extended
 def test_blocks_that_the_template_adds_or_removes_are_no_targets(targets, caplog):
     assert targets(chat("q", THOUGHT, "r", "Yes."), template=THINKING) == "Six.<end>Yes.<end>"
     assert "leaves out the reasoning" in caplog.text

@@ -65,6 +65,7 @@ def test_forms_of_one_file(read, caplog, content, said):
     assert said in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("content", [PLAIN, NUMBERS, "Reviews\n\n" + PLAIN + "neu,\n"])
 def test_excel(read, content):
     assert read(workbook(content)) == RIGHT
@@ -79,6 +80,7 @@ def test_another_encoding_is_asked_for(read):
         read(content, encoding="cp12")
 
 
+@pytest.mark.extended
 def test_an_empty_text_is_an_example(read, caplog):
     assert read(PLAIN + ",pos\n") == ([*RIGHT[0], [0, 0]], [*RIGHT[1], 1])
     assert "line 6: the text is empty; it stays an example" in caplog.text

@@ -71,6 +71,7 @@ def test_answers_of_weight_zero_are_no_targets(tokenizer):
     assert answers(tokenizer, read(record).y_train) == ["good<end>"]
 
 
+@pytest.mark.extended
 def test_one_line_counts_what_the_context_cuts(tokenizer, caplog):
     records = (
         chat("q", "abc"),
@@ -175,6 +176,7 @@ def test_settings_that_do_not_fit_are_refused(settings, message):
         read(chat("q", "a", site="a"), chat("q" * 20, "a", site="b"), **settings)
 
 
+@pytest.mark.extended
 def test_a_hub_out_of_reach_is_one_line(monkeypatch, caplog):
     def load(*_, **__):
         logging.getLogger("huggingface_hub.utils").warning("Retrying")
@@ -186,6 +188,7 @@ def test_a_hub_out_of_reach_is_one_line(monkeypatch, caplog):
     assert not caplog.messages
 
 
+@pytest.mark.extended
 def test_the_extra_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "transformers", None)
     with pytest.raises(ImportError, match=r"fedlocal\[language\]"):

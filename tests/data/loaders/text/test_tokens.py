@@ -136,6 +136,7 @@ def test_too_many_windows_are_refused_with_a_number_that_fits(monkeypatch, tmp_p
         tokens("a.txt")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("options", "said"),
     [

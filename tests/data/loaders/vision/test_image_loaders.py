@@ -20,6 +20,7 @@ from tests.support.real_data import find_real_data
 datasets = pytest.importorskip("torchvision").datasets
 
 
+@pytest.mark.extended
 def test_mnist_from_gzip_without_writing():
     root = find_real_data("MNIST").parent
     before = sorted(root.rglob("*"))
@@ -131,6 +132,7 @@ class SilentHandler(SimpleHTTPRequestHandler):
         pass
 
 
+@pytest.mark.extended
 def test_mnist_download_is_torchvisions(tmp_path, monkeypatch):
     """torchvision's own code fetches, checks and unpacks; only the address is local."""
     _, y = write_idx(tmp_path / "site", zipped=True)

@@ -117,6 +117,7 @@ def test_the_cache_is_of_these_files_at_this_size(tiny, tmp_path):
     assert not [path for path in cache.iterdir() if path.suffix != ".npy"]
 
 
+@pytest.mark.extended
 def test_a_run_on_bytes_is_the_run_on_numbers(tiny):
     """The dataset imagefolder keeps the same pictures as float32."""
     root, _, val = tiny

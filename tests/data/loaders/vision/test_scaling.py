@@ -87,6 +87,7 @@ def assert_scaled(data, constants, train=TRAIN, test=TEST):
     np.testing.assert_allclose([scaling.mean, scaling.std], [mean, std], atol=1e-7)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("loader", "default", "standard"),
     [

@@ -27,6 +27,7 @@ def check(frame: pd.DataFrame, columns: dict[str, list[Any]], read_as: str | Non
     assert read_as is None or frame.attrs["read_as"] == read_as
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("content", "read_as"),
     [
@@ -67,6 +68,7 @@ def test_one_table_in_many_habits(tmp_path, content, read_as):
     check(read_frame(written(tmp_path, content)), PATIENTS, read_as)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("cells", "values"),
     [
@@ -116,6 +118,7 @@ def test_a_doubtful_first_line_is_a_question(tmp_path):
     assert len(read_frame(path, header=False)) == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("encoding", "words"),
     [
@@ -192,6 +195,7 @@ def test_row_names_of_r(tmp_path):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("odd", "advice"),
     [
@@ -347,6 +351,7 @@ def test_a_file_larger_than_the_free_memory_is_refused_at_once(tmp_path):
         read_frame(path)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value(keep=["\\t-4,5,6,,\\n1,2,b\\n-line 80002: 5 cells, and 3"])
 @pytest.mark.parametrize(
     ("end", "message"),

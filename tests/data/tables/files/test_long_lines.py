@@ -8,6 +8,7 @@ from fedlocal.data.tables.files.layout import MAX_COLUMNS
 from fedlocal.utils.reading import read_numeric_table
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("separator", [",", pytest.param(" ", marks=pytest.mark.slow)])
 def test_a_table_beyond_the_limit_of_columns_is_refused(tmp_path, separator):
     (tmp_path / "a.csv").write_text(f"1{separator}" * MAX_COLUMNS + "1")

@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.data.frames import read_frame
 
+pytestmark = pytest.mark.extended
+
 TOWNS = ["Bern", "Genève", "Zürich", "São Paulo", "Malmö, west", 'the "old" town']
 # Separator and decimal sign.
 SIGNS = [(",", "."), (";", ","), (";", "."), ("\t", "."), ("\t", ","), ("|", ".")]

@@ -48,6 +48,7 @@ def hospitals(tmp_path):
     return files
 
 
+@pytest.mark.extended
 def test_machines_read_what_one_place_would(hospitals):
     folder = hospitals[0].parent
     (folder / "columns.json").rename(folder.parent / "columns.json")
@@ -141,6 +142,7 @@ def test_columns_that_differ_are_named(tmp_path, other, reason):
     assert str(error.value) == reason
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("column", "other", "reason"),
     [
@@ -186,6 +188,7 @@ def test_files_that_are_taken_for_each_other(tmp_path, hospitals):
         read_table_statistics(hospitals[0].parent / "columns.json")
 
 
+@pytest.mark.extended
 def test_what_the_table_of_a_machine_lacks_is_named(hospitals, caplog):
     table = pd.read_csv(hospitals[0])
     table.assign(city="Lugano", outcome=[None, *table["outcome"][1:]]).to_csv(hospitals[0])
@@ -220,6 +223,7 @@ def read_as(path, text, **options):
     return build_data_format_json(read_local_dataset(path, **options).preparation)
 
 
+@pytest.mark.extended
 def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
     shared = build_data_format_json(read_local_dataset(hospitals[0]).preparation)
     here = tmp_path / "a.csv"

@@ -20,6 +20,7 @@ def tell(tmp_path):
     return describe_column
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("common", "rare", "options"),
     [

@@ -43,6 +43,7 @@ def test_every_option_is_classified():
         assert {*accepted} == found - refused, "add the option to accepted.toml, or to REFUSED"
 
 
+@pytest.mark.extended
 def test_every_key_and_default_of_an_accepted_option_is_in_accepted_toml():
     options = [(group, name) for group in {*OPTIONS} - {*CLOSED} for name in OPTIONS[group]]
     overrides = {f"dataset.{key}=1" for key in SHARED_DATASET_KEYS}
@@ -92,6 +93,7 @@ def test_accepted(line):
     check(line)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("reason", "line"),
     [
@@ -167,6 +169,7 @@ def test_the_text_that_the_loader_removes():
     assert STRIPPED_TEXT == f"{USER_NAMESPACE}."
 
 
+@pytest.mark.extended
 def test_a_site_accepts_further_keys_and_values():
     further = "loss.gamma", "dataset=mnist", "dataset.root=/srv/mnist", "tracking"
     check("+loss.gamma=2 dataset=mnist dataset.root=/srv/mnist", *further)

@@ -126,6 +126,7 @@ def test_the_default_app_keeps_its_hash():
     )
 
 
+@pytest.mark.extended
 def test_a_hash_depends_on_contents_only(site):
     file = site.source.rename(site.folder / "moved") / "echo_app.py"
     os.utime(file, (1e9, 1e9))
@@ -180,6 +181,7 @@ def test_secure_aggregation_is_required(site):
         check_task_allowed(task._replace(bundle=site.bundle), rules)
 
 
+@pytest.mark.extended
 def test_the_log_has_a_line_for_each_change(site):
     asked = [("K=2", 1), ("K=2", 2), ("spill=x", 1), ("K=2", 1)]
     for overrides, run in [*asked[:2], *asked, asked[-1]]:
@@ -215,6 +217,7 @@ def test_nothing_runs_without_the_log(site):
     assert "echo_app" not in sys.modules
 
 
+@pytest.mark.extended
 def test_the_launcher_needs_no_torch_and_ends_without_its_parent():
     code = """
 import sys

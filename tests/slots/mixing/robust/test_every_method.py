@@ -20,6 +20,8 @@ from tests.support.slots.mixing_rules import (
 )
 from tests.support.strategies_in_conf import CONF, NAMES, strategy_of
 
+pytestmark = pytest.mark.extended
+
 # One for each way in which a method can meet a rule.
 QUICK = {"local_sgd", "scaffold", "mime", "vrl_sgd", "choco_sgd", "double_compression", "adacomm"}
 

@@ -152,6 +152,7 @@ CLOUDS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", CLOUDS)
 def test_the_geometric_median_has_the_smallest_sum_of_distances(name):
     for _ in range(8):
@@ -252,6 +253,7 @@ def test_what_it_stands_and_what_not(rule):
         assert moved(8, 1e9) > 1e6 or isinstance(rule, Krum)
 
 
+@pytest.mark.extended
 @pytest.mark.each_value
 @pytest.mark.parametrize("rule", [Median, TrimmedMean, GeometricMedian, Krum, MultiKrum, Bulyan])
 @pytest.mark.parametrize("size", [2, 3])

@@ -35,6 +35,8 @@ from tests.support.problems.least_squares import (
     simulate,
 )
 
+pytestmark = pytest.mark.extended
+
 WANTED = torch.tensor([[1.0, -2.0, 3.0]])
 RULES = [
     Median(),
