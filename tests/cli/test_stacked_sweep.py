@@ -7,6 +7,7 @@ import pytest
 
 from fedlocal.config.data import build_dataset, cache_datasets_across_jobs
 from fedlocal.rounds import single_round
+from hydra_plugins.fedlocal_stacked import StackedLauncher
 from tests.support.run_folders import (
     left,
 )
@@ -101,3 +102,7 @@ def test_few_at_once(cli, here, few):
 def test_it_refuses_an_empty_stack(cli):
     refused = cli(*SWEEP, STACKED, "hydra.launcher.jobs_at_once=0", "hydra.sweep.dir=none")
     assert "jobs_at_once must be >= 1, got 0" in refused.err
+
+
+def test_a_stack_may_hold_one_job():
+    assert StackedLauncher(jobs_at_once=1).jobs_at_once == 1

@@ -262,3 +262,11 @@ FROZEN = (
     [[[3, 5, 0], [8, 5, 1], [0, 0, 0]]],
     [[[9, 9, 21, 20, 1], [13, 14, 11, 13, 1], [1, 15, 11, 11, 0]]],
 )
+
+
+@pytest.mark.parametrize("size", [(5, 8), (8, 5)])
+def test_the_shorter_side_limits_the_padding(size):
+    images = torch.zeros(2, 1, *size)
+    CropFlip(4).check(images)
+    with pytest.raises(ValueError, match="padding=5 may crop away all"):
+        CropFlip(5).check(images)

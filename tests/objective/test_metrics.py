@@ -223,3 +223,10 @@ def test_a_larger_set_tells_whether_a_metric_sums():
     one, more = (Evaluated(x, x, None) for x in (torch.zeros(1), torch.arange(3.0)))
     assert metrics.compute_states(one).keys() == {"mean"}
     assert metrics.compute_states(more) == {} == metrics.compute_states(one)
+
+
+def test_a_score_may_belong_to_any_of_several_model_metrics():
+    metric = fedlocal.ModelMetric(lambda model, batches: 0.0)
+    metrics = CustomMetrics({"text": metric, "boxes": metric})
+    names = "text", "text_error", "boxes_map", "texture", "f1"
+    assert [*map(metrics.is_model_metric_score, names)] == [True, True, True, False, False]

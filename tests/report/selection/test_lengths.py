@@ -182,3 +182,12 @@ def test_a_sweep_over_caps_keeps_them(tmp_path):
         capped(tmp_path, "a", cap, 4)
     report([str(tmp_path)])
     assert [row["rounds"] for row in rows(tmp_path / "groups.csv")] == ["10", "20"]
+
+
+def test_seeds_are_averaged_whatever_their_unused_privacy_rounds(tmp_path):
+    for seed, planned in enumerate((2, 3)):
+        config = {"rounds": 3, "privacy": {"rounds": planned}}
+        amended(method_folder(tmp_path, "a", "privacy.noise=1", config=config), seed=seed)
+    report([str(tmp_path)])
+    with (tmp_path / "groups.csv").open(newline="") as file:
+        assert [row["seeds"] for row in csv.DictReader(file)] == ["0 1"]

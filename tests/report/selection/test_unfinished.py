@@ -9,6 +9,7 @@ import pytest
 
 import fedlocal
 from fedlocal.report.command import main as report
+from fedlocal.report.selection.unfinished import read_all_runs
 from tests.released.stored import write_files
 from tests.support.choices import sample
 from tests.support.large_cohorts import as_if_large
@@ -196,3 +197,11 @@ def test_without_stored_names_and_training_data_a_client_is_a_position(stopped, 
     Path("run/client_names.json").unlink()
     fedlocal.predict("run", new, 1)
     assert "a position from 0, not a value of the column hospital" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("fold", [0, 2])
+def test_an_unfinished_run_keeps_its_fold(stopped, here, fold):  # noqa: F811
+    write_files(here / "files")
+    stopped(*PATIENTS, "dataset.folds=3", f"dataset.fold={fold}", "hydra.run.dir=run")
+    (run,), _ = read_all_runs([here / "run"])
+    assert run.summary["cross_validation"] == {"fold": fold}
