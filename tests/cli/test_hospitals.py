@@ -45,10 +45,7 @@ def partitions(here, folder="sweep"):
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "path",
-    [
-        *('"./h_0/"', "${hydra:runtime.cwd}/h_0", "${oc.env:TABLES}"),
-        *(pytest.param(path, marks=pytest.mark.slow) for path in ("h_0", "'h_0'", "h_${seed}")),
-    ],
+    ["h_0", "'h_0'", '"./h_0/"', "h_${seed}", "${hydra:runtime.cwd}/h_0", "${oc.env:TABLES}"],
 )
 def test_a_folder_has_its_clients_however_it_is_written(cli, here, hospitals, monkeypatch, path):
     monkeypatch.setenv("TABLES", "h_0")
