@@ -1,4 +1,4 @@
-"""What the targets say about the class axis."""
+"""Tests of the detection of one-hot targets."""
 
 from types import SimpleNamespace
 
