@@ -25,7 +25,7 @@ MUST_MATCH = (
 MAY_DIFFER = (
     # These give components or examples, which `SweepBatcher` compares itself.
     "strategy", "uplink", "downlink", "period", "rate", "outer_rate", "inner", "correction",
-    "mixing", "sampling", "companion", "lr", "H", "attack", "partition", "seed",
+    "mixing", "sampling", "companion", "lr", "H", "attack", "partition", "redundancy", "seed",
     # `enable_cross_job_batching` and the stacked launcher compare these.
     "privacy", "deterministic",
     # Each run plans its own cohorts and mini-batches.

@@ -3,8 +3,9 @@
 import numpy as np
 from omegaconf import DictConfig
 
-from fedlocal.config.partition import RI_SGD, is_split_by_client_id
+from fedlocal.config.partition import is_split_by_client_id
 from fedlocal.config.partitions_used import Partition
+from fedlocal.config.redundancy import has_added_copies
 from fedlocal.data.dataset import Dataset, list_distinct_client_ids
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.formats import LEGACY_CLIENT_TESTS_KEY
@@ -36,7 +37,7 @@ def assign_test_ids_to_clients(
             " than its own part of the test set; run again in a new folder to use that part",
         )
     if str(cfg.partition._target_).endswith(".natural"):
-        skips_copies = cfg.strategy.get("_target_") == RI_SGD and not is_legacy
+        skips_copies = has_added_copies(cfg) and not is_legacy
         parts = _list_primary_example_indices(partition) if skips_copies else partition
         return [list_distinct_client_ids(ids, rows) for rows in parts]
     # Other schemes keep owners whole only by chance, and a seed must not change the protocol.

@@ -14,6 +14,7 @@ from fedlocal.config.errors import instantiate_group
 from fedlocal.config.mixed_loaders import check_mixed_loaders
 from fedlocal.config.named_clients import warn_of_ignored_client_ids
 from fedlocal.config.partitions_used import Partition
+from fedlocal.config.redundancy import add_copies, check_no_copies_across_machines
 from fedlocal.data.dataset import Dataset, are_segmentation_masks, get_example_categories
 from fedlocal.data.flwr_partitioner import NATURAL_ID_PARTITIONERS, flwr_partition
 from fedlocal.data.lazy.collated import CollatedInputs
@@ -35,9 +36,6 @@ LABEL_SCHEMES = (
     "shards",
     "similarity",
 )
-# The method that wraps the run's partition in the scheme `REDUNDANT`.
-RI_SGD = "strategies._redundancy.ri_sgd"
-REDUNDANT = "partitions.redundant"
 
 
 def get_partition_labels(dataset: Dataset) -> NDArray[np.int64]:
@@ -126,13 +124,13 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
             f"partition._target_={cfg.partition._target_} is called with (labels, num_clients,"
             f" seed=...), which fails: {error}"
         ) from error
-    split = _add_ri_sgd_redundancy(cfg, scheme)
+    split = add_copies(cfg, scheme)
     try:
         partition = Partition.of(split(column, cfg.K, seed=seed), cfg.K, len(column))
     except ValueError as error:
         what = "partition" if ties is None else f"partition of {ties.count} groups"
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
-    _check_no_copies_across_machines(cfg, dataset)
+    check_no_copies_across_machines(cfg, dataset)
     check_mixed_loaders(dataset, partition)
     warn_of_ignored_client_ids(cfg, dataset, _is_client_id_scheme(scheme))
     return partition if ties is None else _expand_groups_to_examples(partition, ties)
@@ -141,51 +139,6 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
 def is_split_by_client_id(cfg: DictConfig) -> bool:
     """Return whether the configured partition splits by the examples' client ids, not labels."""
     return _is_client_id_scheme(_build_partition_function(cfg)[0])
-
-
-def _check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
-    """Raise ValueError if a deployment is configured to copy examples between clients.
-
-    `strategy=ri_sgd` and `partition=redundant` make such copies, but a deployment's examples must
-    stay on their machines. The check also applies on a server that holds no examples.
-    """
-    if dataset.here is None or cfg.K == 1:
-        return
-    for group, target in (("strategy", RI_SGD), ("partition", REDUNDANT)):
-        if OmegaConf.select(cfg, f"{group}._target_") == target and cfg[group].get("mu") != 0:
-            raise ValueError(
-                f"dataset {dataset.name} cannot have the copies that strategy=ri_sgd and"
-                " partition=redundant make, since its examples stay on their machines; use"
-                " strategy=local_sgd partition=natural"
-            )
-
-
-def _add_ri_sgd_redundancy(
-    cfg: DictConfig, partition_function: Callable[..., Any]
-) -> Callable[..., Any]:
-    """Return `partition_function`, with data redundancy added for `strategy=ri_sgd`.
-
-    In RI-SGD, each client also holds copies of some examples of the others. For other strategies,
-    `partition_function` is returned unchanged.
-
-    Raises:
-        ValueError: `strategy=ri_sgd` is combined with `partition=redundant`, which adds copies too.
-    """
-    if OmegaConf.select(cfg, "strategy._target_") != RI_SGD:
-        return partition_function
-    if cfg.partition._target_ == REDUNDANT:
-        raise ValueError(
-            "strategy=ri_sgd adds the copies of partition=redundant itself; choose a partition"
-            " without copies and set strategy.mu, or use strategy=local_sgd"
-        )
-
-    def base(column: NDArray[Any], num_clients: int, seed: int) -> Partition:
-        return Partition.of(
-            partition_function(column, num_clients, seed=seed), num_clients, len(column)
-        )
-
-    wrapper = OmegaConf.create({"_target_": REDUNDANT, "mu": cfg.strategy.mu})
-    return partial(instantiate_group("partition", wrapper, _partial_=True), base=base)
 
 
 def _expand_groups_to_examples(group_partition: Partition, example_groups: Ties) -> Partition:

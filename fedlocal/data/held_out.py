@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_cap import inherit_batch_rule
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import make_row_indices
 from fedlocal.vectors.rng import Purpose, create_generator
@@ -81,9 +82,10 @@ def hold_out_client_examples(
         num_holders[rows] += 1
     test_rows = tuple(rows[is_held_out[rows]] for rows in client_rows)
     test_counts = [float(np.divide(1, num_holders[rows], dtype=float).sum()) for rows in test_rows]
+    kept = tuple(_drop_held_out_rows(chunks, is_held_out) for chunks in clients.chunks)
     trained = replace(
         clients,
-        chunks=tuple(_drop_held_out_rows(chunks, is_held_out) for chunks in clients.chunks),
+        chunks=inherit_batch_rule(kept, clients),
         counts=clients.counts - test_counts,
     )
     return trained, HeldOut(clients.x, clients.y, test_rows)

@@ -15,11 +15,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import check_finite
+from fedlocal.data.clients.batch_cap import compute_batch_cap
 from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
 from fedlocal.data.clients.batches import compute_batch_quotas, draw_batch_pairs, draw_batches
 from fedlocal.data.clients.chunks import (
     check_client_indices_and_weights,
-    iterate_merged_index_arrays,
+    mark_held_examples,
 )
 from fedlocal.data.clients.poisson import draw_poisson_batches
 from fedlocal.data.examples import (
@@ -169,7 +170,9 @@ class Clients:
 
     def batch_quotas(self, client: int, batch_size: BatchSize) -> list[int]:
         """Return each chunk's number of examples per mini-batch; small chunks are merged."""
-        return compute_batch_quotas(self.chunks[client], get_client_batch_size(batch_size, client))
+        return compute_batch_quotas(
+            self.chunks[client], *_get_size_and_cap(self, client, batch_size)
+        )
 
     def epochs(self, batch_size: BatchSize) -> FloatArray:
         """Return the local steps per epoch of each client, [K]: examples / mini-batch size."""
@@ -204,7 +207,9 @@ class Clients:
             For each member, indices into the pool of examples, [steps, b].
         """
         return [
-            draw_batches(self.chunks[client], count, get_client_batch_size(batch_size, client), rng)
+            draw_batches(
+                self.chunks[client], count, *_get_size_and_cap(self, client, batch_size), rng
+            )
             for client, count, rng in _zip_clients_with_batch_rngs(
                 members, steps, seed, round_index
             )
@@ -225,7 +230,7 @@ class Clients:
         """
         return [
             draw_batch_pairs(
-                self.chunks[client], count, get_client_batch_size(batch_size, client), rng, least
+                self.chunks[client], count, *_get_size_and_cap(self, client, batch_size), rng, least
             )
             for client, count, rng in _zip_clients_with_batch_rngs(
                 members, steps, seed, round_index
@@ -256,6 +261,14 @@ class Clients:
         ]
 
 
+def _get_size_and_cap(
+    clients: Clients, client: int, batch_size: BatchSize
+) -> tuple[int | None, int | None]:
+    """Return a client's batch size, and the most examples that its batch may have with copies."""
+    size = get_client_batch_size(batch_size, client)
+    return size, compute_batch_cap(clients, client, size)
+
+
 def _zip_clients_with_batch_rngs(
     client_ids: IntArray, steps: IntArray, seed: int, round_index: int
 ) -> Iterator[tuple[int, int, np.random.Generator]]:
@@ -284,8 +297,4 @@ def are_all_clients_remote(local_clients: Sequence[int] | None) -> bool:
 
 def compute_assigned_example_mask(clients: Clients) -> NDArray[np.bool_]:
     """Return a mask [n] over `clients.x` of the examples that at least one client holds."""
-    # Marking is faster than sorting, and several clients may hold the same examples.
-    marked = np.zeros(len(clients.x), dtype=bool)
-    for part in iterate_merged_index_arrays(clients.chunks):
-        marked[part] = True
-    return marked
+    return mark_held_examples(clients.chunks, len(clients.x))

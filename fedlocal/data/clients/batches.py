@@ -1,8 +1,9 @@
 """Draw a client's mini-batches from random permutations of its examples.
 
 A client that holds at most `batch_size` examples uses all of them in every step; any other client
-has batches of `batch_size`, and more where it holds redundant chunks. `runtime/padded.py` pads
-batches of different sizes, and `objective/steps/batch_loss.py` applies the mask.
+has batches of `batch_size`. Redundant chunks add to that, up to the cap of `batch_cap.py`.
+`runtime/padded.py` pads batches of different sizes, and `objective/steps/batch_loss.py` applies the
+mask.
 """
 
 import numpy as np
@@ -15,21 +16,24 @@ from fedlocal.utils.arrays import IntArray
 LARGE_POOL_SIZE = 1 << 16
 MIN_POOL_TO_DRAW_RATIO = 32
 
+# Subsets of a client's examples that are sampled separately, each with its examples per batch.
+Strata = list[tuple[IntArray, int]]
 
-def compute_batch_quotas(chunks: Chunks, batch_size: int | None) -> list[int]:
+
+def compute_batch_quotas(chunks: Chunks, batch_size: int | None, cap: int | None) -> list[int]:
     """Return how many examples each of a client's chunks contributes to one mini-batch.
 
     Chunks are index arrays: first the client's own examples, then any copies from other clients.
     The first gives `batch_size` examples, or all if it has fewer. The others add to that in
     proportion to their sizes, so that redundancy costs compute as in RI-SGD. A chunk that would
     give less than one example is merged with the previous one. A `batch_size` of None takes all
-    examples.
+    examples. A batch that would exceed `cap` has `cap` examples, in the same proportions.
     """
-    return [quota for _, quota in merge_chunks_into_strata(chunks, batch_size)]
+    return [quota for _, quota in plan_batches(chunks, batch_size, cap)]
 
 
 def draw_batches(
-    chunks: Chunks, steps: int, batch_size: int | None, rng: np.random.Generator
+    chunks: Chunks, steps: int, batch_size: int | None, cap: int | None, rng: np.random.Generator
 ) -> IntArray:
     """Draw the mini-batches of one client's round, [steps, b], as indices of the examples.
 
@@ -41,13 +45,18 @@ def draw_batches(
         return chunks[0][_draw_shuffled_batches(rng, len(chunks[0]), batch_size, steps)]
     columns = [
         pool[_draw_batch_positions(rng, len(pool), quota, steps)]
-        for pool, quota in merge_chunks_into_strata(chunks, batch_size)
+        for pool, quota in plan_batches(chunks, batch_size, cap)
     ]
     return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
 
 
 def draw_batch_pairs(
-    chunks: Chunks, steps: int, batch_size: int | None, rng: np.random.Generator, min_size: int = 1
+    chunks: Chunks,
+    steps: int,
+    batch_size: int | None,
+    cap: int | None,
+    rng: np.random.Generator,
+    min_size: int = 1,
 ) -> IntArray:
     """Draw two disjoint mini-batches for each step, [steps, 2 b].
 
@@ -61,25 +70,30 @@ def draw_batch_pairs(
         return np.broadcast_to(np.repeat(all_rows, 2), (steps, 2 * len(all_rows)))
     columns = [
         pool[_draw_shuffled_batches(rng, len(pool), 2 * quota, steps)]
-        for pool, quota in plan_batch_pairs(chunks, batch_size)
+        for pool, quota in plan_batch_pairs(chunks, batch_size, cap)
     ]
     return interleave_batch_pairs(columns)
 
 
-def plan_batch_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
+def plan_batches(chunks: Chunks, batch_size: int | None, cap: int | None) -> Strata:
+    """Decide from which examples a client samples a mini-batch of at most `cap` examples."""
+    return _limit_strata(_merge_chunks_into_strata(chunks, batch_size), chunks, cap)
+
+
+def plan_batch_pairs(chunks: Chunks, batch_size: int | None, cap: int | None) -> Strata:
     """Decide from which examples a client samples two disjoint mini-batches per step.
 
     `chunks` are the client's arrays of example indices. If the first is too small for two batches,
-    or `batch_size` is None, each batch gets half of all examples.
+    or `batch_size` is None, each batch gets half of all examples. Neither batch exceeds `cap`.
 
     Returns:
         For each separately sampled subset, its example indices and how many go into each batch.
     """
     if batch_size is None or 2 * batch_size > len(chunks[0]):
         all_rows = np.concatenate(chunks)
-        return [(all_rows, len(all_rows) // 2)]
-    pools = merge_chunks_into_strata(chunks, batch_size)
-    return [(pool, min(quota, len(pool) // 2)) for pool, quota in pools]
+        return _limit_strata([(all_rows, len(all_rows) // 2)], chunks, cap)
+    pools = _merge_chunks_into_strata(chunks, batch_size)
+    return _limit_strata([(pool, min(quota, len(pool) // 2)) for pool, quota in pools], chunks, cap)
 
 
 def interleave_batch_pairs(indices_by_subset: list[IntArray]) -> IntArray:
@@ -94,7 +108,36 @@ def interleave_batch_pairs(indices_by_subset: list[IntArray]) -> IntArray:
     return both.swapaxes(1, 2).reshape(steps, -1)
 
 
-def merge_chunks_into_strata(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
+def _limit_strata(strata: Strata, chunks: Chunks, cap: int | None) -> Strata:
+    """Return `strata` if their batch fits `cap`, or else strata of `chunks` that fill the cap."""
+    if cap is None or sum(quota for _, quota in strata) <= cap:
+        return strata
+    return _divide_batch_among_chunks(chunks, cap)
+
+
+def _divide_batch_among_chunks(chunks: Chunks, width: int) -> Strata:
+    """Return strata that give a batch of `width` examples, and sample all examples at one rate.
+
+    Rounding each chunk's share of the batch would omit or overweight the small chunks. Instead, a
+    chunk with a share of 2.5 gives 2 examples from four fifths of its examples. Its last fifth
+    joins the remainders of the other chunks in one stratum, which fills the batch.
+
+    >>> strata = _divide_batch_among_chunks([np.arange(1), np.arange(1, 6)], 3)
+    >>> [(rows.tolist(), quota) for rows, quota in strata]
+    [([1, 2, 3, 4], 2), ([0, 5], 1)]
+    """
+    sizes = np.array([len(chunk) for chunk in chunks], dtype=np.int64)
+    quotas = width * sizes // sizes.sum()
+    # Rounding the running total keeps the errors from adding up in the last stratum.
+    ends = (quotas.cumsum() * sizes.sum() + width // 2) // width
+    cuts = np.diff(ends, prepend=0).tolist()
+    heads = [chunk[:cut] for chunk, cut in zip(chunks, cuts, strict=True)]
+    rest = np.concatenate([chunk[cut:] for chunk, cut in zip(chunks, cuts, strict=True)])
+    strata = [*zip(heads, quotas.tolist(), strict=True), (rest, width - int(quotas.sum()))]
+    return [(rows, quota) for rows, quota in strata if quota]
+
+
+def _merge_chunks_into_strata(chunks: Chunks, batch_size: int | None) -> Strata:
     """Group a client's index arrays (`chunks`) into strata: subsets that are sampled separately.
 
     Every stratum is sampled at the rate `batch_size / len(chunks[0])`, at most 1; None takes all

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import BLOCK
@@ -58,6 +59,15 @@ def iterate_merged_index_arrays(client_indices: Sequence[Chunks]) -> Iterator[In
         yield distinct[low]
         if others := distinct[low + 1 : high]:
             yield np.concatenate(others)
+
+
+def mark_held_examples(client_indices: Sequence[Chunks], num_examples: int) -> NDArray[np.bool_]:
+    """Return a mask [num_examples] of the examples that are in any client's index arrays."""
+    # Marking is faster than sorting, and several clients may hold the same examples.
+    marked = np.zeros(num_examples, dtype=bool)
+    for part in iterate_merged_index_arrays(client_indices):
+        marked[part] = True
+    return marked
 
 
 def _are_in_bounds(indices: IntArray, count: int) -> bool:

@@ -6,6 +6,7 @@ from typing import cast
 import numpy as np
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_cap import compute_batch_cap
 from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
 from fedlocal.data.clients.batches import draw_batches
 from fedlocal.data.lazy.inputs import StreamedInputs
@@ -67,7 +68,8 @@ class LoaderClients(Clients):
         options = self.options[client]
         if options is None or options.weights is None:
             size = self.select_batch_size(client, batch_size)
-            return draw_batches(self.chunks[client], steps, size, rng)
+            cap = compute_batch_cap(self, client, size)
+            return draw_batches(self.chunks[client], steps, size, cap, rng)
         rows = self.examples(client)
         probabilities = options.weights / options.weights.sum()
         (width,) = self.batch_quotas(client, batch_size)
@@ -147,9 +149,9 @@ def draw_client_batches(
     """
     if isinstance(clients, LoaderClients):
         return clients.draw_round_batches(client, steps, batch_size, rng)
-    return draw_batches(
-        clients.chunks[client], steps, get_client_batch_size(batch_size, client), rng
-    )
+    size = get_client_batch_size(batch_size, client)
+    cap = compute_batch_cap(clients, client, size)
+    return draw_batches(clients.chunks[client], steps, size, cap, rng)
 
 
 def _select_loader_options(clients: Clients, client: int) -> LoaderOptions | None:

@@ -14,11 +14,12 @@ from typing import Any, Literal, get_args
 import numpy as np
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_cap import compute_batch_cap
 from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
 from fedlocal.data.clients.batches import (
     interleave_batch_pairs,
-    merge_chunks_into_strata,
     plan_batch_pairs,
+    plan_batches,
 )
 from fedlocal.data.clients.epochs import EpochPlan, plan_epoch
 from fedlocal.data.clients.loaders import LoaderClients
@@ -143,15 +144,18 @@ class BatchSequences:
         if self.smallest_half:
             if clients.sizes[client] < 2 * self.smallest_half:
                 return []
-            return [create(rows, 2 * quota) for rows, quota in plan_batch_pairs(chunks, size)]
+            strata = plan_batch_pairs(chunks, size, compute_batch_cap(clients, client, size))
+            return [create(rows, 2 * quota) for rows, quota in strata]
         if isinstance(clients, LoaderClients):
             epoch = plan_epoch(clients, client, sum(clients.batch_quotas(client, self.batch_size)))
             if epoch.is_weighted:
                 return [_create_weighted_sampler(clients.examples(client), epoch)]
             size = clients.select_batch_size(client, self.batch_size)
-        if size is None or size >= len(chunks[0]):
+        cap = compute_batch_cap(clients, client, size)
+        fits_cap = cap is None or clients.sizes[client] <= cap
+        if size is None or (size >= len(chunks[0]) and fits_cap):
             return []
-        return [create(rows, quota) for rows, quota in merge_chunks_into_strata(chunks, size)]
+        return [create(rows, quota) for rows, quota in plan_batches(chunks, size, cap)]
 
 
 def _create_shuffled_sampler(rows: IntArray, width: int) -> _SubsetBatchSampler:

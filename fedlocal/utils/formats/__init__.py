@@ -72,6 +72,7 @@ LATER_DEFAULTS: Mapping[str, Any] = {
     "deterministic": True,
     "stop_at_steps": False,
     "batch_order": "round",
+    "redundancy": 0.0,
 }
 # Prefixes of `_target_` values that are not user-defined components.
 LIBRARY_TARGET_PREFIXES = ("fedlocal.", "strategies.", "partitions.", "torch.")

@@ -1,0 +1,105 @@
+"""Add copies of examples to a partition, for `redundancy=` and `strategy=ri_sgd`."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from numpy.typing import NDArray
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.config.errors import instantiate_group
+from fedlocal.config.partitions_used import Partition
+from fedlocal.data.dataset import Dataset
+
+# The method that wraps the run's partition in the scheme `REDUNDANT`.
+RI_SGD = "strategies._redundancy.ri_sgd"
+REDUNDANT = "partitions.redundant"
+
+
+def read_redundancy(cfg: DictConfig) -> float:
+    """Return the key `redundancy`; 0 for a configuration from before that key.
+
+    Raises:
+        ValueError: The value is no number in [0, 1).
+    """
+    value = cfg.get("redundancy", 0)
+    if not is_copied_fraction(value):
+        raise ValueError(
+            f"redundancy must be a number in [0, 1), got {value!r}; it is the fraction of the"
+            " dataset that each client holds as copies, such as 0.25"
+        )
+    return value
+
+
+def is_copied_fraction(value: Any) -> bool:
+    """Return whether `value` is valid for the key `redundancy`."""
+    return type(value) in (int, float) and 0 <= value < 1
+
+
+def has_added_copies(cfg: DictConfig) -> bool:
+    """Return whether the configured partition is wrapped in the scheme that adds copies."""
+    return _is_ri_sgd(cfg) or read_redundancy(cfg) > 0
+
+
+def add_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the partition function `scheme`, with the copies that the run adds to it, if any.
+
+    Raises:
+        ValueError: Two settings add copies.
+    """
+    if not has_added_copies(cfg):
+        return scheme
+    _check_one_source_of_copies(cfg)
+
+    def base(column: NDArray[Any], num_clients: int, seed: int) -> Partition:
+        return Partition.of(scheme(column, num_clients, seed=seed), num_clients, len(column))
+
+    mu = read_redundancy(cfg) or cfg.strategy.mu
+    wrapper = OmegaConf.create({"_target_": REDUNDANT, "mu": mu})
+    return partial(instantiate_group("partition", wrapper, _partial_=True), base=base)
+
+
+def check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
+    """Raise ValueError if a deployment is configured to copy examples between clients.
+
+    The check also applies on a server that holds no examples.
+    """
+    if dataset.here is None or cfg.K == 1:
+        return
+    if redundancy := read_redundancy(cfg):
+        raise ValueError(
+            f"dataset {dataset.name} cannot have the copies that redundancy={redundancy} makes,"
+            " since its examples stay on their machines; use redundancy=0"
+        )
+    for group, target in (("strategy", RI_SGD), ("partition", REDUNDANT)):
+        if OmegaConf.select(cfg, f"{group}._target_") == target and cfg[group].get("mu") != 0:
+            raise ValueError(
+                f"dataset {dataset.name} cannot have the copies that strategy=ri_sgd and"
+                " partition=redundant make, since its examples stay on their machines; use"
+                " strategy=local_sgd partition=natural"
+            )
+
+
+def _is_ri_sgd(cfg: DictConfig) -> bool:
+    return OmegaConf.select(cfg, "strategy._target_") == RI_SGD
+
+
+def _check_one_source_of_copies(cfg: DictConfig) -> None:
+    """Raise ValueError if a run that adds copies to its partition has a second source of them."""
+    redundancy = read_redundancy(cfg)
+    if redundancy and _is_ri_sgd(cfg):
+        raise ValueError(
+            f"redundancy={redundancy} and strategy=ri_sgd both add copies; use strategy=local_sgd,"
+            " which is RI-SGD with this key, or set strategy.mu and redundancy=0"
+        )
+    if cfg.partition._target_ != REDUNDANT:
+        return
+    if redundancy:
+        raise ValueError(
+            f"redundancy={redundancy} and partition=redundant both add copies; choose a partition"
+            " without copies, such as partition=iid, or set partition.mu and redundancy=0"
+        )
+    raise ValueError(
+        "strategy=ri_sgd adds the copies of partition=redundant itself; choose a partition"
+        " without copies and set strategy.mu, or use strategy=local_sgd"
+    )

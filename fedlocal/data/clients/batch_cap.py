@@ -1,0 +1,102 @@
+"""The cap on the mini-batches of clients that hold copies: 1.25 batch_size (1 + mu K) examples.
+
+Copies are sampled at the rate of a client's own examples, so without a cap a client with few of its
+own would take all its copies in every step. mu is inferred from the clients' chunks, so that equal
+partitions give equal batches, whether they were configured, built in Python or loaded from a file.
+"""
+
+from dataclasses import replace
+from itertools import count
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedlocal.data.clients.batch_sizes import BatchSize
+from fedlocal.data.clients.chunks import mark_held_examples
+from fedlocal.utils.arrays import IntArray
+
+if TYPE_CHECKING:
+    from fedlocal.data.clients import Clients
+
+# The ratio of the cap to the batch of a client whose own share is of average size.
+_HEADROOM = 1.25
+# Key of the cached 1 + mu K in a `Clients` object. No attribute of a subclass can have this name.
+_CACHE_KEY = "fedlocal.replication"
+
+_AllChunks = tuple[tuple[IntArray, ...], ...]
+
+
+class _UncappedChunks(_AllChunks):
+    """The chunks of clients without a cap; as a field's type, the mark survives `replace`."""
+
+
+def compute_batch_cap(clients: "Clients", client: int, batch_size: int | None) -> int | None:
+    """Return the most examples in a mini-batch of a client with this `batch_size`, or None."""
+    if not batch_size or len(clients.chunks[client]) == 1:
+        return None
+    replication = _get_replication(clients)
+    # A whole number may be slightly smaller in floating point.
+    return None if replication is None else int(_HEADROOM * batch_size * replication + 1e-9)
+
+
+def remove_batch_cap(clients: "Clients") -> "Clients":
+    """Return the same clients with the uncapped batches of fedlocal 0.8."""
+    return replace(clients, chunks=_UncappedChunks(clients.chunks))
+
+
+def inherit_batch_rule(chunks: _AllChunks, clients: "Clients") -> _AllChunks:
+    """Return `chunks` as a replacement for those of `clients`: a removed cap stays removed."""
+    return _UncappedChunks(chunks) if isinstance(clients.chunks, _UncappedChunks) else chunks
+
+
+def is_batch_cap_in_force(clients: "Clients", batch_size: BatchSize) -> bool:
+    """Return whether the clients' batches have a cap, whether or not any batch reaches it."""
+    return bool(batch_size) and _get_replication(clients) is not None
+
+
+def has_capped_batches(clients: "Clients", batch_size: BatchSize) -> bool:
+    """Return whether the cap changes the batches of any client."""
+    if not is_batch_cap_in_force(clients, batch_size):
+        return False
+    return bool((clients.widths(batch_size) != remove_batch_cap(clients).widths(batch_size)).any())
+
+
+def _get_replication(clients: "Clients") -> float | None:
+    """Return the cached 1 + mu K; None for clients without a cap."""
+    if isinstance(clients.chunks, _UncappedChunks):
+        return None
+    cache = vars(clients)
+    if _CACHE_KEY not in cache:
+        cache[_CACHE_KEY] = _infer_replication(clients)
+    return cache[_CACHE_KEY]
+
+
+def _infer_replication(clients: "Clients") -> float | None:
+    """Return 1 + mu K, where a client holds mu n copies of the n examples; None without copies."""
+    own = np.array([len(chunks[0]) for chunks in clients.chunks])
+    copies = clients.sizes - own
+    if not copies.any():
+        return None
+    stored = int(clients.sizes.sum())
+    distinct = int(np.count_nonzero(mark_held_examples(clients.chunks, len(clients.x))))
+    if stored == distinct:
+        return None
+    originals = min(distinct, int(own.sum()))
+    holders, surplus = divmod(stored, originals)
+    if surplus < len(clients):
+        # To copy every example equally often, some clients may hold more than mu n copies.
+        return holders
+    # A client that holds all examples may have fewer than mu n copies.
+    is_typical = (copies > 0) & (clients.sizes < distinct)
+    typical_copies = copies[is_typical].mean() if is_typical.any() else copies.max()
+    return 1 + len(clients) * _find_shortest_fraction(float(typical_copies), originals)
+
+
+def _find_shortest_fraction(part: float, whole: int) -> float:
+    """Return the fraction with the fewest decimals that gives `part` of `whole`, after rounding.
+
+    >>> _find_shortest_fraction(287, 1437)
+    0.2
+    """
+    fractions = (round(part / whole, decimals) for decimals in count())
+    return next(fraction for fraction in fractions if abs(fraction * whole - part) <= 0.5)
