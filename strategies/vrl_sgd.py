@@ -30,15 +30,21 @@ two are equal only without momentum.
 
 Weight decay is part of the gradient, so the fixed point is the optimum of the regularized mean
 loss.
+
+The paper has no compression. Two additions are our variant, without a proof: `drift_rate` scales
+the update of Delta_i, and behind a lossy downlink the server removes the effect of the mean Delta_i
+from its broadcast (`fedlocal/slots/correction/mean_drift.py`).
 """
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Correction, Guarantee, Rate, View
+from fedlocal.slots import Compressor, Correction, Guarantee, Rate, View
+from fedlocal.slots.compress.base import Identity
+from fedlocal.slots.correction.damping import Damped, build_with_rate, register_variant_of
 from fedlocal.slots.inner import Buffers, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import SwitchPeriod
@@ -49,7 +55,8 @@ from fedlocal.vectors.trees import Tree
 class DriftState(NamedTuple):
     """A VRL-SGD client's drift estimate, and the values from which the next round updates it.
 
-    drift: Delta_i, the client's gradient minus the mean gradient, [P]. Its weighted mean is zero.
+    drift: Delta_i, the client's gradient minus the mean gradient, [P]. Its weighted mean is zero
+        if the downlink is lossless.
     local: The client's model as the server decoded it at the end of its last round, [P].
     step_sum: Sum of that round's effective learning rates, []; zero before the first round.
     """
@@ -66,7 +73,7 @@ class DriftCorrection(Correction):
     @property
     def requires(self) -> frozenset[Guarantee]:
         """Require the guarantees under which the mean of Delta_i stays zero."""
-        # A lossy uplink is harmless: drifts are computed from the decoded models. So are weights
+        # A lossy uplink keeps that mean: drifts are computed from the decoded models. So do weights
         # and equal buffers: they occur on both sides of the difference to the mean.
         harmless = {Guarantee.LOSSLESS_UPLINK, Guarantee.EQUAL_WEIGHTS, Guarantee.FRESH_BUFFERS}
         # The server keeps nothing that a client reports.
@@ -94,6 +101,20 @@ class DriftCorrection(Correction):
         return DriftState(state.drift, public_copy, step_sum), ()
 
 
+@register_variant_of(DriftCorrection)
+@dataclass(frozen=True)
+class _DampedDriftCorrection(Damped, DriftCorrection):
+    """VRL-SGD's correction with a factor on the update of the drift."""
+
+    learns_from_broadcast: ClassVar[bool] = True
+
+    def begin(
+        self, state: DriftState, start: Tensor, control: Tree, full_gradient: Tree
+    ) -> DriftState:
+        scaled = state._replace(step_sum=state.step_sum / self.drift_rate)
+        return state._replace(drift=super().begin(scaled, start, control, full_gradient).drift)
+
+
 def vrl_sgd(
     lr: float | Rate = 0.1,
     period: int = 20,
@@ -103,6 +124,9 @@ def vrl_sgd(
     weight_decay: float = 0.0,
     buffers: Buffers = "reset",
     weights: Weights = "uniform",
+    drift_rate: float | None = None,
+    uplink: Compressor = Identity(),
+    downlink: Compressor = Identity(),
 ) -> Strategy:
     """Build VRL-SGD: local SGD in which each client subtracts its estimated gradient drift.
 
@@ -119,6 +143,10 @@ def vrl_sgd(
             momentum.
         weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
             numbers of training examples, and "batch_size" by their batch sizes.
+        drift_rate: Factor on the update of the drift, in (0, 1]; 1 is the paper's rule. None
+            chooses a rate that is stable behind the run's uplink.
+        uplink: Compressor of the clients' updates. No error feedback is added.
+        downlink: Compressor of the server's broadcast. Wrap a biased one in `ErrorFeedback`.
 
     >>> strategy = vrl_sgd(lr=0.05, period=10, warmup=True)
     >>> strategy.correction, strategy.period
@@ -126,7 +154,9 @@ def vrl_sgd(
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),
-        correction=DriftCorrection(),
+        correction=build_with_rate(DriftCorrection, drift_rate),
         period=SwitchPeriod(before=1, after=period, at=int(warmup)),
+        uplink=uplink,
+        downlink=downlink,
         mixing=WeightedMean(weights),
     )

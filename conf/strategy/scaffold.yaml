@@ -10,3 +10,4 @@ weight_decay: 0.0
 weights: uniform    # weights of the updates and the control variates; or examples
 form: paper         # niid_bench corrects the model after the optimizer's step, and averages the
                     # control variates uniformly for any weights
+drift_rate: null    # factor on option II's changes; 1 is the paper's rule, null suits the uplink

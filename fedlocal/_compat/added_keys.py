@@ -100,8 +100,9 @@ PASSED_IF_REQUIRED = {
     "strategy/local_adam": "bias_correction",
     "strategy/moniqua": "on_clients",
     "strategy/noloco": "on_clients",
-    "strategy/scaffold": "weights form",
+    "strategy/scaffold": "weights form drift_rate",
     "strategy/sparse_loco": "mean_over",
+    "strategy/vrl_sgd": "drift_rate",
 }
 
 

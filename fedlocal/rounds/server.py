@@ -1,6 +1,7 @@
 """The server's part of a round: decode the updates, aggregate them, and take the outer step."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -17,6 +18,7 @@ from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState,
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Compressor, Round, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, RunsOnClients, TracksDirection
+from fedlocal.slots.correction.mean_drift import MeanDriftState, encode_without_mean_drift
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
@@ -196,15 +198,17 @@ def _aggregate_and_step(
     # The pseudo-gradient replaces the update, so that only one of them is in memory.
     delta = -(delta if info.scale == 1 else info.scale * delta)
     delta, outer_state = strategy.outer.step(delta, state.outer, info)
-    message, downlink_state, change = _encode_broadcast(
+    encode = partial(
+        _encode_broadcast,
         strategy.downlink,
-        state.downlink,
-        delta,
         noise=downlink_noise,
         updates=received,
         clients=clients,
         info=info,
     )
+    if isinstance(state.downlink, MeanDriftState):
+        encode = partial(encode_without_mean_drift, encode, strategy.correction, info)
+    message, downlink_state, change = encode(state.downlink, delta)
     correction = strategy.correction.combine(state.correction, updates.correction, received, info)
     if isinstance(strategy.mixing, RunsOnClients):
         correction = strategy.mixing.compute_controls(

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass, fields, replace
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,7 +14,9 @@ from fedlocal.slots.component import Component
 from fedlocal.slots.compress.base import Compressor, Field, Identity
 from fedlocal.slots.conflicts import describe_run_requirement, format_inherited_conflict_hint
 from fedlocal.slots.correction.base import Correction, NoCorrection
+from fedlocal.slots.correction.damping import apply_default_rate
 from fedlocal.slots.correction.example_weights import check_client_weightings_match
+from fedlocal.slots.correction.mean_drift import tracks_mean_drift
 from fedlocal.slots.custom_checks import remember_if_weighted_by_size, warn_of_missing_overrides
 from fedlocal.slots.guarantees import Guarantee, Timing
 from fedlocal.slots.inner.base import InnerOptimiser
@@ -99,9 +102,11 @@ class Strategy:
                     f" timing{format_inherited_conflict_hint(broken, component, None)}"
                 )
             for other_slot, other in self.components():
-                for broken in sorted(
-                    component.requires & self._find_broken_guarantees(other_slot, other), key=str
-                ):
+                conflicts = component.requires & self._find_broken_guarantees(other_slot, other)
+                is_drift_and_link = (slot, other_slot) == ("correction", "downlink")
+                if is_drift_and_link and tracks_mean_drift(self.correction, self.downlink):
+                    conflicts -= {Guarantee.LOSSLESS_DOWNLINK}
+                for broken in sorted(conflicts, key=str):
                     raise ValueError(
                         f"{slot}={component} needs: {describe_run_requirement(broken)};"
                         f" {other_slot}={other} breaks that. Choose another {slot} or another"
@@ -194,6 +199,8 @@ class Strategy:
     def bind(self, spec: ParamSpec) -> "Strategy":
         """Return the strategy with all components bound to the shapes of the layers.
 
+        A drift correction without a stated rate gets the rate that suits the uplink.
+
         Warns if a component requires a guarantee, and another component does not declare whether it
         breaks that guarantee. Also warns of a user's component that overrides no hook.
         """
@@ -210,7 +217,8 @@ class Strategy:
                         f" that holds: {_advise_on_undeclared_guarantees(undeclared)}",
                         stacklevel=4,
                     )
-        bound = {slot: component.bind(spec) for slot, component in self.components()}
+        bound: dict[str, Any] = {slot: part.bind(spec) for slot, part in self.components()}
+        bound["correction"] = apply_default_rate(bound["correction"], bound["uplink"], spec.size)
         return replace(self, **bound)
 
     @staticmethod

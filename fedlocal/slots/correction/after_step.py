@@ -4,7 +4,7 @@ from torch import Tensor
 
 from fedlocal.slots.capabilities import CorrectsAfterStep
 from fedlocal.slots.correction.base import Correction
-from fedlocal.slots.correction.chain import Chain
+from fedlocal.slots.correction.chain import Chain, list_corrections
 from fedlocal.slots.inner.base import InnerOptimiser, descend
 from fedlocal.vectors.trees import Tree
 
@@ -14,8 +14,7 @@ def has_post_step_correction(correction: Correction) -> bool:
 
     For a `Chain` of corrections, the result is True if any of them does.
     """
-    parts = correction.parts if isinstance(correction, Chain) else (correction,)
-    return any(isinstance(part, CorrectsAfterStep) for part in parts)
+    return any(isinstance(part, CorrectsAfterStep) for part in list_corrections(correction))
 
 
 def apply_post_step_corrections(

@@ -43,9 +43,7 @@ class Chain(Correction, Delegates):
 
     def __init__(self, *parts: Correction) -> None:
         """Raise ValueError if a part is not a correction, or two parts cannot be combined."""
-        flat = [
-            one for part in parts for one in (part.parts if isinstance(part, Chain) else [part])
-        ]
+        flat = [one for part in parts for one in list_corrections(part)]
         object.__setattr__(self, "parts", tuple(p for p in flat if not _is_no_correction(p)))
         try:
             self._check_parts()
@@ -197,6 +195,11 @@ class Chain(Correction, Delegates):
         """Yield (correction, its entry of each tree made by `_pack_trees_unless_all_empty`)."""
         nothing = ((),) * len(self.parts)
         return zip(self.parts, *(tree or nothing for tree in trees), strict=True)
+
+
+def list_corrections(correction: Correction) -> tuple[Correction, ...]:
+    """Return the parts of a chain, or any other correction by itself."""
+    return correction.parts if isinstance(correction, Chain) else (correction,)
 
 
 def _is_no_correction(correction: Correction) -> bool:

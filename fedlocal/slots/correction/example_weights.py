@@ -3,15 +3,14 @@
 from fedlocal._compat.member_clashes import resolve_override_or_base_member
 from fedlocal.slots.capabilities import WeighsExamples
 from fedlocal.slots.correction.base import Correction
-from fedlocal.slots.correction.chain import Chain
+from fedlocal.slots.correction.chain import list_corrections
 from fedlocal.slots.mixing.base import Mixing, WeightedMean
 from fedlocal.slots.sampling import Sampling
 
 
 def is_example_weighted(correction: Correction) -> bool:
     """Return whether the correction, or one in its chain, weights clients by example count."""
-    parts = correction.parts if isinstance(correction, Chain) else (correction,)
-    return any(isinstance(part, WeighsExamples) for part in parts)
+    return any(isinstance(part, WeighsExamples) for part in list_corrections(correction))
 
 
 def check_client_weightings_match(
