@@ -1,5 +1,6 @@
-# Redundant data, as in RI-SGD. Any partition can be the base partition:
+# Redundant data, as in RI-SGD. The base partition is IID unless you choose another:
 #   partition=redundant partition@partition.base=dirichlet
+# The key redundancy=0.25 adds the same copies to whichever partition the run has.
 defaults:
   - /partition@base: iid
   - _self_

@@ -30,7 +30,7 @@ from fedlocal.config.per_strategy import (
 from fedlocal.jobs.start_version import record_sweep_start_version
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.formats import FORMAT, parse_major_minor
+from fedlocal.utils.formats import FORMAT, OWN_REDUNDANCY_KEY, parse_major_minor
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import BASELINES_RECORD, SWEEP
 
@@ -120,6 +120,8 @@ class _BaselineMatcher:
             key == "lr" or key.split(".")[0] in ("inner", "strategy") for key in explicit_keys
         )
         shared = _list_inherited_optimizer_overrides(job, None if is_tuned else job_training)
+        if job_training is not None and job_training.cfg.get(OWN_REDUNDANCY_KEY):
+            shared += [one for one in job if override_key(one).split(".")[0] == "redundancy"]
         overrides = [baseline[0], *(one for one in job if one in baseline[1:] or one in shared)]
         if job_training is None or (baseline_training := self._describe((*overrides,))) is None:
             return overrides
@@ -230,13 +232,14 @@ def _list_inherited_optimizer_overrides(job: Job, training: TrainingSetup | None
 def _list_enabled_federated_features(cfg: DictConfig) -> list[str]:
     """Return the names of the federated conditions, such as `attack`, that a config turns on.
 
-    The others are faults, privacy, availability, deadlines, compression and partial participation.
-    A baseline job normally runs without them, so the user is told if it has any.
+    The others are faults, privacy, availability, deadlines, compression, partial participation and
+    redundancy. A baseline job normally runs without them, so the user is told if it has any.
     """
     choices = cfg.hydra.runtime.choices
     groups = "attack", "faults", "privacy", "availability", "deadline", "uplink", "downlink"
     chosen = [group for group in groups if choices.get(group) not in (None, "none", "identity")]
-    return chosen + ["participation"] * (cfg.participation != 1)
+    has_copies = bool(cfg.get("redundancy")) and not cfg.get(OWN_REDUNDANCY_KEY)
+    return chosen + ["participation"] * (cfg.participation != 1) + ["redundancy"] * has_copies
 
 
 def _get_setting(cfg: DictConfig, key: str) -> Any:

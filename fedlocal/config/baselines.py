@@ -20,6 +20,7 @@ ALGORITHM_KEYS = (
     "deadline",
     "availability",
     "participation",
+    "redundancy",
     "extensions",
     "model.personal",
     "model.personal_steps",
@@ -89,7 +90,7 @@ def _select_baseline_overrides(job: Sequence[str]) -> list[str]:
     """Return the overrides of a sweep job that its centralized and local-only baselines inherit.
 
     Settings of the federated algorithm are left out. So is `clock=arrivals`, the replay of an
-    asynchronous run, because the baselines are synchronous.
+    asynchronous run, because the baselines are synchronous. `+redundancy` is a user's variable.
     """
     arrival_keys = ("clock", "clock.path") if "clock=arrivals" in job else ()
     keys = map(override_key, job)
@@ -97,7 +98,8 @@ def _select_baseline_overrides(job: Sequence[str]) -> list[str]:
     return [
         one
         for key, one in pairs
-        if not is_federated_only_config_key(key) and key not in arrival_keys
+        if one.startswith("+redundancy")
+        or not (is_federated_only_config_key(key) or key in arrival_keys)
     ]
 
 

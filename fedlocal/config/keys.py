@@ -9,6 +9,7 @@ from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
 from fedlocal.config.scoring import has_scoring_settings
 from fedlocal.config.users_names import USER_NAMESPACE
+from fedlocal.utils.formats import OWN_REDUNDANCY_KEY
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -65,7 +66,7 @@ def check_top_level_keys(cfg: DictConfig, *other_configs: DictConfig) -> None:
         if not _is_referenced(f"{USER_NAMESPACE}.{variable}", text):
             log.warning("nothing reads the key %s", variable)
     for key in map(str, cfg):
-        if key in (USER_NAMESPACE, PUBLISHED_RECORD_KEY) or (
+        if key in (USER_NAMESPACE, PUBLISHED_RECORD_KEY, OWN_REDUNDANCY_KEY) or (
             key == EXTENSIONS and has_extensions(cfg)
         ):
             continue

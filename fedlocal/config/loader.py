@@ -35,6 +35,8 @@ from fedlocal.config.natural_partition import (
 from fedlocal.config.nested_choices import ChoiceRepository, format_choice_key
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.protocol import record_paper_comparison
+from fedlocal.config.redundancy_variable import mark_redundancy_variable
+from fedlocal.config.redundant_base import warn_of_default_base
 from fedlocal.config.replaced_options import (
     ConfigFile,
     drop_shadowed_per_strategy,
@@ -48,7 +50,7 @@ from fedlocal.config.users_names import (
     namespace_user_keys,
 )
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.formats import LATER_DEFAULTS
+from fedlocal.utils.formats import LATER_DEFAULTS, REDUNDANCY_ADDED_IN
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_warnings import collect_warnings, get_logger
 from fedlocal.utils.spelling import ALIAS_PATTERN
@@ -150,7 +152,15 @@ class Loader(ConfigLoaderImpl):
         drop_inapplicable_experiment_keys(cfg, applied, read_applied, compose_protocol)
         hide_new_keys_from_custom_targets(cfg, applied, read_applied)
         record_paper_comparison(cfg, compose_protocol)
+        predates_key = stored is not None and stored.began < REDUNDANCY_ADDED_IN
+        mark_redundancy_variable(cfg, applied, read_applied, predates_key)
+        warn_of_default_base(cfg, partial(self._list_chosen_groups, config_name, applied))
         return cfg
+
+    def _list_chosen_groups(self, config_name: str | None, overrides: list[str]) -> list[str]:
+        """Return the groups of a run whose default option an override or a file has replaced."""
+        defaults = self.compute_defaults_list(config_name, overrides, RunMode.RUN)
+        return [*defaults.overrides.override_choices]
 
     def compute_defaults_list(
         self, config_name: str | None, overrides: list[str], run_mode: RunMode
@@ -197,8 +207,7 @@ class Loader(ConfigLoaderImpl):
                 ) from None
 
         def is_partition_chosen() -> bool:
-            chosen = self.compute_defaults_list(config_name, overrides, run_mode).overrides
-            return "partition" in chosen.override_choices
+            return "partition" in self._list_chosen_groups(config_name, overrides)
 
         if run_mode != RunMode.RUN:
             return compose_with()
@@ -267,9 +276,8 @@ class Loader(ConfigLoaderImpl):
         if variables := known_variables | {*find_user_keys_shadowing_builtins(unprefixed, repo)}:
             repo.delegate.variables = variables
         namespaced = [namespace_user_keys(one, variables) for one in unprefixed]
-        if (
-            lines := force_add_custom_strategy_keys([*map(_force_add_optional_key, namespaced)])
-        ) != unprefixed:
+        forced = [_force_add_optional_key(one, repo.group_exists) for one in namespaced]
+        if (lines := force_add_custom_strategy_keys(forced)) != unprefixed:
             parsed = OverridesParser.create().parse_overrides(lines)
             for one, line in zip(parsed, namespaced, strict=True):
                 # Runs store what was given.
@@ -292,14 +300,15 @@ def _open_config_snapshot(overrides: list[str]) -> StoredConf | None:
     return StoredConf(Path(str(OverridesParser.create().parse_override(given).value())))
 
 
-def _force_add_optional_key(override: str) -> str:
+def _force_add_optional_key(override: str, is_group: Callable[[str], bool]) -> str:
     """Give an override Hydra's `++` prefix (add or replace) if its key may or may not exist.
 
     This applies to `+KEY=...` for a key that fedlocal has since defined, so that old commands still
     run. It also applies to the optional keys `rate.warmup_*` and `scoring.*`, so that they need no
     plus. conf/config.yaml omits `scoring.*`, which would be merged into a user's own `scoring`.
+    A user's config group, which `is_group` recognizes, keeps its one plus.
 
-    >>> _force_add_optional_key("+deterministic=true")
+    >>> _force_add_optional_key("+deterministic=true", lambda key: False)
     '++deterministic=true'
     """
     key = override.partition("=")[0]
@@ -308,4 +317,4 @@ def _force_add_optional_key(override: str) -> str:
     is_later = key.startswith("+") and (
         key[1:] in LATER_DEFAULTS or is_key_added_after_release(key[1:])
     )
-    return f"+{override}" if is_later else override
+    return f"+{override}" if is_later and not is_group(key[1:]) else override

@@ -1,28 +1,34 @@
 """Add copies of examples to a partition, for `redundancy=` and `strategy=ri_sgd`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+import numpy as np
 from numpy.typing import NDArray
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.partitions_used import Partition
+from fedlocal.config.redundancy_variable import is_copied_fraction
 from fedlocal.data.dataset import Dataset
+from fedlocal.rounds.privacy.base import Privacy
+from fedlocal.rounds.privacy.client import NoisySum
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.formats import OWN_REDUNDANCY_KEY
 
 # The method that wraps the run's partition in the scheme `REDUNDANT`.
 RI_SGD = "strategies._redundancy.ri_sgd"
 REDUNDANT = "partitions.redundant"
 
 
-def read_redundancy(cfg: DictConfig) -> float:
-    """Return the key `redundancy`; 0 for a configuration from before that key.
+def read_redundancy(cfg: Mapping[Any, Any]) -> float:
+    """Return the key `redundancy`; 0 if it is absent, or is a variable of the user's.
 
     Raises:
         ValueError: The value is no number in [0, 1).
     """
-    value = cfg.get("redundancy", 0)
+    value = 0 if cfg.get(OWN_REDUNDANCY_KEY) else cfg.get("redundancy", 0)
     if not is_copied_fraction(value):
         raise ValueError(
             f"redundancy must be a number in [0, 1), got {value!r}; it is the fraction of the"
@@ -31,9 +37,13 @@ def read_redundancy(cfg: DictConfig) -> float:
     return value
 
 
-def is_copied_fraction(value: Any) -> bool:
-    """Return whether `value` is valid for the key `redundancy`."""
-    return type(value) in (int, float) and 0 <= value < 1
+def check_privacy_allows_redundancy(cfg: DictConfig, privacy: Privacy | None) -> None:
+    """Raise ValueError if the key `redundancy` would copy data that client-level DP protects."""
+    if isinstance(privacy, NoisySum) and (redundancy := read_redundancy(cfg)):
+        raise ValueError(
+            f"redundancy={redundancy} copies a client's examples to other clients, whose updates"
+            " client-level privacy does not account for; use redundancy=0, or leave privacy out"
+        )
 
 
 def has_added_copies(cfg: DictConfig) -> bool:
@@ -50,11 +60,15 @@ def add_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any
     if not has_added_copies(cfg):
         return scheme
     _check_one_source_of_copies(cfg)
+    redundancy = read_redundancy(cfg)
 
     def base(column: NDArray[Any], num_clients: int, seed: int) -> Partition:
-        return Partition.of(scheme(column, num_clients, seed=seed), num_clients, len(column))
+        split = Partition.of(scheme(column, num_clients, seed=seed), num_clients, len(column))
+        if redundancy:
+            _check_disjoint_and_complete(split, len(column), redundancy)
+        return split
 
-    mu = read_redundancy(cfg) or cfg.strategy.mu
+    mu = redundancy or cfg.strategy.mu
     wrapper = OmegaConf.create({"_target_": REDUNDANT, "mu": mu})
     return partial(instantiate_group("partition", wrapper, _partial_=True), base=base)
 
@@ -78,6 +92,33 @@ def check_no_copies_across_machines(cfg: DictConfig, dataset: Dataset) -> None:
                 " partition=redundant make, since its examples stay on their machines; use"
                 " strategy=local_sgd partition=natural"
             )
+
+
+def describe_partition(config: Mapping[str, Any], choices: Mapping[str, str]) -> str:
+    """Return the banner's phrase for the partition, which names the base of any copies.
+
+    >>> describe_partition({"redundancy": 0.25}, {"partition": "shards"})
+    'shards partition with redundancy 0.25'
+    """
+    name = f"{choices['partition']} partition"
+    if redundancy := read_redundancy(config):
+        return f"{name} with redundancy {redundancy:g}"
+    settings = flatten(config)
+    if settings.get("partition._target_") != REDUNDANT:
+        return name
+    base = settings.get("partition.base._target_", "iid").rpartition(".")[2]
+    return f"{name} (base {base})"
+
+
+def _check_disjoint_and_complete(split: Partition, num_examples: int, redundancy: float) -> None:
+    """Raise ValueError unless `split` gives every example to exactly one client."""
+    holders = np.bincount(np.concatenate([*split]), minlength=num_examples)
+    if (holders != 1).any():
+        raise ValueError(
+            f"redundancy={redundancy} needs a partition that gives every example to exactly one"
+            f" client, and this one copies {(holders > 1).sum()} and leaves out"
+            f" {(holders == 0).sum()}; choose another partition, or use redundancy=0"
+        )
 
 
 def _is_ri_sgd(cfg: DictConfig) -> bool:

@@ -5,6 +5,7 @@ from math import ceil
 from typing import Any
 
 from fedlocal.config.job import Job
+from fedlocal.config.redundancy import describe_partition
 from fedlocal.data.clients import compute_assigned_example_mask
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.rounds.attacks import Attack, NoAttack
@@ -48,7 +49,8 @@ def print_run_banner(job: Job, run_metadata: Mapping[str, Any]) -> None:
     Warnings about the preprocessing of tabular data are also added to the run's warning log.
     """
     choices = run_metadata["choices"] | {
-        "model": _describe_model(run_metadata["choices"], run_metadata["config"]["model"])
+        "model": _describe_model(run_metadata["choices"], run_metadata["config"]["model"]),
+        "partition": describe_partition(run_metadata["config"], run_metadata["choices"]),
     }
     notes = (
         *_describe_inferred_partition(job),
@@ -180,7 +182,7 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
 
     Args:
         job: The run.
-        choices: The chosen option of each Hydra config group.
+        choices: The chosen option of each Hydra config group; for the partition, a whole phrase.
     """
     sim = job.simulation
     split = choices["partition"]
@@ -208,7 +210,7 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
     examples = format_count(int(compute_assigned_example_mask(sim.clients).sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
-        f" {format_count(len(sim.clients), 'client')} by {split} partition, {strategy},"
+        f" {format_count(len(sim.clients), 'client')} by {split}, {strategy},"
         f" {_describe_period(sim.period)}, {length}{note};"
         f" {describe_devices(sim, job.engine)}"
     )

@@ -22,6 +22,7 @@ from fedlocal.config.privacy_leaks import (
     find_pretraining_privacy_costs,
     find_splits_from_private_data,
 )
+from fedlocal.config.redundancy import check_privacy_allows_redundancy
 from fedlocal.config.run_length import choose_round_limit
 from fedlocal.config.runtime import instantiate_clock
 from fedlocal.data.clients import Clients
@@ -89,6 +90,7 @@ def build_algorithm(
     that the run applies for a user-defined `Method`.
     """
     privacy = _instantiate_optional_group(cfg, "privacy")
+    check_privacy_allows_redundancy(cfg, privacy)
     return Algorithm(
         strategy=strategy,
         rounds=choose_round_limit(cfg, strategy, is_private=privacy is not None),

@@ -395,4 +395,5 @@ def _is_restorable_key(cfg: DictConfig, key: str) -> bool:
     settings = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")
     is_later = name in LEGACY_SETTING_NAMES or is_key_added_after_release(key)
-    return key in settings or (is_later and any(one.startswith(f"{group}.") for one in settings))
+    has_group = not group or any(one.startswith(f"{group}.") for one in settings)
+    return key in settings or (is_later and has_group)

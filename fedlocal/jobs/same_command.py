@@ -8,6 +8,7 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal._compat.recipes_v4 import LEGACY_RECIPES_OVERRIDE
 from fedlocal.config.baselines import override_key
 from fedlocal.config.named_clients import DATA_DERIVED_KEY
+from fedlocal.config.redundancy_variable import adds_redundancy_variable
 from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
 from fedlocal.jobs.provenance import TARGET, Origin, is_same_target, select_fixed_overrides
 from fedlocal.utils.flat_config import flatten
@@ -26,6 +27,9 @@ def has_equivalent_overrides(
         cfg: Configuration of the present command.
         overrides: Its overrides.
     """
+    had_variable = any(map(adds_redundancy_variable, stored_origin.overrides))
+    if had_variable != any(map(adds_redundancy_variable, overrides)):
+        return False
     old = _map_fixed_overrides_by_key(stored_origin)
     new = _map_fixed_overrides_by_key(stored_origin._replace(overrides=[*overrides]))
     keys = {key for key in old | new if old.get(key) != new.get(key)}

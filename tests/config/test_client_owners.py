@@ -63,6 +63,7 @@ def build_job(folder, settings):
         (f"{OWN}.merge", [[3, 2], [1, 0]]),
         (f"{OWN}.subsample", [[3], [2], [1]]),
         ("partition=natural strategy=ri_sgd strategy.mu=0.5", EACH),
+        ("partition=natural redundancy=0.5", EACH),
         ("partition=redundant partition@partition.base=natural partition.mu=0.5", EACH),
         (
             "partition=honest_only partition@partition.base=natural partition.dishonest=1",

@@ -342,6 +342,7 @@ REFUSED = {
     " machine; dataset on_nodes needs partition=natural",
     "strategy=ri_sgd strategy.mu=0.5 partition=natural": "dataset on_nodes cannot"
     " have the copies that strategy=ri_sgd",
+    "redundancy=0.001": "cannot have the copies that redundancy=0.001 makes",
     "strategy=ri_sgd strategy.mu=0.001": "cannot have the copies that strategy=ri_sgd",
     "goal.metric=train_loss goal.target=0.5": "goal.metric=train_loss is empty in every row, as"
     " the training examples stay on their machines; use goal.metric=local_loss, the loss while"

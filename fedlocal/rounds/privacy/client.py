@@ -4,6 +4,9 @@ from abc import abstractmethod
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
+import numpy as np
+
+from fedlocal.data.clients import Clients, compute_assigned_example_mask
 from fedlocal.rounds.privacy.accounting import (
     Cohorts,
     FixedSizeCohorts,
@@ -67,6 +70,7 @@ class NoisySum(GaussianNoise):
 
     def check(self, sim: "Simulation") -> None:
         check_no_unaccounted_leaks(sim)
+        _warn_of_copied_examples(sim.clients)
         assert sim.account is not None
         expected = sim.account.cohorts.expected
         if sim.account.noise > expected:
@@ -182,4 +186,18 @@ class ClientPrivacy(NoisySum):
         min_replies = round(expected) if self.answers is None else self.answers
         return MeanOfNoisyChanges(
             clip=self.clip, noise=noise, expected=expected, num_clients=count, least=min_replies
+        )
+
+
+def _warn_of_copied_examples(clients: Clients) -> None:
+    """Warn if several clients hold one example, since epsilon bounds one client's updates only."""
+    distinct = np.count_nonzero(compute_assigned_example_mask(clients))
+    if clients.sizes.sum() == distinct:
+        return
+    # An example that occurs twice within one client is covered.
+    if sum(len(np.unique(clients.examples(k))) for k in range(len(clients))) > distinct:
+        log.warning(
+            "epsilon does not cover copied data: it bounds what one client's updates reveal, but"
+            " other clients train on copies of that client's examples; use a partition without"
+            " copies"
         )

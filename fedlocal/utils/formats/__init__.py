@@ -72,16 +72,19 @@ LATER_DEFAULTS: Mapping[str, Any] = {
     "deterministic": True,
     "stop_at_steps": False,
     "batch_order": "round",
-    "redundancy": 0.0,
+    "redundancy": 0,
 }
 # Prefixes of `_target_` values that are not user-defined components.
 LIBRARY_TARGET_PREFIXES = ("fedlocal.", "strategies.", "partitions.", "torch.")
 # Key of `partition` that keeps the clients' test examples of a run that began before 0.8.
 LEGACY_CLIENT_TESTS_KEY = "_former_client_tests_"
+# The release that added the key `redundancy`, and the marker of a user's variable of that name.
+REDUNDANCY_ADDED_IN = (0, 9)
+OWN_REDUNDANCY_KEY = "_own_redundancy_"
 # Names of all settings that select legacy behavior.
 LEGACY_SETTING_NAMES = frozenset(
     name for parts in LEGACY_SETTINGS.values() for settings in parts.values() for name in settings
-) | {LEGACY_CLIENT_TESTS_KEY}
+) | {LEGACY_CLIENT_TESTS_KEY, OWN_REDUNDANCY_KEY}
 
 
 def check_format_version(path: Path, format_version: int) -> None:
@@ -157,6 +160,8 @@ def apply_legacy_settings(config: Any, version: str) -> Any:
     later = [settings for release, settings in LEGACY_SETTINGS.items() if run_release < release]
     if uses_legacy_client_test_sets(config, version):
         config = config | {"partition": config["partition"] | {LEGACY_CLIENT_TESTS_KEY: True}}
+    if run_release < REDUNDANCY_ADDED_IN and isinstance(config, dict) and "redundancy" in config:
+        config = config | {OWN_REDUNDANCY_KEY: True}
     return _add_legacy_settings(config, later) if later else config
 
 
