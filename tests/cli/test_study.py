@@ -81,7 +81,7 @@ def test_the_hospitals_fit_their_inputs_without_the_fold():
     assert abs(data.x_train[:, 0].mean()) < 1e-6 < 1e-3 < abs(data.x_test[:, 0].mean())
 
 
-@pytest.mark.parametrize("client", [pytest.param("north", marks=pytest.mark.slow), "1"])
+@pytest.mark.parametrize("client", ["north", "1"])
 def test_a_held_out_client_is_the_test_set(table, summary, here, client):
     train, test = rows_of(f"dataset.held_out={client}")
     assert [*test] == [*np.flatnonzero(table.site == "north")] and len(train) + len(test) == 600

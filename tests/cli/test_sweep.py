@@ -94,9 +94,7 @@ def test_values_with_commas(cli, here):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "launcher", [(), pytest.param(("hydra/launcher=stacked",), marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("launcher", [(), ("hydra/launcher=stacked",)])
 def test_a_refused_job_is_named_and_the_others_go_on(cli, here, launcher):
     # One value is no sweep, whatever its spelling.
     fixed = "dataset=synthetic", "rounds=1", "lr=1e-1", "model.hidden=choice([4])"

@@ -39,6 +39,7 @@ SWEEPS = {
     "forked": f"seed=0,1 hydra.launcher.n_jobs=2 {LOOP}",
 }
 QUICK = {
+    ("seed_at_top", "seeds"),
     ("unseeded", "methods"),
     ("shuffled_list", "streamed"),
     ("own_generator", "stacked"),

@@ -17,7 +17,6 @@ from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.runs.checkpoints.legacy_digests import describe_reproducibly
 from fedlocal.runs.record.description import digest_settings_and_model
 from strategies import fedavg
-from tests.support.choices import sample
 
 FILE = """
 import torch
@@ -110,7 +109,7 @@ def test_all_together(mine):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("group", sample(GROUPS, 5, keep=["model", "dataset"]))
+@pytest.mark.parametrize("group", GROUPS)
 def test_what_cannot_be_found(mine, group):
     name, other = mine(), mine("import torch\nimport not_there\n")
     broken = mine("x = 1\ny = (\n")

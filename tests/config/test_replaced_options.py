@@ -36,7 +36,7 @@ def extend(here, defaults, settings=""):
     [
         ("pfl_cifar10", "dataset: digits"),
         ("fl_simulator_cifar10", "model: resnet18_gn"),
-        pytest.param("fl_simulator_cifar10", "partition: iid", marks=pytest.mark.slow),
+        ("fl_simulator_cifar10", "partition: iid"),
         pytest.param("fl_simulator_cifar10", "augment: resized_crop", marks=pytest.mark.slow),
         ("fl_simulator_cifar10", "augment: none"),
         ("fl_simulator_cifar10", "period: constant"),

@@ -50,7 +50,7 @@ def give_functions(lab, form, settings=PLAIN):
 @pytest.mark.parametrize(
     ("form", "stated", "settings"),
     [
-        pytest.param("arrays", PLAIN, "", marks=pytest.mark.slow),
+        ("arrays", PLAIN, ""),
         pytest.param("loader", PLAIN, "strategy=vrl_sgd", marks=pytest.mark.slow),
         ("loader", PLAIN, METHOD),
         # A simulation joins the clients' test sets, and a product's rounding depends on its shape.

@@ -91,12 +91,7 @@ def assert_equal_states(ours, theirs):
 
 
 @pytest.mark.parametrize(
-    "runtime",
-    [
-        Loop(),
-        pytest.param(Vmapped(program="recorded"), marks=pytest.mark.slow),
-        Vmapped(clients_per_batch=2),
-    ],
+    "runtime", [Loop(), Vmapped(program="recorded"), Vmapped(clients_per_batch=2)]
 )
 def test_every_runtime(runtime):
     assert_equal_states(final(run_of("gpu", runtime)), final(run_of("cpu", runtime)))

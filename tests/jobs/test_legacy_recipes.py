@@ -38,9 +38,7 @@ def summary_in(folder):
     return json.loads((folder / "summary.json").read_text())
 
 
-@pytest.mark.parametrize(
-    "name", ["fl_simulator_cifar10", pytest.param("pfl_cifar10", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("name", ["fl_simulator_cifar10", "pfl_cifar10"])
 def test_a_run_resumes_as_it_began(cli, here, summary, name):
     earlier = f"experiment=legacy/{name}", *SMALL
     expected = summary(*earlier, "rounds=3", name="whole")["params_sha256"]

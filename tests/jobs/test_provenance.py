@@ -81,7 +81,7 @@ def read_summary(folder):
     return json.loads(Path(folder, "summary.json").read_text())
 
 
-@pytest.mark.parametrize("has_git", [pytest.param(True, marks=pytest.mark.slow), False])
+@pytest.mark.parametrize("has_git", [True, False])
 def test_a_run_resumes_under_a_later_commit_of_its_version(cli, clone, has_git):
     assert cli(*RUN).code == 0 and cli(*RUN, "rounds=3", "hydra.run.dir=whole").code == 0
     origin = provenance.load_origin(Path("run"))

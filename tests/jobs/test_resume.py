@@ -424,9 +424,7 @@ def test_another_frozen_backbone_is_another_run(cli, here, dying, capsys):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_ends_the_round_and_leaves_a_checkpoint(cli, here, monkeypatch, number):
     def interrupted(sim, state):
         if state.round_index == 4:

@@ -282,7 +282,9 @@ CORRECTED = {
 }
 
 
-@pytest.mark.parametrize("name", sample(CORRECTED, 6, keep=["vrl average", "scaffold", "feddyn"]))
+@pytest.mark.parametrize(
+    "name", sample(CORRECTED, 6, keep=["vrl average", "scaffold", "scaffold I", "feddyn"])
+)
 def test_corrected_methods_arrive_at_the_regularised_optimum(name):
     end = simulate(APART, CORRECTED[name], ROUNDS, evaluate=AT_THE_END).params
     assert distance(end, optimum(APART, APART.uniform, 0.1)) < 1e-8

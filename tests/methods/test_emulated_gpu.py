@@ -22,12 +22,7 @@ pytestmark = pytest.mark.extended
 
 
 @pytest.mark.parametrize(
-    ("name", "kind"),
-    [
-        ("scaffold_method", "Scaffold"),
-        pytest.param("fd", "FD", marks=pytest.mark.slow),
-        ("feddf", "FedDF"),
-    ],
+    ("name", "kind"), [("scaffold_method", "Scaffold"), ("fd", "FD"), ("feddf", "FedDF")]
 )
 def test_the_numbers_are_those_of_the_cpu(name, kind, gpu):
     method = getattr(load_example(name), kind)(0.2, 2)

@@ -13,7 +13,6 @@ from torch import nn
 import fedlocal
 from fedlocal import Checkpointing, Method
 from fedlocal.runs import method_trainer
-from tests.support.choices import sample
 from tests.support.methods.problem import (
     assert_close,
     create_mlp,
@@ -111,7 +110,7 @@ def rounds(monkeypatch):
     return numbers
 
 
-@pytest.mark.parametrize("case", sample(CASES, 7, keep=["default", "stateful", "heterofl"]))
+@pytest.mark.parametrize("case", CASES)
 def test_a_killed_run_resumes_to_the_same_bits(case, rounds, tmp_path):
     with suppress(Killed):
         run(*CASES[case](), **SETTINGS, resume=tmp_path)

@@ -73,11 +73,7 @@ def test_unusual_networks_of_torchvision_return_one_tensor(name):
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("name", "head"),
-    [
-        ("squeezenet1_1", "classifier.1"),
-        pytest.param("mobilenet_v3_small", "classifier.3", marks=pytest.mark.slow),
-    ],
+    ("name", "head"), [("squeezenet1_1", "classifier.1"), ("mobilenet_v3_small", "classifier.3")]
 )
 def test_pretrained_weights_of_torchvision(tmp_path, monkeypatch, name, head):
     monkeypatch.setenv("TORCH_HOME", str(tmp_path))
@@ -124,9 +120,7 @@ def test_other_channels_are_refused():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "name", ["googlenet", pytest.param("inception_v3", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("name", ["googlenet", "inception_v3"])
 def test_pretrained_networks_lose_their_auxiliary_heads(monkeypatch, name):
     stored = torchvision.models.get_model(name, init_weights=False, transform_input=True).eval()
     weights = torchvision.models.get_model_weights(name)

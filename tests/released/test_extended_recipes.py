@@ -64,9 +64,7 @@ def test_finished_and_new_jobs_of_a_sweep_form_one_group(ends, cli):
     assert (len(runs), len(group_runs(runs))) == (4, 2)
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param("other_model", marks=pytest.mark.slow), "indirect", "same_model"]
-)
+@pytest.mark.parametrize("name", RUNS)
 def test_a_new_run_has_the_repaired_recipe_and_keeps_it(ends, cli, summary, name):
     summary(*DATA, f"experiment={name}", "model.frozen=[]", "rounds=1", "checkpoint.keep=true")
     assert cli("resume=run", "rounds=2").code == 0

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.extended
 V0_6 = "78d0e80"
 V0_7 = "f736fdd"
 UNREPEATABLE = {(V0_6, "unseeded"), (V0_6, "unseeded_transform"), (V0_6, "own_generator")}
-QUICK = {(V0_7, "transformed")}
+QUICK = {(V0_6, "transformed"), (V0_7, "transformed")}
 
 
 @pytest.fixture

@@ -63,7 +63,7 @@ def test_only_seconds_allow_for_rounding():
     [
         strategies.adacomm(0.1, 8, block=1, loss="train_loss"),
         strategies.fedasync(0.1, 8),
-        pytest.param(fedlocal.Method(lr=0.1, period=8), marks=pytest.mark.slow),
+        fedlocal.Method(lr=0.1, period=8),
     ],
 )
 def test_a_later_limit_continues_exactly(method, tmp_path, capsys):

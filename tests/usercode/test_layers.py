@@ -179,9 +179,7 @@ def distances(make, pairs, runtimes, buffers) -> dict[str, float]:
     return found
 
 
-@pytest.mark.parametrize(
-    "name", sample(NORMS | OTHERS, 50, keep=["batch_norm_2d", "weight_norm", "gru"])
-)
+@pytest.mark.parametrize("name", sample(NORMS | OTHERS, 9))
 def test_every_runtime_is_plain_local_sgd(name):
     found = apart(*(NORMS | OTHERS)[name])
     assert max(found.values()) <= 1e-12, found

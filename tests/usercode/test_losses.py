@@ -207,14 +207,7 @@ def trained(case: Case, runtime, pairs: plain.Pairs, evaluate: Evaluate | None =
     return result
 
 
-@pytest.mark.parametrize(
-    "name",
-    sample(
-        CASES,
-        15,
-        keep=["bce", "bce_logits_weights", "cross_entropy_ignore", "mse", "worst", "summed"],
-    ),
-)
+@pytest.mark.parametrize("name", sample(CASES, 3))
 def test_every_runtime_is_plain_local_sgd(name):
     case = CASES[name]
     pairs = clients(case.kind)
@@ -238,10 +231,7 @@ def test_every_runtime_is_plain_local_sgd(name):
         assert run.history[-1]["train_loss"] == pytest.approx(whole, rel=1e-13, abs=1e-14)
 
 
-@pytest.mark.parametrize(
-    "name",
-    sample(CASES, 50, keep=["cross_entropy", "nll_ignore", "bce_logits_weights", "poisson_full"]),
-)
+@pytest.mark.parametrize("name", sample(CASES, 7))
 def test_a_recorded_step_is_plain_local_sgd(name):
     case = CASES[name]
     # A record is made for each width of batch; most losses are recorded for one.

@@ -36,8 +36,7 @@ IN_PROCESS = [name for name, case in CASES.items() if case not in (COMPILED, FLO
 
 def marked(name, float64):
     is_quick = float64 and (
-        name in SAMPLE
-        or re.search("idiom|(uplink|precision)=bf16|loss._target_|Auto|frozen_|stream=", name)
+        name in SAMPLE or re.search("idiom|bf16|loss._target_|Auto|frozen_|stream=", name)
     )
     return pytest.param(name, float64, marks=() if is_quick else pytest.mark.slow)
 

@@ -82,7 +82,7 @@ def test_three_runs_with_a_kill_between_record_and_reply(lab, monkeypatch):
     assert f"epsilon {expected:.4g} of 8 is spent at delta 1e-05 (runs: 3, steps: 26" in found
 
 
-@pytest.mark.parametrize("masks", ["", pytest.param(SECURE, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("masks", ["", SECURE])
 def test_the_run_ends_with_the_last_model_that_the_budget_allows(lab, masks, caplog, capsys):
     settings = f"{PRIVATE} H=10 {masks} evaluate.every=100 dataset.test={lab.table('north')}"
     lab.run(settings)

@@ -132,8 +132,7 @@ def test_no_loss_is_sent_and_runs_do_not_repeat(lab, uploads, masks):
 
 
 @pytest.mark.parametrize(
-    ("how", "steps"),
-    [("runtime.min_nodes=3", [6, 6, 10]), pytest.param(SECURE, [10] * 3, marks=pytest.mark.slow)],
+    ("how", "steps"), [("runtime.min_nodes=3", [6, 6, 10]), (SECURE, [10] * 3)]
 )
 def test_repeated_requests_have_new_noise_and_are_counted(lab, uploads, how, steps):
     lose_replies(lab, 2)

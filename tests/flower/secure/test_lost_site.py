@@ -117,7 +117,7 @@ def test_every_remaining_site_must_pin_the_smaller_roster(lab):
     assert lab.rounds_done() == 2
 
 
-@pytest.mark.parametrize("has_record", [pytest.param(True, marks=pytest.mark.slow), False])
+@pytest.mark.parametrize("has_record", [True, False])
 def test_a_node_refuses_a_round_that_it_has_answered(lab, monkeypatch, has_record):
     lose(lab, "east")
     pin(lab)

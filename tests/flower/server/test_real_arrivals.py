@@ -77,7 +77,7 @@ def count_updates(lab):
         f"{FEDASYNC} {OWN_STATISTICS}",
         pytest.param(FEDASYNC, marks=pytest.mark.slow),
         "strategy=ad_psgd",
-        pytest.param("strategy=easgd strategy.timing=asynchronous", marks=pytest.mark.slow),
+        "strategy=easgd strategy.timing=asynchronous",
         pytest.param(f"{PLAIN} {OWN_STATISTICS}", marks=pytest.mark.slow),
     ],
 )
@@ -142,7 +142,7 @@ def test_a_late_update_is_abandoned_and_its_site_joins_again(shared, monkeypatch
     ("overrides", "keeps_state"),
     [
         (BUFFERED, False),
-        pytest.param(MOMENTUM, True, marks=pytest.mark.slow),
+        (MOMENTUM, True),
         pytest.param(MOMENTUM, False, marks=pytest.mark.slow),
         pytest.param(BUFFERED, True, marks=pytest.mark.slow),
     ],

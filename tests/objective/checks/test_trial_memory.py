@@ -68,7 +68,7 @@ def test_trials_follow_the_batch_sizes(kind, batch, evaluation, accumulate):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("kind", sample(KINDS, 5, keep=["forward", "method"]))
+@pytest.mark.parametrize("kind", sample(KINDS, 5, keep=["forward", "method", "personal"]))
 def test_a_run_needs_memory_only_for_its_own_batches(kind, caplog):
     found = run(build_model(lambda count: exhaust() if count > 2 else None), **KINDS[kind])
     expected = run(build_model(), **KINDS[kind])
@@ -79,9 +79,7 @@ def test_a_run_needs_memory_only_for_its_own_batches(kind, caplog):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "kind", [pytest.param(one, marks=pytest.mark.slow if one == "forward" else ()) for one in KINDS]
-)
+@pytest.mark.parametrize("kind", KINDS)
 def test_accumulation_needs_memory_only_for_one_micro_batch(kind):
     tight = build_model(lambda count: exhaust() if count > 1 else None)
     found = run(tight, 4, 1, accumulate=4, **KINDS[kind])

@@ -156,7 +156,7 @@ def trained(make, runtime, seed: int = 0, rounds: int = 2, method=None, **option
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", sample(MODELS, 18, keep=["alpha_dropout", "gumbel"]))
+@pytest.mark.parametrize("name", sample(MODELS, 7))
 def test_every_runtime_draws_the_same(name):
     loop = trained(MODELS[name], "loop")
     apart = {

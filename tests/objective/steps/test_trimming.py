@@ -129,7 +129,7 @@ def assert_close(ours, theirs):
         pytest.param({"runtime": Vmapped(program="direct")}, marks=pytest.mark.slow),
         pytest.param({"runtime": Vmapped(program="recorded")}, marks=pytest.mark.slow),
         {"runtime": Vmapped(1), "accumulate": 2, "batch_size": 3},
-        pytest.param({"runtime": Loop(), "strategy": mime(0.1, 2)}, marks=pytest.mark.slow),
+        {"runtime": Loop(), "strategy": mime(0.1, 2)},
         {"runtime": Vmapped(program="recorded"), "strategy": mime(0.1, 2)},
         {"strategy": per_fedavg(0.1, 2)},
         pytest.param(
@@ -390,9 +390,7 @@ def test_in_a_loop_a_client_does_not_depend_on_the_examples_of_others():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "kind", ["gpt2", "opt", "bloom", pytest.param("llama", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("kind", ["gpt2", "opt", "bloom", "llama"])
 def test_models_of_transformers_keep_their_dropout(kind, untrimmed):
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": WIDTH, "num_hidden_layers": 1, "num_attention_heads": 2}

@@ -9,7 +9,7 @@ from fedlocal.utils.reading import read_numeric_table
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("separator", [",", pytest.param(" ", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("separator", ", ")
 def test_a_table_beyond_the_limit_of_columns_is_refused(tmp_path, separator):
     (tmp_path / "a.csv").write_text(f"1{separator}" * MAX_COLUMNS + "1")
     with pytest.raises(ValueError, match="line 1: more than 10,000,000 columns"):
