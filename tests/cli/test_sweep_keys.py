@@ -178,6 +178,15 @@ def test_a_stored_residue_matches_zero(cli, here, monkeypatch, again):
     assert [group.size for group in group_runs(runs)] == [2]
 
 
+def test_a_stored_residue_matches_zero_beside_a_whole_float(cli, here, monkeypatch):
+    sweep, key = (*QUICK, "lr=1.0"), "strategy.weight_decay"
+    with monkeypatch.context() as patch:
+        patch.setattr(sweep_ranges, "round_ranges", lambda jobs, *_: jobs[-1:])
+        assert cli(*sweep, f"{key}=range(0.9,-0.1,-0.3)").code == 0
+    assert cli(*sweep, f"{key}=0").code == 0
+    assert len(read_runs([here / "s"])) == 1
+
+
 def test_a_key_that_all_jobs_drop_gets_one_plain_line(cli, here):
     grid = "experiment=redundancy", "partition=iid", "faults=none", "seed=0,1", "steps=1"
     outcome = cli(*QUICK, *grid)

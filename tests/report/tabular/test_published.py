@@ -207,6 +207,13 @@ def test_images_from_an_npz_file(cli, here, count, text):
     assert text in " ".join(outcome.out.split()) and ("changed" in outcome.out) == (count != 30)
 
 
+def test_an_npz_file_without_test_images_counts_none(summary, here):
+    recipe = state_shape(here, [30, 1, 8, 8])
+    np.savez("a.npz", x_train=np.random.default_rng(0).random((30, 1, 8, 8)), y_train=[0, 1] * 15)
+    run = summary(*recipe, "dataset=npz", "dataset.path=a.npz", "rounds=1")
+    assert run["published"]["npz_test_examples"] == 0
+
+
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

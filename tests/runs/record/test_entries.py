@@ -148,6 +148,8 @@ def digest_cell(monkeypatch, source, name):
         ("cfg = create(dict(mu=1, rounds={}))\ndef loss(x): return cfg.mu", False),
         ("options = dict(mu={})\ndef loss(x): return x(**options)", True),
         ("huber = torch.nn.HuberLoss(delta={})\ndef loss(x): return huber(x, x)", True),
+        ("nll = torch.nn.NLLLoss(torch.ones(2) * {})\ndef loss(x): return nll(x, x)", True),
+        ("net = torch.nn.Linear(1, {})\ndef loss(x): return net(x)", False),
         ("class A:\n def f(self): return self.mu\na = A()\na.mu = {}\nloss = a.f", True),
         ("from functools import partial\nloss = partial(lambda k: k, k={})", True),
         ("table = dict(a=lambda: {})\ndef loss(x): return table[x]()", True),
