@@ -16,7 +16,6 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.arguments import SHARED_DATASET_KEYS, SHARED_MODEL_KEYS, WARMUP_KEYS
 from fedlocal.config.data_function import has_custom_dataset_loader
 from fedlocal.config.errors import suggest_key
-from fedlocal.config.redundancy import read_redundancy
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client_batch_size
 from fedlocal.methods.method import Method
@@ -69,7 +68,6 @@ def check_config_keys_and_types(cfg: DictConfig) -> None:
                 f" {key}={example}"
             )
     check_seed(cfg.seed)
-    read_redundancy(cfg)
     for key, kind in TYPES.items():
         _check_type(key, cfg[key], kind)
     for key in sorted(OmegaConf.missing_keys(cfg)):
