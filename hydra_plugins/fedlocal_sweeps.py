@@ -137,6 +137,9 @@ def _insert_placeholders(
     marked = [*overrides]
     numbers = dict[int, tuple[str, str]]()
     for index, override in enumerate(overrides):
+        # Composition takes a `redundancy` that is no fraction for a variable of the user's.
+        if override.startswith("redundancy="):
+            continue
         if match := NUMERIC_OVERRIDE.fullmatch(override):
             numbers[FIRST_PLACEHOLDER + index] = match[1][:-1], match[2]
             marked[index] = f"{match[1]}{FIRST_PLACEHOLDER + index}"
