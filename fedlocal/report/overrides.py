@@ -17,11 +17,12 @@ PLAIN_WORD = re.compile("(?!(true|false|null|nan|inf)$)[a-z_/][a-z0-9_./-]*", re
 
 # Key of the name that a run was given.
 NAME = "name"
-# Settings that a report adds: the last round of an unfinished run, and the length that the schedule
-# of an extended run was made for. No name stands for them.
+# Settings that a report adds: the last round of an unfinished run, the length that the schedule of
+# an extended run was made for, and the corrected defaults that a run used. No name stands for them.
 UNFINISHED = "unfinished"
 SCHEDULED_FOR = "scheduled_for"
-REPORT_KEYS = (UNFINISHED, SCHEDULED_FOR)
+CORRECTED_RULES = "corrected_rules"
+REPORT_KEYS = (UNFINISHED, SCHEDULED_FOR, CORRECTED_RULES)
 # With more than `FEW_ROWS` rows, labels omit a value that at least the fraction
 # `MAJORITY_FRACTION` of rows have.
 MAJORITY_FRACTION = 0.75

@@ -145,14 +145,20 @@ class DisplayNames:
         >>> DisplayNames().format_settings(row, ["partition.alpha"])
         'alpha = 1'
         """
+        return ", ".join(self.format_each_setting(row, keys, empty))
+
+    def format_each_setting(
+        self, row: Mapping[str, str], keys: Sequence[str], empty: str = "none"
+    ) -> list[str]:
+        """Return the parts "name = value" of `format_settings`."""
         (row,) = self.merge_method_keys([{key: row[key] for key in keys}])
         keys = [*row]
         prefixes = self._build_key_prefixes(keys)
-        return ", ".join(
+        return [
             prefixes[key] + self.format_value(key, row[key] or empty)
             for key in keys
             if row[key] or empty
-        )
+        ]
 
     def format_labels(self, rows: Sequence[Mapping[str, str]]) -> list[str]:
         """Return a display label for each row, made of the settings that distinguish the rows."""

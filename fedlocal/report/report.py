@@ -17,6 +17,7 @@ from fedlocal.report.analysis.comparison_keys import (
 )
 from fedlocal.report.analysis.dense_broadcast import list_dense_broadcast_notes
 from fedlocal.report.analysis.final_metrics import FinalResults
+from fedlocal.report.analysis.loss_growth import list_loss_growth_notes
 from fedlocal.report.analysis.measured_seconds import (
     describe_time_source,
     has_measured_seconds,
@@ -54,7 +55,11 @@ from fedlocal.report.overrides import (
 )
 from fedlocal.report.printing import DisplayNames, read_strategy_display_names
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.selection.conditions import expose_differing_conditions
+from fedlocal.report.selection.conditions import expose_differing_conditions, expose_method_names
+from fedlocal.report.selection.corrected_rules import (
+    list_corrected_rule_notes,
+    tag_runs_with_corrected_rules,
+)
 from fedlocal.report.selection.groups import (
     group_runs,
     list_mixed_dataset_notes,
@@ -159,6 +164,8 @@ class Report:
         )
         finished = select_finished_groups(self.displayed_groups)
         return [
+            *list_loss_growth_notes(self.runs),
+            *list_corrected_rule_notes(self.groups),
             *list_unapplied_override_notes(self.runs),
             *list_identical_weights_notes(self.runs),
             *list_budget_notes(self.runs),
@@ -192,8 +199,9 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
     runs, new_notes = mark_data_versions(runs)
-    runs, compared = expose_differing_conditions(runs, options.compared)
+    runs, compared = expose_differing_conditions(expose_method_names(runs), options.compared)
     runs, compared, schedule_notes = tag_runs_with_schedule_length(runs, compared)
+    runs = tag_runs_with_corrected_rules(runs, options.best)
     uncapped, limit_notes = drop_unused_round_limits(runs)
     groups = group_runs(uncapped)
     notes = (

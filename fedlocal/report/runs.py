@@ -28,6 +28,7 @@ SUMMARY_TYPES = {
     "code_sha256": str,
     "redundant_examples": int,
     "cross_validation": dict,
+    "corrected_rules": list,
 }
 # Columns of metrics.csv without which a row has no place on any axis.
 PROGRESS_COLUMNS = ("round", "local_steps", "uplink_bytes", "downlink_bytes")

@@ -11,6 +11,7 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from fedlocal.config.per_strategy import PER_STRATEGY
+from fedlocal.report.analysis.loss_growth import choose_growth_mark
 from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.overrides import (
     build_labels_from_settings,
@@ -19,6 +20,7 @@ from fedlocal.report.overrides import (
     shorten_keys,
 )
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
+from fedlocal.report.tabular.ranking import split_mark
 from fedlocal.utils.escaping import escape_control_characters, escape_rich
 from fedlocal.utils.plurals import format_count
 
@@ -92,6 +94,8 @@ def show_report(report: "Report", folder: Path) -> None:
 
         show_table(build_paper_tables(report).results)
     else:
+        for row, run in zip(table, report.runs, strict=True):
+            row["run"] += choose_growth_mark([run])
         print_metrics_table(table, list_varied_keys(texts), names)
     show_published_comparisons(report.published_comparisons, names)
     print(escape_control_characters(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
@@ -144,12 +148,22 @@ def show_run_against_published(folder: Path) -> None:
 def show_table(table: "PaperTable") -> None:
     """Print a table for a paper with its notes; an asterisk replaces bold type."""
     texts = table.texts.map(escape_control_characters)
-    marks = table.is_bold.apply(lambda bold: bold.map({True: "*", False: " " * bool(bold.any())}))
-    columns = {escape_control_characters(str(name)): [*texts[name] + marks[name]] for name in texts}
+    columns = {
+        escape_control_characters(str(name)): _align_marks([*texts[name]], [*table.is_bold[name]])
+        for name in texts
+    }
     count = len(texts.columns) - table.result_column_count
     _print_columns(dict([*columns.items()][:count]), dict([*columns.items()][count:]), count)
     for note in table.notes:
         print(escape_control_characters(note.replace("Bold:", "*:")))
+
+
+def _align_marks(texts: list[str], is_bold: list[bool]) -> list[str]:
+    """Return a column's cells with an asterisk for bold, padded to keep the digits aligned."""
+    cells = [*map(split_mark, texts)]
+    marks = ["*" * bold + sign for (_, sign), bold in zip(cells, is_bold, strict=True)]
+    width = _measure_width(marks)
+    return [value + mark.ljust(width) for (value, _), mark in zip(cells, marks, strict=True)]
 
 
 def show_rounds(
@@ -267,8 +281,11 @@ def _print_columns(
             table.add_column(
                 escape_rich(name), justify="right", overflow="fold", min_width=min_width
             )
-        for name in part:
-            table.add_column(escape_rich(name), justify="right", no_wrap=True)
+        for name, cells in part.items():
+            # Rich would strip the spaces that stand for marks before it aligns a cell.
+            width = _measure_width([name, *cells])
+            heading, *part[name] = (" " * (width - cell_len(x)) + x for x in (name, *cells))
+            table.add_column(escape_rich(heading), no_wrap=True)
         for cells in zip(*settings.values(), *part.values(), strict=True):
             table.add_row(*map(escape_rich, cells))
         console.print(table)

@@ -23,6 +23,7 @@ from fedlocal.report.tabular.tables import (
     apply_display_names,
     format_cell,
     format_table,
+    mark_grown_losses,
     mark_percent_headings,
     write_table,
 )
@@ -74,6 +75,7 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
         (output_folder / name).unlink(missing_ok=True)
     names = report.figure_options.names
     runs = apply_display_names(report.run_table, names).map(format_cell)
+    runs = mark_grown_losses(runs, [[run] for run in report.runs])
     write_table(
         report.run_table,
         mark_percent_headings(runs, names),
@@ -83,6 +85,7 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
     for stem, means in (("groups", report.group_table), ("target", report.target_table)):
         if means is not None:
             texts = format_table(apply_display_names(means, names))
+            texts = mark_grown_losses(texts, [group.runs for group in report.groups])
             write_table(
                 means,
                 mark_percent_headings(texts, names),

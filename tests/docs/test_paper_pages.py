@@ -42,7 +42,7 @@ def run_page(name, folder, tables, *more):
         block = f"<!-- {mark} -->\n{(folder / file).read_text()}<!-- end -->"
         renewed = re.sub(f"<!-- {mark} -->.*?<!-- end -->", lambda _, b=block: b, page, flags=re.S)
         # Another processor may decide on a test example otherwise.
-        shapes = [re.sub(r"[\d*\s:-]", "", text) for text in (renewed, page)]
+        shapes = [re.sub(r"†: .*|[\d*†\s:-]", "", text) for text in (renewed, page)]
         assert WRITE or shapes[0] == shapes[1]
         page = renewed
     if WRITE:

@@ -18,6 +18,7 @@ from fedlocal.report.analysis.classifier import (
     LabeledPredictions,
 )
 from fedlocal.report.analysis.comparable import are_tested_on_held_out_clients
+from fedlocal.report.analysis.loss_growth import HAS_GROWN_LOSS, has_grown_loss
 from fedlocal.report.analysis.series import COSTS, REGION_COSTS, Series, is_evaluation_metric
 from fedlocal.report.overrides import NAME, get_run_setting_text, is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
@@ -137,6 +138,7 @@ def _restrict_run_to_client(
     summary |= {
         PREDICTION_SELECTOR: (model_owner, test_client),
         "divergence": "diverged" * run.diverged,
+        HAS_GROWN_LOSS: has_grown_loss(run),
     }
     return run._replace(history=[], summary=summary)
 

@@ -15,6 +15,7 @@ from fedlocal.config.baselines import (
 )
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (
+    CORRECTED_RULES,
     NAME,
     REPORT_KEYS,
     UNFINISHED,
@@ -29,7 +30,7 @@ from fedlocal.report.runs import Group
 Settings = dict[str, str]
 
 # Config groups and keys that determine which client holds which examples.
-DATA_KEYS = ("dataset", "partition", "K", "client")
+DATA_KEYS = ("dataset", "partition", "redundancy", "K", "client")
 # Conditions that only `--compare` makes a part of the method, wherever they were set.
 FIXED_CONDITIONS = (*DATA_KEYS, "attack", "participation", "availability", "faults", "privacy")
 # All conditions; a run's name or `per_strategy` makes one of the further ones a part of the method.
@@ -133,7 +134,9 @@ def split_comparison_keys(
         keys = [*_intersect_keys([NAME], varied_named), *varied_unnamed]
 
     def is_method_key(key: str) -> bool:
-        if key == NAME or any(key == one or key.startswith(f"{one}.") for one in compared_keys):
+        if key in (NAME, CORRECTED_RULES):
+            return True
+        if any(key == one or key.startswith(f"{one}.") for one in compared_keys):
             return True
         if {"strategy", NAME} & {*compared_keys} and _is_per_strategy(rows, key):
             return True

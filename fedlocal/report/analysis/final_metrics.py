@@ -12,6 +12,7 @@ from fedlocal.report.analysis.comparable import (
     are_tested_on_held_out_clients,
     choose_accuracy_metric,
 )
+from fedlocal.report.analysis.loss_growth import has_grown_loss
 from fedlocal.report.analysis.series import (
     collect_result_display_names,
     compute_rounded_mean,
@@ -89,7 +90,7 @@ class FinalResults(NamedTuple):
             raise ValueError(f"{option} must be among {', '.join(metrics)}, got {metric}")
         if self.is_cost_to_target(metric):
             return [
-                self._summarize_cost_to_target(group, TARGET_COST_COLUMNS[metric])
+                self.summarize_cost_to_target(group, TARGET_COST_COLUMNS[metric])
                 for group in self.groups
             ]
         read_value = (
@@ -99,7 +100,7 @@ class FinalResults(NamedTuple):
         )
         return [_summarize_final_metric(one, metric, read_value) for one in self.groups]
 
-    def _summarize_cost_to_target(self, group: Group, key: str) -> MetricSample:
+    def summarize_cost_to_target(self, group: Group, key: str) -> MetricSample:
         """Summarize a group's cost to the target; if a run misses it, count those that reach it."""
         assert self.target is not None
         column = get_target_metric(self.target, self.groups)
@@ -197,6 +198,7 @@ def _summarize_values(group: Group, values: Sequence[float]) -> MetricSample:
         _compute_test_train_ratio(group.runs),
         text="diverged" if diverged and isnan(average) else "",
         is_rankable=not diverged and not is_unfinished(group.runs[0]),
+        has_grown_loss=any(map(has_grown_loss, group.runs)),
     )
 
 

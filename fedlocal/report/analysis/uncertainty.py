@@ -36,6 +36,7 @@ class MetricSample(NamedTuple):
         is_rankable: Whether the result may be marked as the best. False for diverged or unfinished
             runs, whose cost is misleadingly low, and for final metrics that were measured far from
             the budget at which the runs are compared.
+        has_grown_loss: Whether a run ended far above its first loss.
     """
 
     mean: float
@@ -45,6 +46,7 @@ class MetricSample(NamedTuple):
     test_train_ratio: float = 0.0
     text: str = ""
     is_rankable: bool = True
+    has_grown_loss: bool = False
 
 
 class Difference(NamedTuple):

@@ -75,6 +75,13 @@ def expose_differing_conditions(
     ]
 
 
+def expose_method_names(runs: list[FinishedRun]) -> list[FinishedRun]:
+    """Add `name` to the runs' overrides if an experiment's methods set it in their files."""
+    if not any("experiment/method" in run.summary.get("choices", ()) for run in runs):
+        return runs
+    return [_add_overrides(run, [NAME]) for run in runs]
+
+
 def _find_implicit_condition_keys(
     runs: list[FinishedRun], override_keys: Sequence[str]
 ) -> list[str]:

@@ -9,6 +9,9 @@ from fedlocal.utils.run_warnings import LOG_CATEGORY
 from fedlocal.utils.secret_files import uses_differential_privacy
 from fedlocal.utils.warnings_file import read_warnings
 
+# The ending of a message on the speed of a stacked sweep, which says nothing of its results.
+_UNSHARED_BATCH = " do not share a batch"
+
 
 def list_warnings(runs: Sequence[FinishedRun]) -> list[str]:
     """Return a line for each distinct warning that the runs stored, naming the runs that had it.
@@ -33,7 +36,8 @@ def is_private_run(run: FinishedRun) -> bool:
 
 def _describe_warnings(run: FinishedRun) -> list[str]:
     """Return the text of each stored warning of a run; only their count for a private run."""
-    messages = read_warnings(run.folder)
+    stored = read_warnings(run.folder)
+    messages = {text: kind for text, kind in stored.items() if not text.endswith(_UNSHARED_BATCH)}
     if messages and is_private_run(run):
         return [
             f"{format_count(len(messages), 'warning')}, which a private run keeps in {WARNINGS}"

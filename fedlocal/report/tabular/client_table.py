@@ -8,6 +8,7 @@ import pandas as pd
 from fedlocal.report.analysis.by_client import compute_classification_metrics
 from fedlocal.report.analysis.classifier import SCORES
 from fedlocal.report.analysis.comparison_keys import split_comparison_keys
+from fedlocal.report.analysis.loss_growth import choose_growth_mark
 from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import Group
 from fedlocal.report.tabular.paper_table import Column, assemble_table, build_setting_columns
@@ -42,12 +43,14 @@ def write_client_table(
     scores = [compute_classification_metrics(groups[at]) for at in order]
     frame = pd.DataFrame([row | one for row, one in zip(rows, scores, strict=True)], dtype=object)
     write_csv(frame.where(frame.notna(), None), output_folder / "by_client.csv")
+    marks = [choose_growth_mark(groups[at].runs) for at in order]
     no_bold = [False] * len(rows)
     columns = build_setting_columns(rows, keys, names)
     columns.append(Column("n", [str(one["examples"]) for one in scores], no_bold))
     for metric in SCORES:
         if not all(isnan(one[metric]) for one in scores):
             texts = [_format_score(one, metric, names.get_display_factor(metric)) for one in scores]
+            texts = [text + mark for text, mark in zip(texts, marks, strict=True)]
             columns.append(
                 Column(names.add_unit(metric, names.format_metric(metric)), texts, no_bold)
             )

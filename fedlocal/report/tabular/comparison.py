@@ -32,8 +32,8 @@ from fedlocal.report.tabular.paper_table import (
     assemble_table,
     build_setting_columns,
     choose_column_heading_and_divisor,
-    find_best_index,
 )
+from fedlocal.report.tabular.ranking import find_best_index
 from fedlocal.report.tabular.tables import write_csv
 
 SEEDS_NOTE = (

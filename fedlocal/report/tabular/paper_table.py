@@ -17,8 +17,10 @@ from fedlocal.report.analysis.comparison_keys import (
 from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
 from fedlocal.report.analysis.series import describe_seeds_and_folds
 from fedlocal.report.analysis.target import MetricTarget, get_target_metric
-from fedlocal.report.analysis.uncertainty import MetricSample, is_indistinguishable
+from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames, format_mean_column
+from fedlocal.report.tabular.grouped_headers import HeadingPath
+from fedlocal.report.tabular.ranking import DAGGER, DAGGER_NOTE, mark_means
 from fedlocal.report.tabular.tables import to_latex, to_latex_comments, to_markdown
 
 # (unit, size, minimum): a column uses the first unit in which its largest value is >= minimum.
@@ -35,10 +37,6 @@ UNITS = {
 TARGET_COST_UNITS = {"bytes": ("{}", BYTE_UNITS), "seconds": ("simulated {}", TIME_UNITS)}
 # LaTeX tables with more columns than this get narrower column spacing.
 MAX_SPACED_COLUMNS = 8
-BOLD_NOTE = (
-    "Bold: the best mean{}, every mean that is not significantly worse (the 95% confidence interval"
-    " of the difference includes 0), and every mean in between."
-)
 # Columns that share their unit, so that they can be compared.
 SHARED_UNIT_COLUMNS = (
     {"uplink_bytes", "downlink_bytes"},
@@ -50,11 +48,12 @@ class PaperTable(NamedTuple):
     """A formatted table that can be written as Markdown or LaTeX.
 
     Attributes:
-        texts: Text of each cell, with column headings.
+        texts: Text of each cell, including a mark such as a dagger, with column headings.
         is_bold: Whether each cell is bold.
         notes: Sentences below the table.
         breaks: Indices of the rows that start a new condition.
         result_column_count: Number of result columns, which follow the columns of settings.
+        heading_paths: Grouped headings of the result columns in LaTeX; empty for one row of them.
     """
 
     texts: pd.DataFrame
@@ -62,6 +61,7 @@ class PaperTable(NamedTuple):
     notes: Sequence[str] = ()
     breaks: Sequence[int] = ()
     result_column_count: int = 1
+    heading_paths: Sequence[HeadingPath] = ()
 
     def to_markdown(self) -> str:
         """Return the table in Markdown."""
@@ -69,8 +69,10 @@ class PaperTable(NamedTuple):
 
     def to_latex(self) -> str:
         """Return the table as a tabular with booktabs rules; its notes are comments."""
-        table = to_latex(self.texts, self.is_bold, self.breaks, for_print=True)
-        if len(self.texts.columns) > MAX_SPACED_COLUMNS:
+        table = to_latex(
+            self.texts, self.is_bold, self.breaks, for_print=True, heading_paths=self.heading_paths
+        )
+        if len(self.texts.columns) > MAX_SPACED_COLUMNS and not self.heading_paths:
             table = f"{{\\setlength{{\\tabcolsep}}{{3pt}}\n{table}}}\n"
         return to_latex_comments(self.notes) + table
 
@@ -103,15 +105,15 @@ def check_table_suffix(file: Path) -> None:
 
 def build_table_from_means(
     settings: Sequence[Mapping[str, str]],
-    results: Mapping[str, Sequence[tuple[float, ...]]],
+    results: Mapping[str, Sequence[tuple[float, ...] | MetricSample]],
     unranked: Sequence[str] = (),
 ) -> PaperTable:
     """Build a table of "mean ± deviation" cells from precomputed statistics, the best in bold.
 
     Args:
         settings: Values of the settings in each row.
-        results: For each metric, a tuple per row: (mean, deviation) or (mean, deviation, seed
-            count).
+        results: For each metric, a tuple per row: (mean, deviation), (mean, deviation, seed
+            count), or a sample with the value of each seed.
         unranked: Metrics in which no value is marked as the best, such as theoretical predictions.
     """
     rows = [dict(row) for row in settings]
@@ -129,7 +131,8 @@ def build_table_from_means(
         for key, some in samples.items()
     ]
     keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
-    return assemble_table([*keys, *columns])
+    table = assemble_table([*keys, *columns])
+    return table._replace(notes=_explain_daggers(table))
 
 
 def build_sweep_table(
@@ -176,6 +179,7 @@ def build_sweep_table(
         [dict(zip(row_keys, line, strict=True)) for line in lines], row_keys, names
     )
     notes = []
+    paths = list[HeadingPath]()
     for metric in metrics:
         sign = get_metric_direction(metric, final_results.groups)
         unit = choose_column_heading_and_divisor(final_results, metric, metrics, names)
@@ -184,7 +188,10 @@ def build_sweep_table(
             unit, sign, final_results.summarize_metric(metric), blocks, is_cost
         )
         for values in column_values:
-            title = names.format_settings(dict(zip(pivot_keys, values, strict=True)), pivot_keys)
+            settings = dict(zip(pivot_keys, values, strict=True))
+            levels = names.format_each_setting(settings, pivot_keys)
+            paths.append((*levels,) if len(metrics) == 1 else (full_column.heading, *levels))
+            title = ", ".join(levels)
             is_title_enough = title and len(metrics) == 1
             heading = (
                 title if is_title_enough else ", ".join(filter(None, [full_column.heading, title]))
@@ -202,7 +209,10 @@ def build_sweep_table(
     ]
     table = assemble_table(columns, starts if len(conditions) < len(lines) else [])
     notes += _list_table_notes(final_results, metrics, keys, names, table)
-    return table._replace(notes=notes, result_column_count=len(metrics) * len(column_values))
+    # A method's name may stand for several keys, which leaves its column fewer headings.
+    depth = max(map(len, paths), default=0)
+    grouped = [path + ("",) * (depth - len(path)) for path in paths] if depth > 1 else []
+    return table._replace(notes=notes, result_column_count=len(paths), heading_paths=grouped)
 
 
 def build_setting_columns(
@@ -282,20 +292,6 @@ def choose_heading_and_unit(
     return heading + (f" to {target_text}" if target_text else ""), divisor
 
 
-def find_best_index(samples: Sequence[MetricSample], metric_direction: int) -> int | None:
-    """Return the index of the sample with the largest mean (smallest if `metric_direction` is -1).
-
-    Samples that are not finite or not rankable, such as diverged runs, are skipped. The result is
-    None if no sample remains, or if `metric_direction` is 0 (direction unknown).
-    """
-    eligible = [at for at, one in enumerate(samples) if one.is_rankable and isfinite(one.mean)]
-    return (
-        max(eligible, key=lambda at: metric_direction * samples[at].mean)
-        if eligible and metric_direction
-        else None
-    )
-
-
 def _build_result_column(
     heading_and_divisor: tuple[str, float],
     metric_direction: int,
@@ -317,50 +313,16 @@ def _build_result_column(
     numbers = format_mean_column(
         [(one.mean / size, x / size) for one, x in zip(samples, deviations, strict=True)]
     )
-    if is_cost:
-        # A method that sends nothing does not compete for the lowest value.
-        samples = [one if one.mean else one._replace(mean=nan) for one in samples]
-    best = [False] * len(samples)
-    for block in rows_by_condition:
-        printed = [numbers[at].partition(" ")[0] for at in block]
-        for at in _find_bold_rows([samples[at] for at in block], printed, metric_direction):
-            best[block[at]] = True
-    return Column(heading, [one.text or n for one, n in zip(samples, numbers, strict=True)], best)
-
-
-def _find_bold_rows(
-    samples: Sequence[MetricSample], formatted_means: Sequence[str], metric_direction: int
-) -> list[int]:
-    """Return the indices of the results to print in bold among methods that are compared.
-
-    These are the best mean, every mean that is not significantly worse, and every mean in between.
-    Nothing is bold if all means print the same and no run has failed.
-
-    Args:
-        samples: Statistics of each method.
-        formatted_means: Each mean as the table prints it; equal texts count as ties.
-        metric_direction: 1 if larger values are better, -1 if smaller ones are, 0 for no ranking.
-    """
-    if (best := find_best_index(samples, metric_direction)) is None:
-        return []
-    eligible = [at for at, one in enumerate(samples) if one.is_rankable and isfinite(one.mean)]
-    if len({formatted_means[at] for at in eligible}) == 1 and not any(one.text for one in samples):
-        return []
-    tied = [
-        at
-        for at in eligible
-        if formatted_means[at] == formatted_means[best]
-        or is_indistinguishable(samples[best], samples[at])
-    ]
-    worst = min(tied, key=lambda at: metric_direction * samples[at].mean)
-    reached = (
-        at
-        for at in eligible
-        if metric_direction * samples[at].mean >= metric_direction * samples[worst].mean
+    texts = [one.text or number for one, number in zip(samples, numbers, strict=True)]
+    return Column(
+        heading, *mark_means(texts, samples, rows_by_condition, metric_direction, is_cost)
     )
-    return sorted(
-        {*reached, *(at for at in eligible if formatted_means[at] == formatted_means[worst])}
-    )
+
+
+def _explain_daggers(table: PaperTable) -> list[str]:
+    """Return the note on daggers if the table has any."""
+    has_dagger = any(text.endswith(DAGGER) for text in table.texts.to_numpy().flat)
+    return [DAGGER_NOTE] if has_dagger else []
 
 
 def _list_table_notes(
@@ -370,7 +332,7 @@ def _list_table_notes(
     names: DisplayNames,
     table: PaperTable,
 ) -> list[str]:
-    """Return footnotes that explain ±, bold type, missed targets and repeated rows."""
+    """Return footnotes that explain ±, bold type, daggers, missed targets and repeated rows."""
     groups = finals.groups
     notes = list[str]()
     if repeats := describe_seeds_and_folds(groups):
@@ -378,7 +340,8 @@ def _list_table_notes(
     if table.is_bold.any(axis=None):
         conditions = " and ".join(names.format_keys(keys.conditions).values())
         within = f" for each {conditions}" if conditions else ""
-        notes.append(BOLD_NOTE.format(within) if repeats else f"Bold: the best value{within}.")
+        notes.append(f"Bold: the best {'mean' if repeats else 'value'}{within}.")
+    notes += _explain_daggers(table)
     costs = [
         one
         for key in metrics

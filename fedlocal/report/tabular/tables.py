@@ -5,6 +5,7 @@ Source: Fear. Publication quality tables in LaTeX. https://ctan.org/pkg/booktabs
 
 from collections.abc import Container, Sequence
 from math import nan
+from operator import add
 from pathlib import Path
 from textwrap import wrap
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from fedlocal.report.analysis.loss_growth import choose_growth_mark
 from fedlocal.report.analysis.series import REGION_COSTS, is_evaluation_metric
 from fedlocal.report.method_names import STRATEGY, TARGET
 from fedlocal.report.overrides import (
@@ -22,6 +24,12 @@ from fedlocal.report.overrides import (
 )
 from fedlocal.report.printing import VARIANT_KEY, DisplayNames, format_mean_column
 from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.tabular.grouped_headers import (
+    HeadingPath,
+    format_group_headers,
+    split_wide_table,
+)
+from fedlocal.report.tabular.ranking import split_mark
 from fedlocal.utils.escaping import (
     escape_control_characters,
     escape_csv_cell,
@@ -44,6 +52,8 @@ RESULT_COLUMNS = (
 STD_SUFFIX = "_std"
 # Headings of up to this many characters are never wrapped.
 MIN_HEADING_WIDTH = 14
+# Marks take no width, so that the digits of a column stay aligned.
+_LATEX_MARKS = {"": "", "†": r"\rlap{$^\dagger$}", "‡": r"\rlap{$^\ddagger$}"}
 
 
 def tabulate_runs(runs: list[FinishedRun]) -> pd.DataFrame:
@@ -155,6 +165,15 @@ def mark_percent_headings(texts: pd.DataFrame, names: DisplayNames) -> pd.DataFr
     return texts.rename(columns=lambda key: names.add_unit(key, key))
 
 
+def mark_grown_losses(
+    texts: pd.DataFrame, runs_by_row: Sequence[Sequence[FinishedRun]]
+) -> pd.DataFrame:
+    """Return the table with a mark on the loss of each row in which a run's loss has grown."""
+    marks = [*map(choose_growth_mark, runs_by_row)]
+    losses = [key for key in ("train_loss", "local_loss") if key in texts]
+    return texts.assign(**{key: [*map(add, texts[key], marks)] for key in losses})
+
+
 def format_table(table: pd.DataFrame) -> pd.DataFrame:
     """Convert a table of results to text, and drop its empty columns.
 
@@ -249,6 +268,7 @@ def to_latex(
     bold: pd.DataFrame | None = None,
     breaks: Container[int] = (),
     for_print: bool = False,
+    heading_paths: Sequence[HeadingPath] = (),
 ) -> str:
     """Return a table of texts as a tabular with booktabs rules, with numbers right-aligned.
 
@@ -257,28 +277,49 @@ def to_latex(
         bold: Whether each cell is bold; None for no bold text.
         breaks: Indices of the rows with extra space above them.
         for_print: Whether to wrap wide headings, and to typeset minus signs in math mode.
+        heading_paths: Grouped headings that replace those of the last columns. The groups that do
+            not fit the width of a page continue below the others.
     """
     alignments = "".join(
         "r" if is_numeric_text_column(texts) else "l" for _, texts in table.items()
     )
-    cells = table.map(escape_latex)
+    cells = table.map(_format_latex_cell)
     for name, alignment in zip(table, alignments, strict=True):
         if for_print and alignment == "r":
             cells[name] = cells[name].str.replace(r"(?<![\w.])-(?=\d)", "$-$", regex=True)
-    heads = [
-        _wrap_heading(str(name), max(MIN_HEADING_WIDTH, *map(len, texts)), alignment)
-        if for_print
-        else escape_latex(str(name))
-        for (name, texts), alignment in zip(table.items(), alignments, strict=True)
-    ]
     if bold is not None:
         cells = cells.where(~bold, "\\textbf{" + cells + "}")
-    head, *rows = (" & ".join(row) + " \\\\" for row in [heads, *cells.to_numpy()])
-    body = ["\\addlinespace\n" * (at in breaks) + row for at, row in enumerate(rows)]
+    paths = [()] * (len(table.columns) - len(heading_paths)) + [*heading_paths]
+    headings = [path[-1] if path else str(name) for name, path in zip(table, paths, strict=True)]
+    widths = [*map(_measure_column, headings, (texts for _, texts in table.items()))]
+    wrapped = map(_wrap_heading, headings, widths, alignments)
+    heads = [*(wrapped if for_print else map(escape_latex, headings))]
+    parts = split_wide_table(paths, widths) if heading_paths else [[*range(len(paths))]]
+    lines = list[str]()
+    for part in parts:
+        head, *rows = (
+            " & ".join(row[column] for column in part) + " \\\\"
+            for row in [heads, *cells.to_numpy()]
+        )
+        lines.append("\\midrule[\\heavyrulewidth]" if lines else "\\toprule")
+        lines += [*format_group_headers([paths[column] for column in part]), head, "\\midrule"]
+        lines += ["\\addlinespace\n" * (at in breaks) + row for at, row in enumerate(rows)]
+    columns = "".join(alignments[column] for column in max(parts, key=len))
     return "\n".join([
-        "% \\usepackage{booktabs} goes into the preamble.", f"\\begin{{tabular}}{{{alignments}}}",
-        "\\toprule", head, "\\midrule", *body, "\\bottomrule", "\\end{tabular}", "",
+        "% \\usepackage{booktabs} goes into the preamble.", f"\\begin{{tabular}}{{{columns}}}",
+        *lines, "\\bottomrule", "\\end{tabular}", "",
     ])  # fmt: skip
+
+
+def _format_latex_cell(text: str) -> str:
+    value, sign = split_mark(text)
+    return escape_latex(value) + _LATEX_MARKS[sign]
+
+
+def _measure_column(heading: str, texts: pd.Series) -> int:
+    """Return the number of characters in a printed column, whose heading wraps if it is long."""
+    cells = (len(split_mark(text)[0]) for text in texts)
+    return max(1, min(len(heading), MIN_HEADING_WIDTH), *cells)
 
 
 def _wrap_heading(heading: str, width: int, alignment: str) -> str:

@@ -3,9 +3,11 @@
 from pathlib import Path
 
 from fedlocal.config.per_strategy import PER_STRATEGY
+from fedlocal.report.analysis.comparison_keys import describe_repeated_groups
 from fedlocal.report.figures.graphs import rebuild_communication_graphs
 from fedlocal.report.report import Report
 from fedlocal.report.tabular.published import build_published_table
+from fedlocal.report.tabular.ranking import DAGGER_NOTE
 from fedlocal.report.webpage.page_charts import (
     build_graph_charts,
     build_partition_charts,
@@ -20,8 +22,9 @@ from fedlocal.report.webpage.page_curves import (
 )
 from fedlocal.report.webpage.page_tables import (
     render_cost_to_target_tables,
+    render_group_table,
     render_heat_map_tables,
-    render_result_table,
+    render_run_table,
     render_text_table,
 )
 from fedlocal.utils.escaping import escape_html
@@ -82,7 +85,7 @@ def write_html_report(report: Report, path: Path) -> None:
         alike=[f"{key}={value}" for key, value in shared.items() if value],
         notes=report.notes + graph_notes,
         warnings=report.warnings,
-        below=report.run_table_notes,
+        below=describe_repeated_groups(report.displayed_groups, names) + report.run_table_notes,
         published=published and render_text_table(published.texts, "published"),
         published_notes=published and published.notes,
         target=render_cost_to_target_tables(report),
@@ -95,7 +98,8 @@ def write_html_report(report: Report, path: Path) -> None:
         heat=render_heat_map_tables(report),
         partitions=build_partition_charts(report.runs),
         graphs=build_graph_charts(graphs.layouts),
-        results=render_result_table(report.group_table, shared_keys, "groups", names),
-        single=render_result_table(report.run_table, shared_keys, "runs", names),
+        results=render_group_table(report, shared_keys),
+        single=render_run_table(report, shared_keys),
+        dagger=DAGGER_NOTE,
     )
     path.write_text(page, encoding="utf-8")

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pandas as pd
 
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
-from fedlocal.report.analysis.comparison_keys import get_row_values, split_comparison_keys
-from fedlocal.report.analysis.final_metrics import get_metric_direction
+from fedlocal.report.analysis.comparison_keys import ComparisonKeys, split_comparison_keys
+from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.target import (
     MetricTarget,
@@ -16,21 +16,23 @@ from fedlocal.report.analysis.target import (
     tabulate_target_costs,
 )
 from fedlocal.report.figures.heat_maps import HeatMap, build_heat_maps, choose_color_map
-from fedlocal.report.overrides import UNFINISHED, list_varied_keys
+from fedlocal.report.overrides import list_varied_keys
 from fedlocal.report.printing import (
-    DEFAULT_NAMES,
     METRIC_LABELS,
     DisplayNames,
     format_mean_column,
     get_metric_label,
 )
 from fedlocal.report.report import Report
+from fedlocal.report.tabular.paper_table import UNITS
+from fedlocal.report.tabular.ranking import mark_means
 from fedlocal.report.tabular.tables import (
     RESULT_COLUMNS,
     STD_SUFFIX,
     apply_display_names,
     format_table,
     is_numeric_text_column,
+    mark_grown_losses,
 )
 from fedlocal.utils.escaping import escape_html
 
@@ -46,6 +48,7 @@ MEGABYTE_HEADINGS = {
 }
 # For each fraction, cost tables show the best accuracy that this fraction of the groups reach.
 GROUP_FRACTIONS = (0.25, 0.5, 0.75, 1.0)
+_UNRANKED_COLUMNS = ("round", "local_steps", "tokens", "wall_seconds")
 
 
 class TargetCostTables(NamedTuple):
@@ -64,27 +67,78 @@ class TargetCostTables(NamedTuple):
     costs: dict[str, str]
 
 
-def render_result_table(
-    table: pd.DataFrame,
-    omitted_columns: list[str],
-    table_id: str,
-    names: DisplayNames = DEFAULT_NAMES,
-) -> str:
-    """Render the settings and final results of runs or groups as HTML, with bytes in MB.
+def render_group_table(report: Report, omitted_columns: list[str]) -> str:
+    """Render the mean results as HTML, with the methods of each condition adjacent and ranked.
 
-    Args:
-        table: Row per run or group.
-        omitted_columns: Columns that the page shows elsewhere.
-        table_id: Identifier of the table, unique within the page.
-        names: Display names and units.
+    `omitted_columns` are the settings that the page shows elsewhere.
     """
+    names = report.figure_options.names
+    groups = report.displayed_groups
+    rows = [group.settings for group in groups]
+    keys = _split_report_keys(report, rows)
+    blocks = keys.group_by_condition(rows)
+    texts = _format_results(_tabulate_displayed_groups(report), omitted_columns, names)
+    is_bold = texts.map(lambda _: False)
+    finals = FinalResults(groups)
+    for metric in {*texts} & {*finals.metrics} - {*_UNRANKED_COLUMNS}:
+        samples = finals.summarize_metric(metric)
+        direction = get_metric_direction(metric, groups)
+        marked = mark_means([*texts[metric]], samples, blocks, direction, metric in UNITS)
+        texts[metric], is_bold[metric] = marked
+    order = [row for block in blocks for row in block]
+    columns = sorted(map(str, texts), key=lambda key: key not in keys.conditions)
+    texts = texts.loc[order, columns].reset_index(drop=True)
+    style = _style_table(texts, _list_result_headings(texts, names), "groups")
+    starts = [order.index(block[0]) + 1 for block in blocks[1:] if len(blocks) < len(rows)]
+    rules: Any = [
+        {"selector": f"tbody tr:nth-child({start})", "props": "border-top: 1px solid var(--faint)"}
+        for start in starts
+    ]
+    style.set_table_styles(rules, overwrite=False)
+    return _render_with_bold(style, is_bold.loc[order, columns])
+
+
+def render_run_table(report: Report, omitted_columns: list[str]) -> str:
+    """Render each run's settings, except `omitted_columns`, and its final results as HTML."""
+    names = report.figure_options.names
+    texts = _format_results(report.run_table, omitted_columns, names)
+    texts = mark_grown_losses(texts, [[run] for run in report.runs])
+    return _style_table(texts, _list_result_headings(texts, names), "runs").to_html()
+
+
+def _split_report_keys(report: Report, rows: list[dict[str, str]]) -> ComparisonKeys:
+    """Return the keys of the methods and of the conditions in these rows of settings."""
+    compared = [key for key in report.figure_options.compared if key in list_varied_keys(rows)]
+    return split_comparison_keys(rows, compared)
+
+
+def _tabulate_displayed_groups(report: Report) -> pd.DataFrame:
+    """Return the table of groups, with a method repeated for each value of a key it ignores."""
+    records = report.group_table.to_dict("records")
+    by_runs = {id(group.runs): row for group, row in zip(report.groups, records, strict=True)}
+    rows = [by_runs[id(group.runs)] | group.settings for group in report.displayed_groups]
+    return pd.DataFrame(rows, dtype=object)
+
+
+def _render_with_bold(style: "Styler", is_bold: pd.DataFrame) -> str:
+    css = is_bold.map({True: "font-weight: bold", False: ""}.get).to_numpy()
+    return style.apply(lambda _: css, axis=None).to_html()
+
+
+def _format_results(
+    table: pd.DataFrame, omitted_columns: list[str], names: DisplayNames
+) -> pd.DataFrame:
+    """Convert the settings and final results of runs or groups to text, with bytes in MB."""
     table = apply_display_names(table, names)
     scaled = {
         key: pd.Series([value and value / MEGA for value in table[key]], dtype=object)
         for key in (*MEGABYTE_HEADINGS, *(f"{key}{STD_SUFFIX}" for key in MEGABYTE_HEADINGS))
         if key in table
     }
-    formatted = format_table(table.assign(**scaled)).drop(columns=omitted_columns, errors="ignore")
+    return format_table(table.assign(**scaled)).drop(columns=omitted_columns, errors="ignore")
+
+
+def _list_result_headings(formatted: pd.DataFrame, names: DisplayNames) -> list[str]:
     headings = (
         names.format_keys(list(formatted))
         | {key: names.format_metric(key) for key in METRIC_LABELS}
@@ -93,8 +147,7 @@ def render_result_table(
     # The number of rounds may be a setting, too.
     if "rounds" in formatted:
         headings["round"] = "last round"
-    texts = [names.add_unit(key, headings[key].replace("_", " ")) for key in map(str, formatted)]
-    return _style_table(formatted, texts, table_id).to_html()
+    return [names.add_unit(key, headings[key].replace("_", " ")) for key in map(str, formatted)]
 
 
 def render_text_table(texts: pd.DataFrame, table_id: str) -> str:
@@ -132,25 +185,33 @@ def render_cost_to_target_tables(report: Report) -> TargetCostTables | None:
     metric = get_target_metric(report.target, report.groups)
     named = names.relabel_groups(report.groups)
     labels = [named[row].label for row in order]
+    groups = [report.groups[row] for row in order]
+    rows = [group.settings for group in groups]
     # Different values of H are compared here, too.
-    rows = [group.settings for group in report.groups]
-    compared = [key for key in report.figure_options.compared if key in list_varied_keys(rows)]
-    conditions = {*split_comparison_keys(rows, compared).conditions} - {"H"}
-    # An unfinished run is alone in its block.
-    blocks = [
-        str(row if rows[row].get(UNFINISHED) else get_row_values(rows[row], conditions))
-        for row in order
-    ]
-    columns = {
-        names.format_metric_value(metric, level): [rows[row] for row in order]
-        for level, rows in rows_by_level.items()
-    }
+    conditions = [key for key in _split_report_keys(report, rows).conditions if key != "H"]
+    blocks = ComparisonKeys([], conditions).group_by_condition(rows)
+
+    def render_costs(cost: str) -> str:
+        """Render the table of one cost, such as bytes, with a ranked column for each accuracy."""
+        texts = pd.DataFrame({"setting": labels})
+        is_bold = texts.map(lambda _: False)
+        for level, costs in rows_by_level.items():
+            cells = _format_costs_to_target([costs[row] for row in order], cost)
+            finals = FinalResults(groups, level)
+            # Without its text, a missed target does not make the only remaining cost bold.
+            samples = [
+                finals.summarize_cost_to_target(one, cost)._replace(text="") for one in groups
+            ]
+            heading = names.format_metric_value(metric, level)
+            texts[heading], is_bold[heading] = mark_means(cells, samples, blocks, -1, is_cost=True)
+        return _render_with_bold(_style_table(texts, list(texts), f"cost_{cost}"), is_bold)
+
     return TargetCostTables(
         get_metric_label(metric),
         names.format_metric_value(metric, report.target),
         report.target_reason,
         {
-            names.apply_time_kind(axis.label): _render_cost_table(axis.key, labels, blocks, columns)
+            names.apply_time_kind(axis.label): render_costs(axis.key)
             for axis in sorted(AXES, key=lambda axis: axis.key != "bytes")
         },
     )
@@ -199,42 +260,6 @@ def _style_table(texts: pd.DataFrame, headings: list[str], table_id: str) -> "St
         lambda place: escape_html(headings[place]), axis="columns"
     )
     return style
-
-
-def _render_cost_table(
-    cost_name: str,
-    labels: list[str],
-    condition_ids: list[str],
-    columns: dict[str, list[dict[str, Any]]],
-) -> str:
-    """Render an HTML table of one cost, such as bytes, of reaching each of several accuracies.
-
-    Among the rows of one experimental condition, the lowest cost is bold if all seeds reach the
-    accuracy. A condition with a single row has no bold cost.
-
-    Args:
-        cost_name: Name of the cost, such as "bytes".
-        labels: Label of each row.
-        condition_ids: Identifier of each row's condition.
-        columns: For each formatted accuracy, a dict per row with the mean costs, their deviations,
-            and the number of runs that reach it.
-    """
-    texts = pd.DataFrame(
-        {"setting": labels}
-        | {level: _format_costs_to_target(rows, cost_name) for level, rows in columns.items()}
-    )
-    costs = pd.DataFrame(
-        {
-            place: [row[cost_name] or nan for row in rows]
-            for place, rows in enumerate(columns.values(), 1)
-        },
-        dtype=float,
-    )
-    by_condition: Any = costs.groupby(pd.Series(condition_ids))
-    is_lowest = (costs == by_condition.transform("min")) & (by_condition.transform("nunique") > 1)
-    bold = is_lowest.map({True: "font-weight: bold", False: ""}.get)
-    style = _style_table(texts, list(texts), f"cost_{cost_name}")
-    return style.apply(lambda _: bold, axis=None, subset=list(bold)).to_html()
 
 
 def _format_costs_to_target(rows: list[dict[str, Any]], cost_name: str) -> list[str]:

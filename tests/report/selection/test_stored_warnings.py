@@ -17,6 +17,7 @@ def test_warnings_are_grouped_and_escaped_and_private_ones_are_counted(
     for seed in range(3):
         folder = run_folder(tmp_path / str(seed), f"seed={seed}")
         messages = {f"{folder} has <odd>*x*\n": "UserWarning", f"row {'ABC'[seed]}!": "log"}
+        messages["jobs that differ in correction do not share a batch"] = "log"
         write_warnings(folder, messages, owner_only=False)
     amended(tmp_path / "2", privacy={"epsilon": 1.0, "neighbours": "add or remove"})
     monkeypatch.setattr(write, "draw_training_curves", lambda *_: None)

@@ -61,7 +61,7 @@ def test_a_column_for_each_value_names_what_has_diverged(tmp_path):
 
 
 @pytest.mark.extended
-def test_bold_stays_within_a_setting_and_has_no_gaps(tmp_path):
+def test_each_condition_has_one_bold_mean_and_daggers_for_possible_ties(tmp_path):
     results = {
         "vrl_sgd": (0.90, 0.91, 0.92),
         # Surely worse than the best, and better than the next, which may be as good.
@@ -76,21 +76,24 @@ def test_bold_stays_within_a_setting_and_has_no_gaps(tmp_path):
     head, *rows = table(tmp_path, "--across", "H,partition.alpha", "--label", "mine=Ours")
     assert head[:3] == ["method", "H = 5, alpha = 0.1", "H = 5, alpha = 1"] and len(head) == 5
     assert [row[0] for row in rows] == ["VRL-SGD", "Local SGD", "Ours", "FedAvg"]
-    assert [{"**" in cell for cell in row[1:]} for row in rows] == [{True}] * 3 + [{False}]
-    assert all(re.fullmatch(r"\**0\.\d\d ± 0\.\d\d\**", cell) for row in rows for cell in row[1:])
+    assert [{"**" in cell for cell in row[1:]} for row in rows] == [{True}] + [{False}] * 3
+    assert [sum("†" in cell for cell in row) for row in rows] == [0, 0, 4, 0]
+    assert "†: not significantly worse" in (tmp_path / "t.md").read_text()
+    assert all(
+        re.fullmatch(r"\**0\.\d\d ± 0\.\d\d[* †]*", cell) for row in rows for cell in row[1:]
+    )
     # With a column for each method, the best of each row.
     _, *rows = table(tmp_path, "--across", "strategy")
-    assert [["**" in cell for cell in row[2:]] for row in rows] == [[True] * 3 + [False]] * 4
+    assert [["**" in cell for cell in row[2:]] for row in rows] == [[True] + [False] * 3] * 4
 
 
-def test_moments_alone_never_mark_a_worse_mean_beside_a_better_one():
+def test_moments_alone_give_daggers_by_welchs_interval():
     rows = [{"strategy": name} for name in "abcd"]
     values = [(0.9044, 0.0073), (0.8986, 0.0035), (0.8963, 0.0112), (0.88, 0.01)]
-    for seeds, bold in ((1, 1), (3, 3), (99, 1)):
-        best = build_table_from_means(
-            rows, {"test_accuracy": [(*one, seeds) for one in values]}
-        ).is_bold
-        assert best["test accuracy"].tolist() == [row < bold for row in range(4)]
+    for seeds, tied in ((1, []), (3, [1, 2]), (99, [])):
+        table = build_table_from_means(rows, {"test_accuracy": [(*one, seeds) for one in values]})
+        assert table.is_bold["test accuracy"].tolist() == [True, False, False, False]
+        assert [at for at, text in enumerate(table.texts["test accuracy"]) if "†" in text] == tied
 
 
 @pytest.mark.extended

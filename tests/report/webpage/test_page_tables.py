@@ -4,10 +4,10 @@ import pytest
 
 from fedlocal.report.webpage.page_tables import (
     render_cost_to_target_tables,
+    render_group_table,
     render_heat_map_tables,
-    render_result_table,
 )
-from tests.support.report.folders import run_folder
+from tests.support.report.folders import method_folder, run_folder
 from tests.support.report.html_tables import (
     bold,
     cells,
@@ -56,9 +56,35 @@ def test_results_have_megabytes_and_a_heat_map_its_colours(tmp_path):
             tmp_path / str(number), f"K={clients}", f"H={steps}", accuracies=(0.5, 0.6, accuracy)
         )
     found = report(tmp_path)
-    heads, first, *_ = cells(render_result_table(found.group_table, ["H"], "groups"))
+    heads, first, *_ = cells(render_group_table(found, ["H"]))
     row = dict(zip(heads, first, strict=True))
     assert "H" not in row and (row["K"], row["MB up"], row["MB down"]) == ("2", "0.006", "0.006")
     ((title, table),) = render_heat_map_tables(found)["test accuracy"]
     assert title == "" and "#000000;\n  color: #f1f1f1;\n}" not in table
     assert cells(table) == [["K ↓  H →", "5", "6"], ["2", "0.700", ""], ["3", "0.900", "diverged"]]
+
+
+def test_rivals_are_adjacent_and_ranked(tmp_path):
+    results = {("a", 4): (0.9, 0.8), ("a", 8): (0.1, 0.2), ("b", 4): (0.5, 0.7)}
+    for (method, clients), values in (results | {("b", 8): (0.8, 0.902)}).items():
+        for seed, value in enumerate(values):
+            method_folder(tmp_path, method, f"K={clients}", f"seed={seed}", accuracies=(value,))
+    found = report(tmp_path)
+    table = render_group_table(found, [])
+    heads, *rows = cells(table)
+    column = heads.index("test accuracy")
+    assert [[*row[:2], row[column]] for row in rows] == [
+        ["4", "a", "0.85 ± 0.07"],
+        ["4", "b", "0.60 ± 0.14 †"],
+        ["8", "a", "0.15 ± 0.07"],
+        ["8", "b", "0.85 ± 0.07"],
+    ]
+    assert {row for row, at in bold(table) if at == column} == {0, 3}
+
+
+def test_a_cost_that_may_be_as_low_has_a_dagger(tmp_path):
+    for method, seed, first in (("a", 0, 0.9), ("a", 1, 0.9), ("b", 0, 0.9), ("b", 1, 0.1)):
+        method_folder(tmp_path, method, f"seed={seed}", accuracies=(first, 0.9))
+    table = render_cost_to_target_tables(report(tmp_path)).costs["rounds"]
+    assert cells(table)[1:] == [["a", "1.0 ± 0.0"], ["b", "1.5 ± 0.7 †"]]
+    assert bold(table) == {(0, 1)}

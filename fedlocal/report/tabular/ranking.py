@@ -1,0 +1,77 @@
+"""Rank a column of means: bold for the best, and a dagger for those not significantly worse."""
+
+from collections.abc import Sequence
+from math import isfinite, nan
+
+from fedlocal.report.analysis.loss_growth import GROWTH_MARK
+from fedlocal.report.analysis.uncertainty import MetricSample, is_indistinguishable
+
+DAGGER = " †"
+DAGGER_NOTE = (
+    "†: not significantly worse than the best (the 95% confidence interval of the difference"
+    " includes 0)."
+)
+
+
+def mark_means(
+    texts: Sequence[str],
+    samples: Sequence[MetricSample],
+    rows_by_condition: Sequence[Sequence[int]],
+    metric_direction: int,
+    is_cost: bool,
+) -> tuple[list[str], list[bool]]:
+    """Return the cells of a column with their marks appended, and whether each cell is bold.
+
+    Args:
+        texts: Each cell, beginning with its mean. Means with equal texts count as ties.
+        samples: Statistics of each row.
+        rows_by_condition: Indices of the rows that are compared with each other.
+        metric_direction: 1 if larger values are better, -1 if smaller ones are, 0 for no ranking.
+        is_cost: Whether the column is a cost. A method that sends nothing does not compete.
+    """
+    if is_cost:
+        samples = [one if one.mean else one._replace(mean=nan) for one in samples]
+    means = [text.partition(" ")[0] for text in texts]
+    marks = [GROWTH_MARK if one.has_grown_loss else "" for one in samples]
+    is_bold = [False] * len(samples)
+    for block in rows_by_condition:
+        rivals = [samples[row] for row in block]
+        ranked = [row for row in block if _is_ranked(samples[row])]
+        best = find_best_index(rivals, metric_direction)
+        has_loser = len({means[row] for row in ranked}) > 1 or any(one.text for one in rivals)
+        if best is None or not has_loser:
+            continue
+        for row in ranked:
+            is_bold[row] = means[row] == means[block[best]]
+            # An exploding loss varies so much that its interval always includes 0.
+            if not (is_bold[row] or marks[row]):
+                marks[row] = DAGGER if is_indistinguishable(rivals[best], samples[row]) else ""
+    return [text and text + mark for text, mark in zip(texts, marks, strict=True)], is_bold
+
+
+def find_best_index(samples: Sequence[MetricSample], metric_direction: int) -> int | None:
+    """Return the index of the sample with the largest mean (smallest if `metric_direction` is -1).
+
+    Samples that are not finite or not rankable, such as diverged runs, are skipped. The result is
+    None if no sample remains, or if `metric_direction` is 0 (direction unknown).
+    """
+    eligible = [at for at, one in enumerate(samples) if _is_ranked(one)]
+    return (
+        max(eligible, key=lambda at: metric_direction * samples[at].mean)
+        if eligible and metric_direction
+        else None
+    )
+
+
+def split_mark(text: str) -> tuple[str, str]:
+    """Split a cell into its value and the sign of its mark, which may be "".
+
+    >>> split_mark("0.5 ± 0.1 †"), split_mark("0.5")
+    (('0.5 ± 0.1', '†'), ('0.5', ''))
+    """
+    value, _, sign = text.rpartition(" ")
+    return (value, sign) if text.endswith((DAGGER, GROWTH_MARK)) else (text, "")
+
+
+def _is_ranked(sample: MetricSample) -> bool:
+    return sample.is_rankable and isfinite(sample.mean)

@@ -1,0 +1,46 @@
+from math import inf
+from pathlib import Path
+
+import pytest
+
+from fedlocal.report.analysis.loss_growth import has_grown_loss
+from fedlocal.report.command import main
+from fedlocal.report.runs import FinishedRun
+from fedlocal.report.webpage.page_tables import render_group_table, render_run_table
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
+from tests.support.report.folders import cells, method_folder
+from tests.support.report.html_tables import report
+
+
+@pytest.mark.parametrize(
+    ("train", "local", "expected"),
+    [
+        ((2.2, 19.2), (1.5, 9), True),
+        ((2.2, 6), (1.5, 4), False),
+        ((0.01, 0.1), (2.3, 0.1), False),
+        ((2.2, 0.5), (0.05, 0.5), False),
+        ((None, 5e6), (2.3, 4e6), True),
+        ((None, None), (2.3, 4e6), True),
+        ((-1, -2), (-1, -2), False),
+        ((2.2, inf), (1.5, inf), False),
+    ],
+)
+def test_a_loss_has_grown_if_it_ends_finite_and_far_above_its_start(train, local, expected):
+    rows = [{"train_loss": a, "local_loss": b} for a, b in zip(train, local, strict=True)]
+    assert has_grown_loss(FinishedRun(Path(), "", rows, {})) is expected
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("no_drawing")
+def test_tables_mark_a_grown_loss_and_never_call_it_a_tie(tmp_path):
+    for method, losses in (("a", (0.1, 0.3)), ("b", (1.0, 67.0))):
+        for seed, last in enumerate(losses):
+            method_folder(tmp_path, method, f"seed={seed}", columns={"train_loss": (2, 1, last)})
+    main([str(tmp_path), "--table", str(tmp_path / "t.md"), "--columns", "train_loss"])
+    assert cells(tmp_path / "t.md")[1:] == [["a", "**0.2 ± 0.1**"], ["b", "34.0 ± 46.7 ‡"]]
+    assert "far above its first value in run 3." in (tmp_path / "t.md").read_text()
+    assert "67 ‡" in cells(tmp_path / "summary.md")[-1]
+    assert r"46.7\rlap{$^\ddagger$}" in (tmp_path / "groups.tex").read_text()
+    assert "‡" not in (tmp_path / "groups.csv").read_text()
+    assert "46.7 ‡" in render_group_table(report(tmp_path), [])
+    assert "67 ‡" in render_run_table(report(tmp_path), [])
