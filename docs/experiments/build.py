@@ -39,7 +39,7 @@ from fedlocal.report.tabular.paper_table import build_table_from_means
 # The marker names the experiment, unless the page has the same name.
 PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
 PAGES = [name for name, experiment in EXPERIMENTS.items() if not experiment.page]
-EDGE = "† The best value is at the edge of the grid, so a value outside it may be better.\n"
+EDGE = "§ The best value is at the edge of the grid, so a value outside it may be better.\n"
 MOMENTS = ["mean", "deviation", "seeds"]
 
 
@@ -79,6 +79,8 @@ def commands(name: str) -> list[list[str]]:
 
 def table(experiment: Experiment, results: pd.DataFrame) -> str:
     """Return the table of all settings."""
+    if experiment.tabulate:
+        return experiment.tabulate(last_points(results))
     keys = settings_of(results)
     ends = list(last_points(results).groupby(keys, sort=False))
     rows = [end.set_index("metric") for _, end in ends]
@@ -88,9 +90,9 @@ def table(experiment: Experiment, results: pd.DataFrame) -> str:
     ]
     for one, row in zip(settings, rows, strict=True):
         if row["mean"].get("at_edge"):
-            one[experiment.tuned] += " †"
+            one[experiment.tuned] += " §"
     text = _table(experiment, settings, rows)
-    return f"{text}\n{EDGE}" if "†" in text else text
+    return f"{text}\n{EDGE}" if "§" in text else text
 
 
 def crossed(experiment: Experiment, results: pd.DataFrame) -> str:

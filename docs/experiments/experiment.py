@@ -93,6 +93,7 @@ class Experiment(NamedTuple):
         measures: Further metrics, each with the function that computes it.
         caption: Line above the table, with a field for the number of seeds.
         draw: Function that draws the figure from the results, in place of the usual curves.
+        tabulate: Function that formats the ends of the curves, in place of the usual table.
     """
 
     x: str
@@ -116,3 +117,4 @@ class Experiment(NamedTuple):
     measures: tuple[tuple[str, Measure], ...] = ()
     caption: str = "Means and deviations over {} seeds, at the end of the runs:"
     draw: Callable[[pd.DataFrame, Path], None] | None = None
+    tabulate: Callable[[pd.DataFrame], str] | None = None

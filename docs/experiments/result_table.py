@@ -21,6 +21,7 @@ from fedlocal.report.analysis.series import (
     get_last_value,
 )
 from fedlocal.report.runs import FinishedRun, Group, read_runs
+from fedlocal.report.selection.conditions import expose_method_names
 from fedlocal.report.selection.groups import group_runs, list_varied_settings
 
 HERE = Path(__file__).resolve().parent
@@ -43,7 +44,7 @@ def collect(folder: Path) -> pd.DataFrame:
     """
     experiment = EXPERIMENTS[folder.name]
     runs = read_runs([folder])
-    groups = group_runs(runs)
+    groups = group_runs(expose_method_names(runs))
     measured = {*collect_metric_display_names(groups), *COSTS, *TO_TARGET} - {experiment.tuned}
     wanted = dict.fromkeys([*experiment.columns, *experiment.kept, experiment.also])
     metrics = [metric for metric in wanted if metric in measured]
@@ -91,7 +92,7 @@ def check_command(name: str, given: set[str]) -> None:
     conf = OmegaConf.load(HERE.parents[1] / f"conf/experiment/{name}.yaml")
     sweeps = " ".join(EXPERIMENTS[name].sweeps).split()
     named = {setting.partition("=")[0] for setting in sweeps}
-    others = given - {"experiment", *conf.hydra.sweeper.params, *named}
+    others = given - {"experiment", "name", *conf.hydra.sweeper.params, *named}
     if others:
         raise SystemExit(
             f"the runs of {name} were given {', '.join(sorted(others))}, which the command on its"

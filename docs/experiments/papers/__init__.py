@@ -9,10 +9,12 @@ from papers import (
     ri_sgd,
     scale,
     squarm_sgd,
+    three_ideas,
     vrl_sgd,
 )
 
 PAPERS = {
+    "The three ideas together": three_ideas,
     "Local SGD": local_sgd,
     "VRL-SGD": vrl_sgd,
     "RI-SGD": ri_sgd,

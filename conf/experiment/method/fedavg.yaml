@@ -1,0 +1,6 @@
+# @package _global_
+# FedAvg with uncompressed messages.
+defaults:
+  - override /strategy: fedavg
+
+name: FedAvg

@@ -1,0 +1,110 @@
+"""Drift correction, double compression and redundancy together, which no single paper claims."""
+
+from pathlib import Path
+
+import pandas as pd
+from experiment import Experiment, Finding, select
+from measures import measure_megabytes
+from seed_values import parse_seeds
+
+from fedlocal.report.analysis.series import Series
+from fedlocal.report.analysis.uncertainty import MetricSample
+from fedlocal.report.figures.lines import FigureOptions
+from fedlocal.report.figures.panels import Curve, Plot, draw_panels
+from fedlocal.report.printing import get_metric_label
+from fedlocal.report.runs import Repeat
+from fedlocal.report.tabular.paper_table import build_table_from_means
+
+COMBINED = "Compressed VRL-SGD"
+HARDEST = select(K=8, H=20, partition__alpha=0.1)
+ROW_KEYS = ["redundancy", "K", "name"]
+
+
+def list_findings(setting: dict[str, str]) -> tuple[Finding, ...]:
+    """Return the comparisons of the combination with its parts in one setting."""
+
+    def select_method(name: str, redundancy: float = 0) -> dict[str, str]:
+        return setting | select(name=name, redundancy=redundancy)
+
+    losses = (
+        Finding(
+            f"{copies} copies, the combination has a lower loss than {label}.",
+            "train_loss",
+            select_method(COMBINED, redundancy),
+            select_method(name, redundancy),
+        )
+        for copies, redundancy in (("Without", 0), ("With", 0.25))
+        for name, label in (
+            ("FedAvg", "FedAvg"),
+            ("Double compression", "double compression"),
+            ("VRL-SGD", "VRL-SGD"),
+        )
+    )
+    combined = select_method(COMBINED)
+    copied = select_method(COMBINED, 0.25)
+    dense = select_method("VRL-SGD")
+    return (
+        *losses,
+        Finding("Copies lower the combination's loss.", "train_loss", copied, combined),
+        Finding("It sends at most a fifth of VRL-SGD's MB.", "megabytes", combined, dense, 0.2),
+    )
+
+
+def tabulate_grid(ends: pd.DataFrame) -> str:
+    """Return a table for the loss and one for the accuracy, with a column for each H and alpha."""
+    rows = ends[ROW_KEYS].drop_duplicates()
+    tables = []
+    for metric in ("train_loss", "test_accuracy"):
+        columns = {}
+        parts = ends[ends.metric == metric].groupby(["H", "partition.alpha"], sort=False)
+        for (period, alpha), part in parts:
+            heading = f"{get_metric_label(metric)}, H = {period}, alpha = {alpha}"
+            columns[heading] = [read_sample(row) for _, row in rows.merge(part).iterrows()]
+        tables.append(build_table_from_means(rows.to_dict("records"), columns).to_markdown())
+    return "\n".join(tables)
+
+
+def read_sample(row: pd.Series) -> MetricSample:
+    """Return a row of the results with the value of each seed, for paired intervals."""
+    values = {Repeat(seed, -1): value for seed, value in parse_seeds(row["values"]).items()}
+    return MetricSample(row["mean"], row.deviation, row.seeds, values)
+
+
+def draw_hardest(results: pd.DataFrame, path: Path) -> None:
+    """Draw the loss by bytes in the setting with the most drift."""
+    shown = results.merge(pd.DataFrame([HARDEST | {"metric": "train_loss"}]))
+    curves = [
+        Curve(
+            select(name=name, redundancy=redundancy),
+            Series([*rows.x], [*rows["mean"]], [*rows.deviation]),
+        )
+        for (name, redundancy), rows in shown.groupby(["name", "redundancy"], sort=False)
+    ]
+    plot = Plot(curves, "megabytes (up + down)", "train loss", is_loss=True)
+    draw_panels(plot, path, FigureOptions(["redundancy"]))
+
+
+EXPERIMENTS = {
+    "three_ideas": Experiment(
+        x="bytes",
+        y="train_loss",
+        columns=("train_loss", "test_accuracy"),
+        findings=list_findings(HARDEST),
+        measures=(("megabytes", measure_megabytes),),
+        draw=draw_hardest,
+        tabulate=tabulate_grid,
+    ),
+    "three_ideas_mnist": Experiment(
+        x="bytes",
+        y="test_accuracy",
+        columns=("train_loss", "test_accuracy", "megabytes", "sim_seconds"),
+        findings=list_findings({}),
+        panel="redundancy",
+        kept=("validation_accuracy",),
+        tuned="lr",
+        arguments="dataset.root=DIR",
+        page="three_ideas",
+        measures=(("megabytes", measure_megabytes),),
+    ),
+}
+CLAIMS = ()

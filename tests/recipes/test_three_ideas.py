@@ -1,0 +1,29 @@
+"""`experiment=three_ideas` runs the methods that it names."""
+
+import pytest
+
+from fedlocal.report.tabular.for_paper import build_paper_tables
+from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
+from tests.support.report.html_tables import report
+
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("no_drawing")]
+
+SMALL = ("K=4", "H=2", "steps=4", "partition.alpha=1", "seed=0", "runtime=loop")
+NAMES = ["FedAvg", "VRL-SGD", "Double compression", "Compressed VRL-SGD"]
+
+
+def test_four_named_methods_run_with_and_without_copies(cli, here):
+    assert cli("-m", "experiment=three_ideas", *SMALL, "hydra.sweep.dir=sweep").code == 0
+    found = report(here / "sweep")
+    table = build_paper_tables(found).results
+    assert [*table.texts["name"]] == NAMES * 2 and table.breaks == [4]
+    assert not found.warnings and "client weights" not in table.to_markdown()
+    summaries = [run.summary for run in found.runs]
+    assert [one["redundant_examples"] > 0 for one in summaries] == [False] * 4 + [True] * 4
+    assert len({one["params_sha256"] for one in summaries}) == 8
+    for key in ("uplink_bytes", "downlink_bytes"):
+        fedavg, vrl_sgd, double_compression, combined = (one[key] for one in summaries[:4])
+        assert combined == double_compression < vrl_sgd == fedavg
+    assert cli("experiment=three_ideas", *SMALL, "hydra.run.dir=alone").code == 0
+    (alone,) = report(here / "alone").runs
+    assert alone.summary["params_sha256"] == summaries[-1]["params_sha256"]
