@@ -160,7 +160,8 @@ def apply_legacy_settings(config: Any, version: str) -> Any:
     later = [settings for release, settings in LEGACY_SETTINGS.items() if run_release < release]
     if uses_legacy_client_test_sets(config, version):
         config = config | {"partition": config["partition"] | {LEGACY_CLIENT_TESTS_KEY: True}}
-    if run_release < REDUNDANCY_ADDED_IN and isinstance(config, dict) and "redundancy" in config:
+    has_redundancy = isinstance(config, dict) and repr(config.get("redundancy", 0)) != "0"
+    if has_redundancy and run_release < REDUNDANCY_ADDED_IN:
         config = config | {OWN_REDUNDANCY_KEY: True}
     return _add_legacy_settings(config, later) if later else config
 
