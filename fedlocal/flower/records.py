@@ -37,10 +37,12 @@ class RunSpec(NamedTuple):
     Attributes:
         overrides: The run's command-line overrides.
         digest: Digest of the built run, which must be equal on all machines.
+        legacy_rules: Names of the uncorrected rules that a stored run keeps, separated by spaces.
     """
 
     overrides: str
     digest: str
+    legacy_rules: str = ""
 
 
 class TrainRequest(NamedTuple):
@@ -74,7 +76,8 @@ def decode_run_spec(content: RecordDict) -> RunSpec:
             f"the message is of version {record['version']}, this machine reads {VERSION}; install"
             " the same fedlocal on the server and the nodes"
         )
-    return RunSpec(str(record["overrides"]), str(record["digest"]))
+    legacy_rules = str(record.get("legacy_rules", ""))
+    return RunSpec(str(record["overrides"]), str(record["digest"]), legacy_rules)
 
 
 def encode_train_request(

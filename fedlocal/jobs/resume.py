@@ -1,7 +1,7 @@
 """Decide whether a job starts, resumes or is finished, from the files in its folder."""
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedlocal.config.errors import ConfigError
@@ -15,7 +15,7 @@ from fedlocal.jobs.private_runs import (
 )
 from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.jobs.run_files import DATA_DIGEST_KEY
-from fedlocal.jobs.start_version import record_sweep_start_version
+from fedlocal.jobs.start_version import read_start_version_of_sweep
 from fedlocal.jobs.stored_run import (
     check_command_matches_stored_run,
     check_layers_and_code_unchanged,
@@ -28,6 +28,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import SETTINGS_DIFFERENCE, Identity
+from fedlocal.runs.checkpoints.legacy_rules import keep_legacy_rules
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.record.comparison import compare_code, join_differences, warn_of_outdated_results
 from fedlocal.runs.record.record import RunRecord, load_record
@@ -38,7 +39,7 @@ from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.reading import read_json
-from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, SUMMARY
+from fedlocal.utils.run_layout import CHECKPOINT, SUMMARY
 from fedlocal.utils.run_warnings import collect_warnings
 from fedlocal.utils.source_code import get_version_with_source_hash
 from fedlocal.utils.warnings_file import append_warnings
@@ -70,6 +71,8 @@ def start_or_resume_job(
     """
     can_resume = has_checkpoint(folder / CHECKPOINT)
     is_finished = (folder / SUMMARY).exists()
+    first_version = read_start_version_of_sweep(folder)
+    job = replace(job, simulation=keep_legacy_rules(job.simulation, folder, first_version))
     record = create_job_record(job, origin)
     stored = None
     if can_resume or is_finished:
@@ -97,9 +100,6 @@ def start_or_resume_job(
             )
     if stored is not None:
         check_layers_and_code_unchanged(folder, stored, record)
-    first_version = (
-        record_sweep_start_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
-    )
     rules = _JobResumeRules(folder, stored, record, job=job, origin=origin, unread=unused_keys)
     run = resume_or_start_run(create_trainer(job.simulation), rules, first_version)
     return run, rules.update_record(len(run.progress.history))

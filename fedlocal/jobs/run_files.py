@@ -16,6 +16,8 @@ from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.record.corrected_rules import list_corrected_rules
+from fedlocal.runs.record.record import CORRECTED_RULES
 from fedlocal.runs.results.client_names import write_client_names
 from fedlocal.runs.results.coefficients import fit_coefficient_table
 from fedlocal.runs.results.devices import get_node_devices
@@ -140,6 +142,8 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         "code_sha256": compute_code_sha256(origin),
         "versions": origin.versions,
     }
+    if rules := list_corrected_rules(sim):
+        summary[CORRECTED_RULES] = rules
     if job.compute_data_digest is not None:
         summary[DATA_DIGEST_KEY] = job.compute_data_digest()
     if isinstance(job.test_part, Site):

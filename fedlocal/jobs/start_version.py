@@ -46,6 +46,12 @@ def record_sweep_start_version(sweep_folder: Path) -> str | None:
     return version
 
 
+def read_start_version_of_sweep(job_folder: Path) -> str | None:
+    """Return the saved version that began a job's sweep before an upgrade, if there is one."""
+    sweep_folder = job_folder.parent
+    return record_sweep_start_version(sweep_folder) if (sweep_folder / BEGAN).is_file() else None
+
+
 def is_legacy_version(version: str) -> bool:
     """Return whether a fedlocal version is older than 0.5."""
     return parse_major_minor(version) < (0, 5)

@@ -26,6 +26,7 @@ from fedlocal.runs.checkpoints.checkpoint import (
 from fedlocal.runs.checkpoints.fingerprint import SETTINGS_DIFFERENCE, Identity
 from fedlocal.runs.checkpoints.identity import uses_current_digest_scheme
 from fedlocal.runs.checkpoints.legacy_digests import diff_legacy_settings
+from fedlocal.runs.checkpoints.legacy_rules import keep_legacy_rules
 from fedlocal.runs.dp_resume import (
     bound_rounds_after_checkpoint,
     bound_rounds_without_checkpoint,
@@ -186,11 +187,13 @@ def _start_or_resume_run(
         The run, and the record that describes its settings, data, layers and code. For a finished
         run this is the stored record, which may be None.
     """
-    record = create_run_record(sim, model_description, include_costly_digests=folder is not None)
     if folder is None:
+        record = create_run_record(sim, model_description, include_costly_digests=False)
         return create_trainer(sim).begin(), record
     folder_existed = exit_stack.enter_context(_lock_run_folder(folder, sim))
     refuse_cli_run_folder(folder)
+    sim = keep_legacy_rules(sim, folder)
+    record = create_run_record(sim, model_description)
     checkpoint_folder = folder / CHECKPOINT
     stored = load_record(checkpoint_folder) if has_checkpoint(checkpoint_folder) else None
     if stored is not None and (

@@ -58,6 +58,7 @@ from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.kept_settings import restore_original_defaults
 from fedlocal.jobs.provenance import Origin, create_origin, list_setting_changes, load_origin
 from fedlocal.jobs.run import remove_checkpoint_unless_kept, run_job
+from fedlocal.jobs.start_version import read_start_version_of_sweep
 from fedlocal.jobs.stored_run import check_command_matches_stored_run, create_job_record
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.report.show import show_measured_network_traffic
@@ -74,8 +75,10 @@ from fedlocal.runs.checkpoints.checkpoint import (
     load_checkpoint,
     save_checkpoint,
 )
+from fedlocal.runs.checkpoints.legacy_rules import find_legacy_rules
 from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation
 from fedlocal.runs.method_trainer import create_trainer
+from fedlocal.runs.record.corrected_rules import restore_legacy_rules
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence_reason, replace_summary
 from fedlocal.runs.results.run_result import build_run_result
@@ -134,8 +137,9 @@ def run_job_on_flower(grid: Grid, overrides: str, location: RunLocation) -> bool
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     warn_of_deployment_limits(job)
+    legacy_rules = find_legacy_rules(job.simulation, folder, read_start_version_of_sweep(folder))
     registry = create_site_registry(
-        job, overrides, grid, engine.patience_seconds, engine.timeout_seconds
+        job, overrides, grid, engine.patience_seconds, engine.timeout_seconds, legacy_rules
     )
     if isinstance(job.simulation, Simulation) and not location.is_simulated:
         if notice := describe_simulation_only_savings(job.simulation):
@@ -410,11 +414,13 @@ class _ServerRun:
         job, cfg = self._rebuild_job()
         if saved is not None:
             # The new checkpoint states this version, so it must record any legacy behavior.
-            run = create_trainer(job.simulation).begin(saved.progress, saved.identity.version)
+            legacy_rules = self.registry.run_spec.legacy_rules.split()
+            trainer = create_trainer(restore_legacy_rules(job.simulation, legacy_rules))
+            run = trainer.begin(saved.progress, saved.identity.version)
             state = run.progress.state
             clients = state.clients._replace(machines=self.registry.list_machines())
             progress = saved.progress._replace(state=state._replace(clients=clients))
-            checkpoint = Checkpoint(create_trainer(job.simulation).identify(), progress)
+            checkpoint = Checkpoint(trainer.identify(), progress)
             save_checkpoint(self.place.folder / CHECKPOINT, checkpoint)
         return job, cfg
 

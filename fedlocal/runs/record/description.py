@@ -9,10 +9,17 @@ from fedlocal.methods.method import Method
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.runs.record.code import digest_user_code
+from fedlocal.runs.record.corrected_rules import list_corrected_rules
 from fedlocal.runs.record.data import digest_run_data
 from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.names import get_full_name, get_module_name
-from fedlocal.runs.record.record import INITIAL_MODEL, VARIABLE_PREFIX, RunRecord, digest_text
+from fedlocal.runs.record.record import (
+    CORRECTED_RULES,
+    INITIAL_MODEL,
+    VARIABLE_PREFIX,
+    RunRecord,
+    digest_text,
+)
 from fedlocal.runs.record.settings import collect_initial_model_parts, get_settings_fixed_on_resume
 from fedlocal.runs.record.values import SettingsFlattener
 from fedlocal.slots.component import Component
@@ -46,6 +53,8 @@ def create_run_record(
         settings = SettingsFlattener().read(get_settings_fixed_on_resume(sim)) | {
             INITIAL_MODEL: _digest_initial_model(sim)
         }
+    if rules := list_corrected_rules(sim):
+        settings[CORRECTED_RULES] = " ".join(rules)
     packages = _list_algorithm_packages(reader.definitions) | {
         get_top_level_package(strategy_import_path)
     }

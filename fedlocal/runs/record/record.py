@@ -20,6 +20,8 @@ INITIAL_MODEL = "initial model"
 ARRAY_PREFIX = "array"
 # Prefix of an entry of the code that holds a variable.
 VARIABLE_PREFIX = "the value of"
+# Key in the settings and in a summary; absent unless the run follows a corrected default rule.
+CORRECTED_RULES = "corrected_rules"
 _CHECKSUM = "checksum"
 
 
@@ -55,6 +57,11 @@ def save_record(folder: Path, record: RunRecord) -> None:
     content = {"format": FORMAT} | vars(record)
     text = json.dumps(content | {_CHECKSUM: _compute_record_checksum(content)}, indent=1)
     write_atomically(folder / RECORD, text + "\n", OWNER_ONLY_MODE if record.is_private else None)
+
+
+def read_corrected_rules(record: RunRecord) -> list[str]:
+    """Return the names of the corrected default rules that the recorded run follows."""
+    return record.settings.get(CORRECTED_RULES, "").split()
 
 
 def load_record(folder: Path) -> RunRecord | None:

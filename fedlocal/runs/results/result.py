@@ -17,7 +17,12 @@ from fedlocal.rounds.optimizer_reset import zero_fill_optimizer_states
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
-from fedlocal.runs.record.record import RunRecord, save_record
+from fedlocal.runs.record.record import (
+    CORRECTED_RULES,
+    RunRecord,
+    read_corrected_rules,
+    save_record,
+)
 from fedlocal.runs.results.model_files import export_pretrained, save_models
 from fedlocal.runs.results.model_privacy import get_dp_guarantee
 from fedlocal.runs.results.personalized_models import copy_model_with_params, fine_tune_model_copy
@@ -321,10 +326,13 @@ class Result:
         with collect_warnings(WarningLog(vars(self).get("stored_warnings"))) as collected:
             self.save_files(folder, adapter_only)
         write_warnings(folder, collected.messages, owner_only=bool(self.privacy))
-        if record := vars(self).get("record"):
-            save_record(folder, RunRecord(**record))
         summary = self.summary() | {"protocol": vars(self).get("training_protocol", {})}
         summary |= vars(self).get("workload", {})
+        if record_fields := vars(self).get("record"):
+            record = RunRecord(**record_fields)
+            save_record(folder, record)
+            if rules := read_corrected_rules(record):
+                summary[CORRECTED_RULES] = rules
         save_metrics_and_summary(self.history, summary, settings, folder)
         return folder
 
