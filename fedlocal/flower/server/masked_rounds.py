@@ -17,6 +17,7 @@ from fedlocal.rounds.messages.summed import has_finite_auxiliary_values
 from fedlocal.rounds.region_rows import init_compact_server
 from fedlocal.rounds.run_state import NO_CLIENTS, RunState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.correction.mean_drift import MeanDriftState
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves
 
@@ -85,6 +86,8 @@ class MaskedRounds(GuardExtension):
             )
             outer = sim.strategy.outer.init(server.anchor)
             server = server._replace(correction=fresh.correction, outer=outer)
+            if isinstance(server.downlink, MeanDriftState):
+                server = server._replace(downlink=fresh.downlink)
         extensions = {**dict(state.extensions), _LOST_SITES_KEY: tuple(sorted(self.lost))}
         return state._replace(server=server, extensions=extensions)
 

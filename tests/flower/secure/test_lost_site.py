@@ -6,6 +6,7 @@ import shutil
 import numpy as np
 import pandas as pd
 import pytest
+import torch
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.membership import install_trusted_roster, revoke_sites
@@ -14,6 +15,7 @@ from fedlocal.flower.deploy.submissions import Submission
 from fedlocal.flower.server import masked_rounds, server_run
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.rounds.ledger import load_ledger
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from tests.support.flower.lab import ROWS, Lab
 from tests.support.flower.maskable_methods import FIRST, NEEDS, OTHERS
 from tests.support.flower.traffic import SECURE
@@ -104,6 +106,20 @@ def test_the_run_continues_with_the_others_and_new_control_variates(lab, method,
     assert [name for name in lab.names if lab.model_at(name).exists()] == lab.assigned
     expected = train_in_numpy(lab, method, lab.assigned, start, 3)
     np.testing.assert_allclose(continued, expected, rtol=0, atol=1e-12)
+
+
+def test_the_mean_drift_is_reset_with_the_drifts(lab):
+    settings = "strategy=vrl_sgd downlink=topk checkpoint.keep=true"
+
+    def read_mean_drift():
+        saved = load_checkpoint(lab.folder / "checkpoint", torch.device("cpu"))
+        return saved.progress.state.server.downlink.drift
+
+    lose(lab, "east", settings)
+    assert read_mean_drift().any()
+    pin(lab)
+    lab.run(f"{RUN} {settings} rounds=3")
+    assert not read_mean_drift().any()
 
 
 def test_every_remaining_site_must_pin_the_smaller_roster(lab):
