@@ -30,6 +30,12 @@ from torch import Tensor
 from fedlocal.slots import Correction, Guarantee, OuterOptimiser, Period, Rate, Round, View
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.period import period_of
+from fedlocal.slots.stability import (
+    HasInstabilities,
+    Instability,
+    amplifies_updates,
+    delays_updates,
+)
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree
@@ -98,13 +104,22 @@ class DynamicRegulariser(Correction):
 
 
 @dataclass(frozen=True)
-class CorrectedMean(OuterOptimiser):
+class CorrectedMean(OuterOptimiser, HasInstabilities):
     """FedDyn's server optimizer, which adds the accumulated past updates to the mean client model.
 
     The new global model is the mean of the participating clients' models plus a correction. The
     correction (-h / alpha in the paper) is the sum of all client updates so far, including this
     round's, divided by the total number of clients.
     """
+
+    def list_instabilities(self) -> list[Instability]:
+        cause = "its server adds all past updates again, which amplifies late or noisy ones"
+        remedy = "use {}=fp8, or strategy=scaffold"
+        return [
+            Instability("uplink", delays_updates, cause, remedy.format("uplink")),
+            Instability("downlink", delays_updates, cause, remedy.format("downlink")),
+            Instability("downlink", amplifies_updates, cause, remedy.format("downlink")),
+        ]
 
     def init(self, anchor: Tensor) -> ServerState:
         return ServerState(torch.zeros_like(anchor))

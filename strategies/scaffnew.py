@@ -33,6 +33,7 @@ from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import GeometricPeriod
+from fedlocal.slots.stability import HasInstabilities, Instability, amplifies_updates
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree
 
@@ -57,7 +58,7 @@ class SkipState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class SkipCorrection(DriftCorrection):
+class SkipCorrection(DriftCorrection, HasInstabilities):
     """Scaffnew's gradient correction, which subtracts a control variate from each local gradient.
 
     After a round, the client's control variate grows by (global model - local
@@ -70,6 +71,11 @@ class SkipCorrection(DriftCorrection):
 
     period: float
     updates_state: ClassVar[bool] = True
+
+    def list_instabilities(self) -> list[Instability]:
+        cause = "it mistakes compression errors for drift"
+        remedy = "use uplink=two_bit, or strategy=vrl_sgd"
+        return [Instability("uplink", amplifies_updates, cause, remedy)]
 
     def init(self, x: Tensor) -> Tree:
         return SkipState(*super().init(x), x.new_zeros(()))

@@ -19,6 +19,10 @@ from fedlocal.runs.callbacks.base import (
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import Trainer
 from fedlocal.runtime.changed_values import StaleTraceDetector
+from fedlocal.slots.stability_notes import (
+    describe_unstable_pairs,
+    report_stability,
+)
 from fedlocal.utils.run_warnings import print_warning
 
 # Minimum estimated duration, in seconds, for which the estimate is printed.
@@ -29,6 +33,14 @@ MIN_MEASURED_SECONDS = 1.0
 MAX_EVALUATION_WAIT_SECONDS = 60.0
 # Each unit of time with its length in seconds.
 TIME_UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
+
+
+class StabilityCheck(Callback):
+    """Callback that reports a strategy's drift rate and unstable links before the first round."""
+
+    def on_start(self, run: Snapshot) -> None:
+        if isinstance(trainer := get_trainer(run), SlotTrainer):
+            report_stability(trainer.sim.strategy, len(trainer.sim.start))
 
 
 class LossDivergenceCheck(Callback):
@@ -62,6 +74,9 @@ class LossDivergenceCheck(Callback):
                 "privacy adds noise in every round; more clients in a round, a larger epsilon or a"
                 " smaller clip usually help, or a smaller lr"
             )
+        if isinstance(trainer := get_trainer(run), SlotTrainer):
+            sim = trainer.sim
+            advice = ". ".join(describe_unstable_pairs(sim.strategy, len(sim.start))) or advice
         print_warning(
             f"round {run.round}: the clients' loss is {loss:.3g}, after"
             f" {first_loss:.3g} in the first round; {advice}"
@@ -191,6 +206,7 @@ def create_progress_checks(max_loss_factor: float) -> list[Callback]:
     `max_loss_factor` is the factor by which a loss may grow without a warning (`Guard.loss`).
     """
     return [
+        StabilityCheck(),
         LossDivergenceCheck(max_loss_factor),
         PersonalDivergenceCheck(max_loss_factor),
         NoReplyCheck(),

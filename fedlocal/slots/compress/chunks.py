@@ -197,6 +197,11 @@ class ChunkedTopK(Compressor):
         return [(link, n, uniforms) for (link, n), uniforms in zip(links, parts, strict=True)]
 
 
+def list_layer_compressors(chunked: ChunkedTopK, size: int) -> list[tuple[Compressor, int]]:
+    """Return the compressor that a bound `ChunkedTopK` applies to each layer, with its size."""
+    return chunked._build_compressors(size)
+
+
 @dataclass(frozen=True)
 class DCT(CompressorWrapper):
     """A wrapper that compresses the discrete cosine transform of a vector instead of its values.

@@ -12,11 +12,12 @@ from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.compress.stable_rate import compute_stable_rate
 from fedlocal.slots.correction.base import Correction
 from fedlocal.slots.correction.chain import Chain, list_corrections
+from fedlocal.slots.stability import HasInstabilities, Instability, biases_updates
 from fedlocal.utils.checks import check_number
 
 
 @dataclass(frozen=True)
-class Damped(Correction):
+class Damped(Correction, HasInstabilities):
     """Base class of a drift correction's variant with a factor on the update of the drift.
 
     Attributes:
@@ -38,6 +39,26 @@ class Damped(Correction):
                 f"drift_rate must be in (0, 1], got {self.drift_rate}; leave it out for a rate that"
                 " suits the uplink"
             )
+
+    def list_instabilities(self) -> list[Instability]:
+        too_fast = Instability(
+            "uplink",
+            self._exceeds_stable_rate,
+            cause=f"at drift_rate={self.drift_rate:g} it mistakes compression errors for drift",
+            remedy="leave strategy.drift_rate out in a new run, which then chooses a stable rate",
+        )
+        biased = Instability(
+            "downlink",
+            biases_updates,
+            cause="its clients learn their drift from a biased broadcast",
+            remedy="add error feedback with downlink.error_feedback=true",
+        )
+        return [too_fast, biased] if self.learns_from_broadcast else [too_fast]
+
+    def _exceeds_stable_rate(self, uplink: Compressor, size: int) -> bool:
+        stable_rate = compute_stable_rate(uplink, size)
+        # The default rate is about half of the largest stable one.
+        return stable_rate < 1 and self.drift_rate >= min(1, 2 * stable_rate)
 
 
 Variant = TypeVar("Variant", bound=type[Damped])
