@@ -71,7 +71,7 @@ CASES = [
     ("uplink=topk uplink.compressor.ratio=1.5", "(0, 1], got 1.5"),
     ("downlink=qsgd downlink.compressor.levels=0", "downlink: levels", "got 0"),
     ("strategy=vrl_sgd faults=dropout", "takes part in every round"),
-    ("strategy=vrl_sgd downlink=topk", "receives the global model exactly", "downlink="),
+    ("strategy=scaffnew downlink=topk", "receives the global model exactly", "downlink="),
     ("dataset=mnist dataset.root=/nonexistent", "/nonexistent/MNIST/raw", "dataset.download=true"),
     ("dataset=mnist", "dataset.root must be given"),
     ("dataset=libsvm dataset.path=/nonexistent", "no file /nonexistent"),

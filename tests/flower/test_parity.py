@@ -45,7 +45,7 @@ def test_loop_and_vmapped(folder, jobs):
 # These strategies send the same kinds of messages as the job in `FEW`.
 ALIKE = "vrl_sgd", "slowmo", "double_compression", "local_sgd"
 DISTINCT = [
-    job for job in JOBS if job in FEW or not any(f"strategy={name} " in job for name in ALIKE)
+    job for job in JOBS if job in FEW or not any(f"strategy={name} dtype" in job for name in ALIKE)
 ]
 
 

@@ -32,3 +32,23 @@ def scaffold(
         x = x + eta_g * np.mean(dy, axis=0)
         c = c + len(present) / N * np.mean(dc, axis=0)
     return x, c, c_i
+
+
+def compressed_scaffold(gradients, x0, eta_l, K, cohorts, up, drift_rate, p):
+    """Return x of option II with a drift rate, weights p, and error feedback around `up`."""
+    x = x0.copy()
+    c_i = np.zeros((len(gradients), len(x0)))
+    e = np.zeros_like(c_i)
+    for present in cohorts:
+        c = p @ c_i
+        dy = []
+        for i in present:
+            y = x
+            for _ in range(K):
+                y = y - eta_l * (gradients[i](y) - c_i[i] + c)
+            e[i] += y - x
+            dy.append(up(e[i]))
+            e[i] -= dy[-1]
+            c_i[i] -= drift_rate * (c + dy[-1] / (K * eta_l))
+        x = x + np.average(dy, axis=0, weights=p[present])
+    return x

@@ -41,3 +41,32 @@ def vrl_sgd(
         Delta = Delta + (x_hat - x) / response(gamma, k, beta, nesterov).sum()
         history.append(Delta.copy())
     return x_hat, history
+
+
+def compressed_vrl_sgd(gradients, x0, rates, k, up, down, drift_rate, p, beta=0.0):
+    """Return x_hat of our variant, with error feedback around the functions `up` and `down`.
+
+    This server reads the clients' drifts, whose mean the product has to track.
+    """
+    x_hat = x0.copy()
+    Delta = np.zeros((len(gradients), len(x0)))
+    e = np.zeros_like(Delta)
+    E = np.zeros_like(x0)
+    for gamma in rates:
+        u = np.zeros_like(Delta)
+        for i, gradient in enumerate(gradients):
+            x, m = x_hat, 0.0
+            for _ in range(k):
+                m = beta * m + gradient(x) - Delta[i]
+                x = x - gamma * m
+            e[i] += x - x_hat
+            u[i] = up(e[i])
+            e[i] -= u[i]
+        reach = response(gamma, k, beta, False).sum()
+        E += p @ (u - reach * Delta)
+        b = down(E)
+        E -= b
+        x_hat = x_hat + b
+        if reach:
+            Delta += drift_rate * (b - u) / reach
+    return x_hat

@@ -54,6 +54,7 @@ RARELY = fedlocal.Evaluate(every=100)
 # Three ranks share five clients.
 CASES = {
     "double compression": {"strategy": DOUBLE, "model": normalized},
+    "mean drift": {"strategy": s.vrl_sgd(0.1, 2, uplink=DOUBLE.uplink, downlink=DOUBLE.downlink)},
     "blocks": {"strategy": replace(DOUBLE, period=Epochs(1)), "large": True, "participation": 0.4},
     "shared noise": {"strategy": replace(s.qffl(0.1, 2), uplink=RandomK(0.2))},
     "trigger": {"strategy": s.squarm_sgd(0.1, 2, threshold=600), "evaluate": TESTED},

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from fedlocal.slots import Correction, OuterOptimiser, Timing
-from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
+from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import ConstantPeriod, Epochs
 from fedlocal.slots.strategy import Strategy
@@ -21,8 +21,6 @@ from strategies.vrl_sgd import DriftCorrection, vrl_sgd
         ("outer", SlowMomentum(), "the next global model is the weighted mean"),
         ("outer", OuterSGD(lr=0.5), "the next global model is the weighted mean"),
         ("outer", OuterSGD(momentum=0.9), "the next global model is the weighted mean"),
-        ("downlink", ErrorFeedback(TopK(0.1)), "every client receives the global model exactly"),
-        ("downlink", QSGD(4), "every client receives the global model exactly"),
         ("period", Epochs(1), "all clients take the same number of local steps"),
     ],
 )

@@ -66,6 +66,7 @@ def test_a_masked_run_has_the_numbers_of_the_plain_run(lab, name, dtype):
         "strategy=scaffold strategy.form=niid_bench strategy.momentum=0.9",
         "strategy=fednova strategy.form=flower period=epochs downlink=qsgd",
         pytest.param("strategy=fednova strategy.form=flower period=epochs", marks=pytest.mark.slow),
+        "strategy=vrl_sgd strategy.drift_rate=0.5 downlink=topk downlink.compressor.ratio=0.3",
         "strategy=adamw batch_size=0 clip_norm=0.01",
         pytest.param("downlink=qsgd", marks=pytest.mark.slow),
         "strategy=scaffold rate=cosine rate.rounds=1 rate.last=0",

@@ -58,7 +58,7 @@ def ours(method, rounds=3, model=None, **options):
     return fedlocal.simulate(model or net(), data(), method, rounds, **(settings | options))
 
 
-@pytest.mark.parametrize("name", sample(METHODS, 3, keep=["fedexp"]))
+@pytest.mark.parametrize("name", sample(METHODS, 3, keep=["fedexp", "two_sided_vrl"]))
 def test_the_same_bits_as_our_own_clients(name):
     assert torch.equal(params(app(METHODS[name])), ours(METHODS[name]).params)
 

@@ -27,6 +27,8 @@ STRATEGIES = (
     "strategy=vrl_sgd",
     "strategy=slowmo",
     "strategy=double_compression",
+    # The server tracks the mean drift.
+    "strategy=vrl_sgd uplink=topk downlink=topk redundancy=0.25",
     # Nobody waits.
     "strategy=async_local_sgd",
     # Messages between neighbours, some of them a byte; and a round of two exchanges.

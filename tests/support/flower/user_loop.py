@@ -10,6 +10,7 @@ from torch.nn.functional import cross_entropy
 import strategies
 from fedlocal.flower import local_round, run_in_process, strategy_of
 from fedlocal.flower.inprocess import faultless
+from fedlocal.slots.compress import ErrorFeedback, TopK
 
 K, H, LR = 4, 5, 0.1
 METHODS = {
@@ -19,6 +20,8 @@ METHODS = {
         "feddyn", "fedprox", "fedopt", "fednova", "qsparse_local_sgd", "fedcm", "fedexp",
     )
 }  # fmt: skip
+SPARSE = ErrorFeedback(TopK(0.25))
+METHODS["two_sided_vrl"] = strategies.vrl_sgd(LR, H, uplink=SPARSE, downlink=SPARSE)
 
 
 def data():
