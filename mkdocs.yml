@@ -134,6 +134,7 @@ nav:
           - reference/batch-rules.md
           - reference/model-checks.md
           - reference/client-optimizers.md
+          - reference/stability.md
           - reference/components.md
           - reference/execution.md
           - reference/distributed-runs.md
