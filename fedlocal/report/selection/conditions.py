@@ -20,6 +20,8 @@ from fedlocal.report.overrides import (
 )
 from fedlocal.report.runs import FinishedRun
 
+# The config group whose options are named methods for an experiment.
+EXPERIMENT_METHOD = "experiment/method"
 # Keys that locate or load the same data, or that other parts of a report handle.
 _IGNORED_KEYS = (
     "dataset.root",
@@ -77,7 +79,7 @@ def expose_differing_conditions(
 
 def expose_method_names(runs: list[FinishedRun]) -> list[FinishedRun]:
     """Add `name` to the runs' overrides if an experiment's methods set it in their files."""
-    if not any("experiment/method" in run.summary.get("choices", ()) for run in runs):
+    if not any(EXPERIMENT_METHOD in run.summary.get("choices", ()) for run in runs):
         return runs
     return [_add_overrides(run, [NAME]) for run in runs]
 

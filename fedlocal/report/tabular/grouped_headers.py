@@ -8,9 +8,13 @@ from fedlocal.utils.escaping import escape_latex
 # The headings above one column, from the outermost group to its own, such as ("K = 4", "H = 5").
 HeadingPath = tuple[str, ...]
 
-# Characters that fill 6.5 inches at 10 points; the space between two columns counts as two.
-_PAGE_WIDTH = 96
-_COLUMN_GAP = 2
+# Characters that fill 6.5 inches at 10 points.
+_PAGE_WIDTH = 86
+
+
+def fits_page(columns: Sequence[int], widths: Sequence[int], gap: int = 1) -> bool:
+    """Return whether columns fit a page with `gap` characters between them; 2 is usual."""
+    return sum(widths[column] + gap for column in columns) <= _PAGE_WIDTH
 
 
 def split_wide_table(paths: Sequence[HeadingPath], widths: Sequence[int]) -> list[list[int]]:
@@ -23,21 +27,17 @@ def split_wide_table(paths: Sequence[HeadingPath], widths: Sequence[int]) -> lis
         widths: The number of characters in each column.
     """
     settings = [column for column, path in enumerate(paths) if not path]
-
-    def fits_page(columns: list[int]) -> bool:
-        return sum(widths[column] + _COLUMN_GAP for column in columns) <= _PAGE_WIDTH
-
     groups = list[list[int]]()
     for depth in range(1, len(paths[-1]) + 1):
         groups = [span for span in _list_spans(paths, depth) if paths[span[0]]]
-        if all(fits_page(settings + group) for group in groups):
+        if all(fits_page(settings + group, widths) for group in groups):
             break
     else:
         # The settings alone fill the page, so that no division helps.
         return [[*range(len(paths))]]
     parts = [settings + groups[0]]
     for group in groups[1:]:
-        if fits_page(parts[-1] + group):
+        if fits_page(parts[-1] + group, widths):
             parts[-1] += group
         else:
             parts.append(settings + group)

@@ -35,8 +35,6 @@ UNITS = {
     "sim_seconds": ("simulated {}", TIME_UNITS),
 }
 TARGET_COST_UNITS = {"bytes": ("{}", BYTE_UNITS), "seconds": ("simulated {}", TIME_UNITS)}
-# LaTeX tables with more columns than this get narrower column spacing.
-MAX_SPACED_COLUMNS = 8
 # Columns that share their unit, so that they can be compared.
 SHARED_UNIT_COLUMNS = (
     {"uplink_bytes", "downlink_bytes"},
@@ -72,8 +70,6 @@ class PaperTable(NamedTuple):
         table = to_latex(
             self.texts, self.is_bold, self.breaks, for_print=True, heading_paths=self.heading_paths
         )
-        if len(self.texts.columns) > MAX_SPACED_COLUMNS and not self.heading_paths:
-            table = f"{{\\setlength{{\\tabcolsep}}{{3pt}}\n{table}}}\n"
         return to_latex_comments(self.notes) + table
 
     def write(self, file: Path) -> None:
@@ -338,7 +334,8 @@ def _list_table_notes(
     if repeats := describe_seeds_and_folds(groups):
         notes.append(f"± is the standard deviation over {repeats}.")
     if table.is_bold.any(axis=None):
-        conditions = " and ".join(names.format_keys(keys.conditions).values())
+        labels = [*names.format_keys(keys.conditions).values()]
+        conditions = " and ".join(filter(None, [", ".join(labels[:-1]), *labels[-1:]]))
         within = f" for each {conditions}" if conditions else ""
         notes.append(f"Bold: the best {'mean' if repeats else 'value'}{within}.")
     notes += _explain_daggers(table)

@@ -26,6 +26,7 @@ from fedlocal.report.printing import VARIANT_KEY, DisplayNames, format_mean_colu
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.grouped_headers import (
     HeadingPath,
+    fits_page,
     format_group_headers,
     split_wide_table,
 )
@@ -52,6 +53,8 @@ RESULT_COLUMNS = (
 STD_SUFFIX = "_std"
 # Headings of up to this many characters are never wrapped.
 MIN_HEADING_WIDTH = 14
+# Printed tables with more ungrouped columns than this get narrower column spacing.
+MAX_SPACED_COLUMNS = 8
 # Marks take no width, so that the digits of a column stay aligned.
 _LATEX_MARKS = {"": "", "†": r"\rlap{$^\dagger$}", "‡": r"\rlap{$^\ddagger$}"}
 
@@ -276,7 +279,7 @@ def to_latex(
         table: The texts.
         bold: Whether each cell is bold; None for no bold text.
         breaks: Indices of the rows with extra space above them.
-        for_print: Whether to wrap wide headings, and to typeset minus signs in math mode.
+        for_print: Whether to wrap wide headings, tighten wide tables, and typeset minus signs.
         heading_paths: Grouped headings that replace those of the last columns. The groups that do
             not fit the width of a page continue below the others.
     """
@@ -305,10 +308,15 @@ def to_latex(
         lines += [*format_group_headers([paths[column] for column in part]), head, "\\midrule"]
         lines += ["\\addlinespace\n" * (at in breaks) + row for at, row in enumerate(rows)]
     columns = "".join(alignments[column] for column in max(parts, key=len))
-    return "\n".join([
+    tabular = "\n".join([
         "% \\usepackage{booktabs} goes into the preamble.", f"\\begin{{tabular}}{{{columns}}}",
         *lines, "\\bottomrule", "\\end{tabular}", "",
     ])  # fmt: skip
+    if heading_paths:
+        is_wide = not all(fits_page(part, widths, gap=2) for part in parts)
+    else:
+        is_wide = for_print and len(paths) > MAX_SPACED_COLUMNS
+    return f"{{\\setlength{{\\tabcolsep}}{{3pt}}\n{tabular}}}\n" if is_wide else tabular
 
 
 def _format_latex_cell(text: str) -> str:

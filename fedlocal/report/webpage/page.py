@@ -6,6 +6,7 @@ from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.analysis.comparison_keys import describe_repeated_groups
 from fedlocal.report.figures.graphs import rebuild_communication_graphs
 from fedlocal.report.report import Report
+from fedlocal.report.selection.conditions import EXPERIMENT_METHOD
 from fedlocal.report.tabular.published import build_published_table
 from fedlocal.report.tabular.ranking import DAGGER_NOTE
 from fedlocal.report.webpage.page_charts import (
@@ -98,7 +99,7 @@ def write_html_report(report: Report, path: Path) -> None:
         heat=render_heat_map_tables(report),
         partitions=build_partition_charts(report.runs),
         graphs=build_graph_charts(graphs.layouts),
-        results=render_group_table(report, shared_keys),
+        results=render_group_table(report, [*shared_keys, EXPERIMENT_METHOD]),
         single=render_run_table(report, shared_keys),
         dagger=DAGGER_NOTE,
     )
