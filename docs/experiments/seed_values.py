@@ -11,7 +11,8 @@ def summarize_seeds(values: pd.Series) -> dict[str, Any]:
         "seeds": len(values),
         "mean": values.mean(skipna=False),
         "deviation": values.std(skipna=False) if len(values) > 1 else 0.0,
-        "values": " ".join(f"{seed}:{value:.6g}" for seed, value in values.items()),
+        # With fewer digits than float32 has, equal differences would look unequal.
+        "values": " ".join(f"{seed}:{value:.9g}" for seed, value in values.items()),
     }
 
 

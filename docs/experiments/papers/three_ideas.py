@@ -66,8 +66,9 @@ def tabulate_grid(ends: pd.DataFrame) -> str:
 
 def read_sample(row: pd.Series) -> MetricSample:
     """Return a row of the results with the value of each seed, for paired intervals."""
-    values = {Repeat(seed, -1): value for seed, value in parse_seeds(row["values"]).items()}
-    return MetricSample(row["mean"], row.deviation, row.seeds, values)
+    by_seed = parse_seeds(row["values"])
+    values = {Repeat(seed, -1): value for seed, value in by_seed.items()}
+    return MetricSample(by_seed.mean(skipna=False), by_seed.std(), row.seeds, values)
 
 
 def draw_hardest(results: pd.DataFrame, path: Path) -> None:
