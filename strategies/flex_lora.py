@@ -24,20 +24,30 @@ from torch import Tensor
 from fedlocal.slots import Period, Rate, Round
 from fedlocal.slots.adapters import Adapters, Optimiser, local_optimiser
 from fedlocal.slots.adapters.products import MeanOfProducts
+from fedlocal.slots.compress import has_error_feedback
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import period_of
+from fedlocal.slots.stability import HasInstabilities, Instability, amplifies_updates
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 
 @dataclass(frozen=True)
-class BestFactors(MeanOfProducts):
+class BestFactors(MeanOfProducts, HasInstabilities):
     """FlexLoRA's aggregation rule, which averages the clients' LoRA products B A.
 
     The new global factors A and B are the truncated SVD of the weighted mean, which is its best
     approximation at the adapters' rank.
     """
+
+    def list_instabilities(self) -> list[Instability]:
+        cause = "its server refactors the adapters in every round, which amplifies broadcast errors"
+        remedy = "use downlink=fp8, or strategy=ffa_lora"
+        return [
+            Instability("downlink", lambda link, _: has_error_feedback(link), cause, remedy),
+            Instability("downlink", amplifies_updates, cause, remedy),
+        ]
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round

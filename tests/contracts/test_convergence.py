@@ -14,12 +14,14 @@ pytestmark = pytest.mark.extended
 EXACT = "vrl_sgd", "scaffold", "scaffnew", "k_gt", "ef21", "diana"
 STRATEGIES = [*NAMES, *OF_FEDOPT]
 AMPLIFYING = "sparse_uplink", "unbiased_uplink", "low_rank_uplink"
-LATE_OR_NOISY = [one for one in FEATURES if one.endswith("link") and one != "unbiased_uplink"]
+DOWNLINKS = [one for one in FEATURES if one.endswith("downlink")]
+LATE_OR_NOISY = ["sparse_uplink", "sign_uplink", "low_rank_uplink", *DOWNLINKS]
 # These diverged before they had a drift rate.
 REPAIRED = [*product(["vrl_sgd", "scaffold"], AMPLIFYING)]
 UNSTABLE = [
     *product(["scaffnew"], AMPLIFYING),
     *product(["feddyn", "fedspeed", "fedsmoo"], LATE_OR_NOISY),
+    *product(["flex_lora"], DOWNLINKS),
 ]
 
 
@@ -44,6 +46,12 @@ def reaches_optimum(name, overrides):
 
 def list_pair_warnings(outcome):
     return [one for one in outcome.warnings if one.startswith("this method may not converge")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_a_strategy_converges_alone(name):
+    assert not always_diverges(name)
 
 
 @pytest.mark.parametrize(
@@ -80,5 +88,6 @@ def test_an_unstable_pair_diverges_and_its_remedies_converge(name, feature):
     assert always_diverges(name, overrides) or train(name, overrides, 0.1, 4 * ROUNDS).diverges
     (warning,) = list_pair_warnings(outcome)
     link, method = re.search(r"use (\S+), or strategy=(\w+)", warning).groups()
-    assert train(name, link).excess[-1] < 1e-4
-    assert train(method, overrides).excess[-1] < 1e-4
+    for strategy, settings in ((name, link), (method, overrides)):
+        # Methods of adapters stay above the optimum also without compression.
+        assert train(strategy, settings).excess[-1] < 1e-4 + 2 * train(strategy).excess[-1]

@@ -72,9 +72,11 @@ def build_problem():
 
 
 def build_model(name):
-    """Return a linear model that starts at zero."""
+    """Return a linear model; it has two factors only for methods of adapters or features."""
     with torch.random.fork_rng():
         torch.manual_seed(0)
+        if name == "fedproto":
+            return nn.Sequential(nn.Linear(INPUTS, INPUTS), nn.Linear(INPUTS, OUTPUTS))
         if name in OF_ADAPTERS:
             adapted = Adapted(INPUTS, OUTPUTS, rank=OUTPUTS)
             nn.init.zeros_(adapted.base_layer.weight)
@@ -104,6 +106,12 @@ def train(name, overrides="", lr_factor=1.0, rounds=ROUNDS):
         *overrides.format(momentum=momentum).split(),
     )
     clients, least, first = build_problem()
+    criterion = half_squared_error
+    if name == "fedproto":
+        # Prototypes need classes.
+        clients = [(x, y.argmax(1)) for x, y in clients]
+        criterion = nn.functional.cross_entropy
+        least, first = 0, np.log(OUTPUTS)
     try:
         with collect_warnings():
             result = fedlocal.simulate(
@@ -112,7 +120,7 @@ def train(name, overrides="", lr_factor=1.0, rounds=ROUNDS):
                 build_configured_strategy(cfg),
                 rounds,
                 batch_size=None,
-                loss=half_squared_error,
+                loss=criterion,
                 participation=cfg.participation,
                 dtype=torch.float64,
                 clock=instantiate(cfg.clock, _convert_="all"),
@@ -125,6 +133,8 @@ def train(name, overrides="", lr_factor=1.0, rounds=ROUNDS):
         if "run_rounds" in traceback.format_exc():
             raise
         return None
-    losses = [row["train_loss"] for row in result.history if row["train_loss"] is not None]
+    # FedProto has no global model.
+    column = "local_loss" if name == "fedproto" else "train_loss"
+    losses = [row[column] for row in result.history if row["train_loss"] is not None]
     losses += [float("inf")] * bool(result.divergence)
     return Outcome([(loss - least) / (first - least) for loss in losses], [*result.stored_warnings])
