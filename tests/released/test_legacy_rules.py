@@ -10,6 +10,8 @@ from fedlocal.flower import run_in_process
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.provenance import load_origin
+from fedlocal.report.report import ReportOptions, build_report
+from fedlocal.report.selection.unfinished import read_all_runs
 from fedlocal.runs.checkpoints import legacy_rules
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.utils.run_layout import BEGAN, RECORD
@@ -67,6 +69,16 @@ def test_nodes_keep_the_rule_in_a_new_job_of_an_old_sweep(here, name):
     run_in_process(server_app, client_app, 2, config)
     assert end_of(here / "sweep/1") == read_released_end(name)
     assert KEEPS in (here / "sweep/1/warnings.json").read_text()
+
+
+def test_unfinished_runs_with_different_rules_are_not_pooled(here, cli):
+    begin_sweep_with_0_8(here / "old")
+    for seed, name in enumerate(["old", "new"]):
+        settings = f"dataset=synthetic strategy=vrl_sgd uplink=topk H=1 rounds=1 seed={seed}"
+        assert cli(*settings.split(), f"hydra.run.dir={name}/0").code == 0
+        (here / name / "0/summary.json").unlink()
+    groups = build_report(read_all_runs([here])[0], ReportOptions()).groups
+    assert {group.settings["corrected_rules"] for group in groups} == {"none", "drift_rate"}
 
 
 def resume_on_rank(folder):

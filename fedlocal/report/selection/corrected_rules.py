@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from fedlocal.report.overrides import CORRECTED_RULES, add_setting, is_unfinished
+from fedlocal.report.overrides import CORRECTED_RULES, add_setting
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.selection.lengths import drop_unused_round_limits
@@ -77,7 +77,5 @@ def _can_decide_rules(key: str) -> bool:
 
 
 def _format_rules(run: FinishedRun) -> str:
-    """Return a run's corrected rules as a setting's value; "" if it has not stored them yet."""
-    if is_unfinished(run):
-        return ""
+    """Return a run's corrected rules as a setting's value."""
     return "+".join(map(str, run.summary.get(CORRECTED_RULES, ()))) or "none"

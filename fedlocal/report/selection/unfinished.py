@@ -16,6 +16,7 @@ from fedlocal.report.runs import (
     upgrade_summary_settings,
 )
 from fedlocal.report.selection.hydra_records import read_hydra_yaml
+from fedlocal.runs.record.record import CORRECTED_RULES, load_record, read_corrected_rules
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import check_format_version
 from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
@@ -77,6 +78,8 @@ def _read_unfinished_run(folder: Path) -> FinishedRun | None:
     metrics = {key: value for key, value in last.items() if isfinite(value) or key == "epsilon"}
     with wrap_parse_errors(folder / ORIGIN, "the origin of a run"):
         summary = upgrade_summary_settings(metrics | _rebuild_summary_settings(folder))
+    if record := load_record(folder):
+        summary[CORRECTED_RULES] = read_corrected_rules(record)
     run = FinishedRun(folder, folder.name, rows, summary)
     return add_setting(run, UNFINISHED, f"round {rows[-1]['round']}")
 
