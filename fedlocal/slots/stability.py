@@ -9,7 +9,9 @@ from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
 from fedlocal.slots.compress.base import Compressor
+from fedlocal.slots.compress.casts import Cast
 from fedlocal.slots.compress.feedback import has_error_feedback
+from fedlocal.slots.compress.per_layer import PerLayer
 from fedlocal.slots.compress.quantise import ScaledSign
 from fedlocal.slots.compress.stable_rate import compute_stable_rate
 from fedlocal.slots.custom import walk_fields
@@ -54,5 +56,8 @@ def delays_updates(compressor: Compressor, size: int) -> bool:
 
 
 def biases_updates(compressor: Compressor, size: int) -> bool:
-    """Return whether a lossy compressor is biased, and has no error feedback."""
-    return not (has_error_feedback(compressor) or compressor.variance(size))
+    """Return whether a lossy compressor has more bias than rounding, and no error feedback."""
+    unwrapped = compressor.compressor if isinstance(compressor, PerLayer) else compressor
+    return not (
+        isinstance(unwrapped, Cast) or has_error_feedback(compressor) or compressor.variance(size)
+    )

@@ -21,6 +21,12 @@ def report_stability(strategy: Strategy, size: int) -> None:
         log.warning("%s", warning)
 
 
+def advise_on_divergence(strategy: Strategy, size: int, usual_advice: str) -> str:
+    """Return the advice for a diverging run, which names its unstable pairs first."""
+    pairs = describe_unstable_pairs(strategy, size)
+    return f"{'; '.join(pairs)}. Otherwise, {usual_advice}" if pairs else usual_advice
+
+
 def _describe_drift_rate(strategy: Strategy) -> str:
     """Return the line that states a bound strategy's drift rate; "" unless it is below 1."""
     damped = find_damped_form(strategy.correction)

@@ -73,6 +73,12 @@ def test_an_accepted_pair_converges_without_a_warning(name, feature):
     assert name not in EXACT or reaches_optimum(name, overrides)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("cast", ["bf16", "fp8", "fp4"])
+def test_a_cast_on_the_downlink_of_vrl_sgd_needs_no_error_feedback(cast):
+    assert reaches_optimum("vrl_sgd", f"downlink={cast}")
+
+
 @pytest.mark.parametrize(("name", "feature"), UNSTABLE)
 def test_an_unstable_pair_warns(name, feature):
     (warning,) = list_pair_warnings(train(name, FEATURES[feature], rounds=3))

@@ -3,7 +3,7 @@ from dataclasses import replace
 import pytest
 
 import strategies as s
-from fedlocal.slots.compress import QSGD, ErrorFeedback, RandomK, ScaledSign, TopK
+from fedlocal.slots.compress import QSGD, Cast, ErrorFeedback, RandomK, ScaledSign, TopK
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.stability_notes import describe_unstable_pairs
 from fedlocal.vectors.trees import ParamSpec
@@ -45,6 +45,7 @@ def test_an_unstable_pair_has_one_warning(strategy, links, phrase):
         s.vrl_sgd(uplink=SPARSE, downlink=SPARSE),
         s.vrl_sgd(drift_rate=0.15, uplink=SPARSE, downlink=QSGD(4)),
         s.vrl_sgd(drift_rate=1, uplink=SIGNS),
+        s.vrl_sgd(downlink=Cast("fp16")),
         replace(s.scaffold(), downlink=TopK(0.1)),
         replace(s.scaffnew(), uplink=SIGNS),
         replace(s.feddyn(), uplink=RandomK(0.25), downlink=ErrorFeedback(TopK(0.5))),
@@ -66,5 +67,5 @@ def test_a_run_prints_only_a_rate_below_one(capsys):
 def test_the_advice_on_divergence_names_the_pair():
     strategy = s.vrl_sgd(1e60, 1, drift_rate=1, uplink=SPARSE)
     first, growth, end = simulate(least_squares(dim=10), strategy, 9).stored_warnings
-    assert growth.startswith("round 2: the clients' loss is") and growth.endswith(first)
-    assert end.startswith("the run ended") and end.endswith(first)
+    assert growth.startswith("round 2: the clients' loss is") and f"; {first}. Otherwise" in growth
+    assert end.startswith("the run ended") and f"; {first}. Otherwise" in end

@@ -20,7 +20,7 @@ from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import Trainer
 from fedlocal.runtime.changed_values import StaleTraceDetector
 from fedlocal.slots.stability_notes import (
-    describe_unstable_pairs,
+    advise_on_divergence,
     report_stability,
 )
 from fedlocal.utils.run_warnings import print_warning
@@ -75,8 +75,7 @@ class LossDivergenceCheck(Callback):
                 " smaller clip usually help, or a smaller lr"
             )
         if isinstance(trainer := get_trainer(run), SlotTrainer):
-            sim = trainer.sim
-            advice = ". ".join(describe_unstable_pairs(sim.strategy, len(sim.start))) or advice
+            advice = advise_on_divergence(trainer.sim.strategy, len(trainer.sim.start), advice)
         print_warning(
             f"round {run.round}: the clients' loss is {loss:.3g}, after"
             f" {first_loss:.3g} in the first round; {advice}"
