@@ -33,7 +33,7 @@ from fedlocal.slots.period import period_of
 from fedlocal.slots.stability import (
     HasInstabilities,
     Instability,
-    amplifies_updates,
+    adds_large_noise,
     delays_updates,
 )
 from fedlocal.slots.strategy import Strategy
@@ -118,7 +118,7 @@ class CorrectedMean(OuterOptimiser, HasInstabilities):
         return [
             Instability("uplink", delays_updates, cause, remedy.format("uplink")),
             Instability("downlink", delays_updates, cause, remedy.format("downlink")),
-            Instability("downlink", amplifies_updates, cause, remedy.format("downlink")),
+            Instability("downlink", adds_large_noise, cause, remedy.format("downlink")),
         ]
 
     def init(self, anchor: Tensor) -> ServerState:

@@ -27,7 +27,7 @@ from fedlocal.slots.adapters.products import MeanOfProducts
 from fedlocal.slots.compress import has_error_feedback
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import period_of
-from fedlocal.slots.stability import HasInstabilities, Instability, amplifies_updates
+from fedlocal.slots.stability import HasInstabilities, Instability, adds_large_noise
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.trees import Tree, weighted_mean
@@ -46,7 +46,7 @@ class BestFactors(MeanOfProducts, HasInstabilities):
         remedy = "use downlink=fp8, or strategy=ffa_lora"
         return [
             Instability("downlink", lambda link, _: has_error_feedback(link), cause, remedy),
-            Instability("downlink", amplifies_updates, cause, remedy),
+            Instability("downlink", adds_large_noise, cause, remedy),
         ]
 
     def mix(

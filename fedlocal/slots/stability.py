@@ -55,6 +55,11 @@ def delays_updates(compressor: Compressor, size: int) -> bool:
     return has_error_feedback(compressor) and (sends_signs or amplifies_updates(compressor, size))
 
 
+def adds_large_noise(compressor: Compressor, size: int) -> bool:
+    """Return whether an unbiased compressor's noise exceeds the update, without error feedback."""
+    return amplifies_updates(compressor, size) and not has_error_feedback(compressor)
+
+
 def biases_updates(compressor: Compressor, size: int) -> bool:
     """Return whether a lossy compressor has more bias than rounding, and no error feedback."""
     unwrapped = compressor.compressor if isinstance(compressor, PerLayer) else compressor

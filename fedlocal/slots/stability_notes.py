@@ -5,12 +5,20 @@ import sys
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.correction.damping import find_damped_form
 from fedlocal.slots.custom import is_shipped_with_fedlocal, walk_fields
-from fedlocal.slots.stability import HasInstabilities
+from fedlocal.slots.stability import HasInstabilities, Instability, adds_large_noise
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
+
+# The number of rounds belongs to no component.
+_SINGLE_ROUND = Instability(
+    "downlink",
+    adds_large_noise,
+    cause="no later round corrects the noise of its only broadcast",
+    remedy="use downlink=fp8, or strategy=local_sgd",
+)
 
 
 def report_stability(strategy: Strategy, size: int) -> None:
@@ -44,6 +52,8 @@ def describe_unstable_pairs(strategy: Strategy, size: int) -> list[str]:
         if isinstance(part, HasInstabilities) and is_shipped_with_fedlocal(type(part))
         for instability in part.list_instabilities()
     ]
+    if strategy.rounds == 1:
+        instabilities.append(_SINGLE_ROUND)
     warnings = dict[str, str]()
     for link, applies, cause, remedy in instabilities:
         compressor: Compressor = getattr(strategy, link)

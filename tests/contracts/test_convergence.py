@@ -22,6 +22,7 @@ UNSTABLE = [
     *product(["scaffnew"], AMPLIFYING),
     *product(["feddyn", "fedspeed", "fedsmoo"], LATE_OR_NOISY),
     *product(["flex_lora"], DOWNLINKS),
+    *product(["streaming_diloco", "one_shot"], ["unbiased_downlink"]),
 ]
 
 
@@ -42,6 +43,10 @@ def reaches_optimum(name, overrides):
     if train(name, overrides).excess[-1] < 1e-10:
         return True
     return train(name, overrides, rounds=8 * ROUNDS).excess[-1] < 1e-10
+
+
+def assert_as_good_as_alone(name, overrides):
+    assert train(name, overrides).excess[-1] < 1e-4 + 2 * train(name).excess[-1]
 
 
 def list_pair_warnings(outcome):
@@ -93,7 +98,7 @@ def test_an_unstable_pair_diverges_and_its_remedies_converge(name, feature):
     assert outcome.diverges and not train(name).diverges
     assert always_diverges(name, overrides) or train(name, overrides, 0.1, 4 * ROUNDS).diverges
     (warning,) = list_pair_warnings(outcome)
-    link, method = re.search(r"use (\S+), or strategy=(\w+)", warning).groups()
-    for strategy, settings in ((name, link), (method, overrides)):
-        # Methods of adapters stay above the optimum also without compression.
-        assert train(strategy, settings).excess[-1] < 1e-4 + 2 * train(strategy).excess[-1]
+    link, method = re.search(r"use (\S+)(?:, or strategy=(\w+))?$", warning).groups()
+    assert_as_good_as_alone(name, link)
+    if method:
+        assert_as_good_as_alone(method, overrides)

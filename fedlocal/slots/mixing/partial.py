@@ -12,6 +12,7 @@ from fedlocal.slots.compress.masked import Mask, Masked
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import WeightedMean
 from fedlocal.slots.outer.base import OuterOptimiser
+from fedlocal.slots.stability import HasInstabilities, Instability, adds_large_noise
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import Tree, select, tree_map
@@ -34,7 +35,7 @@ class PartialClientState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class PartialMean(WeightedMean, KeepsLocalModel):
+class PartialMean(WeightedMean, KeepsLocalModel, HasInstabilities):
     """Aggregation that synchronizes only a subset of the model's parameters in each round.
 
     The server averages the selected parameters. Each client merges these averages into its local
@@ -67,6 +68,11 @@ class PartialMean(WeightedMean, KeepsLocalModel):
         """Also the guarantees that hold only if clients start from the global model."""
         broken = {Guarantee.PLAIN_MEAN, Guarantee.AVERAGING_SERVER, Guarantee.FRESH_PUBLIC_COPY}
         return super().breaks | broken
+
+    def list_instabilities(self) -> list[Instability]:
+        cause = "clients that keep a part of their model send the broadcast's noise back"
+        remedy = "use downlink=fp8"
+        return [Instability("downlink", adds_large_noise, cause, remedy)] if self.kept else []
 
     def memory(self, x: Tensor) -> PartialClientState:
         return PartialClientState(x, x, torch.zeros_like(x, dtype=torch.uint8))
