@@ -10,8 +10,9 @@ import runpy
 import socket
 import sys
 import time
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import chdir, redirect_stderr, redirect_stdout
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 # Time limit for the SuperLink to listen; its start is slow on a small, busy machine.
 PATIENCE_SECONDS = 120.0
@@ -55,7 +56,13 @@ def _run_in_process(program: str, *arguments: str) -> tuple[bool, str]:
     sys.argv = [program, *arguments]
     output = io.StringIO()
     code = None
-    with redirect_stdout(output), redirect_stderr(output):
+    # Flower mistakes the connection's name for an app if a project of that name is in the folder.
+    with (
+        TemporaryDirectory() as empty_folder,
+        chdir(empty_folder),
+        redirect_stdout(output),
+        redirect_stderr(output),
+    ):
         try:
             runpy.run_path(program, run_name="__main__")
         except SystemExit as end:
