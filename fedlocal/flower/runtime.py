@@ -29,6 +29,7 @@ from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.results.devices import NODE_DEVICES_PATTERN, DevicePlanner, describe_devices
 from fedlocal.runtime import Vmapped
+from fedlocal.slots.stability_notes import DRIFT_RATE_PREFIX
 from fedlocal.tracking.stdout import ROUND
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.device import count_gpus
@@ -192,12 +193,12 @@ def has_secure_aggregation(job: Job) -> bool:
 def _print_log_line_if_relevant(shown_devices: str, line: str) -> None:
     """Print a line of Flower's log only if it matters to the user.
 
-    These are the lines about round progress, the number of updates per site, warnings and errors. A
-    description of the nodes' devices is printed once, unless it equals `shown_devices`, the
-    description that the user has already seen.
+    These are the lines about round progress, the drift rate, the number of updates per site,
+    warnings and errors. A description of the nodes' devices is printed once, unless it equals
+    `shown_devices`, the description that the user has already seen.
     """
     if (
-        line.startswith(ROUND)
+        line.startswith((ROUND, DRIFT_RATE_PREFIX))
         or _ATTENDANCE_LINE.match(line)
         or "WARNING" in line
         or "ERROR" in line

@@ -12,6 +12,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
+DRIFT_RATE_PREFIX = "fedlocal: drift_rate="
 # The number of rounds belongs to no component.
 _SINGLE_ROUND = Instability(
     "downlink",
@@ -24,7 +25,7 @@ _SINGLE_ROUND = Instability(
 def report_stability(strategy: Strategy, size: int) -> None:
     """Print a bound strategy's drift rate, once in a sweep, and warn of its unstable pairs."""
     if (line := _describe_drift_rate(strategy)) and NOTICES.is_new(line):
-        print(f"fedlocal: {line}", file=sys.stderr, flush=True)
+        print(line, file=sys.stderr, flush=True)
     for warning in describe_unstable_pairs(strategy, size):
         log.warning("%s", warning)
 
@@ -41,7 +42,7 @@ def _describe_drift_rate(strategy: Strategy) -> str:
     if damped is None or damped.drift_rate == 1:
         return ""
     origin = ", chosen for the uplink" if damped.is_default else ""
-    return f"drift_rate={damped.drift_rate:.3g}{origin}; the paper's rule has 1"
+    return f"{DRIFT_RATE_PREFIX}{damped.drift_rate:.3g}{origin}; the paper's rule has 1"
 
 
 def describe_unstable_pairs(strategy: Strategy, size: int) -> list[str]:

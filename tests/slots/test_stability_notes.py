@@ -5,7 +5,7 @@ import pytest
 import strategies as s
 from fedlocal.slots.compress import QSGD, Cast, ErrorFeedback, RandomK, ScaledSign, TopK
 from fedlocal.slots.correction import Chain, Proximal
-from fedlocal.slots.stability_notes import describe_unstable_pairs
+from fedlocal.slots.stability_notes import describe_unstable_pairs, report_stability
 from fedlocal.vectors.trees import ParamSpec
 from strategies.feddyn import CorrectedMean
 from tests.support.problems.least_squares import least_squares, simulate
@@ -69,3 +69,12 @@ def test_the_advice_on_divergence_names_the_pair():
     first, growth, end = simulate(least_squares(dim=10), strategy, 9).stored_warnings
     assert growth.startswith("round 2: the clients' loss is") and f"; {first}. Otherwise" in growth
     assert end.startswith("the run ended") and f"; {first}. Otherwise" in end
+
+
+@pytest.mark.extended
+def test_the_rate_is_relayed_from_the_log_of_flowers_engine(capsys):
+    from fedlocal.flower.runtime import _print_log_line_if_relevant
+
+    report_stability(s.vrl_sgd(uplink=SPARSE).bind(SPEC), SPEC.size)
+    _print_log_line_if_relevant("", capsys.readouterr().err.strip())
+    assert "drift_rate=0.1" in capsys.readouterr().out
