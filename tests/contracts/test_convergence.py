@@ -42,9 +42,7 @@ def reaches_optimum(name, overrides):
     """Return whether the excess loss vanishes, or has no floor in a much longer run."""
     if train(name, overrides).excess[-1] < 1e-10:
         return True
-    # These take one step in a round, where the others take four.
-    lr_factor = 4 if name in ("ef21", "diana") else 1
-    _, earlier, last = train(name, overrides, lr_factor, 5 * ROUNDS).excess
+    _, earlier, last = train(name, overrides, rounds=5 * ROUNDS).excess
     # A biased compressor without error feedback drops most of each step, which only slows a run.
     return last < 1e-10 or ("error_feedback=false" in overrides and last < earlier / 2)
 
