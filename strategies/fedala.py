@@ -35,6 +35,7 @@ from fedlocal._compat.recipes_v5 import ReplacesDefault
 from fedlocal.slots import Companion, Period, Rate
 from fedlocal.slots.capabilities import DrawBatches, LearnsOnReceipt
 from fedlocal.slots.mixing import Weights
+from fedlocal.slots.stability import HasInstabilities, Instability, amplifies_updates
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import ParamSpec, Tree
@@ -61,7 +62,7 @@ class LearnedStartState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class LearnedStart(Companion):
+class LearnedStart(Companion, HasInstabilities):
     """FedALA's initialization of a client: a blend of the global model and its last local model.
 
     The element-wise blending weights are trained to reduce the client's loss. The client starts its
@@ -88,6 +89,13 @@ class LearnedStart(Companion):
         check_number("weight_lr", self.lr, "; 0 is FedAvg, the paper uses 1", least=0)
         check_integer("weight_steps", self.steps, 0)
         check_integer("last_tensors", self.last_tensors, 0, "; 0 mixes all layers")
+
+    def list_instabilities(self) -> list[Instability]:
+        cause = "clients that keep a part of their model send compression errors back"
+        remedy = "use {}=fp8"
+        # Without learned weights, the method is FedAvg.
+        links = ("uplink", "downlink") if self.lr else ()
+        return [Instability(link, amplifies_updates, cause, remedy.format(link)) for link in links]
 
     def bind(self, spec: ParamSpec) -> Self:
         return replace(self, first=sum(spec.sizes[: -self.last_tensors or 0]))

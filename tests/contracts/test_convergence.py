@@ -23,7 +23,11 @@ UNSTABLE = [
     *product(["feddyn", "fedspeed", "fedsmoo"], LATE_OR_NOISY),
     *product(["flex_lora"], DOWNLINKS),
     *product(["streaming_diloco", "one_shot"], ["unbiased_downlink"]),
+    *product(["fedala"], ["sparse_downlink", "unbiased_downlink", "low_rank_downlink"]),
+    ("fedala", "low_rank_uplink"),
 ]
+# These stall far above the method's own loss, and warn with the unstable pairs of their kind.
+STALLED = [("fedala", "sparse_uplink"), ("fedala", "unbiased_uplink")]
 
 
 def select_overrides(name, feature):
@@ -35,16 +39,19 @@ def select_overrides(name, feature):
 
 
 def always_diverges(name, overrides=""):
-    return train(name, overrides).diverges and train(name, overrides, 0.1).diverges
+    """Return whether a run diverges also at a tenth of the learning rate, which takes longer."""
+    return train(name, overrides).diverges and train(name, overrides, 0.1, 4 * ROUNDS).diverges
 
 
 def reaches_optimum(name, overrides):
     """Return whether the excess loss vanishes, or has no floor in a much longer run."""
     if train(name, overrides).excess[-1] < 1e-10:
         return True
-    _, earlier, last = train(name, overrides, rounds=5 * ROUNDS).excess
+    if "error_feedback=false" not in overrides:
+        return train(name, overrides, rounds=5 * ROUNDS).excess[-1] < 1e-10
     # A biased compressor without error feedback drops most of each step, which only slows a run.
-    return last < 1e-10 or ("error_feedback=false" in overrides and last < earlier / 2)
+    _, earlier, last = train(name, overrides, 4, 5 * ROUNDS).excess
+    return last < max(1e-10, earlier / 2)
 
 
 def assert_as_good_as_alone(name, overrides):
@@ -67,7 +74,7 @@ def test_a_strategy_converges_alone(name):
     [
         pair if pair in REPAIRED else pytest.param(*pair, marks=pytest.mark.slow)
         for pair in product(STRATEGIES, FEATURES)
-        if pair not in UNSTABLE
+        if pair not in UNSTABLE + STALLED
     ],
 )
 def test_an_accepted_pair_converges_without_a_warning(name, feature):
@@ -87,7 +94,7 @@ def test_a_cast_on_the_downlink_of_vrl_sgd_needs_no_error_feedback(cast):
     assert reaches_optimum("vrl_sgd", f"downlink={cast}")
 
 
-@pytest.mark.parametrize(("name", "feature"), UNSTABLE)
+@pytest.mark.parametrize(("name", "feature"), UNSTABLE + STALLED)
 def test_an_unstable_pair_warns(name, feature):
     (warning,) = list_pair_warnings(train(name, FEATURES[feature], rounds=3))
     assert f"with {feature.rpartition('_')[2]}=" in warning
@@ -99,7 +106,7 @@ def test_an_unstable_pair_diverges_and_its_remedies_converge(name, feature):
     overrides = FEATURES[feature]
     outcome = train(name, overrides)
     assert outcome.diverges and not train(name).diverges
-    assert always_diverges(name, overrides) or train(name, overrides, 0.1, 4 * ROUNDS).diverges
+    assert always_diverges(name, overrides)
     (warning,) = list_pair_warnings(outcome)
     link, method = re.search(r"use (\S+)(?:, or strategy=(\w+))?$", warning).groups()
     assert_as_good_as_alone(name, link)
