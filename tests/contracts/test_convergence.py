@@ -23,11 +23,10 @@ UNSTABLE = [
     *product(["feddyn", "fedspeed", "fedsmoo"], LATE_OR_NOISY),
     *product(["flex_lora"], DOWNLINKS),
     *product(["streaming_diloco", "one_shot"], ["unbiased_downlink"]),
-    *product(["fedala"], ["sparse_downlink", "unbiased_downlink", "low_rank_downlink"]),
-    ("fedala", "low_rank_uplink"),
+    *product(["fedala"], ["sparse_downlink", "unbiased_downlink", "low_rank_uplink"]),
 ]
-# These stall far above the method's own loss, and warn with the unstable pairs of their kind.
-STALLED = [("fedala", "sparse_uplink"), ("fedala", "unbiased_uplink")]
+# These warn like others of their kind, but only stall, or diverge only at the full learning rate.
+MILDER = [*product(["fedala"], ["sparse_uplink", "unbiased_uplink", "low_rank_downlink"])]
 
 
 def select_overrides(name, feature):
@@ -74,7 +73,7 @@ def test_a_strategy_converges_alone(name):
     [
         pair if pair in REPAIRED else pytest.param(*pair, marks=pytest.mark.slow)
         for pair in product(STRATEGIES, FEATURES)
-        if pair not in UNSTABLE + STALLED
+        if pair not in UNSTABLE + MILDER
     ],
 )
 def test_an_accepted_pair_converges_without_a_warning(name, feature):
@@ -94,7 +93,7 @@ def test_a_cast_on_the_downlink_of_vrl_sgd_needs_no_error_feedback(cast):
     assert reaches_optimum("vrl_sgd", f"downlink={cast}")
 
 
-@pytest.mark.parametrize(("name", "feature"), UNSTABLE + STALLED)
+@pytest.mark.parametrize(("name", "feature"), UNSTABLE + MILDER)
 def test_an_unstable_pair_warns(name, feature):
     (warning,) = list_pair_warnings(train(name, FEATURES[feature], rounds=3))
     assert f"with {feature.rpartition('_')[2]}=" in warning

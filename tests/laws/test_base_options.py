@@ -64,7 +64,9 @@ NESTEROV_FIRST = [BASE, pytest.param(BASES[1], marks=pytest.mark.slow)]
 @pytest.mark.parametrize("name", NAMES)
 def test_conf_lists_what_the_function_takes(name):
     given = list(inspect.signature(getattr(strategies, name)).parameters)
-    assert sorted(defaults_of(name)) == sorted(given)
+    # The groups of these names fill VRL-SGD's slots, so its stored configurations need no new keys.
+    from_groups = ["uplink", "downlink"] if name == "vrl_sgd" else []
+    assert sorted([*defaults_of(name), *from_groups]) == sorted(given)
     assert given[0] == "lr"
     for option in ("momentum", "nesterov", "weight_decay"):
         assert option in given or f"local_{option}" in given
