@@ -7,6 +7,9 @@ from typing import NamedTuple
 
 # Rate of the link on which the clocks are fitted, in Mbit/s.
 FITTED_MBIT = 200
+# The same for the cases with latency, where each direction has this rate, and their round trip.
+LATENCY_MBIT = 50
+ROUND_TRIP_MS = 50
 # The rounds whose mean is compared with the prediction.
 COMPARED_ROUNDS = range(3, 13)
 
@@ -28,6 +31,14 @@ UNSEEN = {
         Case("strategy=choco_sgd H=20"),
         Case("strategy=cocod_sgd H=96"),
         Case("strategy=overlap_local_sgd H=32", mbit=100),
+    ),
+    "latency": (
+        Case("strategy=slowmo H=12", mbit=25),
+        Case("strategy=scaffold H=24", LATENCY_MBIT),
+        Case("strategy=vrl_sgd H=10 uplink=sign", LATENCY_MBIT),
+        Case("strategy=double_compression H=4", LATENCY_MBIT),
+        Case("strategy=choco_sgd H=40 uplink=topk uplink.compressor.ratio=0.03", LATENCY_MBIT),
+        Case("strategy=cocod_sgd H=48", LATENCY_MBIT),
     ),
     "deployed": (
         Case("strategy=local_sgd H=100"),
