@@ -29,18 +29,19 @@ from result_table import (
     read,
     settings_of,
 )
+from seed_values import read_sample
 from tuning import ranks
 from verdicts import describe_criterion, format_value
 
 from fedlocal.report.analysis.series import COSTS
 from fedlocal.report.printing import get_metric_label
 from fedlocal.report.tabular.paper_table import build_table_from_means
+from fedlocal.report.tabular.ranked_tables import UNRANKED_COLUMNS
 
 # The marker names the experiment, unless the page has the same name.
 PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
 PAGES = [name for name, experiment in EXPERIMENTS.items() if not experiment.page]
 EDGE = "§ The best value is at the edge of the grid, so a value outside it may be better.\n"
-MOMENTS = ["mean", "deviation", "seeds"]
 
 
 def part(name: str, results: pd.DataFrame) -> str:
@@ -125,12 +126,14 @@ def _tuned(experiment: Experiment, row: pd.DataFrame) -> dict[str, str]:
 
 def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd.DataFrame]) -> str:
     """Return a table in Markdown; each of the rows has its metrics as index."""
+    # A dagger rests on the same interval as the findings on its metric.
+    ratios = {finding.metric for finding in experiment.findings if finding.margin is None}
     values = {
-        metric: [tuple(row.loc[metric, MOMENTS]) for row in rows] for metric in experiment.columns
+        metric: [read_sample(row.loc[metric], metric in ratios) for row in rows]
+        for metric in experiment.columns
     }
-    # Bold rests on unpaired intervals, which could contradict the paired findings.
-    unranked = experiment.columns if "values" in rows[0] else experiment.unmeasured
-    return build_table_from_means(settings, values, unranked).to_markdown()
+    unranked = (*experiment.unmeasured, *UNRANKED_COLUMNS)
+    return build_table_from_means(settings, values, unranked, experiment.compared).to_markdown()
 
 
 def tabulate_findings(name: str, results: pd.DataFrame) -> list[str]:

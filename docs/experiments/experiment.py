@@ -89,6 +89,7 @@ class Experiment(NamedTuple):
         before: Arguments of a run that comes before it, besides those of the data.
         sweeps: Further settings of each sweep, where one command cannot have all.
         unmeasured: Columns of the table that have no best row, such as those from theory.
+        compared: Settings whose values compete in the table, as with `fedlocal-report --compare`.
         page: Name of the page that it shares with another experiment; empty for its own page.
         measures: Further metrics, each with the function that computes it.
         caption: Line above the table, with a field for the number of seeds.
@@ -113,6 +114,7 @@ class Experiment(NamedTuple):
     before: str = ""
     sweeps: tuple[str, ...] = ("",)
     unmeasured: tuple[str, ...] = ()
+    compared: tuple[str, ...] = ()
     page: str = ""
     measures: tuple[tuple[str, Measure], ...] = ()
     caption: str = "Means and deviations over {} seeds, at the end of the runs:"

@@ -44,13 +44,18 @@ def judge_finding(finding: Finding, lower: pd.Series, higher: pd.Series) -> Outc
         estimate, low, high = np.exp(compute_interval(*map(np.log, sides)))
     else:
         estimate, low, high = compute_interval(*sides)
+    bounds = f"{format_value(low)} to {format_value(high)}"
+    # Unlike an accuracy or the rounds to a target, the bytes of whole runs do not tie by chance.
+    if finding.metric == "megabytes" and all(side.nunique(dropna=False) == 1 for side in sides):
+        low = high = estimate
+        bounds = "exact"
     if high <= finding.limit:
         verdict = YES
     elif low > finding.limit:
         verdict = NO
     else:
         verdict = UNDECIDED
-    interval = f"{format_value(estimate)} ({format_value(low)} to {format_value(high)})"
+    interval = f"{format_value(estimate)} ({bounds})"
     return Outcome(*means, interval=interval, verdict=verdict)
 
 

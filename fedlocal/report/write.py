@@ -19,6 +19,7 @@ from fedlocal.report.report import Report
 from fedlocal.report.selection.stored_warnings import is_private_run
 from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.published import write_published_comparison
+from fedlocal.report.tabular.ranked_tables import rank_group_table, rank_target_table
 from fedlocal.report.tabular.tables import (
     apply_display_names,
     format_cell,
@@ -75,22 +76,25 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
         (output_folder / name).unlink(missing_ok=True)
     names = report.figure_options.names
     runs = apply_display_names(report.run_table, names).map(format_cell)
-    runs = mark_grown_losses(runs, [[run] for run in report.runs])
+    runs = mark_grown_losses(runs, report.runs)
     write_table(
         report.run_table,
         mark_percent_headings(runs, names),
         output_folder / "summary",
         report.run_table_notes,
     )
-    for stem, means in (("groups", report.group_table), ("target", report.target_table)):
+    for stem, means, rank_table in (
+        ("groups", report.group_table, rank_group_table),
+        ("target", report.target_table, rank_target_table),
+    ):
         if means is not None:
-            texts = format_table(apply_display_names(means, names))
-            texts = mark_grown_losses(texts, [group.runs for group in report.groups])
+            texts, is_bold = rank_table(report, format_table(apply_display_names(means, names)))
             write_table(
                 means,
                 mark_percent_headings(texts, names),
                 output_folder / stem,
                 report.comparability_notes,
+                mark_percent_headings(is_bold, names),
             )
     if report.warnings:
         items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)
@@ -101,7 +105,7 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
     if has_client_scores(report.groups):
         draw_client_metric_cdf(report.groups, output_folder / "clients.png", names)
     if parts := split_groups_by_test_client(report.displayed_groups):
-        write_client_table(parts, names, output_folder, report.comparability_notes)
+        write_client_table(report, parts, output_folder)
     if "auc" in list_prediction_metrics(report.groups):
         for kind in CLASSIFIER_CURVES:
             plot = build_classifier_plot(report.displayed_groups, kind)

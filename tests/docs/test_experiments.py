@@ -81,11 +81,11 @@ def test_a_finding_has_the_best_learning_rate_unless_it_names_one(build):
     assert outcome.verdict == "yes"
 
 
-def judge(lower, higher, **criterion):
+def judge(lower, higher, metric="", **criterion):
     summarize = import_module("seed_values").summarize_seeds
     # The order of the seeds must not matter.
     sides = summarize(pd.Series(lower)), summarize(pd.Series(higher)[::-1])
-    finding = import_module("experiment").Finding("", "", {}, {}, **criterion)
+    finding = import_module("experiment").Finding("", metric, {}, {}, **criterion)
     return import_module("verdicts").judge_finding(finding, *map(pd.Series, sides))
 
 
@@ -103,6 +103,31 @@ def test_the_interval_of_a_ratio_is_logarithmic(build):
 def test_a_missed_target_or_a_few_ties_decide_nothing(build):
     assert judge([1, 1.1, 1.2, nan], [9, 9, 9, 9]).verdict == "undecided"
     assert judge([1, 1, 1], [9, 9, 9]).verdict == "undecided"
+
+
+def test_a_ratio_of_constant_bytes_is_exact(build):
+    assert judge([1, 1, 1], [8, 8, 8], "megabytes") == ("1", "8", "0.125 (exact)", "yes")
+    assert judge([1, 1, nan], [8, 8, 8], "megabytes").verdict == "undecided"
+
+
+@pytest.mark.parametrize(
+    ("higher", "margin", "verdict"),
+    [
+        ([11, 51.1, 91], 0, "yes"),
+        ([11, 51.1, 91], None, "undecided"),
+        ([20, 101, 179], 0, "undecided"),
+        ([20, 101, 179], None, "yes"),
+    ],
+)
+def test_a_dagger_agrees_with_the_finding(build, higher, margin, verdict):
+    lower = [10, 50, 90]
+    summarize = import_module("seed_values").summarize_seeds
+    rows = [pd.DataFrame([summarize(pd.Series(one))], ["loss"]) for one in (lower, higher)]
+    finding = import_module("experiment").Finding("", "loss", {}, {}, margin=margin)
+    experiment = build.Experiment("", "", ("loss",), (finding,))
+    lines = build._table(experiment, [{"strategy": one} for one in "ab"], rows).splitlines()
+    assert judge(lower, higher, margin=margin).verdict == verdict
+    assert "**50" in lines[2] and ("†" in lines[3]) == (verdict == "undecided")
 
 
 def test_each_claim_has_a_caveat_and_findings_that_its_page_shows(build):

@@ -42,6 +42,7 @@ EXPERIMENTS = {
         x="seconds",
         y="error",
         columns=("seconds_to_target", "final_objective", "local_steps"),
+        compared=("strategy", "H"),
         findings=(*SOONER.values(), THREEFOLD, *LOWER_FLOOR),
         also="period",
         panel="partition",

@@ -70,6 +70,7 @@ EXPERIMENTS = {
         x="K",
         y="speedup",
         columns=("error", "speedup"),
+        unmeasured=("error", "speedup"),
         findings=SPEEDUP,
         derive=derive_speedup,
         sweeps=("K=1 H=128", "K=4 H=64", "K=16 H=32"),

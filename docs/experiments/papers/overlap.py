@@ -42,6 +42,7 @@ TIMES = Experiment(
 
 EXPERIMENTS = {
     "overlap_time": TIMES._replace(
+        compared=("strategy", "H"),
         findings=(BEATS_SYNCHRONOUS, BEATS_LOCAL, WITHOUT_MOMENTUM, EQUAL_EFFECTIVE_RATES, COCOD),
         sweeps=(
             "",

@@ -58,6 +58,7 @@ EXPERIMENTS = {
         x="method",
         y=BYTES,
         columns=(BYTES, "rounds_to_target", "test_accuracy"),
+        compared=("strategy", "uplink"),
         findings=(BEATS_GOSSIP, BEATS_CHOCO, EQUAL_COMPRESSORS, TRIGGER_TO_TARGET),
         tuned="lr",
         tuned_by=BYTES,
@@ -73,6 +74,7 @@ EXPERIMENTS = {
         x="bytes",
         y="test_accuracy",
         columns=("megabytes", "test_accuracy", "train_loss"),
+        compared=("strategy.threshold", "H"),
         findings=(
             *compare_with_always_sending("A threshold of 100", threshold=100, period=5),
             *TRIGGER,

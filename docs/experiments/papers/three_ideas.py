@@ -5,14 +5,12 @@ from pathlib import Path
 import pandas as pd
 from experiment import Experiment, Finding, select
 from measures import measure_megabytes
-from seed_values import parse_seeds
+from seed_values import read_sample
 
 from fedlocal.report.analysis.series import Series
-from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.figures.lines import FigureOptions
 from fedlocal.report.figures.panels import Curve, Plot, draw_panels
 from fedlocal.report.printing import get_metric_label
-from fedlocal.report.runs import Repeat
 from fedlocal.report.tabular.paper_table import build_table_from_means
 
 COMBINED = "Compressed VRL-SGD"
@@ -62,13 +60,6 @@ def tabulate_grid(ends: pd.DataFrame) -> str:
             columns[heading] = [read_sample(row) for _, row in rows.merge(part).iterrows()]
         tables.append(build_table_from_means(rows.to_dict("records"), columns).to_markdown())
     return "\n".join(tables)
-
-
-def read_sample(row: pd.Series) -> MetricSample:
-    """Return a row of the results with the value of each seed, for paired intervals."""
-    by_seed = parse_seeds(row["values"])
-    values = {Repeat(seed, -1): value for seed, value in by_seed.items()}
-    return MetricSample(by_seed.mean(skipna=False), by_seed.std(), row.seeds, values)
 
 
 def draw_hardest(results: pd.DataFrame, path: Path) -> None:

@@ -75,6 +75,7 @@ EXPERIMENTS = {
         x="local_steps",
         y="train_loss",
         columns=("train_loss", "test_accuracy"),
+        compared=("strategy", "H"),
         findings=(BEATS_LOCAL, MATCHES_SYNCHRONOUS, EQUAL_ON_IID),
         panel="partition",
         arguments=THREE_SEEDS,

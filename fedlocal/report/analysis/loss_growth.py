@@ -9,7 +9,9 @@ GROWTH_MARK = " ‡"
 # Key in the summary of a run's copy that has no history.
 HAS_GROWN_LOSS = "has_grown_loss"
 _TRAIN_LOSS_FACTOR = 3
-# As in `guard.loss`. On non-IID data, a drift correction rightly raises the clients' loss.
+# The clients' loss gets a larger factor, because it can rise in a healthy run: on non-IID data, a
+# drift correction keeps each client from fitting only its own examples. By default, a run warns at
+# the same factor (`guard.loss`).
 _LOCAL_LOSS_FACTOR = 100
 
 

@@ -8,10 +8,12 @@ import pandas as pd
 from fedlocal.report.analysis.by_client import compute_classification_metrics
 from fedlocal.report.analysis.classifier import SCORES
 from fedlocal.report.analysis.comparison_keys import split_comparison_keys
-from fedlocal.report.analysis.loss_growth import choose_growth_mark
-from fedlocal.report.printing import DisplayNames
+from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
+from fedlocal.report.report import Report
 from fedlocal.report.runs import Group
 from fedlocal.report.tabular.paper_table import Column, assemble_table, build_setting_columns
+from fedlocal.report.tabular.ranked_tables import split_report_keys
+from fedlocal.report.tabular.ranking import explain_daggers, mark_means
 from fedlocal.report.tabular.tables import write_csv
 
 NOTES = (
@@ -22,17 +24,14 @@ NOTES = (
 )
 
 
-def write_client_table(
-    groups: list[Group], names: DisplayNames, output_folder: Path, notes: list[str]
-) -> None:
+def write_client_table(report: Report, groups: list[Group], output_folder: Path) -> None:
     """Write each method's test scores per client and overall to by_client.csv, .md and .tex.
 
     Args:
+        report: The report, with the display names and further footnotes.
         groups: One group per table row: a configuration's runs, restricted to one client or
             covering all clients.
-        names: Display names and units.
         output_folder: The output folder.
-        notes: Footnotes to add to the standard ones.
     """
     rows = [group.settings for group in groups]
     comparison_keys = split_comparison_keys(rows)
@@ -43,21 +42,25 @@ def write_client_table(
     scores = [compute_classification_metrics(groups[at]) for at in order]
     frame = pd.DataFrame([row | one for row, one in zip(rows, scores, strict=True)], dtype=object)
     write_csv(frame.where(frame.notna(), None), output_folder / "by_client.csv")
-    marks = [choose_growth_mark(groups[at].runs) for at in order]
-    no_bold = [False] * len(rows)
+    names = report.figure_options.names
+    finals = FinalResults([groups[at] for at in order])
+    rivals = split_report_keys(report, rows).group_by_condition(rows)
     columns = build_setting_columns(rows, keys, names)
-    columns.append(Column("n", [str(one["examples"]) for one in scores], no_bold))
+    columns.append(Column("n", [str(one["examples"]) for one in scores], [False] * len(rows)))
     for metric in SCORES:
         if not all(isnan(one[metric]) for one in scores):
             texts = [_format_score(one, metric, names.get_display_factor(metric)) for one in scores]
-            texts = [text + mark for text, mark in zip(texts, marks, strict=True)]
-            columns.append(
-                Column(names.add_unit(metric, names.format_metric(metric)), texts, no_bold)
-            )
+            # The printed score pools the folds, whereas an interval needs the score of each.
+            pairs = zip(finals.summarize_metric(metric), scores, strict=True)
+            samples = [sample._replace(mean=one[metric]) for sample, one in pairs]
+            direction = get_metric_direction(metric, groups)
+            marked = mark_means(texts, samples, rivals, direction, is_cost=False)
+            columns.append(Column(names.add_unit(metric, names.format_metric(metric)), *marked))
     breaks = [order.index(block[0]) for block in blocks[1:] if len(blocks) < len(rows)]
-    table = assemble_table(columns, breaks)._replace(notes=[*NOTES, *notes])
+    table = assemble_table(columns, breaks)
+    notes = [*NOTES, *explain_daggers(table.texts), *report.comparability_notes]
     for kind in ("md", "tex"):
-        table.write(output_folder / f"by_client.{kind}")
+        table._replace(notes=notes).write(output_folder / f"by_client.{kind}")
 
 
 def _format_score(scores: dict[str, float], metric: str, factor: int) -> str:

@@ -20,7 +20,7 @@ from fedlocal.report.analysis.target import MetricTarget, get_target_metric
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames, format_mean_column
 from fedlocal.report.tabular.grouped_headers import HeadingPath
-from fedlocal.report.tabular.ranking import DAGGER, DAGGER_NOTE, mark_means
+from fedlocal.report.tabular.ranking import explain_daggers, mark_means
 from fedlocal.report.tabular.tables import to_latex, to_latex_comments, to_markdown
 
 # (unit, size, minimum): a column uses the first unit in which its largest value is >= minimum.
@@ -103,6 +103,7 @@ def build_table_from_means(
     settings: Sequence[Mapping[str, str]],
     results: Mapping[str, Sequence[tuple[float, ...] | MetricSample]],
     unranked: Sequence[str] = (),
+    compared_keys: Sequence[str] = (),
 ) -> PaperTable:
     """Build a table of "mean ± deviation" cells from precomputed statistics, the best in bold.
 
@@ -111,9 +112,10 @@ def build_table_from_means(
         results: For each metric, a tuple per row: (mean, deviation), (mean, deviation, seed
             count), or a sample with the value of each seed.
         unranked: Metrics in which no value is marked as the best, such as theoretical predictions.
+        compared_keys: Settings that identify a method; see `split_comparison_keys`.
     """
     rows = [dict(row) for row in settings]
-    blocks = split_comparison_keys(rows).group_by_condition(rows)
+    blocks = split_comparison_keys(rows, compared_keys).group_by_condition(rows)
     samples = {key: [MetricSample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
     signs = {key: 0 if key in unranked else get_metric_direction(key) for key in samples}
     columns = [
@@ -128,7 +130,7 @@ def build_table_from_means(
     ]
     keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
     table = assemble_table([*keys, *columns])
-    return table._replace(notes=_explain_daggers(table))
+    return table._replace(notes=explain_daggers(table.texts))
 
 
 def build_sweep_table(
@@ -315,12 +317,6 @@ def _build_result_column(
     )
 
 
-def _explain_daggers(table: PaperTable) -> list[str]:
-    """Return the note on daggers if the table has any."""
-    has_dagger = any(text.endswith(DAGGER) for text in table.texts.to_numpy().flat)
-    return [DAGGER_NOTE] if has_dagger else []
-
-
 def _list_table_notes(
     finals: FinalResults,
     metrics: Sequence[str],
@@ -338,7 +334,7 @@ def _list_table_notes(
         conditions = " and ".join(filter(None, [", ".join(labels[:-1]), *labels[-1:]]))
         within = f" for each {conditions}" if conditions else ""
         notes.append(f"Bold: the best {'mean' if repeats else 'value'}{within}.")
-    notes += _explain_daggers(table)
+    notes += explain_daggers(table.texts)
     costs = [
         one
         for key in metrics

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from math import isfinite, nan
 
+import pandas as pd
+
 from fedlocal.report.analysis.loss_growth import GROWTH_MARK
 from fedlocal.report.analysis.uncertainty import MetricSample, is_indistinguishable
 
@@ -25,7 +27,8 @@ def mark_means(
     Args:
         texts: Each cell, beginning with its mean. Means with equal texts count as ties.
         samples: Statistics of each row.
-        rows_by_condition: Indices of the rows that are compared with each other.
+        rows_by_condition: Indices of the rows that are compared with each other. A row in several
+            conditions gets the weakest of its marks.
         metric_direction: 1 if larger values are better, -1 if smaller ones are, 0 for no ranking.
         is_cost: Whether the column is a cost. A method that sends nothing does not compete.
     """
@@ -33,7 +36,7 @@ def mark_means(
         samples = [one if one.mean else one._replace(mean=nan) for one in samples]
     means = [text.partition(" ")[0] for text in texts]
     marks = [GROWTH_MARK if one.has_grown_loss else "" for one in samples]
-    is_bold = [False] * len(samples)
+    winners_by_row: dict[int, list[int]] = {}
     for block in rows_by_condition:
         rivals = [samples[row] for row in block]
         ranked = [row for row in block if _is_ranked(samples[row])]
@@ -42,11 +45,22 @@ def mark_means(
         if best is None or not has_loser:
             continue
         for row in ranked:
-            is_bold[row] = means[row] == means[block[best]]
-            # An exploding loss varies so much that its interval always includes 0.
-            if not (is_bold[row] or marks[row]):
-                marks[row] = DAGGER if is_indistinguishable(rivals[best], samples[row]) else ""
+            winners_by_row.setdefault(row, []).append(block[best])
+    is_bold = [False] * len(samples)
+    for row, winners in winners_by_row.items():
+        better = [samples[winner] for winner in winners if means[winner] != means[row]]
+        is_bold[row] = not better
+        # An exploding loss varies so much that its interval always includes 0.
+        if better and not marks[row]:
+            is_close = all(is_indistinguishable(one, samples[row]) for one in better)
+            marks[row] = DAGGER if is_close else ""
     return [text and text + mark for text, mark in zip(texts, marks, strict=True)], is_bold
+
+
+def explain_daggers(texts: pd.DataFrame) -> list[str]:
+    """Return the note on daggers if a table has any."""
+    has_dagger = any(text.endswith(DAGGER) for text in texts.to_numpy().flat)
+    return [DAGGER_NOTE] if has_dagger else []
 
 
 def find_best_index(samples: Sequence[MetricSample], metric_direction: int) -> int | None:

@@ -30,7 +30,7 @@ from fedlocal.report.tabular.grouped_headers import (
     format_group_headers,
     split_wide_table,
 )
-from fedlocal.report.tabular.ranking import split_mark
+from fedlocal.report.tabular.ranking import explain_daggers, split_mark
 from fedlocal.utils.escaping import (
     escape_control_characters,
     escape_csv_cell,
@@ -168,11 +168,9 @@ def mark_percent_headings(texts: pd.DataFrame, names: DisplayNames) -> pd.DataFr
     return texts.rename(columns=lambda key: names.add_unit(key, key))
 
 
-def mark_grown_losses(
-    texts: pd.DataFrame, runs_by_row: Sequence[Sequence[FinishedRun]]
-) -> pd.DataFrame:
-    """Return the table with a mark on the loss of each row in which a run's loss has grown."""
-    marks = [*map(choose_growth_mark, runs_by_row)]
+def mark_grown_losses(texts: pd.DataFrame, runs: Sequence[FinishedRun]) -> pd.DataFrame:
+    """Return a table of runs with a mark on each loss that has grown."""
+    marks = [choose_growth_mark([run]) for run in runs]
     losses = [key for key in ("train_loss", "local_loss") if key in texts]
     return texts.assign(**{key: [*map(add, texts[key], marks)] for key in losses})
 
@@ -220,19 +218,27 @@ def write_csv(table: pd.DataFrame, path: Path) -> None:
 
 
 def write_table(
-    table: pd.DataFrame, formatted: pd.DataFrame, stem: Path, notes: Sequence[str] = ()
+    table: pd.DataFrame,
+    formatted: pd.DataFrame,
+    stem: Path,
+    notes: Sequence[str] = (),
+    bold: pd.DataFrame | None = None,
 ) -> None:
     """Write `table` with full precision as .csv, and `formatted` as .md and .tex.
 
-    With several rows, the .tex file omits constant columns and lists them in a comment.
+    With several rows, the .tex file omits constant columns and lists them in a comment. `bold` says
+    which cells of `formatted` are bold.
     """
     write_csv(table, stem.with_suffix(".csv"))
-    stem.with_suffix(".md").write_text(to_markdown(formatted, notes=notes), encoding="utf-8")
+    notes = [*explain_daggers(formatted), *notes]
+    stem.with_suffix(".md").write_text(to_markdown(formatted, bold, notes), encoding="utf-8")
+    values = formatted.map(lambda text: split_mark(text)[0])
     constant = [
-        str(key) for key, texts in formatted.items() if len(formatted) > 1 and texts.nunique() == 1
+        str(key) for key, texts in values.items() if len(values) > 1 and texts.nunique() == 1
     ]
     left_out = [f"The same in all rows, and left out: {', '.join(constant)}"] * bool(constant)
-    text = to_latex_comments([*left_out, *notes]) + to_latex(formatted.drop(columns=constant))
+    bold = None if bold is None else bold.drop(columns=constant)
+    text = to_latex_comments([*left_out, *notes]) + to_latex(formatted.drop(columns=constant), bold)
     stem.with_suffix(".tex").write_text(text, encoding="utf-8")
 
 

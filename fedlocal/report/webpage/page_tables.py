@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pandas as pd
 
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
-from fedlocal.report.analysis.comparison_keys import ComparisonKeys, split_comparison_keys
 from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.target import (
@@ -16,7 +15,6 @@ from fedlocal.report.analysis.target import (
     tabulate_target_costs,
 )
 from fedlocal.report.figures.heat_maps import HeatMap, build_heat_maps, choose_color_map
-from fedlocal.report.overrides import list_varied_keys
 from fedlocal.report.printing import (
     METRIC_LABELS,
     DisplayNames,
@@ -24,8 +22,11 @@ from fedlocal.report.printing import (
     get_metric_label,
 )
 from fedlocal.report.report import Report
-from fedlocal.report.tabular.paper_table import UNITS
-from fedlocal.report.tabular.ranking import mark_means
+from fedlocal.report.tabular.ranked_tables import (
+    mark_target_costs,
+    rank_final_metrics,
+    split_report_keys,
+)
 from fedlocal.report.tabular.tables import (
     RESULT_COLUMNS,
     STD_SUFFIX,
@@ -48,7 +49,6 @@ MEGABYTE_HEADINGS = {
 }
 # For each fraction, cost tables show the best accuracy that this fraction of the groups reach.
 GROUP_FRACTIONS = (0.25, 0.5, 0.75, 1.0)
-_UNRANKED_COLUMNS = ("round", "local_steps", "tokens", "wall_seconds")
 
 
 class TargetCostTables(NamedTuple):
@@ -75,16 +75,10 @@ def render_group_table(report: Report, omitted_columns: list[str]) -> str:
     names = report.figure_options.names
     groups = report.displayed_groups
     rows = [group.settings for group in groups]
-    keys = _split_report_keys(report, rows)
+    keys = split_report_keys(report, rows)
     blocks = keys.group_by_condition(rows)
     texts = _format_results(_tabulate_displayed_groups(report), omitted_columns, names)
-    is_bold = texts.map(lambda _: False)
-    finals = FinalResults(groups)
-    for metric in {*texts} & {*finals.metrics} - {*_UNRANKED_COLUMNS}:
-        samples = finals.summarize_metric(metric)
-        direction = get_metric_direction(metric, groups)
-        marked = mark_means([*texts[metric]], samples, blocks, direction, metric in UNITS)
-        texts[metric], is_bold[metric] = marked
+    texts, is_bold = rank_final_metrics(texts, groups, blocks)
     order = [row for block in blocks for row in block]
     columns = sorted(map(str, texts), key=lambda key: key not in keys.conditions)
     texts = texts.loc[order, columns].reset_index(drop=True)
@@ -102,14 +96,8 @@ def render_run_table(report: Report, omitted_columns: list[str]) -> str:
     """Render each run's settings, except `omitted_columns`, and its final results as HTML."""
     names = report.figure_options.names
     texts = _format_results(report.run_table, omitted_columns, names)
-    texts = mark_grown_losses(texts, [[run] for run in report.runs])
+    texts = mark_grown_losses(texts, report.runs)
     return _style_table(texts, _list_result_headings(texts, names), "runs").to_html()
-
-
-def _split_report_keys(report: Report, rows: list[dict[str, str]]) -> ComparisonKeys:
-    """Return the keys of the methods and of the conditions in these rows of settings."""
-    compared = [key for key in report.figure_options.compared if key in list_varied_keys(rows)]
-    return split_comparison_keys(rows, compared)
 
 
 def _tabulate_displayed_groups(report: Report) -> pd.DataFrame:
@@ -186,10 +174,6 @@ def render_cost_to_target_tables(report: Report) -> TargetCostTables | None:
     named = names.relabel_groups(report.groups)
     labels = [named[row].label for row in order]
     groups = [report.groups[row] for row in order]
-    rows = [group.settings for group in groups]
-    # Different values of H are compared here, too.
-    conditions = [key for key in _split_report_keys(report, rows).conditions if key != "H"]
-    blocks = ComparisonKeys([], conditions).group_by_condition(rows)
 
     def render_costs(cost: str) -> str:
         """Render the table of one cost, such as bytes, with a ranked column for each accuracy."""
@@ -198,12 +182,8 @@ def render_cost_to_target_tables(report: Report) -> TargetCostTables | None:
         for level, costs in rows_by_level.items():
             cells = _format_costs_to_target([costs[row] for row in order], cost)
             finals = FinalResults(groups, level)
-            # Without its text, a missed target does not make the only remaining cost bold.
-            samples = [
-                finals.summarize_cost_to_target(one, cost)._replace(text="") for one in groups
-            ]
             heading = names.format_metric_value(metric, level)
-            texts[heading], is_bold[heading] = mark_means(cells, samples, blocks, -1, is_cost=True)
+            texts[heading], is_bold[heading] = mark_target_costs(report, cells, finals, cost)
         return _render_with_bold(_style_table(texts, list(texts), f"cost_{cost}"), is_bold)
 
     return TargetCostTables(
