@@ -1,10 +1,11 @@
 """Errors of a fitted clock on the runs of `clock_cases.py`, which the fit has not seen.
 
-    uv run python benchmarks/fitted_clock.py distributed|deployed FOLDER [--only fit|unseen]
+    uv run python benchmarks/fitted_clock.py distributed|latency|deployed FOLDER [--only fit|unseen]
 
-Run it as root on an idle Linux machine. Two ranks, or two sites and their server, share the
-loopback of a new network namespace, whose rate is limited. Each has one client, which trains an MLP
-784-1024-10 on batches of 128 random inputs. FOLDER keeps the runs and the clock.
+Needs an idle machine with the requirements of `links.py`. Two ranks share a limited loopback, or
+with `latency` have a delayed link. In a deployment, only the traffic between the two sites and
+their server is limited. Each rank or site has one client, which trains an MLP 784-1024-10 on
+batches of 128 random inputs. FOLDER keeps the runs and the clock; use one for each setup.
 """
 
 import argparse
@@ -19,8 +20,15 @@ from time import perf_counter
 
 import numpy as np
 
-from benchmarks.clock_cases import COMPARED_ROUNDS, FITTED_MBIT, UNSEEN, Case
-from benchmarks.links import limit_link, run_in_namespace
+from benchmarks.clock_cases import (
+    COMPARED_ROUNDS,
+    FITTED_MBIT,
+    LATENCY_MBIT,
+    ROUND_TRIP_MS,
+    UNSEEN,
+    Case,
+)
+from benchmarks.links import DelayedLink, Link, Loopback, limit_link, limit_port, run_in_namespace
 
 FITTED = {
     "distributed": (
@@ -37,8 +45,14 @@ FITTED = {
         Case("strategy=fedavg H=2 uplink=topk"),
     ),
 }
-FITTED_ROUNDS = {"distributed": 15, "deployed": 8}
-# The ends of the rounds on rank 0. Unlike wall_seconds, they include waits between the rounds.
+FITTED["latency"] = tuple(case._replace(mbit=LATENCY_MBIT) for case in FITTED["distributed"])
+FITTED_ROUNDS = {"distributed": 15, "latency": 15, "deployed": 8}
+LINKS = {
+    "distributed": Loopback(FITTED_MBIT),
+    "latency": DelayedLink(LATENCY_MBIT, ROUND_TRIP_MS),
+    "deployed": Loopback(),
+}
+# The ends of the rounds on rank 0, measured independently of the wall_seconds that the fit reads.
 STOPWATCH = "stopwatch.json"
 COMMON = (
     "dataset=npz partition=iid K=2 model.hidden=[1024] batch_size=128 lr=0.01 device=cpu"
@@ -46,11 +60,11 @@ COMMON = (
 )
 
 
-def list_runs(runtime: str, folder: Path, only: str | None) -> dict[Path, Case]:
+def list_runs(setup: str, folder: Path, only: str | None) -> dict[Path, Case]:
     """Return the folder and the complete case of each run."""
     parts = {
-        "fit": (FITTED[runtime], FITTED_ROUNDS[runtime]),
-        "unseen": (UNSEEN[runtime], COMPARED_ROUNDS.stop),
+        "fit": (FITTED[setup], FITTED_ROUNDS[setup]),
+        "unseen": (UNSEEN[setup], COMPARED_ROUNDS.stop),
     }
     common = f"{COMMON} dataset.path={folder / 'data.npz'}"
     return {
@@ -61,7 +75,7 @@ def list_runs(runtime: str, folder: Path, only: str | None) -> dict[Path, Case]:
     }
 
 
-def run_on_ranks(runs: dict[Path, Case]) -> None:
+def run_on_ranks(runs: dict[Path, Case], link: Link) -> None:
     """Take part in all runs as one rank."""
     from fedlocal.config.build import build
     from fedlocal.config.compose import build_run_metadata, compose
@@ -75,10 +89,10 @@ def run_on_ranks(runs: dict[Path, Case]) -> None:
     for folder, case in runs.items():
         composed = compose(f"runtime=distributed {case.overrides}")
         job = build(composed.cfg)
+        limit_link(case.mbit, link.device)
         if int(os.environ["RANK"]):
             run_follower_rank(job)
             continue
-        limit_link(case.mbit)
         folder.mkdir(parents=True, exist_ok=True)
         ends = []
         job.trackers.append(Stopwatch())
@@ -96,41 +110,45 @@ def run_at_sites(runs: dict[Path, Case]) -> None:
     # A worker's socket needs a short path.
     with TemporaryDirectory(prefix="fc") as place:
         workers = [{"worker": f"{place}/w{site}"} for site in range(2)]
-        config = dict.fromkeys(("overrides", "folder", "sweep"), "")
+        config = {"overrides": "", "folder": "", "sweep": ""}
         app = write_app(Path(place, "app"), "fedlocal", SERVER_APP, CLIENT_APP, config)
         with LocalDeployment(Path(place, "d"), 2, workers) as deployment:
+            port = int(deployment.address.rpartition(":")[2])
             for folder, case in runs.items():
                 if (folder / "summary.json").exists():
                     continue
-                limit_link(case.mbit)
                 settings = {"overrides": case.overrides, "folder": str(folder)}
-                for line in deployment.run(app, settings):
-                    print(line[:100], file=sys.stderr)
+                with limit_port(case.mbit, port):
+                    for line in deployment.run(app, settings):
+                        print(line[:100], file=sys.stderr)
 
 
-def launch(runtime: str, folder: Path) -> None:
+def launch(setup: str, folder: Path) -> None:
     """Write the data, and start this script again in a new network namespace."""
     folder.mkdir(parents=True, exist_ok=True)
     rng = np.random.default_rng(0)
     x = rng.standard_normal((4096, 784), dtype=np.float32)
     y = rng.integers(10, size=len(x))
     np.savez(folder / "data.npz", x_train=x, y_train=y, x_test=x[:100], y_test=y[:100])
-    run_in_namespace(__file__, has_ranks=runtime == "distributed")
+    run_in_namespace(__file__, has_ranks=setup != "deployed", link=LINKS[setup])
 
 
-def print_errors(runtime: str, folder: Path) -> None:
+def print_errors(setup: str, folder: Path) -> None:
     """Print the measured and the predicted mean round of each unseen case."""
     from fedlocal.report.analysis.retimed import retime_runs
     from fedlocal.report.runs import read_runs
 
     path = folder / "clock.json"
+    fitted_mbit = FITTED[setup][0].mbit
+    # A clock's bandwidth is the total of both directions.
+    directions = 2 if isinstance(LINKS[setup], DelayedLink) else 1
     errors = []
     print("\n| case | Mbit/s | measured | predicted | error |\n|---|---:|---:|---:|---:|")
-    for case, run in zip(UNSEEN[runtime], read_runs([folder / "unseen"]), strict=True):
-        bandwidth = None if case.mbit == FITTED_MBIT else case.mbit * 1e6 / 8
+    for case, run in zip(UNSEEN[setup], read_runs([folder / "unseen"]), strict=True):
+        bandwidth = None if case.mbit == fitted_mbit else directions * case.mbit * 1e6 / 8
         (retimed,) = retime_runs([run], {"path": str(path), "bandwidth_bytes": bandwidth}).runs
         file = run.folder / STOPWATCH
-        ends = json.loads(file.read_text()) if runtime == "distributed" else run.history
+        ends = json.loads(file.read_text()) if setup != "deployed" else run.history
         measured = average_rounds(ends, "wall_seconds")
         predicted = average_rounds(retimed.history, "sim_seconds")
         errors.append(100 * (predicted / measured - 1))
@@ -147,21 +165,23 @@ def average_rounds(history: list[dict[str, float]], column: str) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("runtime", choices=UNSEEN)
+    parser.add_argument("setup", choices=UNSEEN)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--only", choices=("fit", "unseen"))
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     folder = options.folder.absolute()
     if options.inside:
-        run = run_on_ranks if options.runtime == "distributed" else run_at_sites
-        return run(list_runs(options.runtime, folder, options.only))
-    launch(options.runtime, folder)
+        runs = list_runs(options.setup, folder, options.only)
+        if options.setup == "deployed":
+            return run_at_sites(runs)
+        return run_on_ranks(runs, LINKS[options.setup])
+    launch(options.setup, folder)
     from fedlocal.cli.clock import main as fit
 
     fit([str(folder / "fit"), "--out", str(folder / "clock.json")])
     if options.only != "fit":
-        print_errors(options.runtime, folder)
+        print_errors(options.setup, folder)
 
 
 if __name__ == "__main__":

@@ -2,32 +2,25 @@
 
     sudo uv run python benchmarks/link_rounds.py [METHOD ...] [--mbit 190] [--against CHECKOUT]
 
-Needs Linux, root, `ip` and `tc`. Both directions share the loopback of a new network namespace.
+`links.py` lists the requirements. Both directions share the rate; with `--round-trip`, each has it.
 Clients train a perceptron with one hidden layer on random data, without evaluations. A cell is the
 median over turns of the median round; with `--against`, the two checkouts take turns.
 """
 
 import argparse
 import json
-import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import numpy as np
 
+# Not `benchmarks.links`, which a rank would import from the other checkout.
+from links import ROOT, DelayedLink, Host, Loopback, emulate_link, read_time_and_bytes
+
 METHODS = ("local_sgd", "vrl_sgd", "double_compression", "cocod_sgd", "overlap_local_sgd")
-ROOT = Path(__file__).resolve().parents[1]
-# The variable that tells a process of this program its role: "namespace" or "rank".
-ROLE = "LINK_ROUNDS_ROLE"
-
-
-def read_time_and_bytes() -> tuple[float, int]:
-    counters = Path("/proc/net/dev").read_text().partition("lo:")[2]
-    return time.perf_counter(), int(counters.split()[0])
 
 
 def measure_round(method: str, shape: str) -> list[float]:
@@ -59,18 +52,16 @@ def measure_round(method: str, shape: str) -> list[float]:
 
 
 @contextmanager
-def start_ranks(checkout: Path, port: int) -> Iterator[Callable[[str, str], list[float]]]:
+def start_ranks(
+    hosts: list[Host], checkout: Path, port: int
+) -> Iterator[Callable[[str, str], list[float]]]:
     """Start two ranks that stay between cases, and return their `measure_round`."""
-    shared = os.environ | {ROLE: "rank", "PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
-    shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "GLOO_SOCKET_IFNAME": "lo"}
 
     def start(rank: int) -> subprocess.Popen[str]:
-        return subprocess.Popen(
-            [sys.executable, __file__],
-            env=shared | {"RANK": str(rank), "WORLD_SIZE": "2"},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL if rank else subprocess.PIPE,
-            text=True,
+        output = subprocess.DEVNULL if rank else subprocess.PIPE
+        arguments = [__file__, "--inside"]
+        return hosts[rank].start_rank(
+            arguments, checkout, port, stdin=subprocess.PIPE, stdout=output
         )
 
     def measure(method: str, shape: str) -> list[float]:
@@ -88,9 +79,11 @@ def print_table(options: argparse.Namespace) -> None:
     columns = ["method", "shape", "ms", "MB"]
     columns += ["other ms", "other MB", "ratio"] if options.against else []
     print(f"| {' | '.join(columns)} |\n{'|---' * len(columns)}|")
-    with ExitStack() as stack:
+    delay = options.round_trip
+    link = DelayedLink(options.mbit, delay) if delay else Loopback(options.mbit)
+    with emulate_link(link) as hosts, ExitStack() as stack:
         programs = [
-            stack.enter_context(start_ranks(checkout, port))
+            stack.enter_context(start_ranks(hosts, checkout, port))
             for port, checkout in enumerate(checkouts, 29500)
         ]
         for shape in options.shapes:
@@ -110,6 +103,7 @@ def main() -> None:
     )
     parser.add_argument("methods", nargs="*", default=METHODS)
     parser.add_argument("--mbit", type=int, help="limit of the link; by default it has none")
+    parser.add_argument("--round-trip", type=float, metavar="MS", help="latency of the link")
     parser.add_argument("--against", type=Path, help="another checkout, which runs as well")
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument(
@@ -118,21 +112,12 @@ def main() -> None:
         default=["1:1024:32:128:7"],
         metavar="CLIENTS_PER_RANK:WIDTH:H:BATCH_SIZE:ROUNDS",
     )
+    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    role = os.environ.get(ROLE)
-    if role == "rank":
-        for case in sys.stdin:
-            print(json.dumps(measure_round(*case.split())), flush=True)
-    elif role == "namespace":
-        print_table(options)
-    else:
-        setup = "ip link set lo up mtu 9000"
-        if options.mbit:
-            setup += (
-                f" && tc qdisc add dev lo root tbf rate {options.mbit}mbit burst 64kb latency 2s"
-            )
-        command = ["unshare", "-n", "sh", "-c", f'{setup} && exec "$@"', "sh", sys.executable]
-        sys.exit(subprocess.call([*command, *sys.argv], env=os.environ | {ROLE: "namespace"}))
+    if not options.inside:
+        return print_table(options)
+    for case in sys.stdin:
+        print(json.dumps(measure_round(*case.split())), flush=True)
 
 
 if __name__ == "__main__":

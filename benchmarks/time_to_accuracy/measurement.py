@@ -1,26 +1,27 @@
-"""Tune each method, and time its best trial. Both ranks run all of this together."""
+"""Tune each method, and time its best trial."""
 
 import json
-import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import product
 from math import inf, isclose
 from pathlib import Path
+from statistics import median
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch.distributed as dist
 
-from benchmarks.links import limit_link
 from benchmarks.time_to_accuracy.protocol import (
-    LINKS,
-    PARTITIONS,
+    PROBE_LR,
     SEEDS,
+    TIMED_ROUNDS,
+    TIMED_STEPS,
     TORCH_TRIALS,
     TRIALS,
     TUNING_SEED,
+    WARM_UP_ROUNDS,
 )
 from benchmarks.time_to_accuracy.task import Arrival, Data, Timing, Training
 from benchmarks.time_to_accuracy.with_fedlocal import FedlocalTraining, fit_clock
@@ -37,67 +38,88 @@ class Case(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A final run; `timing` is None if it did not reach the target."""
+    """A final run; `steps` and `timing` are None if it did not reach the target."""
 
     case: Case
-    link: str
-    timing: Timing | None
+    steps: int | None = None
+    timing: Timing | None = None
 
 
 class Benchmark:
-    """The measurements, which a folder keeps so that an interrupted benchmark continues."""
+    """The measurements for one link, which a folder keeps so that none is made twice.
 
-    def __init__(self, data: Data, folder: Path) -> None:
+    Both ranks run the four public methods together, in their order here. Those that find steps may
+    run on any link. Afterward, a single process can read the result of `time_final_runs`.
+    """
+
+    def __init__(self, data: Data, folder: Path, link: str, partitions: Sequence[str]) -> None:
         self._data = data
-        self._folder = folder
+        self._link = link
+        self._rows = [*product(partitions, TRIALS)]
+        self._clock = folder / f"{link}.json"
         self._file = folder / "measurements.jsonl"
         lines = self._file.read_text().splitlines() if self._file.exists() else []
         self._known = dict(map(json.loads, lines))
+        self._warm_methods: set[str] = set()
 
-    def run(self) -> Iterator[Outcome]:
-        """Yield all final runs. The methods take turns, so a slow minute hits only one seed."""
-        # The first call of each library imports much of it.
-        for method in ("local_sgd", "DDP with PowerSGD"):
-            self._create_training(Case("IID", method, TRIALS[method][0], 0)).time_steps(64)
-        cells = [*product(PARTITIONS, LINKS, TRIALS)]
-        chosen = [self._choose_trial(*cell) for cell in cells]
-        for link in LINKS:
-            with _emulate_link(link):
-                fit = partial(fit_clock, self._data.clients["IID"], self._folder / f"{link}.json")
-                self._compute_once(f"clock {link}", fit)
-        for seed in SEEDS:
-            for (partition, link, method), trial in zip(cells, chosen, strict=True):
-                case = Case(partition, method, trial, seed)
-                clock = self._folder / f"{link}.json"
-                yield Outcome(case, link, self._time_case(case, link, clock))
+    def find_trial_steps(self) -> None:
+        """Train all trials to the target."""
+        for row in self._rows:
+            for case in _list_trials(*row):
+                self._find_arrival(case)
 
-    def _choose_trial(self, partition: str, link: str, method: str) -> dict[str, Any]:
-        """Return the best trial, by its time on the fast link plus that of its bytes on `link`.
+    def choose_final_runs(self) -> list[Case]:
+        """Return each method's fastest trial, or its first if none arrives, with each seed.
 
-        If no trial reaches the target, this is the first one.
+        The methods take turns, so a slow minute hits only one seed.
         """
+        chosen = [min(_list_trials(*row), key=self._estimate_seconds) for row in self._rows]
+        return [case._replace(seed=seed) for seed in SEEDS for case in chosen]
 
-        def estimate_seconds(trial: dict[str, Any]) -> float:
-            timing = self._time_case(Case(partition, method, trial, TUNING_SEED), "fast")
-            if timing is None:
-                return inf
-            return timing.seconds + 8e-6 * timing.nbytes / (LINKS[link] or inf)
+    def find_final_steps(self) -> None:
+        """Train the final runs to the target."""
+        for case in self.choose_final_runs():
+            self._find_arrival(case)
 
-        return min(TRIALS[method], key=estimate_seconds)
+    def time_final_runs(self) -> list[Outcome]:
+        """Fit a clock, and repeat the final runs without evaluations."""
+        fit = partial(fit_clock, self._data.clients["IID"], self._clock)
+        self._compute_once(f"clock {self._link}", fit)
+        return [self._find_outcome(case) for case in self.choose_final_runs()]
 
-    def _time_case(self, case: Case, link: str, clock: Path | None = None) -> Timing | None:
-        training = self._create_training(case, clock)
+    def _find_arrival(self, case: Case) -> Arrival | None:
         held_out = self._data.validation if case.seed == TUNING_SEED else self._data.test
-        found = self._compute_once(f"steps {case}", partial(training.train_to_target, held_out))
-        if found is None:
-            return None
-        arrival = Arrival(*found)
-        with _emulate_link(link):
-            time_steps = partial(training.time_steps, arrival.steps)
-            timing = Timing(*self._compute_once(f"{link} {case}", time_steps))
+        train = partial(self._create_training(case).train_to_target, held_out)
+        found = self._compute_once(f"steps {case}", train)
+        return None if found is None else Arrival(*found)
+
+    def _estimate_seconds(self, case: Case) -> float:
+        arrival = self._find_arrival(case)
+        if arrival is None:
+            return inf
+        # All learning rates and partitions share one measurement.
+        probe = case._replace(partition="IID", trial=case.trial | {"lr": PROBE_LR})
+        measure = partial(_measure_step_seconds, self._create_training(probe))
+        return arrival.steps * self._compute_once(f"step seconds {self._link} {probe}", measure)
+
+    def _find_outcome(self, case: Case) -> Outcome:
+        arrival = self._find_arrival(case)
+        if arrival is None:
+            return Outcome(case)
+        time_case = partial(self._time_case, case, arrival.steps)
+        timing = Timing(*self._compute_once(f"timing {self._link} {case}", time_case))
         if not isclose(timing.loss, arrival.loss, rel_tol=1e-5):
             raise RuntimeError(f"the timed run differs from the evaluated one: {case}")
-        return timing
+        return Outcome(case, arrival.steps, timing)
+
+    def _time_case(self, case: Case, steps: int) -> Timing:
+        training = self._create_training(case, self._clock)
+        if case.method not in self._warm_methods:
+            # The first call imports much of its library.
+            training.time_rounds(WARM_UP_ROUNDS)
+            self._warm_methods.add(case.method)
+        dist.barrier()
+        return training.time_rounds(steps // training.period)
 
     def _create_training(self, case: Case, clock: Path | None = None) -> Training:
         clients = self._data.clients[case.partition]
@@ -112,19 +134,18 @@ class Benchmark:
             dist.broadcast_object_list(values)
             self._known[key] = values[0]
             if dist.get_rank() == 0:
-                print(key, *values, file=sys.stderr)
+                print(key, file=sys.stderr)
                 with self._file.open("a") as file:
-                    print(json.dumps([key, *values]), file=file)
+                    file.write(json.dumps([key, *values]) + "\n")
         return self._known[key]
 
 
-@contextmanager
-def _emulate_link(link: str) -> Iterator[None]:
-    mbit = LINKS[link] if dist.get_rank() == 0 else None
-    if mbit:
-        limit_link(mbit)
-    dist.barrier()
-    yield
-    dist.barrier()
-    if mbit:
-        subprocess.run(["tc", "qdisc", "del", "dev", "lo", "root"], check=True)
+def _list_trials(partition: str, method: str) -> list[Case]:
+    return [Case(partition, method, trial, TUNING_SEED) for trial in TRIALS[method]]
+
+
+def _measure_step_seconds(training: Training) -> float:
+    """Return the median time of a round after the warm-up, divided by its steps."""
+    rounds = max(TIMED_ROUNDS, TIMED_STEPS // training.period)
+    ends = training.time_rounds(WARM_UP_ROUNDS + rounds).round_ends
+    return median(np.diff(ends)[-rounds:].tolist()) / training.period

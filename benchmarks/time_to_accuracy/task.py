@@ -32,7 +32,7 @@ class Timing(NamedTuple):
     """A run without evaluations, from the creation of its model to the end of its last round.
 
     Attributes:
-        seconds: Its duration.
+        round_ends: Seconds until the end of each round.
         nbytes: Bytes on the link.
         loss: The last training loss.
         predicted: Seconds on a fitted clock, if there is one.
@@ -40,11 +40,16 @@ class Timing(NamedTuple):
             time beyond its prediction.
     """
 
-    seconds: float
+    round_ends: list[float]
     nbytes: int
     loss: float
     predicted: float | None = None
     start: float | None = None
+
+    @property
+    def seconds(self) -> float:
+        """The duration of the run."""
+        return self.round_ends[-1]
 
 
 @dataclass
@@ -57,9 +62,14 @@ class Training(ABC):
     seed: int
 
     @property
+    def period(self) -> int:
+        """Steps of a round."""
+        return self.trial.get("period", 1)
+
+    @property
     def evaluation_steps(self) -> int:
         """Steps between two evaluations."""
-        return max(EVALUATION_STEPS, self.trial.get("period", 1))
+        return max(EVALUATION_STEPS, self.period)
 
     def create_model(self) -> nn.Module:
         """Return the initial model of this seed."""
@@ -71,7 +81,7 @@ class Training(ABC):
         """Train with evaluations; return None if the target is not reached."""
 
     @abstractmethod
-    def time_steps(self, steps: int) -> Timing:
+    def time_rounds(self, rounds: int) -> Timing:
         """Train again from the start, without evaluations."""
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from itertools import islice
+from time import perf_counter
 
 import torch
 import torch.distributed as dist
@@ -11,7 +12,7 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.link_rounds import read_time_and_bytes
+from benchmarks.links import read_time_and_bytes
 from benchmarks.time_to_accuracy.protocol import (
     BATCH_SIZE,
     MAX_STEPS,
@@ -36,11 +37,14 @@ class TorchTraining(Training):
                 return Arrival(step, float(loss))
         return None
 
-    def time_steps(self, steps: int) -> Timing:
+    def time_rounds(self, rounds: int) -> Timing:
         start, bytes_before = read_time_and_bytes()
-        *_, loss = islice(self._take_steps(self.create_model()), steps)
-        end, bytes_after = read_time_and_bytes()
-        return Timing(end - start, bytes_after - bytes_before, float(loss))
+        losses = self._take_steps(self.create_model())
+        last_losses = islice(losses, self.period - 1, rounds * self.period, self.period)
+        marks = [(perf_counter() - start, loss) for loss in last_losses]
+        _, bytes_after = read_time_and_bytes()
+        _, loss = marks[-1]
+        return Timing([end for end, _ in marks], bytes_after - bytes_before, float(loss))
 
     def _take_steps(self, model: nn.Module) -> Iterator[Tensor]:
         """Train without end, and yield the loss of each step."""
@@ -69,6 +73,6 @@ class TorchTraining(Training):
             )
             parallel.register_comm_hook(state, post_localSGD_hook.post_localSGD_hook)
             # Steps count from 0, so the models are averaged just before each evaluation.
-            averager = PeriodicModelAverager(self.trial["period"], self.trial["period"] - 1)
+            averager = PeriodicModelAverager(self.period, self.period - 1)
             return PostLocalSGDOptimizer(optimizer, averager)
         return optimizer
