@@ -8,8 +8,9 @@ from time import monotonic
 from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
+from fedlocal.flower.polling import choose_poll_interval
 from fedlocal.flower.sites import PayloadCount
-from fedlocal.flower.transport import choose_poll_interval, count_payload_bytes, unwrap_reply
+from fedlocal.flower.transport import MIN_POLL_SECONDS, count_payload_bytes, unwrap_reply
 
 # Seconds for which a poll waits for its download, which then continues in the background.
 _DOWNLOAD_SECONDS = 0.5
@@ -18,8 +19,8 @@ _DOWNLOAD_SECONDS = 0.5
 class PendingReply:
     """Sends one message to a node on construction, and lets the server poll for the reply.
 
-    Flower's download of a reply lasts as long as the node's upload, which may stall. Each poll
-    therefore has its own thread.
+    Each poll has its own thread, because a download may take long. Without `patch_reply_download`,
+    it lasts as long as the node's upload, which may stall.
 
     Attributes:
         node: Flower's id of the node.
@@ -48,9 +49,11 @@ class PendingReply:
         waited = monotonic() - self._sent_at
         is_late = waited >= self._timeout
         if self._download is None and (is_late or monotonic() >= self._next_poll):
-            self._next_poll = monotonic() + choose_poll_interval(waited)
+            began = monotonic()
             self._download = self._start_download()
             wait([self._download], _DOWNLOAD_SECONDS)
+            pause = choose_poll_interval(waited, MIN_POLL_SECONDS, monotonic() - began)
+            self._next_poll = monotonic() + pause
         if self._download is not None and self._download.done():
             messages = self._download.result()
             self._download = None

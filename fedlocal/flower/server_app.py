@@ -3,7 +3,8 @@
 import logging
 import os
 import shlex
-from contextlib import chdir, suppress
+from collections.abc import Iterator
+from contextlib import chdir, contextmanager, nullcontext, suppress
 from pathlib import Path
 from time import strftime
 
@@ -14,10 +15,12 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARKER_VARIABLE
 from fedlocal.flower.event_log import record_warnings_and_errors
 from fedlocal.flower.message_memory import start_garbage_collector_thread
+from fedlocal.flower.optional_patches import skip_patch_if_target_is_gone
 from fedlocal.flower.server.server_run import RunLocation, run_job_on_flower
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.legacy_recipes import substitute_legacy_recipes
+from fedlocal.jobs.run import FolderUnwritable, describe_unwritable_folder
 from fedlocal.jobs.start_version import record_sweep_start_version
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_warnings import collect_warnings, has_output_handler
@@ -37,6 +40,7 @@ def main(grid: Grid, context: Context) -> None:
     if MARKER_VARIABLE in os.environ:
         start_garbage_collector_thread()
     logging.getLogger("flwr").addFilter(_shorten_known_errors)
+    _patch_deployed_grid(grid)
     try:
         # Relative paths are those of the operator's command.
         with chdir(str(context.run_config.get("directory", "")) or "."):
@@ -46,6 +50,15 @@ def main(grid: Grid, context: Context) -> None:
         if type(error).__module__.partition(".")[0] not in ("flwr", "httpx"):
             raise
         raise ConnectionError(f"{SUPERLINK_FAILED}: {error}") from error
+
+
+def _patch_deployed_grid(grid: Grid) -> None:
+    """Keep Flower's grid from waiting for uploads; other grids need not import its modules."""
+    if type(grid).__module__.partition(".")[0] == "flwr":
+        with skip_patch_if_target_is_gone("stalled uploads"):
+            from fedlocal.flower.server.complete_replies import patch_reply_download
+
+            patch_reply_download(grid)
 
 
 def _run_configured_jobs(grid: Grid, config: UserConfig) -> None:
@@ -76,9 +89,23 @@ def _run_configured_jobs(grid: Grid, config: UserConfig) -> None:
         with (
             collect_warnings(collected, is_private=True),
             record_warnings_and_errors(None if location.is_simulated else job_folder),
+            nullcontext() if location.is_simulated else _explain_unwritable_folder(job_folder),
         ):
             if not run_job_on_flower(grid, line, location):
                 break
+
+
+@contextmanager
+def _explain_unwritable_folder(folder: Path) -> Iterator[None]:
+    """Report a full disk with the remedy of a deployment, where `fedlocal resume=` fails."""
+    try:
+        yield
+    except (FolderUnwritable, OSError) as error:
+        cause = error.__cause__ if isinstance(error, FolderUnwritable) else error
+        if not (problem := describe_unwritable_folder(folder, cause)):
+            raise
+        remedy = "Fix this, then repeat the command to continue from the last checkpoint"
+        raise ConfigError(f"{problem}. {remedy}") from cause
 
 
 def _install_log_handler() -> None:

@@ -60,7 +60,34 @@ class Site:
 
     def record_reply_time(self) -> None:
         """Record that the site has just answered."""
-        self.last_answer = datetime.now(UTC).isoformat(timespec="seconds")
+        self.last_answer = _format_current_time()
+
+
+@dataclass
+class SiteActivity:
+    """The progress of a run's sites for `fedlocal-deploy status`, by their names.
+
+    Attributes:
+        updates: The number of usable replies to training requests; None if the run began under a
+            version that did not count them.
+        open_since: The time of each unanswered request, in ISO format.
+    """
+
+    updates: dict[str, int] | None = field(default_factory=dict)
+    open_since: dict[str, str] = field(default_factory=dict)
+
+    def open_request(self, site: Site) -> None:
+        """Record that a request to the site is being sent."""
+        self.open_since[site.name] = _format_current_time()
+
+    def close_request(self, site: Site) -> None:
+        """Record that the run no longer waits for the site's reply."""
+        self.open_since.pop(site.name, None)
+
+    def count_update(self, site: Site) -> None:
+        """Record that the site has sent a usable update."""
+        if self.updates is not None:
+            self.updates[site.name] = self.updates.get(site.name, 0) + 1
 
 
 @dataclass
@@ -100,12 +127,19 @@ def has_default_names(sites: Sequence[Site]) -> bool:
     return all(site.name == str(partition) for partition, site in enumerate(sites))
 
 
-def save_sites(folder: Path, sites: Sequence[Site], traffic: PayloadCount | None = None) -> None:
-    """Write the sites, and the bytes exchanged with them, into a run's folder."""
+def save_sites(
+    folder: Path,
+    sites: Sequence[Site],
+    traffic: PayloadCount | None = None,
+    activity: SiteActivity | None = None,
+) -> None:
+    """Write the sites, the bytes exchanged with them and their activity into a run's folder."""
     content = {"format": FORMAT, "sites": [*map(asdict, sites)]}
     if traffic is not None:
         content["exchanged"] = asdict(traffic)
         del content["exchanged"]["is_reported"]
+    if activity is not None:
+        content["activity"] = asdict(activity)
     write_atomically(folder / SITES, json.dumps(content, indent=1) + "\n")
 
 
@@ -122,6 +156,22 @@ def load_sites(folder: Path) -> list[Site]:
         content = read_json(path)
         check_format_version(path, content["format"])
         return [Site(**site) for site in content["sites"]]
+
+
+def load_site_activity(folder: Path) -> SiteActivity:
+    """Read the sites' activity from sites.json in a run's folder.
+
+    Raises:
+        FileRefused: The file is damaged.
+    """
+    path = folder / SITES
+    with wrap_parse_errors(path, "the sites of a run"):
+        stored = read_json(path).get("activity") if path.exists() else None
+        if stored is None:
+            return SiteActivity(updates=None)
+        if (updates := stored["updates"]) is not None:
+            updates = {name: index(count) for name, count in dict(updates).items()}
+        return SiteActivity(updates, dict(stored["open_since"]))
 
 
 def load_payload_byte_counts(folder: Path, rounds_done: int) -> PayloadCount:
@@ -143,3 +193,7 @@ def load_payload_byte_counts(folder: Path, rounds_done: int) -> PayloadCount:
             training=index(stored.get("training", 0)),
             evaluation=index(stored.get("evaluation", 0)),
         )
+
+
+def _format_current_time() -> str:
+    return datetime.now(UTC).isoformat(timespec="seconds")

@@ -66,6 +66,18 @@ MAX_KEPT_CHECKPOINT_BYTES = 50_000_000
 UNWRITABLE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 
 
+class FolderUnwritable(ConfigError):
+    """A run's folder cannot be written. The error of the file system is its `__cause__`."""
+
+
+def describe_unwritable_folder(folder: Path, error: BaseException | None) -> str:
+    """Return why a run's folder cannot be written; "" if the error has another cause."""
+    if not isinstance(error, OSError) or (error.errno not in UNWRITABLE_ERRNOS and folder.exists()):
+        return ""
+    reason = os.strerror(error.errno or 0) if folder.exists() else "it has been removed"
+    return f"{folder} cannot be written: {reason}"
+
+
 def run_job(
     job: Job,
     folder: Path,
@@ -116,12 +128,11 @@ def _lock_run_folder(folder: Path) -> Iterator[None]:
     except (BlockingIOError, FileRefused, MethodError) as error:
         raise ConfigError(str(error)) from error
     except OSError as error:
-        if error.errno not in UNWRITABLE_ERRNOS and folder.exists():
+        if not (problem := describe_unwritable_folder(folder, error)):
             raise
-        reason = os.strerror(error.errno or 0) if folder.exists() else "it has been removed"
-        raise ConfigError(
-            f"{folder} cannot be written: {reason}. Fix this, then continue from the last"
-            f" checkpoint with fedlocal {shlex.quote(f'resume={folder}')}"
+        raise FolderUnwritable(
+            f"{problem}. Fix this, then continue from the last checkpoint with fedlocal"
+            f" {shlex.quote(f'resume={folder}')}"
         ) from error
 
 

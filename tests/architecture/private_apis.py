@@ -294,6 +294,37 @@ def downloaded():
     )
 
 
+def paced():
+    from flwr.supernode import start_client_internal as node
+
+    assert "time.sleep(3)" in inspect.getsource(node.start_client_internal)
+    assert "time.sleep(0.5)" in inspect.getsource(node._push_messages)
+    assert "initial_backoff" in inspect.signature(node.pull_objects).parameters
+
+
+def uploaded():
+    from flwr.supercore import constant
+    from flwr.supernode.fleet_http_client import FleetHttpClient
+
+    from fedlocal.flower.deploy.upload_timeouts import UPLOAD_SECONDS
+
+    assert "self._send(context)" in inspect.getsource(FleetHttpClient._unary_unary)
+    assert UPLOAD_SECONDS < constant.OBJECT_PUSH_SESSION_TTL_SECONDS
+    assert 2 * UPLOAD_SECONDS < constant.MAX_TIMESTAMP_DIFF_SECONDS
+
+
+def chunked():
+    assert '"FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE"' in (FLOWER / "common/constant.py").read_text()
+
+
+def held_back():
+    from flwr.superlink.grid import HttpGrid
+
+    source = inspect.getsource(HttpGrid.pull_messages)
+    for call in ("PullMessages", "PullObject", "ConfirmMessageReceived"):
+        assert f"self._runtime_client.{call}" in source
+
+
 def retried():
     from flwr.supernode import fleet_http_connection as connection
 
@@ -522,6 +553,10 @@ CHECKS = {
     "flwr.supernode.runtime.run_clientapp.pull_task_input": pulled,
     "flwr.supernode.start_client_internal._pull_and_store_message": downloaded,
     "flwr.supernode.fleet_http_connection.make_simple_http_retry_invoker": retried,
+    "flwr.supernode.start_client_internal.time": paced,
+    "flwr.supernode.fleet_http_client.FleetHttpClient": uploaded,
+    "FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE": chunked,
+    "flwr.superlink.grid.HttpGrid": held_back,
     "hydra.core.utils.run_job": launching,
     "hydra.core.utils.JobReturn": returned,
     "hydra._internal.core_plugins.basic_sweeper.BasicSweeper": sweeping,

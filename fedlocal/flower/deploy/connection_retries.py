@@ -6,9 +6,12 @@ parts of Flower (docs/decisions/0012-private-apis.md).
 """
 
 import ssl
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 import httpx
-from flwr.supercore.retry import RetryInvoker, make_simple_http_retry_invoker
+from flwr.supercore.retry import RetryInvoker
 from flwr.supernode import fleet_http_connection
 
 from fedlocal.flower.deploy.network_checks import CLOSED_CONNECTION, unwrap_os_error
@@ -19,12 +22,16 @@ def patch_connection_retries() -> None:
 
     Without the patch, Flower gives up if it connects through a port forwarder or an HTTP proxy.
     """
-    fleet_http_connection.make_simple_http_retry_invoker = _create_retry_invoker  # pyright: ignore[reportPrivateImportUsage]
+    connection: Any = fleet_http_connection
+    create = partial(_create_retry_invoker, connection.make_simple_http_retry_invoker)
+    # A missing attribute of the policy must fail here, where the patch can still be skipped.
+    create()
+    connection.make_simple_http_retry_invoker = create
 
 
-def _create_retry_invoker() -> RetryInvoker:
+def _create_retry_invoker(create_original: Callable[[], RetryInvoker]) -> RetryInvoker:
     """Return Flower's retry policy, extended to outages behind a port forwarder or a proxy."""
-    invoker = make_simple_http_retry_invoker()
+    invoker = create_original()
     flower_gives_up = invoker.should_giveup
     recoverable = invoker.recoverable_exceptions
     assert flower_gives_up is not None and isinstance(recoverable, tuple)

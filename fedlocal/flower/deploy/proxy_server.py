@@ -16,7 +16,7 @@ import ssl
 import sys
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
 from functools import partial
 from pathlib import Path
@@ -45,6 +45,9 @@ _ACTIVATION_BYTES = 4096
 # A node also exits at an internal error of the SuperLink, such as a locked database. Up to this
 # many consecutive errors of one kind of request are answered with "unavailable".
 MAX_ERRORS = 50
+# uvicorn counts a connection as idle once the answer is in its buffer. It closes an idle connection
+# after this time, and with TLS discards what a slow link has not taken 30 s later.
+_KEEP_ALIVE_SECONDS = 300
 
 # Hop-by-hop headers, and claims about the caller, which Flower's server trusts when they
 # come from loopback.
@@ -89,6 +92,7 @@ def main() -> None:
         # The proxy sees addresses as the socket has them, not as headers claim.
         proxy_headers=False,
         lifespan="off",
+        timeout_keep_alive=_KEEP_ALIVE_SECONDS,
         # The SuperLink logs every request.
         log_level="warning",
     )
@@ -254,11 +258,24 @@ async def _stream_response(response: httpx.Response, send: Send) -> None:
     """Stream the upstream response to the caller."""
     headers = _filter_headers(response.headers.raw)
     await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
-    # TLS delivers 16 kB at a time. Only a stream, such as a run's log, must pass without delay.
-    chunk_size = 1 << 20 if "content-length" in response.headers else None
-    async for part in response.aiter_raw(chunk_size):
+    async for part in _read_response_parts(response):
         await send({"type": "http.response.body", "body": part, "more_body": True})
     await send({"type": "http.response.body"})
+
+
+async def _read_response_parts(response: httpx.Response) -> AsyncIterator[bytes]:
+    """Yield a stream, such as a run's log, without delay; read any other body completely first.
+
+    The SuperLink would close its connection before a slow caller has taken a large body.
+    """
+    if "content-length" in response.headers:
+        # TLS delivers 16 kB at a time.
+        parts = deque([part async for part in response.aiter_raw(1 << 20)])
+        while parts:
+            yield parts.popleft()
+    else:
+        async for part in response.aiter_raw():
+            yield part
 
 
 async def _wait_for_disconnect(receive: Receive) -> None:

@@ -1,6 +1,7 @@
 """`fedlocal-deploy status`: the runs and the sites of a SuperLink."""
 
 import csv
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from math import isfinite
@@ -12,7 +13,7 @@ from fedlocal.flower.deploy.certificates import ssh_to_pem
 from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.running_service import find_superlink, format_restart_advice
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
-from fedlocal.flower.sites import load_sites
+from fedlocal.flower.sites import load_site_activity, load_sites
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN
 
@@ -43,6 +44,7 @@ def read_superlink_status(superlink_folder: Path, api: ControlApi) -> dict[str, 
     sites = [site for one in submissions for site in load_sites(Path(one.folder))]
     versions = {site.name: site.version for site in sites if site.version}
     last_answers = dict(sorted((site.name, site.last_answer) for site in sites))
+    updates, open_since = _read_site_activity(shown)
     keys = {
         key.stem: ssh_to_pem(key.read_bytes()).strip()
         for key in folders.list_public_key_files(superlink_folder)
@@ -59,6 +61,8 @@ def read_superlink_status(superlink_folder: Path, api: ControlApi) -> dict[str, 
                 "connected": keys.get(name) in (online or ()) if is_known else None,
                 "last_answer": last_answers.get(name) or None,
                 "version": versions.get(name),
+                "updates": None if updates is None else updates[name],
+                "request_open_since": None if online is None else open_since.get(name),
             }
             for name in folders.list_site_names(superlink_folder)
         ],
@@ -97,11 +101,33 @@ def format_superlink_status(status: dict[str, Any]) -> Iterator[str]:
         yield from (f"  {line}" for line in (", ".join(metrics), waiting, run["message"]) if line)
     words = {True: "yes", False: "no", None: "unknown"}
     rows = [
-        [one["name"], words[one["connected"]], one["last_answer"] or "never", one["version"] or "-"]
+        [
+            one["name"],
+            words[one["connected"]],
+            one["last_answer"] or "never",
+            one["version"] or "-",
+            "-" if one["updates"] is None else str(one["updates"]),
+            one["request_open_since"] or "-",
+        ]
         for one in status["sites"]
     ]
     yield ""
-    yield from _format_table([["site", "connected", "last answer", "version"], *rows])
+    header = ["site", "connected", "last answer", "version", "updates", "request open since"]
+    yield from _format_table([header, *rows])
+
+
+def _read_site_activity(runs: Sequence[Submission]) -> tuple[Counter[str] | None, dict[str, str]]:
+    """Return each site's updates in these runs, if any counts them, and its oldest open request."""
+    counts = []
+    requests = []
+    for run in runs:
+        activity = load_site_activity(Path(run.folder))
+        if activity.updates is not None:
+            counts.append(Counter(activity.updates))
+        if run.state == "running":
+            requests += activity.open_since.items()
+    updates = sum(counts, Counter[str]()) if counts else None
+    return updates, dict(sorted(requests, reverse=True))
 
 
 def _read_run_status(submission: Submission) -> dict[str, Any]:

@@ -25,9 +25,12 @@ CONNECTION = "fedlocal"
 DATABASE = "state.db"
 # Addresses to listen on that are also reachable through loopback.
 LISTEN_ADDRESSES = ("0.0.0.0", "127.0.0.1", "::")
-# Seconds between the ServerApp's polls for replies, and between the SuperExec's polls for runs. An
-# idle node asks for messages every 3 s, so more polls would save little time.
-_POLL_INTERVALS = {"FEDLOCAL_POLL_SECONDS": "1", "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "3"}
+# The ServerApp's shortest pause between polls for replies, and the SuperExec's pause between polls
+# for runs, in seconds.
+_POLL_INTERVALS = {"FEDLOCAL_POLL_SECONDS": "0.1", "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "3"}
+# A node uploads two chunks at once, and the SuperLink drops an upload after 180 s without a whole
+# chunk. At 0.5 Mbit/s, two chunks of 2 MiB take 67 s, and two of Flower's 5 MiB take 168 s.
+_UPLOAD_CHUNKS = {"FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE": str(2 << 20)}
 
 _HERE = Path(__file__).parent
 _SCRIPTS = Path(sysconfig.get_path("scripts"))
@@ -67,8 +70,7 @@ def build_superlink_program(
     command += ["--disable-runtime-dependency-installation"]
     command += ["--database", str(folder / DATABASE)]
     command += ["--host", "127.0.0.1", "--port", str(find_free_port())]
-    poll_intervals = {key: os.environ.get(key, default) for key, default in _POLL_INTERVALS.items()}
-    return Program(command, build_flower_env(get_flower_home(folder)) | poll_intervals)
+    return Program(command, build_flower_env(get_flower_home(folder)) | _read_env(_POLL_INTERVALS))
 
 
 def build_registration_program(
@@ -122,7 +124,7 @@ def build_supernode_program(
     command += ["--isolation", "process", "--launcher"]
     if load_site_allowlist(folder) is not None:
         command += [str(folder)]
-    return Program(command, build_flower_env(get_flower_home(folder)))
+    return Program(command, build_flower_env(get_flower_home(folder)) | _read_env(_UPLOAD_CHUNKS))
 
 
 def write_flower_connection_config(
@@ -175,7 +177,7 @@ def build_flower_env(home: Path) -> dict[str, str]:
     return {
         "FLWR_HOME": str(home),
         "PATH": f"{_SCRIPTS}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
-        **{key: os.environ.get(key, value) for key, value in NO_TELEMETRY_ENV.items()},
+        **_read_env(NO_TELEMETRY_ENV),
         **build_no_proxy_env(),
         **build_huge_pages_env(),
     }
@@ -201,6 +203,11 @@ def format_program(program: Program) -> str:
         if name.startswith("FLWR_"):
             words.append(f"{name}={shlex.quote(value)}")
     return f"{' '.join(words)} {shlex.join(program.command)}"
+
+
+def _read_env(defaults: Mapping[str, str]) -> dict[str, str]:
+    """Return the values of these environment variables, or their defaults if they are not set."""
+    return {key: os.environ.get(key, default) for key, default in defaults.items()}
 
 
 def _choose_loopback(listen_address: str) -> str:

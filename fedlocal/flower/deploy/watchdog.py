@@ -28,7 +28,9 @@ from pathlib import Path
 
 import psutil
 
+from fedlocal.flower.deploy.task_signal import signal_task
 from fedlocal.flower.message_memory import start_garbage_collector_thread
+from fedlocal.flower.optional_patches import skip_patch_if_target_is_gone
 
 _PROXY_FLAGS = ("--proxy", "--open-proxy")
 _LAUNCHER = "fedlocal.flower.deploy.allow.launcher"
@@ -51,12 +53,7 @@ def main() -> None:
         is_open = sys.argv.pop(1) == "--open-proxy"
         proxy = _start_proxy(sys.argv.pop(1), is_open, sys.argv[2:])
     sys.argv = sys.argv[1:]
-    if Path(sys.argv[0]).name == "flower-supernode":
-        from fedlocal.flower.deploy.connection_retries import patch_connection_retries
-        from fedlocal.flower.deploy.message_download import patch_message_download
-
-        patch_message_download()
-        patch_connection_retries()
+    launcher = None
     if "--launcher" in sys.argv:
         flag_index = sys.argv.index("--launcher")
         launcher = _start_client_app_launcher(sys.argv[:flag_index], *sys.argv[flag_index + 1 :])
@@ -64,6 +61,8 @@ def main() -> None:
         threading.Thread(target=_exit_when_launcher_exits, args=(launcher,), daemon=True).start()
     else:
         threading.Thread(target=_exit_when_any_helper_exits, args=(proxy,), daemon=True).start()
+    if Path(sys.argv[0]).name == "flower-supernode":
+        _patch_supernode(launcher)
     if _PARENT_PID_VARIABLE in os.environ:
         threading.Thread(target=_exit_with_parent, daemon=True).start()
     if "--database" in sys.argv:
@@ -79,6 +78,31 @@ def main() -> None:
         code = end.code
     # Threads may still run, but receive no more work.
     _exit(code if isinstance(code, int) else 1)
+
+
+def _patch_supernode(launcher: subprocess.Popen[bytes] | None) -> None:
+    """Apply each patch of Flower's SuperNode whose targets exist."""
+
+    def wake_launcher() -> None:
+        if launcher is not None and launcher.stdin is not None:
+            signal_task(launcher.stdin)
+
+    with skip_patch_if_target_is_gone("failed downloads"):
+        from fedlocal.flower.deploy.message_download import patch_message_download
+
+        patch_message_download()
+    with skip_patch_if_target_is_gone("outages behind a proxy"):
+        from fedlocal.flower.deploy.connection_retries import patch_connection_retries
+
+        patch_connection_retries()
+    with skip_patch_if_target_is_gone("slow uploads"):
+        from fedlocal.flower.deploy.upload_timeouts import patch_upload_timeouts
+
+        patch_upload_timeouts()
+    with skip_patch_if_target_is_gone("quick polls"):
+        from fedlocal.flower.deploy.node_polling import patch_node_polling
+
+        patch_node_polling(wake_launcher)
 
 
 def _create_database(path: Path) -> None:
@@ -119,7 +143,7 @@ def _start_client_app_launcher(flags: list[str], *folder: str) -> subprocess.Pop
     address = ":".join(flags[flags.index(flag) + 1] for flag in ("--host", "--port"))
     # -P: files in the working directory must not be importable.
     command = [sys.executable, "-P", "-m", _LAUNCHER]
-    return subprocess.Popen([*command, address, str(os.getpid()), *folder])
+    return subprocess.Popen([*command, address, str(os.getpid()), *folder], stdin=subprocess.PIPE)
 
 
 def _exit_when_launcher_exits(launcher: subprocess.Popen[bytes]) -> None:

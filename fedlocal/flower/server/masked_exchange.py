@@ -24,6 +24,7 @@ from fedlocal.flower.server.quorum import (
     send_requests_once,
 )
 from fedlocal.flower.server.round_requests import Request
+from fedlocal.flower.server.site_activity import count_update
 from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.run_warnings import get_logger
@@ -122,6 +123,7 @@ class MaskedExchange:
             ) is not None:
                 for total, part in zip(sums, parts, strict=True):
                     add(total, part)
+                count_update(self.registry, partition, requests[partition].plan)
         if len(self._offers) == len(requests) and sums[-1].any():
             log.warning("the masks do not cancel, so the sum is discarded")
             self._offers.clear()

@@ -1,7 +1,7 @@
 """Ask the sites for a part of a round until enough of them have given usable answers."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from time import monotonic
 from typing import Any, NamedTuple
 
@@ -28,6 +28,7 @@ from fedlocal.flower.server.round_requests import (
     decode_replies_and_plan_retries,
     decode_reply_values,
 )
+from fedlocal.flower.server.site_activity import count_update, track_open_requests
 from fedlocal.flower.server.site_registry import MAX_POLL_SECONDS, SiteRegistry
 from fedlocal.flower.sites import format_site_names
 from fedlocal.flower.transport import send_and_stream_replies
@@ -125,9 +126,7 @@ def request_until_quorum(
         refusals |= replies
         values |= processed.values
         reached = np.union1d(reached, processed.reached)
-        for partition in asked.keys() - processed.retries.keys():
-            answered.add(partition)
-            registry.sites[partition].record_reply_time()
+        answered |= asked.keys() - processed.retries.keys()
         # These sites gave a fixable cause, so they are retried even if enough others answered.
         retryable = {
             p
@@ -239,26 +238,13 @@ def send_requests_once(
         )
     if record is not None:
         record.charge(plans)
-    partitions = {registry.get_node_id(p): p for p in requests}
-    by_node = {
-        node: finalize_request(registry, p, serialized_requests[p])
-        for node, p in partitions.items()
-    }
-    names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
+    contents = {p: finalize_request(registry, p, serialized_requests[p]) for p in requests}
     group = str(next(iter(requests.values())).plan.round_index)
     replies = dict[int, RecordDict]()
     at_once = None if reader is None else reader.max_downloads
-    for node, content in send_and_stream_replies(
-        registry.grid,
-        message_type,
-        by_node,
-        group,
-        registry.timeout_seconds,
-        names,
-        at_once,
-        registry.exchanged,
+    for partition, content in _stream_site_replies(
+        registry, message_type, contents, group, at_once
     ):
-        partition = partitions[node]
         restore_inlined_payloads(content)
         if tracing is not None:
             adopt_node_eager_fallback(tracing, content, registry.sites[partition].name)
@@ -266,8 +252,12 @@ def send_requests_once(
             replies[partition] = content
         else:
             plan = requests[partition].plan
-            site = registry.sites[partition].name
-            reader.values[partition] = decode_reply_values(plan, content, reader.read, site)
+            site = registry.sites[partition]
+            reader.values[partition] = decode_reply_values(plan, content, reader.read, site.name)
+            if len(reader.values[partition]) == len(plan.members):
+                site.record_reply_time()
+                if message_type == "train":
+                    count_update(registry, partition, plan)
             # Free its bytes before the next download; Flower keeps records in reference cycles.
             for arrays in content.array_records.values():
                 arrays.clear()
@@ -286,6 +276,30 @@ def send_requests_once(
     registry.save()
     raise_if_request_declined(registry, replies)
     return replies
+
+
+def _stream_site_replies(
+    registry: SiteRegistry,
+    message_type: str,
+    contents: dict[int, RecordDict],
+    group_id: str,
+    max_downloads: int | None,
+) -> Iterator[tuple[int, RecordDict]]:
+    """Call `send_and_stream_replies` with partition ids in place of node ids."""
+    partitions = {registry.get_node_id(p): p for p in contents}
+    with track_open_requests(registry, partitions) as on_wait:
+        for node, content in send_and_stream_replies(
+            registry.grid,
+            message_type,
+            {node: contents[p] for node, p in partitions.items()},
+            group_id,
+            registry.timeout_seconds,
+            {node: f"site {registry.sites[p].name}" for node, p in partitions.items()},
+            max_downloads,
+            registry.exchanged,
+            on_wait,
+        ):
+            yield partitions[node], content
 
 
 def finalize_request(registry: SiteRegistry, partition_id: int, content: RecordDict) -> RecordDict:

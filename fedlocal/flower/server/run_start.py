@@ -23,7 +23,13 @@ from fedlocal.flower.server.site_data import (
     update_site_schemas,
 )
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import Site, format_site_names, load_payload_byte_counts, load_sites
+from fedlocal.flower.sites import (
+    Site,
+    format_site_names,
+    load_payload_byte_counts,
+    load_site_activity,
+    load_sites,
+)
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
@@ -120,6 +126,8 @@ def restore_site_registry(registry: SiteRegistry, folder: Path) -> int:
         FileRefused: A file is damaged.
     """
     saved = load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
+    if saved is not None or (folder / SUMMARY).exists():
+        registry.activity.updates = load_site_activity(folder).updates
     if saved is None or not isinstance(remote := saved.progress.state.clients, RemoteClients):
         registry.sites = load_sites(folder) if (folder / SUMMARY).exists() else []
         return 0

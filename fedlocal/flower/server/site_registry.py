@@ -40,6 +40,7 @@ from fedlocal.flower.sites import (
     RESUMABLE,
     PayloadCount,
     Site,
+    SiteActivity,
     Stopped,
     format_site_names,
     save_sites,
@@ -87,6 +88,7 @@ class SiteRegistry:
         step_record: Counts the DP-SGD steps requested of the sites; None unless they add DP noise.
         faults: Decides whether the fault of a site stops the run.
         exchanged: The payload bytes of all messages to and from the nodes.
+        activity: The sites' updates and open requests.
         node_names: The site for which each node has taken part, by Flower's id.
     """
 
@@ -105,6 +107,7 @@ class SiteRegistry:
     step_record: StepRecord | None = field(default=None, init=False)
     faults: SiteFaultPolicy = field(default_factory=SiteFaultPolicy, init=False)
     exchanged: PayloadCount = field(default_factory=PayloadCount, init=False)
+    activity: SiteActivity = field(default_factory=SiteActivity, init=False)
     node_names: dict[int, str] = field(default_factory=dict, init=False)
     _excluded: dict[int, ExcludedNode] = field(default_factory=dict, init=False)
     # Number of partitions according to each node, while a new run has not settled it.
@@ -253,9 +256,9 @@ class SiteRegistry:
         append_event(self.folder, text)
 
     def save(self) -> None:
-        """Write the sites and the exchanged bytes into the run's folder."""
+        """Write the sites, their activity and the exchanged bytes into the run's folder."""
         if self.folder is not None:
-            save_sites(self.folder, self.sites, self.exchanged)
+            save_sites(self.folder, self.sites, self.exchanged, self.activity)
 
     def build_timeout_error(self, missing: Sequence[Site], needed: int) -> NodesMissing:
         """Return the error for a run that timed out while waiting for these sites."""

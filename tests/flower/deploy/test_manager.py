@@ -13,7 +13,7 @@ from fedlocal.flower.deploy.manager import EXCEPTION_PREFIX, MAX_STARTS, RunMana
 from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions, locate_submission
 from fedlocal.flower.deploy.submitted_app import store_app
 from fedlocal.flower.event_log import append_event
-from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED, Site, save_sites
+from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED, Site, SiteActivity, save_sites
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.run_layout import STOP
 from tests.support.deploy.commands import called
@@ -198,17 +198,22 @@ def test_status_shows_the_run_and_every_site(link, capsys):
     (link.folder / "origin.json").write_text('{"config": {"rounds": 7}}')
     sites = [Site("0", version="0.5.0", last_answer="2027-01-02T03:04:05+00:00"), Site("1")]
     sites[1].is_awaited = True
-    save_sites(link.folder, sites)
+    save_sites(link.folder, sites, None, SiteActivity({"0": 2}, {"0": "2027-01-02T03:04:06+00:00"}))
     link.online = [ssh_to_pem((link.superlink / "nodes/0.pub").read_bytes())]
     assert called(capsys, "status", link.superlink)[1].splitlines()[-7:] == [
         f"run {link.folder}: running, 2 of 7 rounds done",
         "  test_loss 0.5",
         "  waiting for 1",
         "",
-        "site  connected  last answer                version",
-        "0     yes        2027-01-02T03:04:05+00:00  0.5.0",
-        "1     no         never                      -",
+        "site  connected  last answer                version  updates  request open since",
+        "0     yes        2027-01-02T03:04:05+00:00  0.5.0    2        2027-01-02T03:04:06+00:00",
+        "1     no         never                      -        0        -",
     ]
+    link.end("failed", f"{EXCEPTION_PREFIX}an error")
+    link.poll_submissions()
+    capsys.readouterr()
+    site = json.loads(called(capsys, "status", link.superlink, "--json")[1])["sites"][0]
+    assert (site["updates"], site["request_open_since"]) == (2, None)
 
 
 def test_without_a_superlink_run_says_how_to_start_it(deployment, capsys, monkeypatch):

@@ -4,7 +4,7 @@ import asyncio
 
 import httpx
 
-from fedlocal.flower.deploy.proxy_server import create_forwarding_app
+from fedlocal.flower.deploy.proxy_server import _read_response_parts, create_forwarding_app
 
 
 def scope(**given):
@@ -120,3 +120,13 @@ def test_an_answer_ends_with_its_caller():
 def test_websockets_are_refused():
     sent = through(None, {"type": "websocket"}, [])
     assert sent == [{"type": "websocket.close", "code": 1008}]
+
+
+def test_the_superlink_need_not_wait_for_a_slow_caller():
+    stream = Stream([bytes(1 << 20)] * 3)
+    response = httpx.Response(200, headers={"content-length": str(3 << 20)}, stream=stream)
+
+    async def read():
+        return [stream.closed async for _ in _read_response_parts(response)]
+
+    assert asyncio.run(read()) == [True] * 3

@@ -149,6 +149,13 @@ class Hosts:
         state = ["master", "br0"] if is_connected else ["nomaster"]
         ip("-n", self.namespace("switch"), "link", "set", f"v{host}", *state)
 
+    def limit(self, host: str, up_kbit: int, down_kbit: int = 10**6, queue_ms: int = 200) -> None:
+        """Set the rates of a host's link, and the longest wait of a packet in each direction."""
+        for sender, device, kbit in ((host, "eth0", up_kbit), ("switch", f"v{host}", down_kbit)):
+            limit = f"root tbf rate {kbit}kbit burst 32kb latency {queue_ms}ms"
+            command = f"tc -n {self.namespace(sender)} qdisc replace dev {device} {limit}"
+            subprocess.run(command.split(), check=True)
+
     def log(self, name: str) -> str:
         return (self.home / f"{name}.log").read_text(errors="replace")
 

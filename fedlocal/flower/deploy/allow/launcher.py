@@ -6,7 +6,7 @@ Flower's own program for the task. The watchdog starts the launcher, and each of
 the other one has.
 
 Usage: `python -P -m fedlocal.flower.deploy.allow.launcher HOST:PORT PARENT_ID [NODE_FOLDER]`. The
-folder is given if the node has rules.
+folder is given if the node has rules. The node signals each new task on standard input.
 """
 
 import gc
@@ -26,10 +26,14 @@ import numpy as np
 from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
 from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
 from fedlocal.flower.deploy.allow.runtime_api import RuntimeApi, patch_message_polling
+from fedlocal.flower.deploy.task_signal import detach_standard_input, wait_for_task_signal
+from fedlocal.flower.optional_patches import skip_patch_if_target_is_gone
 from fedlocal.utils.memory import keep_one_heap
 
 _IDLE_SECONDS = 0.5
 _BUSY_SECONDS = 0.1
+# Longest wait for a ClientApp that has replied. Its successor's claim lasts at least 30 s.
+_EXIT_SECONDS = 20.0
 
 
 def serve_allowed_tasks(node_folder: Path, address: str, parent_pid: int) -> None:
@@ -43,9 +47,10 @@ def serve_allowed_tasks(node_folder: Path, address: str, parent_pid: int) -> Non
         parent_pid: Id of the parent process; polling ends when that process exits.
     """
     api = RuntimeApi(address)
+    signals = detach_standard_input()
     while os.getppid() == parent_pid:
         if (claim := api.acquire()) is None:
-            time.sleep(_IDLE_SECONDS)
+            wait_for_task_signal(signals, _IDLE_SECONDS)
         elif child_pid := _fork():
             _wait_for_child(child_pid, parent_pid)
         else:
@@ -59,22 +64,44 @@ def serve_allowed_tasks(node_folder: Path, address: str, parent_pid: int) -> Non
 def serve_tasks_without_allowlist(address: str, parent_pid: int) -> None:
     """Poll a SuperNode for tasks, and run each unchecked with Flower's standard executable.
 
-    This serves a node whose node.toml has no section [allow]. Tasks run concurrently, since one may
-    wait for another.
+    This serves a node whose node.toml has no section [allow]. Agents run concurrently, since one
+    may wait for another. A ClientApp waits for the previous one, which stores the node's state
+    only after it has replied.
 
     Args:
         address: HOST:PORT of the SuperNode's Runtime API.
         parent_pid: Id of the parent process; polling ends when that process exits.
     """
     api = RuntimeApi(address)
-    children = list[int]()
+    signals = detach_standard_input()
+    children = dict[int, str]()
     client_main = distribution("flwr").entry_points[CLIENT_TASK].load()
     while os.getppid() == parent_pid:
         if claim := api.acquire():
             command = api.build_command(claim)
-            children.append(_fork() or _run_flower_command_and_exit(command, client_main))
-        time.sleep(_IDLE_SECONDS)
-        children = [child for child in children if not os.waitpid(child, os.WNOHANG)[0]]
+            if claim.kind == CLIENT_TASK:
+                _wait_for_client_apps(children)
+            child_pid = _fork() or _run_flower_command_and_exit(command, client_main)
+            children[child_pid] = claim.kind
+        wait_for_task_signal(signals, _IDLE_SECONDS)
+        _reap_children(children)
+
+
+def _wait_for_client_apps(children: dict[int, str]) -> None:
+    """Wait up to `_EXIT_SECONDS` until no child is a ClientApp; see `_reap_children`."""
+    deadline = time.monotonic() + _EXIT_SECONDS
+    while CLIENT_TASK in children.values() and time.monotonic() < deadline:
+        time.sleep(_BUSY_SECONDS)
+        _reap_children(children)
+    # A process that hangs delays only one task.
+    children.update(dict.fromkeys(children, ""))
+
+
+def _reap_children(children: dict[int, str]) -> None:
+    """Remove the processes that have exited from a map of process ids to their tasks' types."""
+    for child_pid in [*children]:
+        if os.waitpid(child_pid, os.WNOHANG)[0]:
+            del children[child_pid]
 
 
 def _fork() -> int:
@@ -150,7 +177,8 @@ def _run_and_exit(task: Callable[[], None]) -> NoReturn:
 
 if __name__ == "__main__":
     keep_one_heap()
-    patch_message_polling()
+    with skip_patch_if_target_is_gone("late messages"):
+        patch_message_polling()
     if len(sys.argv) > 3:
         serve_allowed_tasks(Path(sys.argv[3]), sys.argv[1], int(sys.argv[2]))
     else:

@@ -106,6 +106,7 @@ class Dispatcher:
             for site, reply in [*self._pending.items()]:
                 if reply.poll():
                     self._release_site(site)
+                    self._registry.save()
             sleep(_PAUSE_SECONDS)
 
     def _abandon_if_stopped(self) -> None:
@@ -181,12 +182,14 @@ class Dispatcher:
             group_id=str(state.round_index),
         )
         self._append(event)
+        registry.activity.open_request(registry.sites[site])
         self._pending[site] = PendingReply(registry.grid, message, registry.exchanged)
 
     def _release_site(self, site: int) -> RecordDict | None:
         """Remove an open request and return its reply; a site without one needs a new handshake."""
         registry = self._registry
         reply = self._pending.pop(site)
+        registry.activity.close_request(registry.sites[site])
         if reply.content is None:
             reason = reply.failure or "its node has disconnected"
             log.warning("site %s has not answered: %s", registry.sites[site].name, reason)
@@ -226,6 +229,7 @@ class Dispatcher:
         )
         if processed.values:
             self._answered.add(name)
+            registry.activity.count_update(registry.sites[site])
             self._store.save(state, plan, processed.values)
             return EventKind.ARRIVAL
         self._refusals[name] = content

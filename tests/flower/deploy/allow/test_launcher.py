@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from flwr.supercore import constant
 
-from fedlocal.flower.deploy.allow import runtime_api
+from fedlocal.flower.deploy.allow import launcher, runtime_api
 from fedlocal.flower.deploy.submitted_app import store_app
 from tests.support.deploy.hosts import until
 from tests.support.deploy.loopback import LocalDeployment
@@ -55,6 +55,31 @@ def test_a_task_waits_for_its_message(monkeypatch):
     monkeypatch.setattr(runtime_api.RuntimeHttpClient, "PullMessages", lambda *_: next(answers))
     runtime_api.patch_message_polling()
     assert runtime_api.RuntimeHttpClient.PullMessages(None, None).messages_list == ["late"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [("flwr-clientapp", ["fork", "exit", "fork"]), ("flwr-agentapp", ["fork", "fork"])],
+)
+def test_a_client_app_starts_once_the_last_one_has_stored_its_state(monkeypatch, kind, expected):
+    events = []
+    has_exited = iter([False, False, False, True, False])
+
+    def waitpid(pid, options):
+        if next(has_exited):
+            events.append("exit")
+            return pid, 0
+        return 0, 0
+
+    system = SimpleNamespace(getppid=iter([1, 1, 0]).__next__, waitpid=waitpid, WNOHANG=1)
+    monkeypatch.setattr(launcher, "os", system)
+    monkeypatch.setattr(launcher, "_BUSY_SECONDS", 0)
+    monkeypatch.setattr(launcher, "_fork", lambda: events.append("fork") or len(events))
+    monkeypatch.setattr(launcher, "detach_standard_input", lambda: 0)
+    monkeypatch.setattr(launcher, "wait_for_task_signal", lambda *_: None)
+    monkeypatch.setattr(launcher.RuntimeApi, "acquire", lambda _: runtime_api.TaskClaim(kind, "t"))
+    launcher.serve_tasks_without_allowlist("127.0.0.1:1", 1)
+    assert events == expected
 
 
 @pytest.mark.slow

@@ -1,0 +1,30 @@
+"""A pipe through which a SuperNode wakes its launcher, which then needs no frequent polls."""
+
+import os
+import select
+import time
+from contextlib import suppress
+from typing import IO
+
+
+def signal_task(pipe: IO[bytes]) -> None:
+    """Write to the launcher's input; a launcher that hangs or has ended does not block the node."""
+    with suppress(OSError):
+        os.set_blocking(pipe.fileno(), False)
+        os.write(pipe.fileno(), b"\n")
+
+
+def detach_standard_input() -> int:
+    """Return a new descriptor of this process's input, and leave an empty input to its apps."""
+    descriptor = os.dup(0)
+    with open(os.devnull, "rb") as empty:
+        os.dup2(empty.fileno(), 0)
+    return descriptor
+
+
+def wait_for_task_signal(descriptor: int, seconds: float) -> None:
+    """Sleep for `seconds`, or until the node signals a task."""
+    is_readable = select.select([descriptor], [], [], seconds)[0]
+    if is_readable and not os.read(descriptor, 1024):
+        # A closed pipe is always readable.
+        time.sleep(seconds)

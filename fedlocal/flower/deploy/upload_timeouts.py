@@ -1,0 +1,50 @@
+"""Give a SuperNode on a slow link the time to upload a chunk of its reply.
+
+With TLS, Flower's timeout of 30 s covers the whole body of a request, and the node then sends the
+body again. This module uses undocumented parts of Flower (docs/decisions/0012-private-apis.md).
+"""
+
+import socket
+import sys
+from contextlib import suppress
+from typing import Any
+
+import httpx
+from flwr.supernode.fleet_http_client import FleetHttpClient
+
+# Time to write a body, and again to wait for the answer while the link's buffers drain. The sum
+# stays below the 305 s after which the SuperLink refuses a request's signature and the node exits.
+UPLOAD_SECONDS = 150.0
+# Smaller requests, such as heartbeats and polls, keep Flower's timeout.
+_MIN_UPLOAD_BYTES = 1 << 16
+# A connection on which nothing is acknowledged for this long is replaced, well before the
+# SuperLink drops the upload.
+_DEAD_CONNECTION_MILLISECONDS = 60_000
+
+
+def patch_upload_timeouts() -> None:
+    """Patch Flower in this process, so that a SuperNode's large requests get `UPLOAD_SECONDS`."""
+    send = FleetHttpClient._send
+
+    def send_with_timeouts(self: FleetHttpClient, context: Any, **options: Any) -> httpx.Response:
+        _set_timeouts(context.request)
+        return send(self, context, **options)
+
+    FleetHttpClient._send = send_with_timeouts
+
+
+def _set_timeouts(request: httpx.Request) -> None:
+    # An upload may reuse the connection of any earlier request.
+    request.extensions["trace"] = _limit_unacknowledged_time
+    if len(request.content) >= _MIN_UPLOAD_BYTES:
+        request.extensions["timeout"] |= {"write": UPLOAD_SECONDS, "read": UPLOAD_SECONDS}
+
+
+def _limit_unacknowledged_time(event: str, info: dict[str, Any]) -> None:
+    """Let Linux close a new connection when it stops making progress; a trace callback of httpx."""
+    if sys.platform == "linux" and event == "connection.connect_tcp.complete":
+        connection = info["return_value"].get_extra_info("socket")
+        with suppress(OSError):
+            connection.setsockopt(
+                socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _DEAD_CONNECTION_MILLISECONDS
+            )

@@ -1,0 +1,150 @@
+"""The polls and timeouts of a patched SuperNode, and its patches without their targets."""
+
+import os
+import socket
+import sys
+from types import SimpleNamespace
+
+import httpx
+import pytest
+from flwr.proto.message_pb2 import PushObjectRequest
+from flwr.supernode import fleet_http_connection
+from flwr.supernode import start_client_internal as node
+from flwr.supernode.fleet_http_client import FleetHttpClient
+
+from fedlocal.flower.deploy import node_polling, task_signal, upload_timeouts, watchdog
+
+TARGETS = {
+    "_pull_and_store_message": node,
+    "time": node,
+    "_send": FleetHttpClient.__base__,
+    "make_simple_http_retry_invoker": fleet_http_connection,
+}
+
+
+@pytest.fixture(autouse=True)
+def restore_flower(monkeypatch):
+    for name, owner in TARGETS.items():
+        monkeypatch.setattr(owner, name, getattr(owner, name))
+    yield
+    if "_send" in vars(FleetHttpClient):
+        del FleetHttpClient._send
+
+
+class Loop:
+    """The node's main loop on a simulated clock."""
+
+    def __init__(self, monkeypatch, messages, poll_seconds=0.0):
+        self.now = 0.0
+        self.polls = []
+        self.tasks = []
+        self.messages = messages
+        self.poll_seconds = poll_seconds
+        node.time = self
+        node._pull_and_store_message = self.pull
+        monkeypatch.setattr(node_polling, "time", self)
+        node_polling.patch_node_polling(lambda: self.tasks.append(self.now))
+
+    def monotonic(self):
+        return self.now
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+    def pull(self):
+        self.polls.append(self.now)
+        self.now += self.poll_seconds
+        return self.messages.pop(0) if self.messages and self.messages[0] <= self.now else None
+
+    def count_polls(self, seconds, training_seconds=0.0):
+        before = len(self.polls)
+        end = self.now + seconds
+        while self.now < end:
+            if node._pull_and_store_message() is None:
+                node.time.sleep(3)
+                continue
+            while self.now < self.tasks[-1] + training_seconds:
+                node.time.sleep(0.5)
+        return len(self.polls) - before
+
+
+def test_an_idle_node_polls_as_often_as_flowers(monkeypatch):
+    loop = Loop(monkeypatch, [300])
+    assert loop.count_polls(299) == 100
+    assert 10 < loop.count_polls(30) <= 40
+    assert loop.count_polls(299) == 100
+
+
+@pytest.mark.parametrize("training_seconds", [0.1, 100])
+def test_a_message_soon_after_a_reply_is_found_quickly(monkeypatch, training_seconds):
+    loop = Loop(monkeypatch, [0, training_seconds + 1])
+    assert loop.count_polls(training_seconds + 1.21, training_seconds) <= 7
+    assert len(loop.tasks) == 2
+
+
+def test_a_busy_superlink_gets_fewer_polls(monkeypatch):
+    assert Loop(monkeypatch, [0], poll_seconds=0.4).count_polls(5) == 3
+
+
+@pytest.mark.parametrize(("size", "seconds"), [(100, 30), (1 << 20, 150)])
+def test_only_an_upload_gets_more_time(size, seconds):
+    def answer(request):
+        timeouts.append(request.extensions["timeout"])
+        return httpx.Response(200)
+
+    timeouts = []
+    watchdog._patch_supernode(None)
+    client = FleetHttpClient("http://127.0.0.1", verify=False)
+    client._client = httpx.Client(transport=httpx.MockTransport(answer), timeout=30)
+    client.PushObject(PushObjectRequest(object_content=bytes(size)))
+    assert timeouts == [{"connect": 30, "pool": 30, "write": seconds, "read": seconds}]
+
+
+@pytest.mark.extended
+def test_a_connection_without_progress_is_closed_sooner(superlink_like):
+    with superlink_like() as port, httpx.Client(verify=False, trust_env=False) as client:
+        request = client.build_request("GET", f"http://127.0.0.1:{port}/about")
+        upload_timeouts._set_timeouts(request)
+        response = client.send(request, stream=True)
+        connection = response.extensions["network_stream"].get_extra_info("socket")
+        assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 60_000
+        response.close()
+
+
+@pytest.mark.extended
+def test_a_task_wakes_the_launcher_and_a_closed_pipe_does_not(monkeypatch):
+    pauses = []
+    monkeypatch.setattr(task_signal, "time", SimpleNamespace(sleep=pauses.append))
+    node._pull_and_store_message = lambda **_: 1
+    reader, writer = os.pipe()
+    with open(reader, "rb"), open(writer, "wb") as pipe:
+        watchdog._patch_supernode(SimpleNamespace(stdin=pipe))
+        node._pull_and_store_message(receive=None, pull_object=None, confirm_message_received=None)
+        pipe.close()
+        task_signal.wait_for_task_signal(reader, 1)
+        task_signal.wait_for_task_signal(reader, 2)
+    assert pauses == [2]
+
+
+@pytest.mark.parametrize(
+    ("name", "skipped"),
+    [
+        ("_pull_and_store_message", ["failed downloads", "quick polls"]),
+        ("time", ["quick polls"]),
+        ("_send", ["slow uploads"]),
+        ("make_simple_http_retry_invoker", ["outages behind a proxy"]),
+    ],
+)
+def test_a_missing_target_skips_only_its_patches(monkeypatch, capsys, name, skipped):
+    monkeypatch.delattr(TARGETS[name], name)
+    watchdog._patch_supernode(None)
+    notices = capsys.readouterr().err.splitlines()
+    assert [line.partition("patch for ")[2].partition(":")[0] for line in notices] == skipped
+    assert not hasattr(TARGETS[name], name)
+
+
+def test_a_missing_module_skips_its_patch(monkeypatch, capsys):
+    monkeypatch.delitem(sys.modules, upload_timeouts.__name__)
+    monkeypatch.setitem(sys.modules, FleetHttpClient.__module__, None)
+    watchdog._patch_supernode(None)
+    assert "patch for slow uploads" in capsys.readouterr().err
