@@ -1,4 +1,4 @@
-"""How a component declares the compressors with which it fails at any usual learning rate.
+"""Declare the compressors with which a component fails at any usual learning rate.
 
 Such a pair is computed correctly, so a run warns of it and does not refuse it.
 tests/contracts/test_convergence.py finds the pairs by training every strategy with every feature.

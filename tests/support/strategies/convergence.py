@@ -47,7 +47,7 @@ class Outcome(NamedTuple):
 
     @property
     def diverges(self):
-        """Whether the run ends above its start, or is far from the optimum and moves away."""
+        """True if the run ends above its start, or is far from the optimum and moves away."""
         if not self.excess[-1] < 1:
             return True
         growth = [later > 3 * earlier for earlier, later in pairwise(self.excess)]
