@@ -1,6 +1,7 @@
-"""SHA-256 digests of tensors and examples, and the digests that a checkpoint stores."""
+"""Digests of tensors and examples, and the digests that a checkpoint stores."""
 
 import hashlib
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from math import prod
@@ -117,6 +118,19 @@ def digest_array_contents(*arrays: Tensor | NDArray[Any]) -> str:
         fingerprint_windows(array) or _sha256(_iter_array_bytes(array)) for array in arrays
     ]
     return load_or_compute_scan(f"digest of {fingerprints}", num_lazy_values, compute)
+
+
+def compute_crc32(arrays: Sequence[Tensor | NDArray[Any]], clients: Clients) -> int:
+    """Return the CRC-32 of data arrays and their partition; token files give their fingerprints."""
+
+    def iterate_bytes(array: Tensor | NDArray[Any]) -> Iterable[bytes | memoryview]:
+        fingerprint = fingerprint_windows(array)
+        return [fingerprint.encode()] if fingerprint else _iter_array_bytes(array)
+
+    checksum = 0
+    for part in chain(*map(iterate_bytes, arrays), _iter_partition_bytes(clients)):
+        checksum = zlib.crc32(part, checksum)
+    return checksum
 
 
 def _sha256(parts: Iterable[bytes | memoryview]) -> str:

@@ -10,15 +10,18 @@ from torch import Tensor
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.extensions.server_training import ServerTraining
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.data_corrections import digest_first_examples, is_saved_before_0_7
 from fedlocal.runs.checkpoints.fingerprint import (
     SCANNED_PREFIX,
     Identity,
+    compute_crc32,
     digest_array_contents,
     digest_data_and_partition,
 )
+from fedlocal.utils.arrays import IntArray
 
 _digests = WeakKeyDictionary[AnySimulation, str]()
 
@@ -34,6 +37,11 @@ def digest_run_data(sim: AnySimulation) -> str:
         else:
             _digests[sim] = _digest_strategy_data(sim, use_token_fingerprints=True)
     return _digests[sim]
+
+
+def compute_data_checksum(sim: Simulation) -> int:
+    """Return a checksum of the data of `digest_run_data`, which is quicker and is never stored."""
+    return compute_crc32(_list_data_arrays(sim), sim.clients)
 
 
 def digest_data_like_checkpoint(sim: AnySimulation, checkpoint_identity: Identity | None) -> str:
@@ -69,19 +77,28 @@ def _digest_strategy_data(sim: Simulation, use_token_fingerprints: bool) -> str:
     With `use_token_fingerprints`, token files enter through their known fingerprints, instead of by
     hashing every training sequence in them.
     """
-    clients = sim.clients
+    digest = digest_data_and_partition(_list_data_arrays(sim), sim.clients, use_token_fingerprints)
+    sizes = [len(examples.y) for examples in _list_server_sets(sim)]
+    return digest + _build_streamed_digest_suffix(sim.clients, sizes)
+
+
+def _list_server_sets(sim: Simulation) -> list[Examples]:
+    """Return the server's examples for tests, validation and training, where it has them."""
     server = sim.find(ServerTraining)
     sets = [sim.test, sim.validation, None if server is None else server.root]
+    return [examples for examples in sets if examples is not None]
+
+
+def _list_data_arrays(sim: Simulation) -> list[Tensor | IntArray]:
+    """Return the arrays of all datasets, beginning with the clients' inputs and targets."""
+    clients = sim.clients
     # Examples on other machines are placeholders; only their number is known here.
-    arrays = [] if clients.here is not None else [clients.x, clients.y]
-    arrays += [tensor for examples in sets if examples is not None for tensor in examples]
+    arrays: list[Tensor | IntArray] = [] if clients.here is not None else [clients.x, clients.y]
+    arrays += [tensor for examples in _list_server_sets(sim) for tensor in examples]
     if sim.client_test is not None and clients.here is None:
         x, y, rows = sim.client_test
         arrays += [x, y, *rows]
-    sizes = [len(examples.y) for examples in sets if examples is not None]
-    return digest_data_and_partition(
-        arrays, clients, use_token_fingerprints
-    ) + _build_streamed_digest_suffix(clients, sizes)
+    return arrays
 
 
 def _digest_method_data(sim: MethodSimulation, known_digests: dict[str, str]) -> str:
