@@ -48,6 +48,11 @@ def add_exchanged_bytes(state: RunState, nbytes: int) -> RunState:
     return state._replace(extensions=extensions)
 
 
+def get_exchanged_bytes(state: RunState) -> int:
+    """Return the measured total of the bytes sent between processes; 0 if there is none."""
+    return summarize_exchanged_bytes(state).get(EXCHANGED_BYTES, 0)
+
+
 def has_exchanged_bytes(state: RunState) -> bool:
     """Return whether the state holds a measured total of the bytes sent between processes."""
     return _BYTE_COUNT_KEY in state.extensions

@@ -106,6 +106,7 @@ def _all_reduce_gradient_sums(
     zero_part = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(indices) == 0 else None
     weights = build_round_info(sim, state, plan, plan.members, lazy_models=True).weights
     sums = accumulate_weighted_sum(zero_part or parts, weights)
+    sums.start_all_reduce(ranks.start_sum)
     # The norms of the other ranks' rows are zero here.
     sums.all_reduce(ranks.all_reduce_sum(sums.lengths), ranks.all_reduce_sum)
     return sums

@@ -4,6 +4,9 @@ Rows are added in the order of `argsort_by_most_steps`, in blocks whose size fol
 A stack is added in the same way, so a round has the same bits whether or not its uploads were held.
 """
 
+from collections.abc import Callable
+from typing import cast
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -26,7 +29,7 @@ from fedlocal.vectors.running_sums import (
     drop_proportional_weights,
 )
 from fedlocal.vectors.stacking import RowReorderBuffer, add_rows_to_sums
-from fedlocal.vectors.trees import Tree, is_absent, take, tree_map
+from fedlocal.vectors.trees import Tree, is_absent, leaves, take, tree_map
 
 
 class UploadSums:
@@ -96,7 +99,7 @@ class UploadSums:
         self._changes.add(torch.from_numpy(places).to(self._clients.device), terms, norms)
 
     def start_all_reduce(self, ranks: Ranks, shares: list[IntArray]) -> None:
-        """Start to sum the decoded messages over all ranks; `join` waits for the result.
+        """Start to sum the decoded messages over all ranks, before `start_join`.
 
         `shares` holds the member indices of each rank.
         """
@@ -104,21 +107,46 @@ class UploadSums:
             self._changes.clear()
         self._changes.start_all_reduce(ranks.start_sum)
 
-    def join(self, ranks: Ranks, shares: list[IntArray]) -> None:
-        """Merge the sums of all ranks; `shares` holds the member indices of each rank."""
+    def start_join(
+        self, ranks: Ranks, shares: list[IntArray], read_sums: list[set[int]]
+    ) -> Callable[[], None]:
+        """Start to merge the sums and numbers of all ranks; return the function that waits.
+
+        The server reads only some of the sums. Those that it read in the previous round travel
+        now, and any other one when it is read.
+
+        Args:
+            ranks: The process group.
+            shares: The member indices of each rank.
+            read_sums: `RunningSums.read_indices` of the previous round; replaced by this round's.
+        """
         if len(shares[ranks.rank]) == 0:
             tree_map(RunningSums.clear, self._reports if self._separates_messages else self._sums)
         lengths = tree_map(lambda sums: sums.lengths, self._sums)
         member_values = self._scalars, torch.from_numpy(self._nbytes), self._finite, lengths
         rank_values = take(member_values, torch.from_numpy(self._local_indices))
-        self._scalars, nbytes, self._finite, lengths = ranks.gather_rows(rank_values, shares)
-        self._nbytes = nbytes.numpy()
-        if _has_target_counts_or_start_loss(self._scalars):
-            # Each rank has scaled its sums by the reports that it knew.
-            self._reweigh()
-        tree_map(
-            lambda sums, norms: sums.all_reduce(norms, ranks.all_reduce_sum), self._sums, lengths
-        )
+        wait_for_values = ranks.start_gathering_rows(rank_values, shares)
+        all_sums = cast(list[RunningSums], [*leaves(self._sums)])
+        awaits_weights = _has_target_counts_or_start_loss(self._scalars)
+
+        def start_sums() -> None:
+            for sums, indices in zip(all_sums, read_sums, strict=False):
+                sums.start_all_reduce(ranks.start_sum, indices)
+            read_sums[:] = [sums.read_indices for sums in all_sums]
+
+        def wait() -> None:
+            self._scalars, nbytes, self._finite, all_lengths = wait_for_values()
+            self._nbytes = nbytes.numpy()
+            if awaits_weights:
+                # Each rank has scaled its sums by the reports that it knew.
+                self._reweigh()
+                start_sums()
+            for sums, norms in zip(all_sums, leaves(all_lengths), strict=True):
+                sums.all_reduce(norms, ranks.all_reduce_sum)
+
+        if not awaits_weights:
+            start_sums()
+        return wait
 
     def build_summed_upload(self) -> tuple[Upload, Tensor]:
         """Return an `Upload` that holds the sums, and an empty tensor [S, 0] as its noise."""

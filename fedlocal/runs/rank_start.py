@@ -10,16 +10,17 @@ from fedlocal.objective.network.frozen import compute_tensor_checksum
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.progress import Progress, map_client_tables
 from fedlocal.rounds.ranks.exchange import Exchange, choose_rank_exchange
-from fedlocal.rounds.ranks.group import SENT_BYTES, all_gather_values, broadcast_from_rank_zero
+from fedlocal.rounds.ranks.group import Ranks, all_gather_values, broadcast_from_rank_zero
 from fedlocal.rounds.ranks.notice import describe_simulated_savings
 from fedlocal.rounds.ranks.tables import distribute_states, list_stored_clients
+from fedlocal.rounds.ranks.transfers import SENT_BYTES
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import list_snapshot_keeping_callbacks
 from fedlocal.runs.checkpoints.checkpoint import copy_progress_to_device
 from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.record.corrected_rules import list_corrected_rules, restore_legacy_rules
-from fedlocal.runs.record.data import digest_run_data
+from fedlocal.runs.record.data import compute_data_checksum
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.distributed import (
@@ -161,7 +162,7 @@ def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], result_on_all_rank
     keeps_snapshots = bool(snapshot_keepers)
     if ranks.rank == 0:
         has_client_states = not run.progress.state.clients.is_empty
-        _warn_of_understated_traffic(sim, sorted(snapshot_keepers), has_client_states)
+        _warn_of_understated_traffic(sim, ranks, sorted(snapshot_keepers), has_client_states)
     trainer = RankTrainer(sim, ranks, keeps_snapshots, result_on_all_ranks)
     run.trainer = trainer
     shards_clients = can_shard_clients(sim) and not keeps_snapshots
@@ -177,7 +178,7 @@ def _distribute_run(run: ActiveRun, callbacks: Sequence[Any], result_on_all_rank
 
 
 def _warn_of_understated_traffic(
-    sim: Simulation, callback_names: list[str], has_client_states: bool
+    sim: Simulation, ranks: Ranks, callback_names: list[str], has_client_states: bool
 ) -> None:
     """Warn if an algorithm's communication savings are only simulated in a distributed run.
 
@@ -185,6 +186,7 @@ def _warn_of_understated_traffic(
 
     Args:
         sim: The run.
+        ranks: The process group.
         callback_names: Names of the callbacks that may read the states of all clients.
         has_client_states: Whether the clients keep state between rounds.
     """
@@ -192,16 +194,20 @@ def _warn_of_understated_traffic(
         log.warning("every rank trains all clients, because they share a component's attributes")
         return
     obstacles = list_sharding_obstacles(sim)
-    exchange = Exchange("states", overlaps=False) if obstacles else choose_rank_exchange(sim)
+    on_device = ranks.keeps_updates_on_device
+    exchange = (
+        Exchange("states", overlaps=False) if obstacles else choose_rank_exchange(sim, on_device)
+    )
     readers = obstacles + [f"the callback {name}" for name in callback_names]
-    if line := describe_simulated_savings(sim, exchange, readers if has_client_states else []):
+    state_readers = readers if has_client_states else []
+    if line := describe_simulated_savings(sim, exchange, state_readers, on_device):
         log.warning("%s", line)
 
 
 def _warn_if_ranks_differ(sim: Simulation, rank: int) -> None:
     """Warn on rank 0 if the ranks differ in data, frozen or personal parameters, or buffers.
 
-    `Ranks.check_agreement` cannot notice these differences. The run continues, because two machines
+    An `AgreementCheck` cannot notice these differences. The run continues, because two machines
     may only have rounded their preprocessing differently.
     """
     tensors = *sim.objective.constants.values(), *leaves(sim.initial_parts)
@@ -209,7 +215,7 @@ def _warn_if_ranks_differ(sim: Simulation, rank: int) -> None:
         tensor for tensor in tensors if tensor.layout == torch.strided and not tensor.is_quantized
     )
     local_digests = {
-        "examples, or another partition,": digest_run_data(sim),
+        "examples, or another partition,": compute_data_checksum(sim),
         "frozen parameters, personal parameters or buffers": [*map(compute_tensor_checksum, dense)],
     }
     all_digests = all_gather_values(local_digests)

@@ -3,20 +3,25 @@
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
+from time import perf_counter
 from typing import cast
 
 import torch
 
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import can_client_models_differ
-from fedlocal.rounds.exchanged_bytes import add_exchanged_bytes, has_exchanged_bytes
+from fedlocal.rounds.exchanged_bytes import (
+    add_exchanged_bytes,
+    get_exchanged_bytes,
+    has_exchanged_bytes,
+)
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row, evaluate_run_state
 from fedlocal.rounds.plain_runs import derive_single_process_run
 from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.progress import Progress, map_client_tables
+from fedlocal.rounds.ranks.flags import RoundFlags
 from fedlocal.rounds.ranks.group import (
-    SENT_BYTES,
     Ranks,
     all_gather_values,
     all_gather_warnings,
@@ -25,6 +30,7 @@ from fedlocal.rounds.ranks.group import (
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.ranks.state_file import ReceivedStateStore
 from fedlocal.rounds.ranks.tables import PartialTable, collect_states
+from fedlocal.rounds.ranks.transfers import SENT_BYTES
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation
@@ -45,6 +51,7 @@ class RankTrainer(SlotTrainer):
 
     Attributes:
         ranks: The process group of the run.
+        flags: The flags that the ranks share in every round.
         keeps_snapshots: Whether a callback on any rank may read or keep the states of a round.
         returns_results: Whether every rank returns a `Result`; otherwise rank 0 writes its files.
         offload_folder: Folder to which client states are offloaded; None keeps them in memory.
@@ -59,25 +66,28 @@ class RankTrainer(SlotTrainer):
         self.returns_results = returns_results
         self.offload_folder = cast(InProcessPopulation, sim.population).spill
         self._distributed_runner: Runner | None = None
+        self.flags = RoundFlags()
+        self._shared_eager_reason = ""
+        self._has_any_stopped_tracing = self.flags.add(self._has_stopped_tracing)
 
     def run_round(
         self, sim: Simulation, progress: Progress, release: bool
     ) -> tuple[RunState, Row, RoundRecord]:
         can_release = release and not self.keeps_snapshots
+        self._shared_eager_reason = get_eager_fallback_reason(progress.state)
         state, row, record = super().run_round(sim, progress, can_release)
+        self.flags.receive(self.ranks)
+        if self._may_have_fine_tuned(state):
+            # These steps come after the flags were sent, and can stop the tracing too.
+            self.flags.receive(self.ranks)
+        state = add_exchanged_bytes(state, SENT_BYTES.pop())
         # All ranks stop tracing together, since only the state of rank 0 is stored.
-        has_stopped = sim.tracing.reason != get_eager_fallback_reason(progress.state)
-        has_any_stopped, nbytes = self.ranks.all_reduce_max([has_stopped, self._pop_sent_bytes()])
-        state = add_exchanged_bytes(state, nbytes)
-        if has_any_stopped:
+        if self._has_any_stopped_tracing():
             for reason, affected in all_gather_values(
                 (sim.tracing.reason, sim.tracing.affected_rounds)
             ):
                 sim.tracing.stop(reason, affected)
-        if self.sim.keep_best is not None or self.sim.goal.is_set:
-            # Metrics may differ between ranks, and all must choose the same best and last round.
-            row = broadcast_from_rank_zero(row)
-        return sim.tracing.store_reason(state), row, record
+        return sim.tracing.store_reason(state), self._share_deciding_row(state, row), record
 
     def evaluate(self, state: RunState) -> Row:
         assert self.running_sim is not None, "an evaluation follows a round"
@@ -91,6 +101,7 @@ class RankTrainer(SlotTrainer):
 
         The states of the other ranks pass through a temporary file, a piece at a time.
         """
+        began = perf_counter()
         all_gather_warnings()
         file = ReceivedStateStore(self.offload_folder or (folder and folder.parent))
         progress = _gather_client_states(
@@ -100,6 +111,9 @@ class RankTrainer(SlotTrainer):
             # The checkpoint includes its own transfer, which the running count gets a round later.
             progress = _add_inter_rank_bytes(progress, SENT_BYTES.count)
             save_checkpoint(folder, Checkpoint(self._identity, progress), file.evict)
+        if self._previous_round_end is not None:
+            # A clock is fitted to short runs, which send their states far more often than others.
+            self._previous_round_end += perf_counter() - began
 
     def conclude(self, progress: Progress) -> Progress:
         all_gather_warnings()
@@ -110,9 +124,12 @@ class RankTrainer(SlotTrainer):
             progress = _gather_client_states(
                 progress, target, ReceivedStateStore(self.offload_folder), stay_mapped=True
             )
+        counted = get_exchanged_bytes(progress.state)
+        local_total = counted + SENT_BYTES.pop()
+        wait_for_total = self.ranks.start_max([0 if self.ranks.rank else local_total])
         # No process may end while another one still receives its states.
-        (nbytes,) = self.ranks.all_reduce_max([self._pop_sent_bytes()])
-        return _add_inter_rank_bytes(progress, nbytes)
+        (total,) = wait_for_total()
+        return _add_inter_rank_bytes(progress, total - counted)
 
     @property
     def runner(self) -> Runner:
@@ -125,15 +142,41 @@ class RankTrainer(SlotTrainer):
         runner = cast(DistributedRunner, sim.runner)
         self._distributed_runner = runner
         threads = min(all_gather_values(torch.get_num_threads()))
-        population = RankPopulation(self.offload_folder, ranks=self.ranks, threads=threads)
+        population = RankPopulation(
+            self.offload_folder, ranks=self.ranks, threads=threads, flags=self.flags
+        )
         sharded_sim = replace(derive_single_process_run(sim), population=population)
         vars(sharded_sim).update(runner=runner.inner, watch=sim.watch, tracing=sim.tracing)
         return sharded_sim
 
-    def _pop_sent_bytes(self) -> int:
-        """Reset the count of transferred bytes; return its value on rank 0, and 0 on the others."""
-        nbytes = SENT_BYTES.pop()
-        return 0 if self.ranks.rank else nbytes
+    def _spans_processes(self) -> bool:
+        return True
+
+    def _has_stopped_tracing(self) -> bool:
+        """Return whether this rank has stopped tracing in the current round."""
+        assert self.running_sim is not None, "flags are read in a round"
+        return self.running_sim.tracing.reason != self._shared_eager_reason
+
+    def _may_have_fine_tuned(self, state: RunState) -> bool:
+        """Return whether the round that ended in `state` may have trained in its evaluation."""
+        sim = self.sim
+        can_train = sim.evaluate.fine_tune_steps or sim.strategy.companion is not None
+        return bool(can_train) and self.settings.is_evaluated(state)
+
+    def _share_deciding_row(self, state: RunState, row: Row) -> Row:
+        """Return the metrics of rank 0 if they may select the best or last round; else `row`.
+
+        Metrics may differ between ranks, and all must select the same rounds.
+        """
+        columns = [self.sim.goal.column] if self.sim.goal.is_set else []
+        if self.sim.keep_best is not None:
+            columns.append(self.sim.keep_best.column)
+        is_evaluated = self.settings.is_evaluated(state)
+        if not any(is_evaluated or row.get(column) is not None for column in columns):
+            return row
+        # The times of two ranks in one history would not always increase.
+        local_time = {} if "wall_seconds" in columns else {"wall_seconds": row["wall_seconds"]}
+        return broadcast_from_rank_zero(row) | local_time
 
     @cached_property
     def _single_process_sim(self) -> Simulation:

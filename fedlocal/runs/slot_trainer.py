@@ -1,6 +1,7 @@
 """The trainer of a `Strategy`, an algorithm that is composed of one component per slot."""
 
 from collections.abc import Callable
+from time import perf_counter
 
 from torch import nn
 
@@ -10,6 +11,7 @@ from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.memory_needs import can_store_one_model_per_region
 from fedlocal.rounds.messages.traffic import restore_legacy_byte_counting
 from fedlocal.rounds.metrics import Row, evaluate_run_state
+from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.progress import Progress, backfill_history_columns, expand_deduplicated_tensors
 from fedlocal.rounds.region_rows import deduplicate_region_tensors
 from fedlocal.rounds.run_state import RunState
@@ -57,6 +59,7 @@ class SlotTrainer(Trainer):
             defers_scores=has_live_arrivals(sim.clock),
         )
         self.running_sim: Simulation | None = None
+        self._previous_round_end: float | None = None
 
     def create_state(self) -> RunState:
         return init_run_state(self.sim)
@@ -86,7 +89,17 @@ class SlotTrainer(Trainer):
         self, sim: Simulation, progress: Progress, release: bool
     ) -> tuple[RunState, Row, RoundRecord]:
         """Compute one round; return the new state, its metrics and its ledger record."""
-        return run_next_round(sim, progress, release)
+        if self._previous_round_end is not None and self._spans_processes():
+            # A clock that is fitted to this run needs all time from one round to the next.
+            seconds = progress.state.wall_seconds + perf_counter() - self._previous_round_end
+            progress = progress._replace(state=progress.state._replace(wall_seconds=seconds))
+        outcome = run_next_round(sim, progress, release)
+        self._previous_round_end = perf_counter()
+        return outcome
+
+    def _spans_processes(self) -> bool:
+        """Return whether other processes train some of the clients."""
+        return not isinstance(self.sim.population, InProcessPopulation)
 
     def build_result(self, progress: Progress) -> Result:
         return build_run_result(self.sim, progress)

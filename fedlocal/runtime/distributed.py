@@ -105,7 +105,7 @@ class DistributedRunner(TracingRunner):
     ) -> tuple[ClientState, Upload]:
         """See `Runner.run`."""
         ranks = self._find_ranks_once(broadcast.model.device)
-        ranks.check_agreement(broadcast.model, plan.clients)
+        ranks = ranks.start_agreement_check(broadcast.model, plan.clients)
 
         def compute_rows(rows: IntArray) -> Tree:
             ids = torch.from_numpy(rows).to(broadcast.model.device)

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 from fedlocal.rounds.ranks.group import Ranks, all_gather_values
+from fedlocal.rounds.ranks.transfers import CREATED_GROUPS
 from fedlocal.utils.device import MEMORY_SHARE_VARIABLE, count_gpus
 from fedlocal.utils.launchers import (
     LOOPBACK,
@@ -25,8 +26,6 @@ from fedlocal.utils.launchers import (
 TIMEOUT_SECONDS = 1800.0
 # Seconds after which a task prints that it is still waiting for the other tasks.
 NOTICE_SECONDS = 30.0
-# The process groups that this module has made, with their timeouts: gloo's, and then NCCL's.
-_CREATED_GROUPS: dict[Any, timedelta] = {}
 
 
 def join_process_group(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
@@ -38,10 +37,10 @@ def join_process_group(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
     timeout = timedelta(seconds=timeout_seconds)
     if dist.is_initialized():
         # A user's own group keeps its timeout.
-        if dist.group.WORLD in _CREATED_GROUPS:
-            for group in _CREATED_GROUPS:
+        if dist.group.WORLD in CREATED_GROUPS:
+            for group in CREATED_GROUPS:
                 group.set_timeout(timeout)
-                _CREATED_GROUPS[group] = timeout
+                CREATED_GROUPS[group] = timeout
         return
     has_tasks = TASK_GROUP_VARIABLE in os.environ
     if has_tasks and count_ranks() == 1:
@@ -53,8 +52,8 @@ def join_process_group(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
     )
     # NCCL would start at once, also for ranks that share a GPU or use none.
     dist.init_process_group("gloo", timeout=timeout, **store)
-    _CREATED_GROUPS.clear()
-    _CREATED_GROUPS[dist.group.WORLD] = timeout
+    CREATED_GROUPS.clear()
+    CREATED_GROUPS[dist.group.WORLD] = timeout
 
 
 def set_up_ranks(device: torch.device) -> Ranks:
@@ -70,12 +69,14 @@ def set_up_ranks(device: torch.device) -> Ranks:
     # NCCL refuses two processes on one GPU.
     if not all(can_use_nccl) or len({*device_ids}) < len(device_ids):
         return ranks
-    if dist.group.WORLD not in _CREATED_GROUPS:
-        return replace(ranks, exchange_device=device) if "nccl" in dist.get_backend() else ranks
-    if len(_CREATED_GROUPS) == 1:
-        timeout = _CREATED_GROUPS[dist.group.WORLD]
-        _CREATED_GROUPS[dist.new_group(timeout=timeout, backend="nccl", device_id=device)] = timeout
-    return replace(ranks, exchange_device=device, group=[*_CREATED_GROUPS][1])
+    hosts = {device_id.partition(" ")[0] for device_id in device_ids}
+    nccl_ranks = replace(ranks, exchange_device=device, keeps_updates_on_device=len(hosts) == 1)
+    if dist.group.WORLD not in CREATED_GROUPS:
+        return nccl_ranks if "nccl" in dist.get_backend() else ranks
+    if len(CREATED_GROUPS) == 1:
+        timeout = CREATED_GROUPS[dist.group.WORLD]
+        CREATED_GROUPS[dist.new_group(timeout=timeout, backend="nccl", device_id=device)] = timeout
+    return replace(nccl_ranks, group=[*CREATED_GROUPS][1])
 
 
 def _identify_device(device: torch.device) -> str:

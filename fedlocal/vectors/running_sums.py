@@ -1,6 +1,6 @@
 """Running weighted sums of rows, used instead of a stack of those rows."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 import numpy as np
 import torch
@@ -76,6 +76,7 @@ class RunningSums:
 
     Attributes:
         lengths: Euclidean norm of each row that was added, [S].
+        read_indices: Indices of the weight vectors whose sums have been read.
 
     >>> sums = RunningSums([torch.ones(2)])
     >>> sums.add(torch.tensor([1]), torch.tensor([[3.0, 4.0]]), torch.tensor([5.0]))
@@ -88,13 +89,14 @@ class RunningSums:
         """Keep one sum for each vector of weights [S]."""
         self._relative_weights = [_normalize_by_max(one) for one in weights]
         self.lengths = torch.zeros_like(weights[0])
+        self.read_indices: set[int] = set()
         self._added = torch.zeros_like(weights[0], dtype=torch.bool)
         self._totals: list[Tensor] = []
         self._dtype = weights[0].dtype
         # By the index of a sum, the function that adds the rows of other processes to it.
         self._pending: dict[int, Callable[[Tensor], Tensor]] = {}
-        # After `start_all_reduce`, the function that waits for each sum over the processes.
-        self._waits: list[Callable[[], Tensor]] = []
+        # By the index of a sum that `start_all_reduce` has started, the function that waits for it.
+        self._waits: dict[int, Callable[[], Tensor]] = {}
 
     def __len__(self) -> int:
         """Return S, the number of rows."""
@@ -122,26 +124,35 @@ class RunningSums:
         for tensor in (*self._totals, self.lengths, self._added):
             tensor.zero_()
 
-    def start_all_reduce(self, start_sum: Callable[[Tensor], Callable[[], Tensor]]) -> None:
+    def start_all_reduce(
+        self,
+        start_sum: Callable[[Tensor], Callable[[], Tensor]],
+        indices: Container[int] | None = None,
+    ) -> None:
         """Start summing over the processes asynchronously; `all_reduce` waits for the results.
 
-        `start_sum` starts the all-reduce of a tensor and returns a function that waits for it.
+        Args:
+            start_sum: Starts the all-reduce of a tensor, and returns a function that waits for it.
+            indices: The sums to start, unless they have started already; None for all.
         """
-        self._waits = [start_sum(total) for total in self._totals]
+        for index, total in enumerate(self._totals):
+            if index not in self._waits and (indices is None or index in indices):
+                self._waits[index] = start_sum(total)
 
     def all_reduce(self, lengths: Tensor, add_up: Callable[[Tensor], Tensor]) -> None:
         """Include the rows that other processes have added with the same weights.
 
         Args:
             lengths: Norms of all rows, [S].
-            add_up: Returns the sum of a tensor over the processes. It is called when a sum is first
-                read, so a sum that nothing reads is never sent.
+            add_up: Returns the sum of a tensor over the processes. It is called when a sum that
+                has not started is first read, so that an unused sum is never sent.
         """
         self.lengths = lengths
-        if self._waits:
-            self._totals = [wait() for wait in self._waits]
-        else:
-            self._pending = dict.fromkeys(range(len(self._totals)), add_up)
+        for index in range(len(self._totals)):
+            if index in self._waits:
+                self._totals[index] = self._waits.pop(index)()
+            else:
+                self._pending[index] = add_up
 
     def reweigh(self, weights: Sequence[Tensor]) -> None:
         """Replace the weights [S] of each sum, and rescale what has been accumulated so far.
@@ -176,6 +187,7 @@ class RunningSums:
             zip(self._totals, self._relative_weights, strict=True)
         ):
             if _are_proportional(weights, shares):
+                self.read_indices.add(index)
                 if (add_up := self._pending.pop(index, None)) is not None:
                     total = self._totals[index] = add_up(total)
                 return (total * _compute_max_abs_or_one(weights).to(total.dtype)).to(self._dtype)

@@ -186,16 +186,19 @@ def test_ranks_take_the_gpus_in_turn(machine, monkeypatch, name, cards, indices)
 @pytest.mark.parametrize(
     ("uuids", "via", "share"), [("abc", CUDA, 1), ("aab", "cpu", 0.5), ("abb", "cpu", 1)]
 )
-def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via, share):
+@pytest.mark.parametrize("last_host", ["", "other-"])
+def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via, share, last_host):
     def gather(cards, own):
         cards[:] = [own is True or own.removesuffix("a") + uuid for uuid in uuids]
+        if own is not True and via == CUDA:
+            cards[-1] = last_host + cards[-1]
 
     machine(1)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid="a"))
     monkeypatch.setattr(dist, "get_world_size", lambda: len(uuids))
     monkeypatch.setattr(dist, "get_rank", lambda: 0)
     started = []
-    monkeypatch.setattr(rendezvous, "_CREATED_GROUPS", {})
+    monkeypatch.setattr(rendezvous, "CREATED_GROUPS", {})
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     for name in ("init_process_group", "new_group"):
         monkeypatch.setattr(dist, name, lambda backend, **_: started.append(backend) or backend)
@@ -205,6 +208,7 @@ def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via
     assert (ranks.exchange_device, ranks.group) == (torch.device(via), group) and set_up_ranks(
         CUDA
     ) == ranks
+    assert ranks.keeps_updates_on_device == (via == CUDA and not last_host)
     assert started == [*filter(None, ["gloo", group])]
     assert float(os.environ[MEMORY_SHARE_VARIABLE]) == share
 

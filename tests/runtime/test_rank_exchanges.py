@@ -17,7 +17,7 @@ from fedlocal.rounds import client
 from fedlocal.rounds.attacks import SignFlip
 from fedlocal.rounds.clock.workload import count_round_load, read_workload
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.ranks import group
+from fedlocal.rounds.ranks import transfers
 from fedlocal.rounds.ranks.tables import list_stored_clients
 from fedlocal.rounds.streaming import train_groups
 from fedlocal.runs import rank_start
@@ -40,6 +40,7 @@ from tests.support.runtime.rank_runs import (
     KeepsSnapshots,
     UnderstatedBits,
     assert_same,
+    count_payload_bytes,
     describe,
     normalized,
     simulate,
@@ -241,17 +242,16 @@ def list_events(case):
 
         def start(payload, *given):
             transfer = function(payload, *given)
-            if transfer is not None:
-                tensor = payload[0] if isinstance(payload, list) else payload
-                in_flight[transfer] = tensor.nbytes > 1000
-                events.append("(" * in_flight[transfer])
+            first = transfer[0] if isinstance(transfer, list) else transfer
+            in_flight[first] = count_payload_bytes(payload) > 1000
+            events.append("(" * in_flight[first])
             return transfer
 
         return start
 
-    def wait(transfers, function=group._wait_for_transfers):
-        function(transfers)
-        events.extend(")" * in_flight.pop(transfer) for transfer in transfers)
+    def wait(started, *timeout, function=transfers._wait_for_transfers):
+        function(started, *timeout)
+        events.append(")" * in_flight.pop(started[0]))
 
     def end_round(row):
         assert not in_flight
@@ -261,12 +261,12 @@ def list_events(case):
         torch.manual_seed(0)
         return nn.Sequential(nn.BatchNorm1d(5), nn.Linear(5, 300))
 
-    starts = {name: record_start(name) for name in ("all_reduce", "all_gather", "broadcast")}
+    starts = {name: record_start(name) for name in ("all_reduce", "batch_isend_irecv")}
     with (
         record(client, "_encode_update", "e"),
         record(client.Client, "step", "s"),
         patch.multiple(dist, **starts),
-        patch.object(group, "_wait_for_transfers", wait),
+        patch.object(transfers, "_wait_for_transfers", wait),
     ):
         clients = [ragged.ragged_clients()[0]] * 6
         case = case | {"model": create_model, "buffers": "personal", "clients": clients}
@@ -315,7 +315,17 @@ def interrupt_and_kill():
     case = CASES["early packed"]
     with send_signal_during_steps(signal.SIGINT):
         assert len(simulate(case, resume="cut").history) == 2
-    assert_same(describe(simulate(case, resume="cut")), describe(simulate(case)))
+    whole = describe(simulate(case))
+    assert_same(describe(simulate(case, resume="cut")), whole)
+
+    def interrupt_between_rounds(row):
+        if row["round"] == 1 and dist.get_rank() == 1:
+            os.kill(os.getpid(), signal.SIGINT)
+
+    assert len(simulate(case, resume="late", on_round=interrupt_between_rounds).history) == 2
+    rows = []
+    assert_same(describe(simulate(case, resume="late", on_round=rows.append)), whole)
+    assert len(rows) == 1
     with send_signal_during_steps(signal.SIGKILL):
         simulate({"strategy": COCOD})
 

@@ -2,7 +2,6 @@
 
 import os
 import signal
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from shutil import copytree
@@ -45,6 +44,7 @@ from tests.support.runtime.rank_runs import (
     TESTED,
     KeepsSnapshots,
     assert_same,
+    count_payload_bytes,
     describe,
     normalized,
     simulate,
@@ -150,14 +150,16 @@ def test_the_numbers_are_those_of_one_process(on_three_ranks, tmp_path, monkeypa
 def resume_cases(names):
     """Return for each case an uninterrupted run, and one that a signal to one rank interrupts."""
 
-    def interrupt(row):
-        if row["round"] == 1 and dist.get_rank() == 1:
+    def interrupt(trainer, *given, step=RankTrainer.step):
+        if dist.get_rank() == 1:
             os.kill(os.getpid(), signal.SIGINT)
+        return step(trainer, *given)
 
     described = {}
     for name in names:
         case = (CASES | MORE)[name]
-        cut = simulate(case, resume=name, on_round=interrupt)
+        with patch.object(RankTrainer, "step", interrupt):
+            cut = simulate(case, resume=name)
         assert len(cut.history) == 1 and cut.client_states is not None
         if dist.get_rank() == 0:
             copytree(name, f"cut/{name}")
@@ -228,9 +230,9 @@ def count_sent(strategy):
     sent, totals, stored = [], [], []
     conclude = RankTrainer.conclude
 
-    def counted(name, place):
+    def counted(name):
         exchange = getattr(dist, name)
-        return lambda *given: sent.append(given[place].nbytes) or exchange(*given)
+        return lambda *given: sent.append(count_payload_bytes(given[0])) or exchange(*given)
 
     def noted(trainer, progress):
         stored.extend(list_stored_clients(progress.state.clients).tolist())
@@ -238,9 +240,9 @@ def count_sent(strategy):
 
     clients = [(torch.ones(2 + k % 3, 5), torch.zeros(2 + k % 3).long()) for k in range(100)]
     case = {"model": lambda: torch.manual_seed(0) and nn.Linear(5, 2000), "clients": clients}
-    places = {"all_reduce": 0, "broadcast": 0, "send": 0, "all_gather": 1}
+    names = "all_reduce", "broadcast", "send", "batch_isend_irecv"
     with (
-        patch.multiple(dist, **{name: counted(name, place) for name, place in places.items()}),
+        patch.multiple(dist, **{name: counted(name) for name in names}),
         patch.object(RankTrainer, "conclude", noted),
     ):
         result = simulate(
@@ -309,8 +311,6 @@ def compare_unequal_ranks():
     torch.set_num_threads(1 + rank)
     wide = {"strategy": FEDAVG, "model": lambda: torch.manual_seed(0) and nn.Linear(5, 20_000)}
     assert_same(describe(simulate(wide)), describe(simulate(wide, False)), 1e-11)
-    with pytest.raises(RuntimeError, match="a different model") if rank else nullcontext():
-        Ranks(rank, 2, CPU).check_agreement(torch.ones(1, 3) + rank, np.arange(2))
     return [call.args[0] % call.args[1:] for call in warn.call_args_list]
 
 

@@ -113,7 +113,7 @@ class FittedClock(Clock):
         return self
 
     def seconds(self, record: RoundRecord, seed: int) -> float:
-        """Return the predicted duration of a round, without evaluations and checkpoints."""
+        """Return the predicted duration of a round, without an evaluation."""
         if self.workload is None:
             raise ValueError(
                 "a fitted clock needs more than a ledger; pass it to simulate, or use"

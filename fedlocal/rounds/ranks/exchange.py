@@ -1,4 +1,4 @@
-"""Choose, from the configuration alone, what the ranks of a run send each other and when."""
+"""Choose, before the first round, what the ranks of a run send each other and when."""
 
 from math import ceil
 from typing import Literal, NamedTuple
@@ -32,16 +32,18 @@ class Exchange(NamedTuple):
     overlaps: bool
 
 
-def choose_rank_exchange(sim: Simulation) -> Exchange:
+def choose_rank_exchange(sim: Simulation, keeps_updates_on_device: bool = False) -> Exchange:
     """Choose whether distributed ranks exchange summed updates, single updates or client states.
 
     The result also says whether the transfer overlaps with the local steps. The choice does not
-    depend on the number of ranks.
+    depend on the number of ranks. With `keeps_updates_on_device` (see `Ranks`), sums are preferred
+    also to shorter messages.
     """
     if not has_synchronous_rounds(sim) or list_client_state_readers(sim):
         return Exchange("states", overlaps=False)
     overlaps = sim.strategy.timing is Timing.OVERLAPPED and not find_overlap_obstacle(sim)
-    sends_messages = list_individual_update_readers(sim) or _is_all_gather_cheaper(sim)
+    prefers_messages = not keeps_updates_on_device and _is_all_gather_cheaper(sim)
+    sends_messages = list_individual_update_readers(sim) or prefers_messages
     return Exchange("messages" if sends_messages else "sums", overlaps)
 
 

@@ -4,11 +4,9 @@ All ranks must call the methods that communicate, and in the same order.
 """
 
 import pickle
-import re
 from abc import ABC
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import numpy as np
@@ -16,63 +14,21 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from fedlocal.objective.network.frozen import compute_tensor_checksum
+from fedlocal.rounds.ranks.agreement import AgreementCheck
+from fedlocal.rounds.ranks.transfers import (
+    SENT_BYTES,
+    reraise_as_rank_error,
+    start_all_gather,
+    start_all_reduce,
+    start_gathering_numbers,
+)
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.rank_error import RankError
 from fedlocal.utils.run_warnings import get_warning_log
 from fedlocal.vectors.trees import Tree, leaves, unflatten_like
 
 T = TypeVar("T")
 # Bytes of the largest number; each tensor in a payload begins at a multiple.
 _ALIGNMENT = 16
-# Bytes up to which one all-gather, which copies its payloads, beats a broadcast from each rank.
-_MAX_ALL_GATHER_BYTES = 1 << 16
-
-
-class _ByteCounter:
-    """Counts the payload bytes that all ranks have sent, without extra communication.
-
-    Only rank 0 has the complete count, since it takes part in every transfer.
-    """
-
-    def __init__(self) -> None:
-        self.count = 0
-
-    def add(self, nbytes: int) -> None:
-        self.count += nbytes
-
-    def write(self, data: bytes) -> None:
-        """Count data that all other ranks receive; this makes the counter a file for `pickle`."""
-        self.add(memoryview(data).nbytes * (dist.get_world_size() - 1))
-
-    def pop(self) -> int:
-        """Return the count, and restart it."""
-        count = self.count
-        self.count = 0
-        return count
-
-
-SENT_BYTES = _ByteCounter()
-
-
-@contextmanager
-def reraise_as_rank_error() -> Iterator[None]:
-    """Context manager that re-raises a failure of `torch.distributed` as a `RankError`.
-
-    The new message says that another process of the run was lost or is too slow. Every RuntimeError
-    is converted, except for out-of-memory errors.
-    """
-    try:
-        yield
-    except torch.OutOfMemoryError:
-        raise
-    except RuntimeError as error:
-        # Without gloo's place in its source, and its general advice.
-        reason = re.sub(r"^\[\S+\] ", "", str(error).strip()).partition(". ")[0].partition("\n")[0]
-        raise RankError(
-            f"rank {dist.get_rank()} has lost another process of the run, whose output has the"
-            f" cause; if that process is only slow, raise runtime.timeout_seconds ({reason})"
-        ) from error
 
 
 @reraise_as_rank_error()
@@ -119,12 +75,26 @@ class Ranks:
         size: Number of processes.
         exchange_device: Device on which updates are exchanged.
         group: The process group for that device; None for the default group.
+        keeps_updates_on_device: Whether NCCL connects the ranks within one host. Packing a message
+            on the CPU then takes longer than sending a dense vector.
+        agreement: The check that must pass before this view waits for a gather or a sum.
     """
 
     rank: int
     size: int
     exchange_device: torch.device
     group: Any = None
+    keeps_updates_on_device: bool = False
+    agreement: AgreementCheck | None = None
+
+    def start_agreement_check(self, models: Tensor, clients: IntArray) -> "Ranks":
+        """Start to compare the ranks' models and cohorts; return the view for their round."""
+        return replace(self, agreement=AgreementCheck(models, clients))
+
+    def confirm_agreement(self) -> None:
+        """Wait for the check, if any; raise RuntimeError if the models or cohorts differ."""
+        if self.agreement is not None:
+            self.agreement.confirm()
 
     def partition_clients(self, clients: IntArray) -> list[IntArray]:
         """Return for each rank the indices of the clients that belong to it.
@@ -161,24 +131,15 @@ class Ranks:
         """
         return self.start_sum(part)()
 
-    @reraise_as_rank_error()
     def start_sum(self, part: Tensor) -> Callable[[], Tensor]:
         """Start to sum a tensor over the ranks; return a function that waits for the sum."""
-        total = part.to(self.exchange_device).contiguous()
-        transfer = dist.all_reduce(total, dist.ReduceOp.SUM, self.group, True)
-        # In a ring, each part of a sum travels N - 1 times to be added, and as often to be shared.
-        SENT_BYTES.add(2 * (self.size - 1) * total.nbytes)
+        wait = start_all_reduce(self._prepare_payload(part), self.group)
+        return self._confirm_before(lambda: wait().to(part.device))
 
-        def wait() -> Tensor:
-            _wait_for_transfers([transfer])
-            return total.to(part.device)
-
-        return wait
-
-    def all_reduce_max(self, numbers: Sequence[int]) -> list[int]:
-        """Return the maximum of each number over the ranks."""
-        # An all-gather takes half the round trips of an all-reduce.
-        return [max(column) for column in zip(*self._gather_numbers(numbers), strict=True)]
+    def start_max(self, numbers: Sequence[int]) -> Callable[[], list[int]]:
+        """Start to share numbers; return a function that waits for their maxima over the ranks."""
+        wait = self._start_gathering_numbers(numbers)
+        return lambda: [max(column) for column in zip(*wait(), strict=True)]
 
     def gather_rows(self, local_rows: Tree, shares: list[IntArray]) -> Tree:
         """Return the rows of all ranks, every tensor [S, ...], in one exchange of bytes.
@@ -216,7 +177,6 @@ class Ranks:
 
         return wait
 
-    @reraise_as_rank_error()
     def start_gathering_bytes(
         self, payload: Tensor, lengths: list[int] | None = None
     ) -> Callable[[], list[Tensor]]:
@@ -227,22 +187,10 @@ class Ranks:
             lengths: Each rank's number of bytes; None exchanges these numbers first.
         """
         if lengths is None:
-            lengths = [length for (length,) in self._gather_numbers([len(payload)])]
-        payload = payload.to(self.exchange_device)
-        parts = [payload.new_empty(length) for length in lengths]
-        if 0 < min(lengths) == max(lengths) <= _MAX_ALL_GATHER_BYTES:
-            transfers = [dist.all_gather(parts, payload, self.group, True)]
-        else:
-            parts[self.rank] = payload
-            senders = np.flatnonzero(lengths).tolist()
-            transfers = [dist.broadcast(parts[rank], rank, self.group, True) for rank in senders]
-        SENT_BYTES.add((self.size - 1) * sum(lengths))
-
-        def wait() -> list[Tensor]:
-            _wait_for_transfers(transfers)
-            return parts
-
-        return wait
+            wait_for_lengths = self._start_gathering_numbers([len(payload)])
+            lengths = [length for (length,) in wait_for_lengths()]
+        wait = start_all_gather(self._prepare_payload(payload), lengths, self.group, self._tag)
+        return self._confirm_before(wait)
 
     @reraise_as_rank_error()
     def transfer_tensors(
@@ -274,29 +222,28 @@ class Ranks:
             SENT_BYTES.add(len(data) * (self.size - 1 if target is None else 1))
         return tensors
 
-    def check_agreement(self, models: Tensor, clients: IntArray) -> None:
-        """Raise RuntimeError if the ranks are about to train from different models or clients."""
-        checksums = torch.tensor(
-            [compute_tensor_checksum(models), int(clients.sum()), len(clients)]
-        )
-        rank_zero_checksums = checksums.clone()
-        with reraise_as_rank_error():
-            dist.broadcast(rank_zero_checksums, 0)
-        SENT_BYTES.add((self.size - 1) * rank_zero_checksums.nbytes)
-        if not torch.equal(rank_zero_checksums, checksums):
-            raise RuntimeError(
-                f"rank {self.rank} computes a different model from rank 0; all processes need"
-                " the same configuration, versions and kind of processor"
-            )
+    @property
+    def _tag(self) -> int:
+        return 0 if self.agreement is None else self.agreement.tag
 
-    @reraise_as_rank_error()
-    def _gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
-        """All-gather equally many integers from each rank, in rank order."""
-        local = torch.tensor(numbers, dtype=torch.int64)
-        parts = [torch.empty_like(local) for _ in range(self.size)]
-        dist.all_gather(parts, local)
-        SENT_BYTES.add(self.size * (self.size - 1) * local.nbytes)
-        return [part.tolist() for part in parts]
+    def _start_gathering_numbers(self, numbers: Sequence[int]) -> Callable[[], list[list[int]]]:
+        return self._confirm_before(start_gathering_numbers(numbers, self._tag))
+
+    def _prepare_payload(self, tensor: Tensor) -> Tensor:
+        """Return the tensor on the exchange device, once it is safe to send it."""
+        if self.exchange_device.type != "cpu":
+            # NCCL has no tags, and would hang on the unequal lengths of different cohorts.
+            self.confirm_agreement()
+        return tensor.to(self.exchange_device).contiguous()
+
+    def _confirm_before(self, wait: Callable[[], T]) -> Callable[[], T]:
+        """Return a wait that first confirms the agreement, without which it would never end."""
+
+        def confirm_and_wait() -> T:
+            self.confirm_agreement()
+            return wait()
+
+        return confirm_and_wait
 
 
 class DistributedPopulation(ABC):
@@ -316,13 +263,6 @@ def map_clients(
     if isinstance(population, DistributedPopulation):
         return population.ranks.map_clients(clients, compute)
     return compute(clients)
-
-
-@reraise_as_rank_error()
-def _wait_for_transfers(transfers: list[Any]) -> None:
-    """Block until these asynchronous `torch.distributed` operations have finished."""
-    for transfer in transfers:
-        transfer.wait()
 
 
 def _count_aligned_row_bytes(tensors: list[Tensor], num_rows: int) -> list[int]:

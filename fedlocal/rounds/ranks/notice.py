@@ -15,7 +15,10 @@ from fedlocal.slots.inner.desynced import get_optimizer_sync_intervals
 
 
 def describe_simulated_savings(
-    sim: Simulation, exchange: Exchange, state_readers: Sequence[str]
+    sim: Simulation,
+    exchange: Exchange,
+    state_readers: Sequence[str],
+    keeps_updates_on_device: bool = False,
 ) -> str:
     """Return a notice of the savings that a distributed run only simulates; "" if there are none.
 
@@ -27,10 +30,11 @@ def describe_simulated_savings(
         exchange: What the ranks send each other, and when.
         state_readers: Names of the features that force ranks to exchange all client states in every
             round; the notice lists them too.
+        keeps_updates_on_device: See `Ranks`.
     """
     parts = []
     if savings := [
-        *_list_simulated_byte_savings(sim, exchange),
+        *_list_simulated_byte_savings(sim, exchange, keeps_updates_on_device),
         *_list_simulated_time_savings(sim, exchange),
     ]:
         parts.append(f"these savings exist only on the simulated clock: {', '.join(savings)}")
@@ -39,7 +43,9 @@ def describe_simulated_savings(
     return f"between ranks, {'; '.join(parts)}" if parts else ""
 
 
-def _list_simulated_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+def _list_simulated_byte_savings(
+    sim: Simulation, exchange: Exchange, keeps_updates_on_device: bool
+) -> Iterator[str]:
     """Yield a phrase for each feature that lowers the reported bytes but not the real traffic.
 
     An example is compression, if the ranks of a distributed run exchange dense sums anyway.
@@ -49,9 +55,11 @@ def _list_simulated_byte_savings(sim: Simulation, exchange: Exchange) -> Iterato
     if not size.fits_layout:
         yield "bit packing (the uplink's layout does not hold the values of its messages)"
     elif size.shortest < sim.start.nbytes:
-        if exchange.form == "sums":
+        if exchange.form == "sums" and keeps_updates_on_device:
+            yield "compression (the GPUs of one host send a dense sum)"
+        elif exchange.form == "sums":
             yield "compression (ranks send a dense sum, as all messages together may be larger)"
-        if exchange.form == "states" and size.is_packed:
+        elif size.is_packed and (exchange.form == "states" or keeps_updates_on_device):
             yield "bit packing (messages travel as tensors)"
     elif sim.messages.can_send_deltas:
         yield "the compressed broadcast (ranks exchange only updates)"

@@ -32,8 +32,8 @@ _PREFIX = struct.Struct("<?Q")
 class TensorOutbox:
     """Collects the encoded updates of this rank's clients, and all-gathers them as plain tensors.
 
-    It is used where bit packing would not shorten the updates or would change them, and it avoids
-    the copy to the CPU that packing needs.
+    It is used where bit packing would not shorten the updates or would change them, and where the
+    copy to the CPU that packing needs would take longer than the transfer.
     """
 
     def __init__(self, ranks: Ranks, shares: list[IntArray]) -> None:
@@ -148,7 +148,8 @@ def create_outbox(
 ) -> TensorOutbox | PackedOutbox:
     """Create the object that collects this rank's encoded updates and sends them to all ranks.
 
-    It serves one round, and bit-packs the updates if that shortens them without loss.
+    It serves one round, and bit-packs the updates if that shortens them without loss, unless the
+    ranks keep their updates on the device.
 
     Args:
         sim: The run.
@@ -156,6 +157,6 @@ def create_outbox(
         indices_by_rank: For each rank, the indices in the cohort of the clients that it trains.
         steps: Number of local steps of each client in the cohort, [S].
     """
-    if sim.once(measure_rank_message_size).is_packed:
+    if not ranks.keeps_updates_on_device and sim.once(measure_rank_message_size).is_packed:
         return PackedOutbox(sim, ranks, indices_by_rank, steps)
     return TensorOutbox(ranks, indices_by_rank)

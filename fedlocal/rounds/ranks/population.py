@@ -12,6 +12,7 @@ from fedlocal.rounds.cohort import restrict_plan_members
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.population import InProcessPopulation, build_broadcast_receivers
+from fedlocal.rounds.ranks.flags import RoundFlags
 from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
 from fedlocal.rounds.ranks.tables import PartialTable
 from fedlocal.rounds.run_state import RoundPlan, RunState
@@ -32,10 +33,15 @@ class RankPopulation(InProcessPopulation, DistributedPopulation):
     Attributes:
         ranks: The process group.
         threads: The smallest number of threads of any rank.
+        flags: The flags that travel with the updates.
+        read_sums: For each kind of uploaded vector, the indices of its weighted sums that the
+            server has read in the latest round.
     """
 
     ranks: Ranks = field(kw_only=True)
     threads: int = field(default=1, kw_only=True)
+    flags: RoundFlags = field(kw_only=True)
+    read_sums: list[set[int]] = field(default_factory=list, kw_only=True, compare=False)
 
     def revert(self, clients: ClientTable, before: ClientTable, ids: IntArray) -> ClientTable:
         """Restore the states of the clients `ids` from `before`, where this rank holds them."""

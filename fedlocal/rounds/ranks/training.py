@@ -1,5 +1,7 @@
 """A rank's part of a round: train its share of the cohort, and exchange the uploads."""
 
+from dataclasses import replace
+
 import numpy as np
 
 from fedlocal.rounds.batch_positions import get_consumed_batch_counts
@@ -8,7 +10,7 @@ from fedlocal.rounds.cohort import build_cohort_work, restrict_plan_members
 from fedlocal.rounds.memory_needs import list_individual_update_readers
 from fedlocal.rounds.population import build_broadcast_receivers
 from fedlocal.rounds.ranks.early_messages import encode_before_training
-from fedlocal.rounds.ranks.exchange import choose_rank_exchange
+from fedlocal.rounds.ranks.exchange import Exchange, choose_rank_exchange
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.ranks.tables import PartialTable, replicate_states
 from fedlocal.rounds.ranks.uploads import AllGatherExchanger, AllReduceExchanger, UploadExchanger
@@ -26,16 +28,23 @@ def train_and_exchange_uploads(
 ) -> tuple[ClientTable, Answers]:
     """Train the round's clients that belong to this rank, and exchange uploads with all ranks.
 
-    All ranks must call this together.
+    All ranks must call this together. They wait once, after all transfers have started. Short
+    transfers start first, so that they do not queue behind long ones.
 
     Returns:
         This rank's updated table of client states, and the replies of all clients of the round. The
         replies are the same on every rank.
     """
-    ranks = population.ranks
     members = plan.members
     table = state.clients
-    ranks.check_agreement(unwrap_shared_rows(state.server.anchor), members)
+    ranks = population.ranks.start_agreement_check(unwrap_shared_rows(state.server.anchor), members)
+    population = replace(population, ranks=ranks)
+    if plan.round_index == 0:
+        # A sum has no tag, so models of different sizes must be found before the first one.
+        ranks.confirm_agreement()
+    if len(members) == 0:
+        population.flags.send(ranks)
+        return population.train(sim, state, plan)
     # Clients without a state can train on any rank, so their cohort is divided evenly.
     shares = ranks.partition_clients(np.arange(len(members)) if table.is_empty else members)
     places = ranks.select_rows(shares)
@@ -54,12 +63,13 @@ def train_and_exchange_uploads(
         sim, population, state, plan, indices_by_rank=shares, chosen_model_indices=cohort.choice
     )
     early_messages = None
-    if sim.once(choose_rank_exchange).overlaps:
+    if sim.once(_choose_exchange).overlaps:
         early_messages = encode_before_training(
             cohort, old_states, work, uploads.put_messages, offload_folder=population.spill
         )
         uploads.send_messages()
     new_states = train_groups(cohort, old_states, work, uploads.put, early_messages)
+    population.flags.send(ranks)
     answers = Answers(members, plan.invited, *uploads.receive())
 
     table = table if is_idle else new_states
@@ -68,6 +78,11 @@ def train_and_exchange_uploads(
             table, members, ranks, population.spill, sim.once(create_state_buffer_pool)
         )
     return table, answers
+
+
+def _choose_exchange(sim: Simulation) -> Exchange:
+    assert isinstance(sim.population, RankPopulation)
+    return choose_rank_exchange(sim, sim.population.ranks.keeps_updates_on_device)
 
 
 def _create_upload_collector(
@@ -96,7 +111,7 @@ def _create_upload_collector(
             sim, plan, sums=None, population=population, shares=indices_by_rank
         )
     ranks = population.ranks
-    exchange = sim.once(choose_rank_exchange)
+    exchange = sim.once(_choose_exchange)
     sums = UploadSums(
         sim,
         state,
@@ -110,4 +125,4 @@ def _create_upload_collector(
         return AllGatherExchanger(
             sim, plan, sums=sums, population=population, shares=indices_by_rank
         )
-    return AllReduceExchanger(sums, ranks, indices_by_rank)
+    return AllReduceExchanger(sums, population, indices_by_rank)

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.cohort import draw_uplink_randomness
-from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.outboxes import MessageReceiver, create_outbox
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.run_state import RoundPlan, Upload
@@ -51,9 +50,12 @@ class UploadExchanger(ABC):
 class AllReduceExchanger(UploadExchanger):
     """Exchanges uploads by all-reduce: each rank decodes and sums its clients' messages."""
 
-    def __init__(self, sums: UploadSums, ranks: Ranks, shares: list[IntArray]) -> None:
+    def __init__(
+        self, sums: UploadSums, population: RankPopulation, shares: list[IntArray]
+    ) -> None:
         self._sums = sums
-        self._ranks = ranks
+        self._ranks = population.ranks
+        self._read_sums = population.read_sums
         self._shares = shares
 
     def put_messages(self, rows: IntArray, messages: Tree, noise: Tensor) -> None:
@@ -67,7 +69,8 @@ class AllReduceExchanger(UploadExchanger):
         self._sums.put(rows, trained)
 
     def receive(self) -> tuple[Upload, Tensor]:
-        self._sums.join(self._ranks, self._shares)
+        wait_for_sums = self._sums.start_join(self._ranks, self._shares, self._read_sums)
+        wait_for_sums()
         return self._sums.build_summed_upload()
 
 
@@ -107,29 +110,30 @@ class AllGatherExchanger(UploadExchanger):
             self._uploads.put(rows, trained)
 
     def receive(self) -> tuple[Upload, Tensor]:
-        receive_messages = self._receive_messages or self._outbox.send()
         if isinstance(self._uploads, StackBuilder):
-            return self._stack_uploads(self._uploads, receive_messages)
-        return self._sum_uploads(self._uploads, receive_messages)
+            return self._stack_uploads(self._uploads)
+        return self._sum_uploads(self._uploads)
 
-    def _stack_uploads(
-        self, local_reports: StackBuilder, receive_messages: MessageReceiver
-    ) -> tuple[Upload, Tensor]:
+    def _stack_uploads(self, local_reports: StackBuilder) -> tuple[Upload, Tensor]:
         """Return the uploads of all members, stacked [S, ...], and their compression noise."""
         members = self._plan.members
-        reports = self._population.ranks.gather_rows(local_reports.rows, self._shares)
+        ranks = self._population.ranks
+        receive_reports = ranks.start_gathering_rows(local_reports.rows, self._shares)
+        receive_messages = self._receive_messages or self._outbox.send()
+        reports = receive_reports()
         messages = assemble_rows(receive_messages(), len(members))
         return reports._replace(message=messages), self._draw_noise(members)
 
-    def _sum_uploads(
-        self, sums: UploadSums, receive_messages: MessageReceiver
-    ) -> tuple[Upload, Tensor]:
+    def _sum_uploads(self, sums: UploadSums) -> tuple[Upload, Tensor]:
         """Add the messages of all ranks to `sums`; return the summed uploads and their noise."""
+        population = self._population
+        wait_for_reports = sums.start_join(population.ranks, self._shares, population.read_sums)
+        receive_messages = self._receive_messages or self._outbox.send()
         # The weights may depend on what the clients of other ranks report.
-        sums.join(self._population.ranks, self._shares)
+        wait_for_reports()
         width = count_rows_per_block(len(self._sim.start))
         # All ranks need the same bits, and rounding may depend on the number of threads.
-        with _limit_threads(self._population.threads):
+        with _limit_threads(population.threads):
             for places, messages in receive_messages():
                 for first in range(0, len(places), width):
                     block = slice(first, first + width)

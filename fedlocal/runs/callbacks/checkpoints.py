@@ -14,15 +14,14 @@ from fedlocal.runs.trainer import Trainer
 from fedlocal.utils.interrupt import Interrupted
 
 
-def is_checkpoint_due(schedule: Checkpointing, run: Snapshot) -> bool:
-    """Return whether to save a checkpoint after this round.
+def has_ended_with_budget(run: Snapshot) -> bool:
+    """Return whether this is the last round of a run with a cost budget.
 
-    A run with a cost budget also saves after its last round, because the budget may end the run
-    before the first scheduled checkpoint.
+    If such a run has scheduled checkpoints, it saves one now, because the budget may end it before
+    the first of them.
     """
     has_budget = find_budget(get_trainer(run).settings.goal) is not None
-    has_ended = has_budget and run.is_finished and not run.divergence
-    return schedule.due(run.round) or (has_ended and schedule.every > 0)
+    return has_budget and run.is_finished and not run.divergence
 
 
 class Checkpoints(Callback):
@@ -49,7 +48,8 @@ class Checkpoints(Callback):
         self._pending_signals = held
 
     def on_round(self, run: Snapshot) -> None:
-        if self._pending_signals or is_checkpoint_due(self._schedule, run):
+        saves_end = self._schedule.every > 0 and has_ended_with_budget(run)
+        if self._pending_signals or self._schedule.due(run.round) or saves_end:
             save_checkpoint(self._folder, Checkpoint(self._identity, get_unexpanded_progress(run)))
 
     @cached_property

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.runs.callbacks.base import Callback, Snapshot, get_unexpanded_progress
-from fedlocal.runs.callbacks.checkpoints import is_checkpoint_due
+from fedlocal.runs.callbacks.checkpoints import has_ended_with_budget
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.utils.run_layout import CHECKPOINT
@@ -14,7 +14,7 @@ class RankCheckpoints(Callback):
     """Callback that saves the checkpoints of a distributed run, in place of `Checkpoints`.
 
     A checkpoint needs the states of all ranks, so a signal to any rank stops all of them after the
-    same round.
+    same round. Signals travel with the updates: one that arrives later counts for the next round.
 
     Attributes:
         signals: The signal that any rank has received, for `StopAtSignal`; empty if none has.
@@ -30,19 +30,24 @@ class RankCheckpoints(Callback):
         """Save to the run's `folder`, which is None on all ranks but rank 0."""
         self._trainer = trainer
         self._folder = folder
-        self._schedule = schedule
-        self._pending_signals = pending_signals
         self.signals: list[int] = []
+        self._next_round = 1
+        has_folder = folder is not None
+        flags = trainer.flags
+        self._get_signal = flags.add(lambda: pending_signals[0] if pending_signals else 0)
+        self._has_folder = flags.add(lambda: has_folder)
+        self._has_schedule = flags.add(lambda: has_folder and schedule.every > 0)
+        self._is_due = flags.add(lambda: has_folder and schedule.due(self._next_round))
+
+    def on_start(self, run: Snapshot) -> None:
+        self._next_round = run.round + 1
 
     def on_round(self, run: Snapshot) -> None:
         """Save a checkpoint if one is due, or if any rank had a signal."""
-        has_folder = self._folder is not None
-        is_due_here = has_folder and is_checkpoint_due(self._schedule, run)
-        local_signal = self._pending_signals[0] if self._pending_signals else 0
-        signal, any_has_folder, is_due = self._trainer.ranks.all_reduce_max(
-            (local_signal, has_folder, is_due_here)
-        )
-        if is_due or (signal and any_has_folder):
+        self._next_round = run.round + 1
+        signal = self._get_signal()
+        saves_end = self._has_schedule() and has_ended_with_budget(run)
+        if self._is_due() or saves_end or (signal and self._has_folder()):
             checkpoint_folder = None if self._folder is None else self._folder / CHECKPOINT
             self._trainer.save(get_unexpanded_progress(run), checkpoint_folder)
         if signal:

@@ -49,6 +49,14 @@ class KeepsSnapshots(Callback):
         self.kept.append(run)
 
 
+def count_payload_bytes(payload):
+    """Return the bytes of a tensor, or the bytes that a list of `P2POp`s sends to one rank."""
+    if not isinstance(payload, list):
+        return payload.nbytes
+    sent = (each.tensor.nbytes for each in payload if each.op is torch.distributed.isend)
+    return max(sent, default=0)
+
+
 def normalized():
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(5, 6), nn.BatchNorm1d(6), nn.Dropout(0.2), nn.Linear(6, 3))
