@@ -303,18 +303,15 @@ def paced():
 
 
 def uploaded():
+    from flwr.common.constant import FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE as CHUNK_BYTES
     from flwr.supercore import constant
     from flwr.supernode.fleet_http_client import FleetHttpClient
 
     from fedlocal.flower.deploy.upload_timeouts import UPLOAD_SECONDS
 
     assert "self._send(context)" in inspect.getsource(FleetHttpClient._unary_unary)
-    assert UPLOAD_SECONDS < constant.OBJECT_PUSH_SESSION_TTL_SECONDS
+    assert 1.5 * 8 * CHUNK_BYTES / 0.5e6 < UPLOAD_SECONDS < constant.OBJECT_PUSH_SESSION_TTL_SECONDS
     assert 2 * UPLOAD_SECONDS < constant.MAX_TIMESTAMP_DIFF_SECONDS
-
-
-def chunked():
-    assert '"FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE"' in (FLOWER / "common/constant.py").read_text()
 
 
 def held_back():
@@ -555,7 +552,6 @@ CHECKS = {
     "flwr.supernode.fleet_http_connection.make_simple_http_retry_invoker": retried,
     "flwr.supernode.start_client_internal.time": paced,
     "flwr.supernode.fleet_http_client.FleetHttpClient": uploaded,
-    "FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE": chunked,
     "flwr.superlink.grid.HttpGrid": held_back,
     "hydra.core.utils.run_job": launching,
     "hydra.core.utils.JobReturn": returned,

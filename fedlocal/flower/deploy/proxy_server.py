@@ -250,6 +250,8 @@ async def _stream_request_body(receive: Receive) -> AsyncIterator[bytes]:
     more = True
     while more:
         message = await receive()
+        if message["type"] == "http.disconnect":
+            raise httpx.ReadError("the caller has abandoned its request")
         more = message.get("more_body", False)
         yield message.get("body", b"")
 

@@ -28,9 +28,6 @@ LISTEN_ADDRESSES = ("0.0.0.0", "127.0.0.1", "::")
 # The ServerApp's shortest pause between polls for replies, and the SuperExec's pause between polls
 # for runs, in seconds.
 _POLL_INTERVALS = {"FEDLOCAL_POLL_SECONDS": "0.1", "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "3"}
-# A node uploads two chunks at once, and the SuperLink drops an upload after 180 s without a whole
-# chunk. At 0.5 Mbit/s, two chunks of 2 MiB take 67 s, and two of Flower's 5 MiB take 168 s.
-_UPLOAD_CHUNKS = {"FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE": str(2 << 20)}
 
 _HERE = Path(__file__).parent
 _SCRIPTS = Path(sysconfig.get_path("scripts"))
@@ -124,7 +121,7 @@ def build_supernode_program(
     command += ["--isolation", "process", "--launcher"]
     if load_site_allowlist(folder) is not None:
         command += [str(folder)]
-    return Program(command, build_flower_env(get_flower_home(folder)) | _read_env(_UPLOAD_CHUNKS))
+    return Program(command, build_flower_env(get_flower_home(folder)))
 
 
 def write_flower_connection_config(

@@ -6,6 +6,8 @@ import time
 from contextlib import suppress
 from typing import IO
 
+_CLOSED_SECONDS = 0.5
+
 
 def signal_task(pipe: IO[bytes]) -> None:
     """Write to the launcher's input; a launcher that hangs or has ended does not block the node."""
@@ -22,9 +24,11 @@ def detach_standard_input() -> int:
     return descriptor
 
 
-def wait_for_task_signal(descriptor: int, seconds: float) -> None:
-    """Sleep for `seconds`, or until the node signals a task."""
-    is_readable = select.select([descriptor], [], [], seconds)[0]
-    if is_readable and not os.read(descriptor, 1024):
+def wait_for_task_signal(descriptor: int, seconds: float) -> bool:
+    """Sleep for `seconds`, or until the node signals a task; return whether it has."""
+    if not select.select([descriptor], [], [], seconds)[0]:
+        return False
+    if not (signals := os.read(descriptor, 1024)):
         # A closed pipe is always readable.
-        time.sleep(seconds)
+        time.sleep(_CLOSED_SECONDS)
+    return bool(signals)

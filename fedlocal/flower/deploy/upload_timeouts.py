@@ -7,37 +7,42 @@ body again. This module uses undocumented parts of Flower (docs/decisions/0012-p
 import socket
 import sys
 from contextlib import suppress
+from threading import Lock
 from typing import Any
 
 import httpx
 from flwr.supernode.fleet_http_client import FleetHttpClient
 
+# Flower's chunks have 5 MiB, and take 84 s at 0.5 Mbit/s.
 # Time to write a body, and again to wait for the answer while the link's buffers drain. The sum
 # stays below the 305 s after which the SuperLink refuses a request's signature and the node exits.
 UPLOAD_SECONDS = 150.0
 # Smaller requests, such as heartbeats and polls, keep Flower's timeout.
 _MIN_UPLOAD_BYTES = 1 << 16
-# A connection on which nothing is acknowledged for this long is replaced, well before the
-# SuperLink drops the upload.
+# A connection on which nothing is acknowledged for this long is replaced.
 _DEAD_CONNECTION_MILLISECONDS = 60_000
 
 
 def patch_upload_timeouts() -> None:
-    """Patch Flower in this process, so that a SuperNode's large requests get `UPLOAD_SECONDS`."""
+    """Patch Flower in this process, so that a SuperNode's large requests get `UPLOAD_SECONDS`.
+
+    They also take turns. Flower sends two at once, of which one may get little of a full link, and
+    the SuperLink drops an upload after 180 s without a whole chunk.
+    """
     send = FleetHttpClient._send
+    uplink = Lock()
 
     def send_with_timeouts(self: FleetHttpClient, context: Any, **options: Any) -> httpx.Response:
-        _set_timeouts(context.request)
-        return send(self, context, **options)
+        extensions = context.request.extensions
+        # An upload may reuse the connection of any earlier request.
+        extensions["trace"] = _limit_unacknowledged_time
+        if len(context.request.content) < _MIN_UPLOAD_BYTES:
+            return send(self, context, **options)
+        extensions["timeout"] |= {"write": UPLOAD_SECONDS, "read": UPLOAD_SECONDS}
+        with uplink:
+            return send(self, context, **options)
 
     FleetHttpClient._send = send_with_timeouts
-
-
-def _set_timeouts(request: httpx.Request) -> None:
-    # An upload may reuse the connection of any earlier request.
-    request.extensions["trace"] = _limit_unacknowledged_time
-    if len(request.content) >= _MIN_UPLOAD_BYTES:
-        request.extensions["timeout"] |= {"write": UPLOAD_SECONDS, "read": UPLOAD_SECONDS}
 
 
 def _limit_unacknowledged_time(event: str, info: dict[str, Any]) -> None:

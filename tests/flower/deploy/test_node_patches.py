@@ -3,6 +3,7 @@
 import os
 import socket
 import sys
+from threading import Lock
 from types import SimpleNamespace
 
 import httpx
@@ -87,12 +88,15 @@ def test_a_busy_superlink_gets_fewer_polls(monkeypatch):
 
 
 @pytest.mark.parametrize(("size", "seconds"), [(100, 30), (1 << 20, 150)])
-def test_only_an_upload_gets_more_time(size, seconds):
+def test_only_an_upload_gets_more_time_and_waits_for_its_turn(monkeypatch, size, seconds):
     def answer(request):
+        assert uplink.locked() == (seconds == 150)
         timeouts.append(request.extensions["timeout"])
         return httpx.Response(200)
 
     timeouts = []
+    uplink = Lock()
+    monkeypatch.setattr(upload_timeouts, "Lock", lambda: uplink)
     watchdog._patch_supernode(None)
     client = FleetHttpClient("http://127.0.0.1", verify=False)
     client._client = httpx.Client(transport=httpx.MockTransport(answer), timeout=30)
@@ -102,10 +106,12 @@ def test_only_an_upload_gets_more_time(size, seconds):
 
 @pytest.mark.extended
 def test_a_connection_without_progress_is_closed_sooner(superlink_like):
-    with superlink_like() as port, httpx.Client(verify=False, trust_env=False) as client:
-        request = client.build_request("GET", f"http://127.0.0.1:{port}/about")
-        upload_timeouts._set_timeouts(request)
-        response = client.send(request, stream=True)
+    watchdog._patch_supernode(None)
+    client = FleetHttpClient("http://127.0.0.1", verify=False)
+    client._client = httpx.Client(verify=False, trust_env=False)
+    with superlink_like() as port, client:
+        request = client._client.build_request("GET", f"http://127.0.0.1:{port}/about")
+        response = client._send(SimpleNamespace(request=request), stream=True)
         connection = response.extensions["network_stream"].get_extra_info("socket")
         assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 60_000
         response.close()
@@ -121,9 +127,9 @@ def test_a_task_wakes_the_launcher_and_a_closed_pipe_does_not(monkeypatch):
         watchdog._patch_supernode(SimpleNamespace(stdin=pipe))
         node._pull_and_store_message(receive=None, pull_object=None, confirm_message_received=None)
         pipe.close()
-        task_signal.wait_for_task_signal(reader, 1)
-        task_signal.wait_for_task_signal(reader, 2)
-    assert pauses == [2]
+        assert task_signal.wait_for_task_signal(reader, 3)
+        assert not task_signal.wait_for_task_signal(reader, 3)
+    assert pauses == [0.5]
 
 
 @pytest.mark.parametrize(

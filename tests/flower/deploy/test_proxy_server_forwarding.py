@@ -122,6 +122,13 @@ def test_websockets_are_refused():
     assert sent == [{"type": "websocket.close", "code": 1008}]
 
 
+def test_an_abandoned_upload_is_not_forwarded_as_complete():
+    given = scope(headers=[(b"content-length", b"9")])
+    half = {"type": "http.request", "body": b"half", "more_body": True}
+    sent = through(lambda _: httpx.Response(200, stream=Stream([])), given, [half], stays=False)
+    assert sent[0]["status"] == 503
+
+
 def test_the_superlink_need_not_wait_for_a_slow_caller():
     stream = Stream([bytes(1 << 20)] * 3)
     response = httpx.Response(200, headers={"content-length": str(3 << 20)}, stream=stream)

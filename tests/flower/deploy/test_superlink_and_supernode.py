@@ -19,7 +19,6 @@ from fedlocal.flower.deploy.superlink_and_supernode import (
     format_program,
     write_flower_connection_config,
 )
-from fedlocal.flower.deploy.upload_timeouts import UPLOAD_SECONDS
 
 
 def flags(program):
@@ -79,13 +78,6 @@ def test_supernode(deployment, monkeypatch):
 def test_a_deployed_server_polls_at_most_ten_times_a_second(deployment):
     program = programs.build_superlink_program(deployment / "superlink", 8123, "127.0.0.1")
     assert program.environment["FEDLOCAL_POLL_SECONDS"] == "0.1"
-
-
-def test_two_chunks_of_a_node_cross_the_slowest_link_in_half_their_time(deployment):
-    folder = deployment / "nodes/0"
-    program = programs.build_supernode_program(folder, load_node_settings(folder), 9094)
-    chunk_bits = 8 * int(program.environment["FLWR_PRIVATE_MAX_ARRAY_CHUNK_SIZE"])
-    assert 2 * chunk_bits / 0.5e6 < UPLOAD_SECONDS / 2
 
 
 def test_registration(deployment):

@@ -30,7 +30,9 @@ from fedlocal.flower.deploy.task_signal import detach_standard_input, wait_for_t
 from fedlocal.flower.optional_patches import skip_patch_if_target_is_gone
 from fedlocal.utils.memory import keep_one_heap
 
+# Pauses between two polls, before and after the node has shown that it signals its tasks.
 _IDLE_SECONDS = 0.5
+_SIGNALED_SECONDS = 3.0
 _BUSY_SECONDS = 0.1
 # Longest wait for a ClientApp that has replied. Its successor's claim lasts at least 30 s.
 _EXIT_SECONDS = 20.0
@@ -48,9 +50,11 @@ def serve_allowed_tasks(node_folder: Path, address: str, parent_pid: int) -> Non
     """
     api = RuntimeApi(address)
     signals = detach_standard_input()
+    pause = _IDLE_SECONDS
     while os.getppid() == parent_pid:
         if (claim := api.acquire()) is None:
-            wait_for_task_signal(signals, _IDLE_SECONDS)
+            if wait_for_task_signal(signals, pause):
+                pause = _SIGNALED_SECONDS
         elif child_pid := _fork():
             _wait_for_child(child_pid, parent_pid)
         else:
@@ -74,6 +78,7 @@ def serve_tasks_without_allowlist(address: str, parent_pid: int) -> None:
     """
     api = RuntimeApi(address)
     signals = detach_standard_input()
+    pause = _IDLE_SECONDS
     children = dict[int, str]()
     client_main = distribution("flwr").entry_points[CLIENT_TASK].load()
     while os.getppid() == parent_pid:
@@ -83,7 +88,10 @@ def serve_tasks_without_allowlist(address: str, parent_pid: int) -> None:
                 _wait_for_client_apps(children)
             child_pid = _fork() or _run_flower_command_and_exit(command, client_main)
             children[child_pid] = claim.kind
-        wait_for_task_signal(signals, _IDLE_SECONDS)
+        # The tasks that an agent creates come without a signal.
+        has_agent = any(kind != CLIENT_TASK for kind in children.values())
+        if wait_for_task_signal(signals, _IDLE_SECONDS if has_agent else pause):
+            pause = _SIGNALED_SECONDS
         _reap_children(children)
 
 
