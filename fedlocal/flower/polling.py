@@ -6,6 +6,8 @@ MAX_POLL_SECONDS = 3.0
 _DELAY_FRACTION = 0.1
 # A busy SuperLink answers slowly, and more polls would slow it further.
 _PAUSE_PER_POLL_TIME = 5.0
+# A single slow answer, as during a lock of its database, must not delay the round for long.
+_MAX_BUSY_SECONDS = 0.5
 
 
 def choose_poll_interval(
@@ -18,5 +20,6 @@ def choose_poll_interval(
         min_seconds: The shortest pause.
         poll_seconds: The duration of the last poll, if it found nothing.
     """
-    pause = max(min_seconds, _DELAY_FRACTION * waited_seconds, _PAUSE_PER_POLL_TIME * poll_seconds)
+    busy_seconds = min(_MAX_BUSY_SECONDS, _PAUSE_PER_POLL_TIME * poll_seconds)
+    pause = max(min_seconds, _DELAY_FRACTION * waited_seconds, busy_seconds)
     return min(MAX_POLL_SECONDS, pause)

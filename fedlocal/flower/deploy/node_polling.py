@@ -28,7 +28,10 @@ def patch_node_polling(on_task: Callable[[], None]) -> None:
 
 
 class _Pacer:
-    """Stands in for the module `time` in the node's main loop."""
+    """Stands in for the module `time` in the node's main loop.
+
+    Pauses grow with the time since the last message, so long rounds add no polls.
+    """
 
     def __init__(
         self,
@@ -40,7 +43,7 @@ class _Pacer:
         self._sleep = sleep
         self._on_task = on_task
         self._has_task = False
-        self._last_activity = -inf
+        self._received_at = -inf
         self._poll_seconds = 0.0
 
     def __getattr__(self, name: str) -> Any:
@@ -50,20 +53,20 @@ class _Pacer:
         """Poll the SuperLink; return the run id of a new message, or None."""
         if self._has_task:
             # The reply has just been sent, and the server has yet to read it.
-            self._last_activity = time.monotonic()
-            self._sleep(_MIN_MESSAGE_SECONDS)
+            waited = time.monotonic() - self._received_at
+            self._sleep(choose_poll_interval(waited, _MIN_MESSAGE_SECONDS))
         began = time.monotonic()
         run_id = self._pull_message(*args, **kwargs)
         self._poll_seconds = time.monotonic() - began
         self._has_task = run_id is not None
         if self._has_task:
-            self._last_activity = time.monotonic()
+            self._received_at = time.monotonic()
             self._on_task()
         return run_id
 
     def sleep(self, seconds: float) -> None:
         """Sleep for at most the time that Flower asks for."""
-        waited = time.monotonic() - self._last_activity
+        waited = time.monotonic() - self._received_at
         if self._has_task:
             pause = choose_poll_interval(waited, _MIN_REPLY_SECONDS)
         else:

@@ -76,15 +76,19 @@ def test_an_idle_node_polls_as_often_as_flowers(monkeypatch):
     assert loop.count_polls(299) == 100
 
 
-@pytest.mark.parametrize("training_seconds", [0.1, 100])
-def test_a_message_soon_after_a_reply_is_found_quickly(monkeypatch, training_seconds):
-    loop = Loop(monkeypatch, [0, training_seconds + 1])
-    assert loop.count_polls(training_seconds + 1.21, training_seconds) <= 7
+def test_the_next_message_of_a_short_round_is_found_quickly(monkeypatch):
+    loop = Loop(monkeypatch, [0, 1.1])
+    assert loop.count_polls(1.31, training_seconds=0.1) <= 7
     assert len(loop.tasks) == 2
 
 
-def test_a_busy_superlink_gets_fewer_polls(monkeypatch):
-    assert Loop(monkeypatch, [0], poll_seconds=0.4).count_polls(5) == 3
+def test_a_long_round_adds_no_polls(monkeypatch):
+    assert Loop(monkeypatch, [0]).count_polls(130, training_seconds=100) <= 11
+
+
+@pytest.mark.parametrize(("poll_seconds", "polls"), [(0.1, 9), (0.6, 5)])
+def test_a_busy_superlink_gets_fewer_polls_without_long_pauses(monkeypatch, poll_seconds, polls):
+    assert Loop(monkeypatch, [0], poll_seconds).count_polls(5) == polls
 
 
 @pytest.mark.parametrize(("size", "seconds"), [(100, 30), (1 << 20, 150)])
