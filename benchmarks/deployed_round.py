@@ -2,10 +2,12 @@
 
     uv run python benchmarks/deployed_round.py [--against CHECKOUT] [--nodes default rules]
         [--parameters 25e6] [--sites 3] [--clients 3] [--rounds 5] [--repeats 2] [--without-worker]
+        [--mbit 200]
 
 Work: FedAvg on digits with TLS and authentication. The small model is an MLP 64-128-10 with H = 10,
 so a round consists of Flower's programs and their messages. `--parameters` adds an MLP of that size
-with two hidden layers and H = 2. Nodes of the kind `rules` have site rules.
+with two hidden layers and H = 2. Nodes of the kind `rules` have site rules. `--mbit` limits the
+traffic between the sites and the coordinator, and no other; see `links.py` for its requirements.
 
 The cases take turns, each in a new deployment. `--against` adds those of another checkout of
 fedlocal, of version 0.5 or later. The ratio compares a total with the first row of its table.
@@ -27,7 +29,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from hashlib import sha256
 from importlib.metadata import version
 from itertools import pairwise, product
@@ -37,6 +39,8 @@ from tempfile import TemporaryDirectory
 from threading import Event, Thread
 from typing import NamedTuple
 
+# The file beside this one; with `--against`, the package `benchmarks` is the other checkout's.
+import links
 import psutil
 from flwr.cli.build import build_fab_from_disk
 
@@ -112,8 +116,17 @@ def allow_app(deployment: Path, app: Path) -> None:
         file.write_text(file.read_text() + rules)
 
 
-def measure(nodes: str, sites: int, worker: bool, overrides: str) -> Cost:
-    """Measure one run in a new deployment."""
+def limit_sites(deployment: LocalDeployment, mbit: int | None) -> AbstractContextManager[None]:
+    """Limit the port that the sites share, which each byte crosses once; None is no limit."""
+    if mbit is None:
+        return nullcontext()
+    return links.limit_port(mbit, int(deployment.address.rpartition(":")[2]))
+
+
+def measure(
+    nodes: str, sites: int, worker: bool, overrides: str, mbit: int | None, has_peaks: bool
+) -> Cost:
+    """Measure one run in a new deployment; watching its memory for `has_peaks` slows it."""
     # A worker's socket needs a short path.
     with TemporaryDirectory(prefix="dr") as place:
         folder = Path(place)
@@ -124,7 +137,8 @@ def measure(nodes: str, sites: int, worker: bool, overrides: str) -> Cost:
         if nodes == "rules":
             allow_app(folder / "d", app)
         deployment = LocalDeployment(folder / "d", sites, workers)
-        with deployment, watch_peaks(deployment.mark) as peaks:
+        watcher = watch_peaks(deployment.mark) if has_peaks else nullcontext(Counter[str]())
+        with deployment, limit_sites(deployment, mbit), watcher as peaks:
             lines = (line for line in deployment.run(app) if line.startswith(ROUND))
             counts = [count_cpu_seconds(deployment.mark) for _ in lines]
         ends = [row["wall_seconds"] for row in read_rows(folder / "run")]
@@ -136,8 +150,9 @@ def compare_cases(options: argparse.Namespace, overrides: str) -> dict[str, Cost
     checkouts = {"other": options.against} if options.against else {}
     checkouts["this"] = Path(__file__).parents[1]
     costs = dict[str, Cost]()
+    settings = [options.sites, not options.without_worker, overrides]
     for _, name, nodes in product(range(options.repeats), checkouts, options.nodes):
-        case = json.dumps([nodes, options.sites, not options.without_worker, overrides])
+        case = json.dumps([nodes, *settings, options.mbit, bool(options.parameters)])
         root, command = checkouts[name].absolute(), [sys.executable, __file__, "--case", case]
         env = os.environ | {"PYTHONPATH": str(root)}
         walls, cpu, peaks = json.loads(subprocess.check_output(command, env=env, cwd=root))
@@ -157,7 +172,7 @@ def print_times(title: str, costs: dict[str, Cost]) -> None:
     for name, (walls, cpu, _) in costs.items():
         shares = " | ".join(f"{cpu[kind] / len(walls):.2f}" for kind in KINDS)
         total = f"{cpu.total() / len(walls):.2f} | {cpu.total() / first:.3f}"
-        print(f"| {name} | {shares} | {total} | {statistics.median(walls):.1f} |", flush=True)
+        print(f"| {name} | {shares} | {total} | {statistics.median(walls):.2f} |", flush=True)
 
 
 def print_copies(large: dict[str, Cost], small: dict[str, Cost], parameters: float) -> None:
@@ -179,7 +194,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--without-worker", action="store_true")
     parser.add_argument("--case", type=json.loads, help=argparse.SUPPRESS)
+    parser.add_argument("--mbit", type=int)
+    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.mbit and not options.inside:
+        return links.run_in_namespace(__file__, has_ranks=False)
     if options.case:
         return print(json.dumps(measure(*options.case)))
     print(f"flwr {version('flwr')}, Python {platform.python_version()}, {os.cpu_count()} cores")

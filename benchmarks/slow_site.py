@@ -1,22 +1,26 @@
 """The rate of two fast sites with `runtime.arrivals=real`, with and without a slow third site.
 
-    uv run python benchmarks/slow_site.py [--updates 60] [--repeats 2]
+    uv run python benchmarks/slow_site.py [--updates 60] [--repeats 2] [--mbit 200]
 
 Work: asynchronous Local SGD on digits, with a SuperLink and SuperNodes on this machine's loopback,
 with TLS. The two cases take turns, each in a new deployment. Before each update the slow site
 sleeps for nine exchanges of the preceding case, so that it needs about ten times as long.
+`--mbit` limits the traffic between the sites and the coordinator, as in `deployed_round.py`.
 
 Rates come from `arrivals.csv`, from a site's second update on.
 """
 
 import argparse
 import os
+from functools import partial
 from pathlib import Path
 from statistics import mean
 from tempfile import TemporaryDirectory
 
 import pandas as pd
 
+from benchmarks.deployed_round import limit_sites
+from benchmarks.links import run_in_namespace
 from fedlocal.flower.app_bundle import SERVER_APP, write_app
 from fedlocal.utils.run_layout import ARRIVALS
 from tests.support.deploy.loopback import LocalDeployment
@@ -41,7 +45,7 @@ app.evaluate()(client_app.evaluate)
 """
 
 
-def record_arrivals(sleeps: list[float], updates: int) -> list[list[float]]:
+def record_arrivals(sleeps: list[float], updates: int, mbit: int | None) -> list[list[float]]:
     """Run sites that sleep for these seconds; return the times of each site's arrivals."""
     sites = len(sleeps)
     overrides = (
@@ -55,7 +59,10 @@ def record_arrivals(sleeps: list[float], updates: int) -> list[list[float]]:
         config = {"overrides": overrides, "folder": str(folder / "run")}
         app = write_app(folder / "app", "fedlocal", SERVER_APP, "sleeping:app", config)
         (app / "sleeping.py").write_text(SLEEPING_APP, encoding="utf-8")
-        with LocalDeployment(folder / "d", sites, nodes) as deployment:
+        with (
+            LocalDeployment(folder / "d", sites, nodes) as deployment,
+            limit_sites(deployment, mbit),
+        ):
             list(deployment.run(app))
         arrivals = pd.read_csv(folder / "run" / ARRIVALS).query("event == 'arrival'")
     return [list(arrivals.seconds[arrivals.client == site]) for site in range(sites)]
@@ -72,12 +79,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--updates", type=int, default=60)
     parser.add_argument("--repeats", type=int, default=2)
+    parser.add_argument("--mbit", type=int)
+    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.mbit and not options.inside:
+        return run_in_namespace(__file__, has_ranks=False)
+    record = partial(record_arrivals, updates=options.updates, mbit=options.mbit)
     print(f"Updates per minute and site; {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
     print("| fast sites alone | beside the slow site | ratio | slow site |\n|---|---|---|---|")
     for _ in range(options.repeats):
-        alone = mean(map(compute_rate, record_arrivals([0, 0], options.updates)))
-        *fast, slow = map(compute_rate, record_arrivals([0, 0, 9 * 60 / alone], options.updates))
+        alone = mean(map(compute_rate, record([0, 0])))
+        *fast, slow = map(compute_rate, record([0, 0, 9 * 60 / alone]))
         beside = mean(fast)
         print(f"| {alone:.1f} | {beside:.1f} | {beside / alone:.2f} | {slow:.2f} |", flush=True)
 
