@@ -161,7 +161,16 @@ class RankTrainer(SlotTrainer):
         """Return whether the round that ended in `state` may have trained in its evaluation."""
         sim = self.sim
         can_train = sim.evaluate.fine_tune_steps or sim.strategy.companion is not None
-        return bool(can_train) and self.settings.is_evaluated(state)
+        return bool(can_train) and self._may_be_evaluated(state)
+
+    def _may_be_evaluated(self, state: RunState) -> bool:
+        """Return whether any rank may evaluate this state; all ranks get the same answer."""
+        return self._has_unequal_evaluations or self.settings.is_evaluated(state)
+
+    @cached_property
+    def _has_unequal_evaluations(self) -> bool:
+        """True if a script evaluates more often on some ranks; all must read this together."""
+        return len({*all_gather_values(self.sim.evaluate.every)}) > 1
 
     def _share_deciding_row(self, state: RunState, row: Row) -> Row:
         """Return the metrics of rank 0 if they may select the best or last round; else `row`.
@@ -171,8 +180,8 @@ class RankTrainer(SlotTrainer):
         columns = [self.sim.goal.column] if self.sim.goal.is_set else []
         if self.sim.keep_best is not None:
             columns.append(self.sim.keep_best.column)
-        is_evaluated = self.settings.is_evaluated(state)
-        if not any(is_evaluated or row.get(column) is not None for column in columns):
+        has_value = any(row.get(column) is not None for column in columns)
+        if not columns or not (self._may_be_evaluated(state) or has_value):
             return row
         # The times of two ranks in one history would not always increase.
         local_time = {} if "wall_seconds" in columns else {"wall_seconds": row["wall_seconds"]}

@@ -1,8 +1,10 @@
 """Count how often ranks wait in a round, and end them when they disagree without having waited."""
 
+import os
 import time
 from contextlib import ExitStack
 from dataclasses import replace
+from datetime import timedelta
 from unittest.mock import patch
 
 import numpy as np
@@ -21,6 +23,7 @@ from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runtime import Distributed
 from fedlocal.runtime.rendezvous import set_up_ranks
 from fedlocal.slots.compress import ScaledSign
+from fedlocal.utils.rank_error import RankError
 from tests.support.ranks import on_ranks, run_tasks
 from tests.support.runtime.rank_runs import (
     COCOD,
@@ -68,7 +71,7 @@ def count_second_round(case):
         stack.enter_context(record(dist, "batch_isend_irecv", "("))
         stack.enter_context(record(transfers, "_wait_for_transfers", ")"))
         simulate({"evaluate": RARELY} | case, on_round=lambda _: events.append(" "))
-    assert not transfers._IN_FLIGHT
+    assert not any(transfers._IN_FLIGHT.values())
     second = "".join(events).split(" ")[1]
     return second.count("()"), second.count("+")
 
@@ -112,6 +115,30 @@ def disagree_and_run_again():
 
 def test_every_rank_reports_a_disagreement_and_can_run_again(tmp_path):
     on_ranks(3, tmp_path, disagree_and_run_again)
+
+
+def run_in_two_groups(folder):
+    """Fail in a script's own group, and then run with a goal that only rank 0 evaluates often."""
+    rank = int(os.environ["SLURM_PROCID"])
+
+    def connect(name):
+        address = (folder / name).as_uri()
+        dist.init_process_group("gloo", address, timedelta(seconds=120), 2, rank)
+
+    connect("first")
+    with pytest.raises(ZeroDivisionError if rank else RankError):
+        simulate({"strategy": FEDAVG}, on_round=lambda _: 1 / (1 - rank))
+    dist.destroy_process_group()
+    connect("second")
+    evaluate = fedlocal.Evaluate(every=100 if rank else 2)
+    return len(
+        simulate({"strategy": FEDAVG}, evaluate=evaluate, goal=Goal("test_loss", 9.0)).history
+    )
+
+
+@pytest.mark.slow
+def test_a_new_group_runs_after_an_error_and_with_unequal_evaluations(tmp_path):
+    assert on_ranks(2, tmp_path, run_in_two_groups, tmp_path) == [2, 2]
 
 
 def fail_on_one_rank(stalls):

@@ -44,6 +44,7 @@ def train_and_exchange_uploads(
         ranks.confirm_agreement()
     if len(members) == 0:
         population.flags.send(ranks)
+        ranks.confirm_agreement()
         return population.train(sim, state, plan)
     # Clients without a state can train on any rank, so their cohort is divided evenly.
     shares = ranks.partition_clients(np.arange(len(members)) if table.is_empty else members)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -17,9 +18,9 @@ from fedlocal.utils.rank_error import RankError
 
 # The process groups that fedlocal has created, with their timeouts: gloo's, and then NCCL's.
 CREATED_GROUPS: dict[Any, timedelta] = {}
-# Holds each transfer until its wait. If an error in the local steps freed a transfer's buffer,
-# gloo would stop reading from that connection, and the process group could not run again.
-_IN_FLIGHT: set[Any] = set()
+# Holds each transfer until its wait, or the end of its process group. If an error in the local
+# steps freed a transfer's buffer, gloo would stop reading from that connection.
+_IN_FLIGHT = WeakKeyDictionary[Any, set[Any]]()
 
 
 class _ByteCounter:
@@ -106,13 +107,15 @@ def start_all_gather(
     operations += [dist.P2POp(dist.isend, payload, peer, group, tag) for peer in peers]
     operations = [operation for operation in operations if len(operation.tensor)]
     transfers = dist.batch_isend_irecv(operations) if operations else []
-    _IN_FLIGHT.update(transfers)
+    in_flight = _IN_FLIGHT.setdefault(dist.group.WORLD, set())
+    in_flight.update(transfers)
     SENT_BYTES.add((size - 1) * sum(lengths) * payload.element_size())
 
     def wait() -> list[Tensor]:
         # gloo's sends ignore `set_timeout`, and would keep the timeout of the group's creation.
         timeout = CREATED_GROUPS.get(dist.group.WORLD) if payload.is_cpu else None
         _wait_for_transfers(transfers, timeout)
+        in_flight.difference_update(transfers)
         return parts
 
     return wait
@@ -133,4 +136,3 @@ def _wait_for_transfers(transfers: list[Any], timeout: timedelta | None = None) 
             transfer.wait()
         else:
             transfer.wait(timeout)
-        _IN_FLIGHT.discard(transfer)
