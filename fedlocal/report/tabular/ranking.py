@@ -2,11 +2,13 @@
 
 from collections.abc import Sequence
 from math import isfinite, nan
-
-import pandas as pd
+from typing import TYPE_CHECKING
 
 from fedlocal.report.analysis.loss_growth import GROWTH_MARK
 from fedlocal.report.analysis.uncertainty import MetricSample, is_indistinguishable
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 DAGGER = " †"
 DAGGER_NOTE = (
@@ -57,7 +59,7 @@ def mark_means(
     return [text and text + mark for text, mark in zip(texts, marks, strict=True)], is_bold
 
 
-def explain_daggers(texts: pd.DataFrame) -> list[str]:
+def explain_daggers(texts: "pd.DataFrame") -> list[str]:
     """Return the note on daggers if a table has any."""
     has_dagger = any(text.endswith(DAGGER) for text in texts.to_numpy().flat)
     return [DAGGER_NOTE] if has_dagger else []
