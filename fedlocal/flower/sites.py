@@ -81,7 +81,7 @@ class SiteActivity:
         self.open_since[site.name] = _format_current_time()
 
     def close_request(self, site: Site) -> None:
-        """Record that the run no longer waits for the site's reply."""
+        """Remove the site's request from the open requests."""
         self.open_since.pop(site.name, None)
 
     def count_update(self, site: Site) -> None:

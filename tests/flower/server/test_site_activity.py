@@ -1,4 +1,4 @@
-"""What the operator learns of the sites' updates and open requests, and of a full disk."""
+"""Test the reports of the sites' updates and open requests, and of a full disk."""
 
 import errno
 import json
