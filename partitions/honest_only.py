@@ -9,6 +9,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import ArrayLike
 
+from ._redundancy import get_redundancy, set_redundancy
 from ._validation import check_arguments, check_at_least
 from .iid import iid
 from .partition import Partition
@@ -56,4 +57,5 @@ def honest_only(
     honest = base(labels, num_clients - dishonest, seed)
     size = min(copies, len(column))
     copied = [np.sort(rng.choice(len(column), size, replace=False)) for _ in range(dishonest)]
-    return Partition.from_chunks([*honest.chunks, *([indices] for indices in copied)])
+    partition = Partition.from_chunks([*honest.chunks, *([indices] for indices in copied)])
+    return set_redundancy(partition, get_redundancy(honest))

@@ -24,6 +24,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ._apportion import split_evenly_with_caps
+from ._redundancy import set_redundancy
 from ._validation import check_at_least
 from .iid import iid
 from .partition import IntArray, Partition
@@ -93,9 +94,10 @@ def redundant(
         _collect_client_chunks(base_partition, client, extra, rng) for client in range(num_clients)
     ]
     balanced_chunks = _enforce_min_copies(client_chunks, base_partition, copies, rng)
-    return Partition.from_chunks(
+    partition = Partition.from_chunks(
         _merge_small_last_chunk(groups, total, num_clients) for groups in balanced_chunks
     )
+    return set_redundancy(partition, mu)
 
 
 def _count_examples_to_copy(

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from ._redundancy import get_redundancy, set_redundancy
 from .partition import IntArray, Partition
 from .statistics import (
     compute_histogram_distances,
@@ -48,6 +49,8 @@ def save_npz(
 ) -> None:
     """Write a partition to exactly this path: flat indices, and offsets of chunks and clients.
 
+    The file of a partition with redundant copies also has their fraction `mu`.
+
     Args:
         path: Path of the file.
         partition: Partition to write.
@@ -56,7 +59,9 @@ def save_npz(
             more than 1000 clients share nothing, since it would be large and diagonal.
     """
     chunk_counts, chunk_sizes = _get_chunk_counts_and_sizes(partition)
-    statistics = {} if labels is None else _compute_statistics(partition, labels)
+    optional = {} if labels is None else _compute_statistics(partition, labels)
+    if mu := get_redundancy(partition):
+        optional["mu"] = np.array(mu)
     indices = np.concatenate([np.empty(0, dtype=np.int64), *_list_chunks(partition)])
     with open(path, "wb") as file:
         np.savez(
@@ -65,7 +70,7 @@ def save_npz(
             indices=indices,
             chunk_offsets=_compute_offsets(chunk_sizes),
             client_offsets=_compute_offsets(chunk_counts),
-            **statistics,
+            **optional,
         )
 
 
@@ -86,8 +91,10 @@ def load_npz(path: str | PathLike[str]) -> Partition:
         indices = arrays["indices"]
         chunk_offsets = arrays["chunk_offsets"]
         client_offsets = arrays["client_offsets"]
+        mu = arrays.get("mu")
     chunks = [indices[low:high] for low, high in pairwise(chunk_offsets)]
-    return Partition.from_chunks(chunks[low:high] for low, high in pairwise(client_offsets))
+    partition = Partition.from_chunks(chunks[low:high] for low, high in pairwise(client_offsets))
+    return set_redundancy(partition, mu)
 
 
 def _compute_statistics(partition: Partition, labels: ArrayLike) -> dict[str, Any]:

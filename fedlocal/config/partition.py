@@ -13,7 +13,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.mixed_loaders import check_mixed_loaders
 from fedlocal.config.named_clients import warn_of_ignored_client_ids
-from fedlocal.config.partitions_used import Partition
+from fedlocal.config.partitions_used import Partition, get_redundancy, set_redundancy
 from fedlocal.config.redundancy import add_copies, check_no_copies_across_machines
 from fedlocal.data.dataset import Dataset, are_segmentation_masks, get_example_categories
 from fedlocal.data.flwr_partitioner import NATURAL_ID_PARTITIONERS, flwr_partition
@@ -151,9 +151,10 @@ def _expand_groups_to_examples(group_partition: Partition, example_groups: Ties)
         id(chunk): chunk for client_chunks in group_partition.chunks for chunk in client_chunks
     }
     rows = dict(zip(chunks, example_groups.examples(*chunks.values()), strict=True))
-    return Partition.from_chunks(
+    partition = Partition.from_chunks(
         [rows[id(chunk)] for chunk in client_chunks] for client_chunks in group_partition.chunks
     )
+    return set_redundancy(partition, get_redundancy(group_partition))
 
 
 def _build_partition_function(cfg: DictConfig) -> tuple[Any, int]:

@@ -1,12 +1,13 @@
 """The cap on the mini-batches of clients that hold copies: 1.25 batch_size (1 + mu K) examples.
 
 Copies are sampled at the rate of a client's own examples, so without a cap a client with few of its
-own would take all its copies in every step. mu is inferred from the clients' chunks, so that equal
-partitions give equal batches, whether they were configured, built in Python or loaded from a file.
+own would take all its copies in every step. The chunks of `partitions.redundant` carry their mu. For
+other chunks with copies, it is inferred.
 """
 
 from dataclasses import replace
 from itertools import count
+from math import inf
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -20,14 +21,16 @@ if TYPE_CHECKING:
 
 # The ratio of the cap to the batch of a client whose own share is of average size.
 _HEADROOM = 1.25
-# Key of the cached 1 + mu K in a `Clients` object. No attribute of a subclass can have this name.
+# Key of the inferred 1 + mu K in a `Clients` object. No attribute of a subclass can have this name.
 _CACHE_KEY = "fedlocal.replication"
 
 _AllChunks = tuple[tuple[IntArray, ...], ...]
 
 
-class _UncappedChunks(_AllChunks):
-    """The chunks of clients without a cap; as a field's type, the mark survives `replace`."""
+class _MarkedChunks(_AllChunks):
+    """Chunks with a stated mu, which is infinite for no cap. In a field, it survives `replace`."""
+
+    mu: float
 
 
 def compute_batch_cap(clients: "Clients", client: int, batch_size: int | None) -> int | None:
@@ -41,12 +44,13 @@ def compute_batch_cap(clients: "Clients", client: int, batch_size: int | None) -
 
 def remove_batch_cap(clients: "Clients") -> "Clients":
     """Return the same clients with the uncapped batches of fedlocal 0.8."""
-    return replace(clients, chunks=_UncappedChunks(clients.chunks))
+    return replace(clients, chunks=_mark_chunks(clients.chunks, inf))
 
 
 def inherit_batch_rule(chunks: _AllChunks, clients: "Clients") -> _AllChunks:
-    """Return `chunks` as a replacement for those of `clients`: a removed cap stays removed."""
-    return _UncappedChunks(chunks) if isinstance(clients.chunks, _UncappedChunks) else chunks
+    """Return `chunks` as a replacement for those of `clients`, with the same cap."""
+    mu = _get_stated_mu(clients)
+    return chunks if mu is None else _mark_chunks(chunks, mu)
 
 
 def is_batch_cap_in_force(clients: "Clients", batch_size: BatchSize) -> bool:
@@ -61,10 +65,20 @@ def has_capped_batches(clients: "Clients", batch_size: BatchSize) -> bool:
     return bool((clients.widths(batch_size) != remove_batch_cap(clients).widths(batch_size)).any())
 
 
+def _mark_chunks(chunks: _AllChunks, mu: float) -> _AllChunks:
+    marked = _MarkedChunks(chunks)
+    marked.mu = mu
+    return marked
+
+
+def _get_stated_mu(clients: "Clients") -> float | None:
+    return getattr(clients.chunks, "mu", None)
+
+
 def _get_replication(clients: "Clients") -> float | None:
-    """Return the cached 1 + mu K; None for clients without a cap."""
-    if isinstance(clients.chunks, _UncappedChunks):
-        return None
+    """Return 1 + mu K; None for clients without a cap."""
+    if (mu := _get_stated_mu(clients)) is not None:
+        return None if mu == inf else 1 + mu * len(clients)
     cache = vars(clients)
     if _CACHE_KEY not in cache:
         cache[_CACHE_KEY] = _infer_replication(clients)

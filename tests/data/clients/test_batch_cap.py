@@ -21,8 +21,9 @@ from fedlocal.data.clients.batches import plan_batch_pairs, plan_batches
 from fedlocal.data.clients.loaders import LoaderClients, draw_client_batches
 from fedlocal.data.clients.sequences import BatchSequences
 from fedlocal.data.held_out import hold_out_client_examples
-from partitions import Partition, dirichlet, redundant
+from partitions import Partition, dirichlet, honest_only, redundant
 from partitions.statistics import credit
+from partitions.storage import load_npz, save_npz
 from strategies import local_sgd
 
 # With mu = 0.25 and batches of 4, the cap is 15.
@@ -98,7 +99,7 @@ def test_each_stratum_is_within_one_example_of_the_common_rate(plan, batches):
             assert abs(len(rows) - quota * sum(sizes) / cap) < 1
 
 
-@pytest.mark.parametrize("mu", ["0.01", "0.1", "0.125", "0.2", "0.25", "0.5"])
+@pytest.mark.parametrize("mu", ["0.01", "0.1", "0.125", "0.2", "0.25", "0.5", "0.9"])
 @pytest.mark.parametrize("count", [2, 7, 16, 64])
 def test_the_cap_follows_the_formula(mu, count):
     base = dirichlet(np.arange(1437) % 10, count, 0, alpha=0.1)
@@ -110,9 +111,31 @@ def test_the_cap_follows_the_formula(mu, count):
         assert np.array_equal(clients.widths(size), np.minimum(uncapped, cap))
 
 
-@pytest.mark.parametrize(("sizes", "mu", "cap"), [((10, 390), 0.25, 15), ((5, 5, 5, 385), 0.5, 30)])
-def test_a_client_that_holds_everything_does_not_move_the_cap(sizes, mu, cap):
-    assert build_clients(sizes, mu).widths(8)[0] == cap
+@pytest.mark.parametrize(
+    ("sizes", "mu", "cap"),
+    [((10, 390), 0.25, 15), ((5, 5, 5, 385), 0.5, 30), (SKEWED, 0.2, 26), ((50, 350), 0.9, 20)],
+)
+def test_the_cap_of_plain_chunks_follows_their_copies(sizes, mu, cap):
+    clients = build_clients(sizes, mu)
+    assert replace(clients, chunks=(*clients.chunks,)).widths(8)[0] == cap
+
+
+def test_the_stated_mu_sets_the_cap_where_all_clients_hold_everything(tmp_path):
+    scheme = partial(redundant, mu=0.9, base=lambda *_: Partition(split_rows([50, 350])))
+    labels = np.zeros(400, int)
+    split = scheme(labels, 2, 0)
+    assert [*map(len, split)] == [400, 400]
+    save_npz(tmp_path / "split.npz", split)
+    y = torch.zeros(400, 1)
+    for one in (
+        split,
+        pickle.loads(pickle.dumps(split)),
+        load_npz(tmp_path / "split.npz"),
+        honest_only(labels, 2, 0, base=scheme),
+    ):
+        clients = Clients(y, y, one.chunks, credit(one))
+        trained, _ = hold_out_client_examples(clients, 0.2, 0)
+        assert [same.widths(32)[0] for same in (clients, deepcopy(clients), trained)] == [112] * 3
 
 
 @pytest.mark.parametrize("way", WAYS)
