@@ -6,8 +6,10 @@ body again. This module uses undocumented parts of Flower (docs/decisions/0012-p
 
 import socket
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from threading import Lock
+from time import monotonic
 from typing import Any
 
 import httpx
@@ -39,10 +41,29 @@ def patch_upload_timeouts() -> None:
         if len(context.request.content) < _MIN_UPLOAD_BYTES:
             return send(self, context, **options)
         extensions["timeout"] |= {"write": UPLOAD_SECONDS, "read": UPLOAD_SECONDS}
-        with uplink:
+        with uplink, _abandon_slow_upload():
             return send(self, context, **options)
 
     FleetHttpClient._send = send_with_timeouts
+
+
+@contextmanager
+def _abandon_slow_upload() -> Iterator[None]:
+    """Raise an error that Flower does not retry if a chunk has used up its time.
+
+    A retry would be as slow, and the node takes no new message until its upload has ended.
+    """
+    began = monotonic()
+    try:
+        yield
+    except httpx.WriteTimeout as error:
+        # A dead connection ends sooner, and a new one may succeed.
+        if monotonic() - began < UPLOAD_SECONDS:
+            raise
+        raise RuntimeError(
+            f"a chunk of the reply took more than {UPLOAD_SECONDS:g} s to upload; use a link of at"
+            " least 0.5 Mbit/s, or compress the updates with uplink="
+        ) from error
 
 
 def _limit_unacknowledged_time(event: str, info: dict[str, Any]) -> None:

@@ -108,6 +108,24 @@ def test_only_an_upload_gets_more_time_and_waits_for_its_turn(monkeypatch, size,
     assert timeouts == [{"connect": 30, "pool": 30, "write": seconds, "read": seconds}]
 
 
+@pytest.mark.parametrize(("seconds", "attempts"), [([0, 150], 1), ([0, 60, 60, 210], 2)])
+def test_a_dead_connection_is_retried_but_a_slow_upload_is_not(monkeypatch, seconds, attempts):
+    def time_out(request):
+        requests.append(request)
+        raise httpx.WriteTimeout("timed out")
+
+    requests = []
+    monkeypatch.setattr(upload_timeouts, "monotonic", iter(seconds).__next__)
+    watchdog._patch_supernode(None)
+    retries = fleet_http_connection.make_simple_http_retry_invoker()
+    retries.wait_function = lambda _: None
+    client = FleetHttpClient("http://127.0.0.1", verify=False, retry_invoker=retries)
+    client._client = httpx.Client(transport=httpx.MockTransport(time_out))
+    with pytest.raises(RuntimeError, match="more than 150 s to upload"):
+        client.PushObject(PushObjectRequest(object_content=bytes(1 << 20)))
+    assert len(requests) == attempts
+
+
 @pytest.mark.extended
 def test_a_connection_without_progress_is_closed_sooner(superlink_like):
     watchdog._patch_supernode(None)
