@@ -12,10 +12,12 @@ from fedlocal.flower.client.node_request import (
 from fedlocal.flower.client.worker import call_in_worker, echo_worker_log
 from fedlocal.flower.inline_payloads import inline_payloads, restore_inlined_payloads
 from fedlocal.flower.limits.settings import read_privacy_limits
+from fedlocal.flower.merged_records import merge_records
 from fedlocal.flower.refusals import (
     REQUEST_FAILED,
     Refused,
     add_site_name_and_version,
+    decode_refusal,
     encode_refusal,
 )
 from fedlocal.utils.run_warnings import collect_warnings
@@ -70,6 +72,8 @@ def _handle_message(kind: str, message: Message, context: Context) -> Message:
 
         append_warnings(outbox, collected.messages, owner_only=True)
     context.state = RecordDict(dict(stored_records))
-    if is_inline:
+    # A node with rules reads refusals, for its audit log.
+    if is_inline and not decode_refusal(content):
         inline_payloads(content)
+        merge_records(content)
     return Message(content, reply_to=message)

@@ -18,6 +18,8 @@ GROWTH_BYTES = 1 << 20
 TIME_SHARE = 0.03
 # Seconds between two releases of free memory, in a process that reuses it.
 _REUSE_SECONDS = 60.0
+# New objects after which Python collects by itself. By default it would do so in every request.
+_YOUNG_OBJECTS = 20_000
 
 
 def start_garbage_collector_thread(reuse: bool = False) -> None:
@@ -32,6 +34,7 @@ def start_garbage_collector_thread(reuse: bool = False) -> None:
     """
     keep_one_heap()
     gc.freeze()
+    gc.set_threshold(_YOUNG_OBJECTS)
     Thread(target=_collect_garbage_forever, args=(_REUSE_SECONDS * reuse,), daemon=True).start()
 
 

@@ -314,6 +314,13 @@ def uploaded():
     assert 2 * UPLOAD_SECONDS < constant.MAX_TIMESTAMP_DIFF_SECONDS
 
 
+def check_task_expiry():
+    from flwr.server.superlink.linkstate.sql_linkstate import SqlCoreState, SqlLinkState
+
+    assert SqlLinkState._cleanup_expired_task_tokens is SqlCoreState._cleanup_expired_task_tokens
+    assert "self._cleanup_expired_task_tokens()" in inspect.getsource(SqlLinkState.get_run_status)
+
+
 def held_back():
     from flwr.superlink.grid import HttpGrid
 
@@ -552,6 +559,7 @@ CHECKS = {
     "flwr.supernode.fleet_http_connection.make_simple_http_retry_invoker": retried,
     "flwr.supernode.start_client_internal.time": paced,
     "flwr.supernode.fleet_http_client.FleetHttpClient": uploaded,
+    "flwr.supercore.corestate.sql_corestate.SqlCoreState": check_task_expiry,
     "flwr.superlink.grid.HttpGrid": held_back,
     "hydra.core.utils.run_job": launching,
     "hydra.core.utils.JobReturn": returned,

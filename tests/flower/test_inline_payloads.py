@@ -39,6 +39,8 @@ def test_sites_of_another_version_get_arrays_and_the_same_model(tmp_path, monkey
 
         def carry(message):
             arrays.extend(message.content.array_records)
+            if message.metadata.reply_to_message_id and message.metadata.message_type == "train":
+                assert len(message.content) == (1 if name == "same" else 2)
             return [message]
 
         config = {"overrides": "K=2 H=2 rounds=2", "folder": str(tmp_path / name)}

@@ -1,8 +1,8 @@
 """The cap on the mini-batches of clients that hold copies: 1.25 batch_size (1 + mu K) examples.
 
 Copies are sampled at the rate of a client's own examples, so without a cap a client with few of its
-own would take all its copies in every step. The chunks of `partitions.redundant` carry their mu. For
-other chunks with copies, it is inferred.
+own would take all its copies in every step. The chunks of `partitions.redundant` carry their mu.
+For other chunks with copies, it is inferred.
 """
 
 from dataclasses import replace

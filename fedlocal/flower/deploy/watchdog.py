@@ -67,6 +67,7 @@ def main() -> None:
         threading.Thread(target=_exit_with_parent, daemon=True).start()
     if "--database" in sys.argv:
         _create_database(Path(sys.argv[sys.argv.index("--database") + 1]))
+        _patch_superlink()
     # Import the program without starting it.
     for entry in distribution("flwr").entry_points.select(name=Path(sys.argv[0]).name):
         entry.load()
@@ -103,6 +104,13 @@ def _patch_supernode(launcher: subprocess.Popen[bytes] | None) -> None:
         from fedlocal.flower.deploy.node_polling import patch_node_polling
 
         patch_node_polling(wake_launcher)
+
+
+def _patch_superlink() -> None:
+    with skip_patch_if_target_is_gone("fewer locks of the database"):
+        from fedlocal.flower.deploy.task_expiry import patch_task_expiry
+
+        patch_task_expiry()
 
 
 def _create_database(path: Path) -> None:

@@ -21,7 +21,8 @@ from importlib.metadata import distribution
 from pathlib import Path
 from typing import NoReturn
 
-import numpy as np
+# NumPy would import this module anew in each forked process.
+import numpy.random
 
 from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
 from fedlocal.flower.deploy.allow.reply import run_client_app_if_allowed
@@ -122,7 +123,7 @@ def _fork() -> int:
         # parent, freezing would keep the garbage of its requests from ever being collected.
         gc.freeze()
         # Otherwise every task would inherit the same state, and an app would repeat its noise.
-        np.random.seed()
+        numpy.random.seed()
     return child
 
 
@@ -148,8 +149,11 @@ def _run_flower_command_and_exit(command: list[str], client_main: Callable[[], N
 
 
 def _list_imported_packages() -> set[str]:
-    """Return the imported top-level packages that are not in the standard library."""
-    return {name.partition(".")[0] for name in [*sys.modules]} - sys.stdlib_module_names
+    """Return the imported top-level packages, except Python's and the module of `write_app`."""
+    packages = {name.partition(".")[0] for name in [*sys.modules]} - sys.stdlib_module_names
+    if hasattr(sys.modules.get("app_client"), "LateClientApp"):
+        packages.remove("app_client")
+    return packages
 
 
 def _unload_fedlocal() -> None:

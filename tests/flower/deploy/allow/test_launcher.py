@@ -1,10 +1,13 @@
 """Without rules, the launcher runs what Flower's executor runs."""
 
+import runpy
+import sys
 from types import SimpleNamespace
 
 import pytest
 from flwr.supercore import constant
 
+from fedlocal.flower import app_bundle
 from fedlocal.flower.deploy.allow import launcher, runtime_api
 from fedlocal.flower.deploy.submitted_app import store_app
 from tests.support.deploy.hosts import until
@@ -48,6 +51,14 @@ def test_a_task_gets_the_command_of_flowers_executor(kind):
     command = runtime_api.RuntimeApi("127.0.0.1:1").build_command(runtime_api.TaskClaim(kind, "t"))
     flag = constant.TASK_TYPE_TO_APPIO_API_ADDRESS_ARG[kind]
     assert command[:3] == [constant.TASK_TYPE_TO_COMMAND[kind], flag, "127.0.0.1:1"]
+
+
+def test_only_the_generated_app_module_may_skip_pythons_cleanup(monkeypatch, tmp_path):
+    app_bundle.write_app(tmp_path, "app", app_bundle.SERVER_APP, app_bundle.CLIENT_APP)
+    generated = runpy.run_path(tmp_path / "app_client.py")
+    for names, needs_cleanup in ((generated, False), ({"app": None}, True)):
+        monkeypatch.setitem(sys.modules, "app_client", SimpleNamespace(**names))
+        assert ("app_client" in launcher._list_imported_packages()) == needs_cleanup
 
 
 def test_a_task_waits_for_its_message(monkeypatch):
