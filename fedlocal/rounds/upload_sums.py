@@ -13,6 +13,7 @@ from torch import Tensor
 
 from fedlocal.rounds.messages.summed import SummedMessages, has_finite_auxiliary_values
 from fedlocal.rounds.ranks.group import Ranks
+from fedlocal.rounds.ranks.previous_sums import PreviousSums
 from fedlocal.rounds.round_info import build_round_info, reweight_by_target_counts
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import argsort_by_most_steps
@@ -98,17 +99,20 @@ class UploadSums:
         terms = changes if self._clip_norm is None else clip_rows(changes, norms, self._clip_norm)
         self._changes.add(torch.from_numpy(places).to(self._clients.device), terms, norms)
 
-    def start_all_reduce(self, ranks: Ranks, shares: list[IntArray]) -> None:
+    def start_all_reduce(
+        self, ranks: Ranks, shares: list[IntArray], previous: PreviousSums
+    ) -> None:
         """Start to sum the decoded messages over all ranks, before `start_join`.
 
         `shares` holds the member indices of each rank.
         """
         if len(shares[ranks.rank]) == 0:
             self._changes.clear()
+        previous.confirm_new_count(ranks, len(self._weights))
         self._changes.start_all_reduce(ranks.start_sum)
 
     def start_join(
-        self, ranks: Ranks, shares: list[IntArray], read_sums: list[set[int]]
+        self, ranks: Ranks, shares: list[IntArray], previous: PreviousSums
     ) -> Callable[[], None]:
         """Start to merge the sums and numbers of all ranks; return the function that waits.
 
@@ -118,7 +122,7 @@ class UploadSums:
         Args:
             ranks: The process group.
             shares: The member indices of each rank.
-            read_sums: `RunningSums.read_indices` of the previous round; replaced by this round's.
+            previous: The sums of the previous round; replaced by this round's.
         """
         if len(shares[ranks.rank]) == 0:
             tree_map(RunningSums.clear, self._reports if self._separates_messages else self._sums)
@@ -130,9 +134,10 @@ class UploadSums:
         awaits_weights = _has_target_counts_or_start_loss(self._scalars)
 
         def start_sums() -> None:
-            for sums, indices in zip(all_sums, read_sums, strict=False):
+            previous.confirm_new_count(ranks, len(self._weights))
+            for sums, indices in zip(all_sums, previous.read_indices, strict=False):
                 sums.start_all_reduce(ranks.start_sum, indices)
-            read_sums[:] = [sums.read_indices for sums in all_sums]
+            previous.read_indices = [sums.read_indices for sums in all_sums]
 
         def wait() -> None:
             self._scalars, nbytes, self._finite, all_lengths = wait_for_values()

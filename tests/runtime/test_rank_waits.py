@@ -117,6 +117,23 @@ def test_every_rank_reports_a_disagreement_and_can_run_again(tmp_path):
     on_ranks(3, tmp_path, disagree_and_run_again)
 
 
+def disagree_on_the_number_of_sums():
+    # The two weightings are proportional for a single member.
+    strategy = s.scaffold(0.1, 2, option="I", weights="examples")
+    with spoil_second_round(1):
+        simulate({"strategy": strategy, **BATCH_NORM})
+
+
+@pytest.mark.slow
+def test_ranks_with_different_numbers_of_sums_report_their_disagreement(tmp_path):
+    first, second = run_tasks(2, tmp_path, disagree_on_the_number_of_sums)
+    assert (first.code, second.code) == (1, 1)
+    message = "rank 1 computes a different model"
+    assert message in second.output
+    # Rank 1 may have exited before rank 0 sends.
+    assert message in first.output or "whose output has the cause" in first.output
+
+
 def run_in_two_groups(folder):
     """Fail in a script's own group, and then run with a goal that only rank 0 evaluates often."""
     rank = int(os.environ["SLURM_PROCID"])

@@ -14,6 +14,7 @@ from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.population import InProcessPopulation, build_broadcast_receivers
 from fedlocal.rounds.ranks.flags import RoundFlags
 from fedlocal.rounds.ranks.group import DistributedPopulation, Ranks
+from fedlocal.rounds.ranks.previous_sums import PreviousSums
 from fedlocal.rounds.ranks.tables import PartialTable
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
@@ -34,14 +35,13 @@ class RankPopulation(InProcessPopulation, DistributedPopulation):
         ranks: The process group.
         threads: The smallest number of threads of any rank.
         flags: The flags that travel with the updates.
-        read_sums: For each kind of uploaded vector, the indices of its weighted sums that the
-            server has read in the latest round.
+        previous_sums: The sums of the latest round.
     """
 
     ranks: Ranks = field(kw_only=True)
     threads: int = field(default=1, kw_only=True)
     flags: RoundFlags = field(kw_only=True)
-    read_sums: list[set[int]] = field(default_factory=list, kw_only=True, compare=False)
+    previous_sums: PreviousSums = field(default_factory=PreviousSums, kw_only=True, compare=False)
 
     def revert(self, clients: ClientTable, before: ClientTable, ids: IntArray) -> ClientTable:
         """Restore the states of the clients `ids` from `before`, where this rank holds them."""

@@ -39,9 +39,6 @@ def train_and_exchange_uploads(
     table = state.clients
     ranks = population.ranks.start_agreement_check(unwrap_shared_rows(state.server.anchor), members)
     population = replace(population, ranks=ranks)
-    if plan.round_index == 0:
-        # A sum has no tag, so models of different sizes must be found before the first one.
-        ranks.confirm_agreement()
     if len(members) == 0:
         population.flags.send(ranks)
         ranks.confirm_agreement()

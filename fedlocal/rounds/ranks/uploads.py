@@ -55,7 +55,7 @@ class AllReduceExchanger(UploadExchanger):
     ) -> None:
         self._sums = sums
         self._ranks = population.ranks
-        self._read_sums = population.read_sums
+        self._previous_sums = population.previous_sums
         self._shares = shares
 
     def put_messages(self, rows: IntArray, messages: Tree, noise: Tensor) -> None:
@@ -63,13 +63,13 @@ class AllReduceExchanger(UploadExchanger):
         self._sums.add_messages(places, messages, noise)
 
     def send_messages(self) -> None:
-        self._sums.start_all_reduce(self._ranks, self._shares)
+        self._sums.start_all_reduce(self._ranks, self._shares, self._previous_sums)
 
     def put(self, rows: IntArray, trained: tuple[Upload, Tensor]) -> None:
         self._sums.put(rows, trained)
 
     def receive(self) -> tuple[Upload, Tensor]:
-        wait_for_sums = self._sums.start_join(self._ranks, self._shares, self._read_sums)
+        wait_for_sums = self._sums.start_join(self._ranks, self._shares, self._previous_sums)
         wait_for_sums()
         return self._sums.build_summed_upload()
 
@@ -127,7 +127,7 @@ class AllGatherExchanger(UploadExchanger):
     def _sum_uploads(self, sums: UploadSums) -> tuple[Upload, Tensor]:
         """Add the messages of all ranks to `sums`; return the summed uploads and their noise."""
         population = self._population
-        wait_for_reports = sums.start_join(population.ranks, self._shares, population.read_sums)
+        wait_for_reports = sums.start_join(population.ranks, self._shares, population.previous_sums)
         receive_messages = self._receive_messages or self._outbox.send()
         # The weights may depend on what the clients of other ranks report.
         wait_for_reports()
