@@ -26,8 +26,8 @@ from benchmarks.time_to_accuracy.task import load_data
 # The methods of `Benchmark`, and whether each needs the link. Steps are found without a limit.
 STAGES = {
     "find_trial_steps": False,
-    "choose_final_runs": True,
-    "find_final_steps": False,
+    "rank_trials": True,
+    "choose_final_runs": False,
     "time_final_runs": True,
 }
 COLUMNS = ("seconds", "of which start", "predicted", "steps", "MB", "ratio to torch's best")
