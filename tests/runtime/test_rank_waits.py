@@ -119,9 +119,12 @@ def test_every_rank_reports_a_disagreement_and_can_run_again(tmp_path):
 
 def disagree_on_the_number_of_sums():
     # The two weightings are proportional for a single member.
-    strategy = s.scaffold(0.1, 2, option="I", weights="examples")
-    with spoil_second_round(1):
-        simulate({"strategy": strategy, **BATCH_NORM})
+    strategy = s.fednova(0.1, epochs=2)
+    with spoil_second_round(1), patch.object(dist, "all_reduce", wraps=dist.all_reduce) as sums:
+        try:
+            simulate({"strategy": strategy, **BATCH_NORM}, on_round=lambda _: sums.reset_mock())
+        finally:
+            print(f"started {sums.call_count} sums", flush=True)
 
 
 @pytest.mark.slow
@@ -129,7 +132,7 @@ def test_ranks_with_different_numbers_of_sums_report_their_disagreement(tmp_path
     first, second = run_tasks(2, tmp_path, disagree_on_the_number_of_sums)
     assert (first.code, second.code) == (1, 1)
     message = "rank 1 computes a different model"
-    assert message in second.output
+    assert message in second.output and "started 0 sums" in second.output
     # Rank 1 may have exited before rank 0 sends.
     assert message in first.output or "whose output has the cause" in first.output
 
