@@ -6,8 +6,8 @@ body again. This module uses undocumented parts of Flower (docs/decisions/0012-p
 
 import socket
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from threading import Lock
 from time import monotonic
 from typing import Any
@@ -23,6 +23,10 @@ UPLOAD_SECONDS = 150.0
 _MIN_UPLOAD_BYTES = 1 << 16
 # A connection on which nothing is acknowledged for this long is replaced.
 _DEAD_CONNECTION_MILLISECONDS = 60_000
+_TOO_SLOW = (
+    f"a chunk of the reply took more than {UPLOAD_SECONDS:g} s to upload; use a link of at least"
+    " 0.5 Mbit/s, or compress the updates with uplink="
+)
 
 
 def patch_upload_timeouts() -> None:
@@ -32,7 +36,7 @@ def patch_upload_timeouts() -> None:
     the SuperLink drops an upload after 180 s without a whole chunk.
     """
     send = FleetHttpClient._send
-    uplink = Lock()
+    uplink = _Uplink()
 
     def send_with_timeouts(self: FleetHttpClient, context: Any, **options: Any) -> httpx.Response:
         extensions = context.request.extensions
@@ -41,29 +45,36 @@ def patch_upload_timeouts() -> None:
         if len(context.request.content) < _MIN_UPLOAD_BYTES:
             return send(self, context, **options)
         extensions["timeout"] |= {"write": UPLOAD_SECONDS, "read": UPLOAD_SECONDS}
-        with uplink, _abandon_slow_upload():
-            return send(self, context, **options)
+        return uplink.send_chunk(lambda: send(self, context, **options))
 
     FleetHttpClient._send = send_with_timeouts
 
 
-@contextmanager
-def _abandon_slow_upload() -> Iterator[None]:
-    """Raise an error that Flower does not retry if a chunk has used up its time.
+class _Uplink:
+    """Sends one chunk at a time, and abandons a reply if a chunk has used up its time.
 
     A retry would be as slow, and the node takes no new message until its upload has ended.
     """
-    began = monotonic()
-    try:
-        yield
-    except httpx.WriteTimeout as error:
-        # A dead connection ends sooner, and a new one may succeed.
-        if monotonic() - began < UPLOAD_SECONDS:
-            raise
-        raise RuntimeError(
-            f"a chunk of the reply took more than {UPLOAD_SECONDS:g} s to upload; use a link of at"
-            " least 0.5 Mbit/s, or compress the updates with uplink="
-        ) from error
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._abandoned_replies = 0
+
+    def send_chunk(self, send: Callable[[], httpx.Response]) -> httpx.Response:
+        """Call `send`; raise RuntimeError, which Flower does not retry, to abandon the reply."""
+        abandoned_before = self._abandoned_replies
+        with self._lock:
+            if self._abandoned_replies != abandoned_before:
+                raise RuntimeError(_TOO_SLOW)
+            began = monotonic()
+            try:
+                return send()
+            except httpx.WriteTimeout as error:
+                # A dead connection ends sooner, and a new one may succeed.
+                if monotonic() - began < UPLOAD_SECONDS:
+                    raise
+                self._abandoned_replies += 1
+                raise RuntimeError(_TOO_SLOW) from error
 
 
 def _limit_unacknowledged_time(event: str, info: dict[str, Any]) -> None:

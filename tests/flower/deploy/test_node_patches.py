@@ -3,8 +3,10 @@
 import os
 import socket
 import sys
+from contextlib import contextmanager
 from threading import Lock
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -124,6 +126,22 @@ def test_a_dead_connection_is_retried_but_a_slow_upload_is_not(monkeypatch, seco
     with pytest.raises(RuntimeError, match="more than 150 s to upload"):
         client.PushObject(PushObjectRequest(object_content=bytes(1 << 20)))
     assert len(requests) == attempts
+
+
+def test_a_waiting_chunk_is_abandoned_too_but_the_next_reply_is_sent(monkeypatch):
+    @contextmanager
+    def wait_for_slow_chunk():
+        uplink._lock = Lock()
+        with pytest.raises(RuntimeError):
+            uplink.send_chunk(Mock(side_effect=httpx.WriteTimeout("timed out")))
+        yield
+
+    monkeypatch.setattr(upload_timeouts, "UPLOAD_SECONDS", 0)
+    uplink = upload_timeouts._Uplink()
+    uplink._lock = wait_for_slow_chunk()
+    with pytest.raises(RuntimeError, match="to upload"):
+        uplink.send_chunk(pytest.fail)
+    assert uplink.send_chunk(lambda: "sent") == "sent"
 
 
 @pytest.mark.extended
