@@ -164,7 +164,7 @@ def test_npz_round_trip(scheme, tmp_path):
     assert digest(loaded) == digest(split)
     assert [held.tolist() for held in loaded] == [held.tolist() for held in split]
     with np.load(path, allow_pickle=False) as arrays:
-        assert all(arrays[name].dtype == np.int64 for name in arrays)
+        assert all(arrays[name].dtype == np.int64 for name in {*arrays} - {"mu"})
 
 
 @given(splits())

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 # The ratio of the cap to the batch of a client whose own share is of average size.
 _HEADROOM = 1.25
-# Key of the inferred 1 + mu K in a `Clients` object. No attribute of a subclass can have this name.
+# Key of the cached 1 + mu K in a `Clients` object. No attribute of a subclass can have this name.
 _CACHE_KEY = "fedlocal.replication"
 
 _AllChunks = tuple[tuple[IntArray, ...], ...]
@@ -37,7 +37,7 @@ def compute_batch_cap(clients: "Clients", client: int, batch_size: int | None) -
     """Return the most examples in a mini-batch of a client with this `batch_size`, or None."""
     if not batch_size or len(clients.chunks[client]) == 1:
         return None
-    replication = _get_replication(clients)
+    replication = get_replication(clients)
     # A whole number may be slightly smaller in floating point.
     return None if replication is None else int(_HEADROOM * batch_size * replication + 1e-9)
 
@@ -55,7 +55,7 @@ def inherit_batch_rule(chunks: _AllChunks, clients: "Clients") -> _AllChunks:
 
 def is_batch_cap_in_force(clients: "Clients", batch_size: BatchSize) -> bool:
     """Return whether the clients' batches have a cap, whether or not any batch reaches it."""
-    return bool(batch_size) and _get_replication(clients) is not None
+    return bool(batch_size) and get_replication(clients) is not None
 
 
 def has_capped_batches(clients: "Clients", batch_size: BatchSize) -> bool:
@@ -75,14 +75,20 @@ def _get_stated_mu(clients: "Clients") -> float | None:
     return getattr(clients.chunks, "mu", None)
 
 
-def _get_replication(clients: "Clients") -> float | None:
+def get_replication(clients: "Clients") -> float | None:
     """Return 1 + mu K; None for clients without a cap."""
-    if (mu := _get_stated_mu(clients)) is not None:
-        return None if mu == inf else 1 + mu * len(clients)
     cache = vars(clients)
     if _CACHE_KEY not in cache:
-        cache[_CACHE_KEY] = _infer_replication(clients)
+        cache[_CACHE_KEY] = _compute_replication(clients)
     return cache[_CACHE_KEY]
+
+
+def _compute_replication(clients: "Clients") -> float | None:
+    mu = _get_stated_mu(clients)
+    if mu is None:
+        return _infer_replication(clients)
+    has_copies = any(len(chunks) > 1 for chunks in clients.chunks)
+    return 1 + mu * len(clients) if has_copies and mu < inf else None
 
 
 def _infer_replication(clients: "Clients") -> float | None:

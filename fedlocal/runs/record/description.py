@@ -5,6 +5,7 @@ from hashlib import sha256
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from fedlocal.data.clients.batch_cap import get_replication
 from fedlocal.methods.method import Method
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
@@ -81,6 +82,9 @@ def digest_settings_and_model(sim: AnySimulation) -> str:
     settings = get_settings_fixed_on_resume(sim) | {INITIAL_MODEL: _digest_initial_model(sim)}
     if not isinstance(sim, MethodSimulation):
         settings["extensions"] = [one for one in sim.extensions if not isinstance(one, Diagnostics)]
+    # Equal chunks may have different caps, so the digest of the data does not cover the cap.
+    if "batch_cap" in list_corrected_rules(sim):
+        settings["replication"] = get_replication(sim.clients)
     return digest_values(settings)
 
 

@@ -163,8 +163,19 @@ def test_the_cap_is_in_force_for_mini_batches_with_copies():
     assert is_batch_cap_in_force(equal, 4) and not has_capped_batches(equal, 4)
     assert not is_batch_cap_in_force(equal, None)
     assert not is_batch_cap_in_force(build_clients(SKEWED, 0), 4)
+    assert not is_batch_cap_in_force(build_clients([400], 0.25), 4)
     disjoint = Clients(equal.x, equal.y, (tuple(split_rows([1, 399])),), np.ones(1))
     assert not is_batch_cap_in_force(disjoint, 4)
+
+
+@pytest.mark.extended
+def test_a_resume_refuses_another_cap_on_the_same_chunks(tmp_path):
+    model = torch.nn.Linear(1, 1)
+    options = {"strategy": local_sgd(0.1, 1), "loss": torch.nn.MSELoss(), "resume": tmp_path}
+    for rounds in (1, 2):
+        simulate(model, build_clients((50, 350), 0.9), rounds=rounds, **options)
+    with pytest.raises(ValueError, match="another run"):
+        simulate(model, build_clients((50, 350), 0.95), rounds=3, **options)
 
 
 @pytest.mark.extended
