@@ -80,6 +80,7 @@ for module in sys.argv[1:]:
 
 
 @pytest.mark.integration
+@pytest.mark.slow
 def test_any_public_name_can_be_the_first_import():
     """An import cycle fails only for some first imports, so each gets a process of its own."""
     modules = {*DECLARED, *(f"fedlocal.{home}" for home in fedlocal.HOMES.values())}

@@ -85,6 +85,7 @@ FORKS = "--start-method", "fork", "--run-path", str(ROOT / "fedlocal/__main__.py
     [FORKS, pytest.param(("-m", "fedlocal"), marks=pytest.mark.slow)],
     ids=["forks", "interpreters"],
 )
+@pytest.mark.slow
 def test_a_run_that_torchrun_starts_again_goes_on(run_script, here, program):
     (here / "dies.py").write_text(DIES)
     (here / "launch.py").write_text(TORCHRUN)

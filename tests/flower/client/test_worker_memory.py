@@ -63,6 +63,7 @@ def serve_run(folder: Path, width: int) -> None:
 
 @pytest.mark.integration
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="measures glibc's allocator")
+@pytest.mark.slow
 def test_worker_holds_at_most_six_models() -> None:
     # The folder of pytest can be too long for a socket.
     with TemporaryDirectory(prefix="flw") as place:

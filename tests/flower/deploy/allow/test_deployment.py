@@ -43,6 +43,7 @@ def main(grid, context):
 """
 
 
+@pytest.mark.slow
 def test_a_node_runs_only_what_its_site_allows(place, monkeypatch):
     mine, agent = write_app(place, "mine", METHOD), write_app(place, "agent", AGENT, "agentapp")
     unlisted = write_app(place, "unlisted", UNLISTED, "serverapp", "clientapp")
