@@ -1,4 +1,4 @@
-"""What ranks remember of a round's sums, so that the next round's sums start without a wait."""
+"""Record the sums of the latest round, so that the next ones can start without a wait."""
 
 from dataclasses import dataclass, field
 
