@@ -1,5 +1,6 @@
 """Give each job the data of a fresh, seeded import and one call of the user's function."""
 
+import gc
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.user_modules import (
     get_import_rng_states,
     list_loaded_third_party_modules,
+    restore_independent_modules,
     restore_modules,
     track_imports,
     unload_user_modules,
@@ -81,7 +83,7 @@ def has_custom_dataset_loader(dataset_config: Any) -> bool:
 class DataFunction:
     """A wrapper that imports and calls a user's dataset loader reproducibly, for one job.
 
-    It imports the user's modules anew with seeded global random generators, so that the data do not
+    It imports the data's modules anew with seeded global random generators, so that the data do not
     depend on earlier jobs in the process. Create it before the job's other components, so that all
     of them come from the same import.
 
@@ -97,6 +99,7 @@ class DataFunction:
         self.replay = Replay(**plain) if plain else None
         self._cfg = cfg
         self._target = str(cfg.dataset._target_)
+        self._has_replaced_modules = False
         with temporary_default_client_count(cfg):
             seed = self._choose_seed()
         # The states after an import that no call has used yet, by its seed.
@@ -114,6 +117,9 @@ class DataFunction:
         run_seed = self._cfg.get("seed", 0) % (1 << 32)
         states = self._imported.get(seed) or self._import_modules(seed)
         self._imported.clear()
+        if self._has_replaced_modules:
+            # A module's functions and globals form cycles, which may hold an earlier job's data.
+            gc.collect()
         with _use_global_rng_states(states), track_imports(self._target, is_import=False):
             if self.replay is None:
                 return load_with_seeded_transforms(*bind(group), run_seed)
@@ -132,7 +138,7 @@ class DataFunction:
         return seed % (1 << 32) if isinstance(seed, int) else 0
 
     def _import_modules(self, seed: int) -> dict[str, Any]:
-        """Run the user's files anew under a seed; return the generators' states afterwards."""
+        """Run the data's files anew under a seed; return the generators' states afterwards."""
         with _LOCK, use_global_seed(seed):
             start = get_global_rng_states()
         libraries = list_loaded_third_party_modules()
@@ -149,7 +155,7 @@ class DataFunction:
             return get_global_rng_states()
 
     def _reload(self, rng_states: Mapping[str, Any]) -> str:
-        """Import the user's modules again, starting from the given global generator states.
+        """Import the data's modules again, starting from the given global generator states.
 
         Returns:
             "" on success; the error message if the job must fall back on the earlier import.
@@ -166,7 +172,14 @@ class DataFunction:
             locate_target("dataset", self._target)
             set_global_rng_states({**rng_states, **get_import_rng_states(self._target)})
             return str(error)
+        restore_independent_modules(unloaded, self._target, self._list_split_targets())
+        self._has_replaced_modules |= bool(unloaded)
         return ""
+
+    def _list_split_targets(self) -> list[str]:
+        """Return all `_target_` paths in the settings of the dataset and the partition."""
+        settings: Any = OmegaConf.to_container(self._cfg)
+        return [*_iter_targets([settings["dataset"], settings.get("partition")])]
 
     def _list_targets(self) -> dict[str, str]:
         """Return the `_target_` paths to import before loading the data, in order, by group."""
@@ -180,6 +193,17 @@ class DataFunction:
             for key in keys
             if key.endswith("._target_")
         }
+
+
+def _iter_targets(settings: Any) -> Iterator[str]:
+    """Yield the values of `_target_` in nested dicts and lists."""
+    if isinstance(settings, dict):
+        if "_target_" in settings:
+            yield str(settings["_target_"])
+        settings = [*settings.values()]
+    if isinstance(settings, list):
+        for item in settings:
+            yield from _iter_targets(item)
 
 
 @contextmanager

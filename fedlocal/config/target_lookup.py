@@ -13,9 +13,11 @@ from typing import Any
 
 from fedlocal._compat.package_shadowing import PACKAGES, find_shadowing_module, qualify_target
 from fedlocal.config.errors import describe_user_code_error, instantiate_group
-from fedlocal.config.user_modules import track_imports
+from fedlocal.config.user_modules import restore_outdated_modules, track_imports
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.run_warnings import collect_warnings, record_warnings
+from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_warnings
+
+log = get_logger(__name__)
 
 # Largest number of names that a refusal lists.
 MAX_LISTED_NAMES = 8
@@ -98,6 +100,16 @@ def _import_target_module(setting: str, module: str) -> ModuleType:
             return _import_and_record_warnings(module)
     except Exception as error:
         reason = describe_user_code_error(error) or str(error).partition("\n")[0]
+        if restore_outdated_modules(module):
+            imported = _import_target_module(setting, module)
+            log.warning(
+                "%s shares state with the data's files, but cannot be imported again: %s; the job"
+                " uses the earlier import, which sees an earlier job's data. Let the file run more"
+                " than once in a process",
+                setting,
+                reason,
+            )
+            return imported
         if isinstance(error, ModuleNotFoundError) and error.name == module:
             reason = (
                 f"there is no module {module} in {Path.cwd()}, the working directory, nor among"
