@@ -106,9 +106,11 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
         draw_client_metric_cdf(report.groups, output_folder / "clients.png", names)
     if parts := split_groups_by_test_client(report.displayed_groups):
         write_client_table(report, parts, output_folder)
-    if "auc" in list_prediction_metrics(report.groups):
+    if "auc" in list_prediction_metrics(report.displayed_groups):
         for kind in CLASSIFIER_CURVES:
             plot = build_classifier_plot(report.displayed_groups, kind)
+            if not plot.curves:
+                continue
             figure_options = add_client_panels(plot, report.figure_options)
             save_png(render_figure(plot, figure_options), output_folder / f"{kind}.png")
     if report.heat_map_keys is not None:

@@ -50,6 +50,12 @@ def _load_cached_predictions(path: Path, mtime_ns: int) -> Predictions:
     return load_predictions(path)
 
 
+def list_runs_without_predictions(group: Group) -> list[FinishedRun]:
+    """Return a group's runs that finished without diverging, but stored no predictions."""
+    complete = (run for run in group.runs if not (run.diverged or is_unfinished(run)))
+    return [run for run in complete if not (run.folder / PREDICTIONS).exists()]
+
+
 def list_prediction_metrics(groups: Sequence[Group]) -> tuple[str, ...]:
     """Return the names of the metrics that can be computed from the runs' saved predictions.
 
@@ -144,7 +150,9 @@ def _restrict_run_to_client(
 
 
 def _find_first_predictions(group: Group) -> Predictions | None:
-    """Return the stored predictions of the group's first run that has any, or None."""
+    """Return the first predictions of a group; None without any, or if a run lacks its own."""
+    if list_runs_without_predictions(group):
+        return None
     return next(filter(None, map(read_run_predictions, group.runs)), None)
 
 

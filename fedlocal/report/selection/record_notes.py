@@ -1,9 +1,11 @@
-"""Notes on runs that a table averages or compares although their code or models differ."""
+"""Notes on runs that a table averages or compares although their code, models or scoring differ."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
+from fedlocal.report.analysis.by_client import list_runs_without_predictions, read_run_predictions
 from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.selection.scoring_notes import list_runs_of_unknown_scoring
 from fedlocal.runs.record.comparison import (
     compare_code,
     compare_layers,
@@ -42,7 +44,29 @@ def list_provenance_mismatch_notes(groups: list[Group]) -> list[str]:
         recorded, records, {name for one in pooled for name in one}
     )
     notes += _describe_code_edits_before_resume(recorded, records)
-    return notes + _list_legacy_code_mismatch_notes(groups, records)
+    notes += _list_legacy_code_mismatch_notes(groups, records)
+    return [*notes, *_describe_unequal_scoring(groups)]
+
+
+def _describe_unequal_scoring(groups: list[Group]) -> Iterator[str]:
+    """Yield notes on runs that lack the stored scoring or the predictions of comparable runs."""
+    if legacy := list_runs_of_unknown_scoring([run for group in groups for run in group.runs]):
+        yield (
+            f"the scoring of {_format_run_labels(legacy)} is from before fedlocal 0.8, and may"
+            " differ from that of the other runs; repeat the earlier runs to compare their scores"
+        )
+    lacking = [
+        run
+        for group in groups
+        if (runs := list_runs_without_predictions(group))
+        and any(map(read_run_predictions, group.runs))
+        for run in runs
+    ]
+    if lacking:
+        yield (
+            f"{_format_run_labels(lacking)} stored no predictions, so the results from predictions,"
+            " such as ROC curves, also omit the other seeds and folds of the same settings"
+        )
 
 
 def _find_mismatches_within_groups(

@@ -20,9 +20,7 @@ def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
     ]
     first_runs: dict[tuple[str, ...], FinishedRun] = {}
     for run in (run for run in scored if run.summary["scoring"].get("task")):
-        other = first_runs.setdefault(
-            tuple(get_run_setting_text(run, key) for key in DATASET_KEYS), run
-        )
+        other = first_runs.setdefault(_get_dataset_settings(run), run)
         if _describe_scored_targets(run) != _describe_scored_targets(other):
             difference = (
                 f"run {other.label} scores {_describe_scored_targets(other)}, and run {run.label}"
@@ -30,6 +28,17 @@ def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
             )
             return [*changes, difference]
     return changes
+
+
+def list_runs_of_unknown_scoring(runs: list[FinishedRun]) -> list[FinishedRun]:
+    """Return the finished runs from before 0.8 that share their dataset with a later run."""
+    datasets = {_get_dataset_settings(run) for run in runs if "scoring" in run.summary}
+    legacy = (run for run in runs if "scoring" not in run.summary)
+    return [run for run in legacy if _get_dataset_settings(run) in datasets]
+
+
+def _get_dataset_settings(run: FinishedRun) -> tuple[str, ...]:
+    return tuple(get_run_setting_text(run, key) for key in DATASET_KEYS)
 
 
 def _describe_scored_targets(run: FinishedRun) -> str:
