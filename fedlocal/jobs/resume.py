@@ -89,7 +89,9 @@ def start_or_resume_job(
         ):
             _check_data_unchanged(folder, job)
             if stored is not None:
-                check_layers_and_code_unchanged(folder, stored, record, may_train=False)
+                check_layers_and_code_unchanged(
+                    folder, stored, record, may_train=False, strict=job.checkpoint.strict
+                )
             _warn_of_outdated_results(folder, job, stored, record)
             return None, record
         if not can_resume:
@@ -99,7 +101,7 @@ def start_or_resume_job(
                 " checkpoint to resume from; checkpoint.keep=true would have kept the checkpoint"
             )
     if stored is not None:
-        check_layers_and_code_unchanged(folder, stored, record)
+        check_layers_and_code_unchanged(folder, stored, record, strict=job.checkpoint.strict)
     rules = _JobResumeRules(folder, stored, record, job=job, origin=origin, unread=unused_keys)
     run = resume_or_start_run(create_trainer(job.simulation), rules, first_version)
     return run, rules.update_record(len(run.progress.history))

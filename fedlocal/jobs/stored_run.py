@@ -77,7 +77,11 @@ def check_command_matches_stored_run(
 
 
 def check_layers_and_code_unchanged(
-    folder: Path, stored_record: RunRecord, current_record: RunRecord, may_train: bool = True
+    folder: Path,
+    stored_record: RunRecord,
+    current_record: RunRecord,
+    may_train: bool = True,
+    strict: bool = True,
 ) -> None:
     """Raise ConfigError if changed model layers or code forbid using the stored run.
 
@@ -86,6 +90,7 @@ def check_layers_and_code_unchanged(
         stored_record: The description of the stored run.
         current_record: The description of the current job.
         may_train: True if further rounds may be trained; False if finished results are only reused.
+        strict: Whether other attributes of the same layers are an error in a run without privacy.
     """
-    if reason := explain_resume_refusal(stored_record, current_record, may_train):
+    if reason := explain_resume_refusal(stored_record, current_record, may_train, strict):
         raise ConfigError(f"{folder} {reason}")

@@ -4,8 +4,6 @@ import signal
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
-from math import ceil
 from pathlib import Path
 from typing import Any, cast
 
@@ -16,21 +14,18 @@ from fedlocal.data.lazy.prefetch import prefetch_worker_scope
 from fedlocal.methods.simulation import AnySimulation, get_scoring_settings
 from fedlocal.rounds.progress import Progress, has_reached_end
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
 from fedlocal.runs.checkpoints.checkpoint import (
-    DEFAULT_NUM_CHECKPOINTS,
     Checkpoint,
     Checkpointing,
+    fill_checkpoint_interval,
     has_checkpoint,
+    save_checkpoint,
 )
-from fedlocal.runs.checkpoints.fingerprint import SETTINGS_DIFFERENCE, Identity
-from fedlocal.runs.checkpoints.identity import uses_current_digest_scheme
-from fedlocal.runs.checkpoints.legacy_digests import diff_legacy_settings
+from fedlocal.runs.checkpoints.initial_weights import (
+    record_model_constants,
+)
 from fedlocal.runs.checkpoints.legacy_rules import keep_legacy_rules
 from fedlocal.runs.dp_resume import (
-    bound_rounds_after_checkpoint,
-    bound_rounds_without_checkpoint,
-    detect_killed_run_and_warn,
     write_killed_run_marker,
 )
 from fedlocal.runs.driver import drive_run
@@ -40,25 +35,26 @@ from fedlocal.runs.rank_start import (
     forward_setup_errors_to_ranks,
     receive_run_start,
 )
-from fedlocal.runs.record.comparison import explain_resume_refusal, warn_of_outdated_results
+from fedlocal.runs.record.comparison import (
+    warn_of_outdated_results,
+)
 from fedlocal.runs.record.description import create_run_record
 from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.record import RunRecord, load_record, save_record
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import refuse_cli_run_folder
-from fedlocal.runs.resume import ResumeRules, resume_or_start_run
+from fedlocal.runs.resume import resume_or_start_run
 from fedlocal.runs.scoring_record import (
     ScoringRecord,
     attach_scoring_record,
     update_scoring_record,
 )
+from fedlocal.runs.simulate_resume import SimulateResumeRules
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.utils.folder_lock import has_lock_of_other_version, lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
 from fedlocal.utils.run_layout import CHECKPOINT
-from fedlocal.utils.source_code import get_version_with_source_hash, strip_source_hash
-from fedlocal.utils.version import __version__
 
 
 def run_to_result(
@@ -81,9 +77,7 @@ def run_to_result(
         model_description: Description of the model's layers, which is compared when the run is
             resumed.
     """
-    checkpoint_schedule = checkpoint_schedule or Checkpointing(
-        every=ceil(sim.rounds / DEFAULT_NUM_CHECKPOINTS)
-    )
+    schedule = fill_checkpoint_interval(checkpoint_schedule or Checkpointing(), sim.rounds)
     is_distributed = has_multiple_ranks(sim)
     is_follower = is_distributed and get_rank() != 0
     # Only rank 0 has a folder.
@@ -104,7 +98,9 @@ def run_to_result(
                     sim,
                     model_description or NetworkDescription(),
                     folder,
-                    checkpoint_every=checkpoint_schedule.every,
+                    # Up to 0.8, a given schedule without `every` saved nothing. The privacy
+                    # accounting must assume that of the interrupted call.
+                    schedule=checkpoint_schedule or schedule,
                     exit_stack=exit_stack,
                 )
             if is_distributed:
@@ -121,7 +117,7 @@ def run_to_result(
                 run,
                 callbacks,
                 folder=folder,
-                checkpointing=checkpoint_schedule,
+                checkpointing=schedule,
                 pending_signals=pending_signals,
                 progress_label="" if progress_bar else None,
                 estimates_duration=progress_bar,
@@ -171,7 +167,7 @@ def _start_or_resume_run(
     sim: AnySimulation,
     model_description: NetworkDescription,
     folder: Path | None,
-    checkpoint_every: int,
+    schedule: Checkpointing,
     exit_stack: ExitStack,
 ) -> tuple[ActiveRun, RunRecord | None]:
     """Start a run, or resume it from the checkpoint in its folder.
@@ -180,7 +176,7 @@ def _start_or_resume_run(
         sim: The simulation to run.
         model_description: Description of the user's model, for the run record.
         folder: Folder of the run; None stores nothing.
-        checkpoint_every: Rounds between two checkpoints.
+        schedule: The strictness of the checks, and the interrupted call's assumed interval.
         exit_stack: Holds the folder's lock until the caller closes the stack.
 
     Returns:
@@ -194,19 +190,19 @@ def _start_or_resume_run(
     refuse_cli_run_folder(folder)
     sim = keep_legacy_rules(sim, folder)
     record = create_run_record(sim, model_description)
+    record = record_model_constants(record, sim, model_description)
     checkpoint_folder = folder / CHECKPOINT
     stored = load_record(checkpoint_folder) if has_checkpoint(checkpoint_folder) else None
-    if stored is not None and (
-        reason := explain_resume_refusal(stored, record, has_rounds_left=False)
-    ):
-        raise ValueError(f"resume={folder} {reason}")
-    rules = _SimulateResumeRules(
+    rules = SimulateResumeRules(
         folder=folder,
         stored_record=stored,
         record=record,
         sim=sim,
-        checkpoint_every=checkpoint_every,
+        network=model_description,
+        checkpoint_every=schedule.every,
+        strict=schedule.strict,
     )
+    rules.check_layers_and_code(has_rounds_left=False)
     if folder_existed:
         run = resume_or_start_run(create_trainer(sim), rules)
     else:
@@ -220,111 +216,11 @@ def _start_or_resume_run(
         return run, stored
     record = rules.update_record(len(history))
     checkpoint_folder.mkdir(exist_ok=True)
+    if rules.has_other_weights:
+        # The checkpoint must match the new record, even if this call ends before its next one.
+        save_checkpoint(checkpoint_folder, Checkpoint(run.trainer.identify(), run.progress))
     save_record(checkpoint_folder, record)
     return run, record
-
-
-@dataclass(frozen=True)
-class _SimulateResumeRules(ResumeRules):
-    """The checks and error messages with which `simulate(resume=folder)` resumes a run.
-
-    Unlike a run folder of the CLI, this folder has no configuration file to compare with.
-
-    Attributes:
-        sim: The simulation to resume.
-        checkpoint_every: Checkpoint interval of the resuming call, in rounds.
-    """
-
-    sim: AnySimulation
-    checkpoint_every: int
-
-    def build_error(self, reason: str) -> ValueError:
-        return ValueError(f"resume={self.folder}: {reason}")
-
-    def build_difference_error(self, difference: str, saved: Identity) -> ValueError:
-        hint = ""
-        if saved.version != get_version_with_source_hash():
-            hint = "; loaders of fedlocal.data may need an earlier reading=, see docs/upgrading.md"
-        elif self.sim.account is not None:
-            hint = (
-                "; with a target epsilon the noise depends on the number of rounds: set"
-                " privacy.rounds to the original number"
-            )
-        changes = self.describe_changed_settings() if difference == SETTINGS_DIFFERENCE else ""
-        return self._build_mismatch_error(changes or f"{difference} differs", hint)
-
-    def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:
-        compared = "but not all of its settings can be compared"
-        if self.sim.account is not None:
-            compared = "and so are its method and privacy settings"
-        elif has_same_settings:
-            compared = "and so are its method and settings"
-        return (
-            f"{self.folder} was begun with fedlocal {saved.version} and resumes with"
-            f" {get_version_with_source_hash()}; its data are the same, {compared}"
-            f"{describe_changed_sampling(saved, self.sim)}"
-        )
-
-    def check_resumable(self, saved: Checkpoint, has_same_settings: bool) -> None:
-        if (completed_rounds := len(saved.progress.history)) > self.sim.rounds:
-            raise ValueError(
-                f"resume={self.folder} holds {completed_rounds} rounds of this run, more than"
-                f" rounds={self.sim.rounds}; give at least as many, or another folder"
-            )
-        has_rounds_left = not has_reached_end(self.sim, saved.progress.history)
-        if self.stored_record and (
-            reason := explain_resume_refusal(self.stored_record, self.record, has_rounds_left)
-        ):
-            raise ValueError(f"resume={self.folder} {reason}")
-        self._check_batch_order(saved.identity)
-        if has_same_settings:
-            return
-        changes = self.describe_changed_settings()
-        # Without a record, the settings of another version may have other names or defaults.
-        if self.stored_record is None and strip_source_hash(saved.identity.version) == __version__:
-            changes = "; ".join(diff_legacy_settings(self.folder / CHECKPOINT, self.sim)[:3])
-        if changes:
-            raise self._build_mismatch_error(changes)
-
-    def find_lost_attempt(self) -> str | None:
-        if not isinstance(self.sim, Simulation) or self.sim.account is None:
-            return None
-        return "another version" if detect_killed_run_and_warn(self.sim, self.folder) else None
-
-    def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
-        if saved is None:
-            return bound_rounds_without_checkpoint(sim, self.folder, self.checkpoint_every)
-        # A later version may have added settings.
-        current_settings = self.record.settings.items()
-        matches = (
-            self.stored_record is not None
-            and self.stored_record.settings.items() <= current_settings
-        )
-        checkpoint = Checkpoint(saved, progress)
-        return bound_rounds_after_checkpoint(
-            sim,
-            checkpoint,
-            self.folder,
-            checkpoint_interval=self.checkpoint_every,
-            settings_verified=matches,
-        )
-
-    def _check_batch_order(self, saved: Identity) -> None:
-        """Refuse a non-default `batch_order` if the stored digest predates that setting."""
-        has_order = (
-            "batch_order" in self.stored_record.settings
-            if self.stored_record
-            else uses_current_digest_scheme(saved)
-        )
-        if not has_order and self.sim.batch_order != "round":
-            raise self._build_mismatch_error(f"batch_order: round -> {self.sim.batch_order}")
-
-    def _build_mismatch_error(self, difference: str, hint: str = "") -> ValueError:
-        """Return the error for a checkpoint of a run with other settings or data."""
-        return ValueError(
-            f"resume={self.folder} holds the checkpoint of another run: {difference}; use the"
-            f" same settings as before, or another folder{hint}"
-        )
 
 
 @contextmanager

@@ -67,6 +67,10 @@ class ResumeRules(ABC):
         """
         return False
 
+    def identify_run(self, trainer: Trainer, saved: Checkpoint) -> Identity:
+        """Return the digests of the trainer's run that must match those of its checkpoint."""
+        return trainer.identify(saved.identity)
+
     def check_split(self, saved: Identity) -> bool:
         """Raise an error if stored files show that the data split has changed.
 
@@ -160,7 +164,7 @@ def _check_checkpoint_matches_run(
         The notice to print if another version of fedlocal wrote the checkpoint, or "".
     """
     stored = checkpoint.identity
-    current = trainer.identify(stored)
+    current = rules.identify_run(trainer, checkpoint)
     if (
         rules.allows_changed_inputs
         and current.data != stored.data

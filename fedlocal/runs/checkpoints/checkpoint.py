@@ -9,8 +9,10 @@ class.
 import json
 import sys
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass, fields, replace
 from io import BufferedWriter, FileIO
+from math import ceil
 from pathlib import Path
 from typing import Any, NamedTuple
 from zipfile import ZipFile
@@ -43,23 +45,32 @@ LARGE_WRITE_BYTES = 1 << 16
 PLAIN_TYPES = (bool, int, float, str, Tensor)
 
 
+class _DefaultInterval(int):
+    """The default of `Checkpointing.every`, which reads as 0 but differs from a given 0."""
+
+
+_DEFAULT_INTERVAL = _DefaultInterval()
+
+
 @dataclass(frozen=True)
 class Checkpointing:
     """The schedule for saving checkpoints, and the rules for keeping them.
 
     Attributes:
         every: Rounds between two checkpoints; 0 saves a checkpoint only when the run is
-            interrupted.
+            interrupted. By default, `simulate(resume=)` saves ten checkpoints in a run.
         keep: Whether to keep the last checkpoint of a finished run, so that the run can be extended
             by more rounds. None keeps a small checkpoint, unless the run is private or diverged.
-        strict: Whether to refuse to resume with changed code or package versions. False only warns.
+        strict: Whether to refuse to resume with changed code, package versions or attributes of
+            layers, or in `simulate` with other initial weights. False only warns, where the run
+            can continue.
         best: The metric column that selects the best round to keep. None keeps no best round,
             unless early stopping (`goal.patience`) is on, which uses the goal's metric.
         mode: "max" if larger values of `best` are better, "min" if smaller values are better;
             "auto" infers the direction from the metric.
     """
 
-    every: int = 0
+    every: int = _DEFAULT_INTERVAL
     keep: bool | None = False
     strict: bool = True
     best: str | None = None
@@ -74,6 +85,16 @@ class Checkpointing:
     def due(self, round_index: int) -> bool:
         """Return whether a checkpoint is due after `round_index` completed rounds."""
         return self.every > 0 and round_index % self.every == 0
+
+
+def fill_checkpoint_interval(schedule: Checkpointing, rounds: int) -> Checkpointing:
+    """Return the schedule with the usual interval for a run of `rounds`, unless it has its own."""
+    if not isinstance(schedule.every, _DefaultInterval):
+        return schedule
+    # A user's subclass may have another constructor.
+    filled = copy(schedule)
+    object.__setattr__(filled, "every", ceil(rounds / DEFAULT_NUM_CHECKPOINTS))
+    return filled
 
 
 class Checkpoint(NamedTuple):

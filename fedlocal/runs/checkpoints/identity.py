@@ -21,6 +21,11 @@ def uses_current_digest_scheme(saved_identity: Identity) -> bool:
     return saved_identity.run.startswith(_RECORD_PREFIX)
 
 
+def digest_run(sim: AnySimulation, model_digest: str = "") -> str:
+    """Return `Identity.run`; with `model_digest`, that of the same run with that initial model."""
+    return _RECORD_PREFIX + digest_settings_and_model(sim, model_digest)
+
+
 def compute_run_identity(sim: AnySimulation, saved_identity: Identity | None = None) -> Identity:
     """Return the digests of a run's settings and data.
 
@@ -28,7 +33,7 @@ def compute_run_identity(sim: AnySimulation, saved_identity: Identity | None = N
     checkpoint's version computed them, so that both can be compared.
     """
     if saved_identity is None or uses_current_digest_scheme(saved_identity):
-        settings = _RECORD_PREFIX + digest_settings_and_model(sim)
+        settings = digest_run(sim)
     else:
         settings = digest_legacy_settings(sim, strip_source_hash(saved_identity.version))
     data = digest_data_like_checkpoint(sim, saved_identity)

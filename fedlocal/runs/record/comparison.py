@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from fedlocal.runs.record.record import CLASS_KEY, RunRecord
+from fedlocal.runs.record.record import CLASS_KEY, MODEL_CONSTANTS, RunRecord
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -19,7 +19,9 @@ def compare_settings(stored: RunRecord, current: RunRecord) -> dict[str, str]:
 
     Settings that only one record has are ignored, since fedlocal versions differ in their keys.
     """
-    return _compare_common_keys(stored.settings, current.settings)
+    changes = _compare_common_keys(stored.settings, current.settings)
+    changes.pop(MODEL_CONSTANTS, None)
+    return changes
 
 
 def compare_layers(stored: RunRecord, current: RunRecord) -> dict[str, str]:
@@ -67,7 +69,11 @@ def join_differences(lines: Collection[str]) -> str:
 
 
 def explain_resume_refusal(
-    stored: RunRecord, current: RunRecord, has_rounds_left: bool = True
+    stored: RunRecord,
+    current: RunRecord,
+    has_rounds_left: bool = True,
+    strict: bool = True,
+    lenient_option: str = "checkpoint.strict=false",
 ) -> str:
     """Return why changed layers or user code forbid resuming a stored run; "" if they do not.
 
@@ -76,12 +82,18 @@ def explain_resume_refusal(
         current: Record of the run that would resume it.
         has_rounds_left: Whether further rounds would be trained. A differentially private run then
             allows no code change at all.
+        strict: False accepts other attributes of the same layers, unless the run is private.
+        lenient_option: How the user turns `strict` off, for the message.
     """
-    if (layers := compare_layers(stored, current)) and _has_same_library_versions(stored, current):
+    layers = compare_layers(stored, current)
+    is_private = stored.is_private or current.is_private
+    can_accept = not is_private and _get_layer_classes(stored) == _get_layer_classes(current)
+    if layers and _has_same_library_versions(stored, current) and (strict or not can_accept):
+        advice = f". If these attributes do not affect the model, {lenient_option} only warns"
         data = ", and the data differ" if stored.data != current.data else ""
         return (
             f"holds another run, with other layers: {format_changes(layers)}{data}; use the same"
-            " model as before, or another folder"
+            f" model as before, or another folder{advice if can_accept and not data else ''}"
         )
     settings = compare_settings(stored, current)
     # Without an edit, the values of one command differ only by the rounding of two processors.
@@ -102,6 +114,10 @@ def explain_resume_refusal(
             " in another folder with another seed"
         )
     return ""
+
+
+def _get_layer_classes(record: RunRecord) -> dict[str, str]:
+    return {path: settings[CLASS_KEY] for path, settings in record.layers.items()}
 
 
 def _has_same_library_versions(stored: RunRecord, current: RunRecord) -> bool:

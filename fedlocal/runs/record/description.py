@@ -77,9 +77,10 @@ def create_run_record(
     )
 
 
-def digest_settings_and_model(sim: AnySimulation) -> str:
-    """Return one digest of a run's settings and its initial model."""
-    settings = get_settings_fixed_on_resume(sim) | {INITIAL_MODEL: _digest_initial_model(sim)}
+def digest_settings_and_model(sim: AnySimulation, model_digest: str = "") -> str:
+    """Return one digest of a run's settings and its initial model, or else `model_digest`."""
+    model_digest = model_digest or _digest_initial_model(sim)
+    settings = get_settings_fixed_on_resume(sim) | {INITIAL_MODEL: model_digest}
     if not isinstance(sim, MethodSimulation):
         settings["extensions"] = [one for one in sim.extensions if not isinstance(one, Diagnostics)]
     # Equal chunks may have different caps, so the digest of the data does not cover the cap.

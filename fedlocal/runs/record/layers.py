@@ -25,6 +25,9 @@ from fedlocal.runs.record.variables import (
 from fedlocal.utils.source_code import get_version_with_source_hash
 from fedlocal.utils.user_code import get_top_level_package, is_fedlocal_module, is_user_module
 
+# Levels of attributes and containers in which a layer's arrays are found.
+_MAX_ARRAY_DEPTH = 4
+
 
 @dataclass(frozen=True)
 class NetworkDescription:
@@ -37,11 +40,13 @@ class NetworkDescription:
         private_attributes: The text of the underscore attributes and small arrays of user-defined
             layers, by path. They are kept apart because they may be caches and not settings.
         definitions: The classes, hooks and functions of the layers.
+        arrays: The layers' tensors and arrays that are neither parameters nor buffers, by path.
     """
 
     layers: dict[str, dict[str, str]] = field(default_factory=dict)
     private_attributes: dict[str, str] = field(default_factory=dict)
     definitions: list[Any] = field(default_factory=list)
+    arrays: dict[str, Any] = field(default_factory=dict)
 
     def read_library_versions(self) -> dict[str, str]:
         """Return the version of each library that defines a layer."""
@@ -62,7 +67,12 @@ def describe_model_layers(model: Any) -> NetworkDescription:
     seen_ids = set[int]()
     layers = dict(model.named_modules(prefix="model")) if isinstance(model, nn.Module) else {}
     mentions = {kind: find_mentioned_names(kind) for kind in {*map(type, layers.values())}}
+    known_ids = (
+        {id(one) for one in (*layers.values(), *model.parameters())} if layers else set[int]()
+    )
     for path, layer in layers.items():
+        attributes = {k: v for k, v in vars(layer).items() if k not in IGNORED_ATTRIBUTES}
+        network.arrays.update(_iter_arrays(path, attributes, known_ids, _MAX_ARRAY_DEPTH))
         settings = network.layers[path] = {CLASS_KEY: _get_short_name(type(layer))}
         network.definitions.extend([type(layer), *list_torch_hooks(layer)])
         for name, value in _iter_layer_settings(layer, mentions[type(layer)], seen_ids):
@@ -79,6 +89,22 @@ def describe_model_layers(model: Any) -> NetworkDescription:
             elif text is not None:
                 settings[name] = text
     return network
+
+
+def _iter_arrays(
+    path: str, value: Any, known_ids: set[int], depth: int
+) -> Iterator[tuple[str, Any]]:
+    """Yield the paths and arrays in a value, except `known_ids` and results of a forward pass."""
+    if id(value) in known_ids:
+        return
+    if isinstance(value, nn.Module):
+        yield from value.named_parameters(prefix=path)
+    elif isinstance(value, Tensor | np.ndarray):
+        if getattr(value, "grad_fn", None) is None:
+            yield path, value
+    elif depth and isinstance(value, dict | list | tuple):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _iter_arrays(f"{path}.{key}", item, known_ids, depth - 1)
 
 
 def _iter_layer_settings(

@@ -16,6 +16,8 @@ from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 CLASS_KEY = "class"
 # Key of the initial tensors' digest among the run's settings.
 INITIAL_MODEL = "initial model"
+# Key of the digest of that model's shapes and constants; read only if the initial models differ.
+MODEL_CONSTANTS = "model constants"
 # Prefix of the text of a setting that is an array.
 ARRAY_PREFIX = "array"
 # Prefix of an entry of the code that holds a variable.

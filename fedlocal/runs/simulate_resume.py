@@ -1,0 +1,209 @@
+"""Check whether a `simulate` call may resume the run in its folder."""
+
+from dataclasses import dataclass, replace
+
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.progress import Progress, has_reached_end
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
+from fedlocal.runs.checkpoints.checkpoint import (
+    Checkpoint,
+)
+from fedlocal.runs.checkpoints.fingerprint import SETTINGS_DIFFERENCE, Identity
+from fedlocal.runs.checkpoints.identity import digest_run, uses_current_digest_scheme
+from fedlocal.runs.checkpoints.initial_weights import (
+    describe_use_of_other_weights,
+    find_obstacle_to_other_weights,
+)
+from fedlocal.runs.checkpoints.legacy_digests import diff_legacy_settings
+from fedlocal.runs.dp_resume import (
+    bound_rounds_after_checkpoint,
+    bound_rounds_without_checkpoint,
+    detect_killed_run_and_warn,
+)
+from fedlocal.runs.record.comparison import (
+    compare_code,
+    compare_settings,
+    explain_resume_refusal,
+    join_differences,
+)
+from fedlocal.runs.record.layers import NetworkDescription
+from fedlocal.runs.record.record import INITIAL_MODEL, RunRecord
+from fedlocal.runs.resume import ResumeRules
+from fedlocal.runs.trainer import Trainer
+from fedlocal.utils.run_layout import CHECKPOINT
+from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.source_code import get_version_with_source_hash, strip_source_hash
+from fedlocal.utils.version import __version__
+
+log = get_logger(__name__)
+
+_LENIENT_OPTION = "checkpoint=Checkpointing(strict=False)"
+
+
+@dataclass(frozen=True)
+class SimulateResumeRules(ResumeRules):
+    """The checks and error messages with which `simulate(resume=folder)` resumes a run.
+
+    Unlike a run folder of the CLI, this folder has no configuration file to compare with.
+
+    Attributes:
+        sim: The simulation to resume.
+        network: Description of its model.
+        checkpoint_every: The assumed checkpoint interval of the interrupted call, in rounds.
+        strict: False accepts other attributes of layers, and other initial weights.
+    """
+
+    sim: AnySimulation
+    network: NetworkDescription
+    checkpoint_every: int
+    strict: bool
+
+    @property
+    def has_other_weights(self) -> bool:
+        """True if the initial model is the only setting that differs from the stored record."""
+        stored = self.stored_record
+        return stored is not None and [*compare_settings(stored, self.record)] == [INITIAL_MODEL]
+
+    def check_layers_and_code(self, has_rounds_left: bool) -> None:
+        """Raise ValueError if changed layers or code forbid using the stored run."""
+        if (stored := self._omit_other_weights()) and (
+            reason := explain_resume_refusal(
+                stored, self.record, has_rounds_left, self.strict, _LENIENT_OPTION
+            )
+        ):
+            raise ValueError(f"resume={self.folder} {reason}")
+
+    def identify_run(self, trainer: Trainer, saved: Checkpoint) -> Identity:
+        identity = super().identify_run(trainer, saved)
+        if (stored := self.stored_record) is None or not self.has_other_weights:
+            return identity
+        obstacle = find_obstacle_to_other_weights(
+            self.sim, self.network, saved.progress, stored, self.record
+        )
+        if obstacle or self.strict:
+            raise self._build_weights_error(stored, obstacle)
+        # An earlier call may have been killed between writing the checkpoint and the record.
+        if identity.run == saved.identity.run:
+            return identity
+        return identity._replace(run=digest_run(self.sim, stored.settings[INITIAL_MODEL]))
+
+    def update_record(self, completed_rounds: int) -> RunRecord:
+        if not self.has_other_weights:
+            return super().update_record(completed_rounds)
+        log.warning(
+            "%s began with other initial weights, and continues in round %d with the weights of its"
+            " checkpoint%s",
+            self.folder,
+            completed_rounds + 1,
+            describe_use_of_other_weights(self.sim),
+        )
+        rules = replace(self, stored_record=self._omit_other_weights())
+        record = rules.update_record(completed_rounds)
+        return replace(record, edits={INITIAL_MODEL: completed_rounds + 1} | record.edits)
+
+    def build_error(self, reason: str) -> ValueError:
+        return ValueError(f"resume={self.folder}: {reason}")
+
+    def build_difference_error(self, difference: str, saved: Identity) -> ValueError:
+        hint = ""
+        if saved.version != get_version_with_source_hash():
+            hint = "; loaders of fedlocal.data may need an earlier reading=, see docs/upgrading.md"
+        elif self.sim.account is not None:
+            hint = (
+                "; with a target epsilon the noise depends on the number of rounds: set"
+                " privacy.rounds to the original number"
+            )
+        changes = self.describe_changed_settings() if difference == SETTINGS_DIFFERENCE else ""
+        return self._build_mismatch_error(changes or f"{difference} differs", hint)
+
+    def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:
+        compared = "but not all of its settings can be compared"
+        if self.sim.account is not None:
+            compared = "and so are its method and privacy settings"
+        elif has_same_settings:
+            compared = "and so are its method and settings"
+        return (
+            f"{self.folder} was begun with fedlocal {saved.version} and resumes with"
+            f" {get_version_with_source_hash()}; its data are the same, {compared}"
+            f"{describe_changed_sampling(saved, self.sim)}"
+        )
+
+    def check_resumable(self, saved: Checkpoint, has_same_settings: bool) -> None:
+        if (completed_rounds := len(saved.progress.history)) > self.sim.rounds:
+            raise ValueError(
+                f"resume={self.folder} holds {completed_rounds} rounds of this run, more than"
+                f" rounds={self.sim.rounds}; give at least as many, or another folder"
+            )
+        self.check_layers_and_code(not has_reached_end(self.sim, saved.progress.history))
+        self._check_batch_order(saved.identity)
+        if has_same_settings or self.has_other_weights:
+            return
+        changes = self.describe_changed_settings()
+        # Without a record, the settings of another version may have other names or defaults.
+        if self.stored_record is None and strip_source_hash(saved.identity.version) == __version__:
+            changes = "; ".join(diff_legacy_settings(self.folder / CHECKPOINT, self.sim)[:3])
+        if changes:
+            raise self._build_mismatch_error(changes)
+
+    def find_lost_attempt(self) -> str | None:
+        if not isinstance(self.sim, Simulation) or self.sim.account is None:
+            return None
+        return "another version" if detect_killed_run_and_warn(self.sim, self.folder) else None
+
+    def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
+        if saved is None:
+            return bound_rounds_without_checkpoint(sim, self.folder, self.checkpoint_every)
+        # A later version may have added settings.
+        current_settings = self.record.settings.items()
+        matches = (
+            self.stored_record is not None
+            and self.stored_record.settings.items() <= current_settings
+        )
+        checkpoint = Checkpoint(saved, progress)
+        return bound_rounds_after_checkpoint(
+            sim,
+            checkpoint,
+            self.folder,
+            checkpoint_interval=self.checkpoint_every,
+            settings_verified=matches,
+        )
+
+    def _check_batch_order(self, saved: Identity) -> None:
+        """Refuse a non-default `batch_order` if the stored digest predates that setting."""
+        has_order = (
+            "batch_order" in self.stored_record.settings
+            if self.stored_record
+            else uses_current_digest_scheme(saved)
+        )
+        if not has_order and self.sim.batch_order != "round":
+            raise self._build_mismatch_error(f"batch_order: round -> {self.sim.batch_order}")
+
+    def _omit_other_weights(self) -> RunRecord | None:
+        """Return the stored record, without an initial model on which `identify_run` decides."""
+        if (stored := self.stored_record) is None or not self.has_other_weights:
+            return stored
+        settings = {key: text for key, text in stored.settings.items() if key != INITIAL_MODEL}
+        return replace(stored, settings=settings)
+
+    def _build_weights_error(self, stored: RunRecord, obstacle: str) -> ValueError:
+        """Return the error for other initial weights; `obstacle` is why no option accepts them."""
+        edits = join_differences(compare_code(stored, self.record))
+        cause = f", after a change of {edits}" if edits else ""
+        effect = (
+            f"cannot continue, because {obstacle}"
+            if obstacle
+            else "continues with the checkpoint's weights"
+        )
+        return ValueError(
+            f"resume={self.folder} holds the checkpoint of another run:"
+            f" {self.describe_changed_settings()}{cause}; call torch.manual_seed with the same seed"
+            f" before you build the model, or use another folder. {_LENIENT_OPTION} {effect}"
+        )
+
+    def _build_mismatch_error(self, difference: str, hint: str = "") -> ValueError:
+        """Return the error for a checkpoint of a run with other settings or data."""
+        return ValueError(
+            f"resume={self.folder} holds the checkpoint of another run: {difference}; use the"
+            f" same settings as before, or another folder{hint}"
+        )
