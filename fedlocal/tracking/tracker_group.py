@@ -7,7 +7,12 @@ from typing import Any, TypeGuard
 from fedlocal.runs.callbacks import Callback, Snapshot
 from fedlocal.runs.callbacks.base import ResourceOwningCallback
 from fedlocal.tracking.tracker import Service, Tracker, delete_tracker_run_ids
-from fedlocal.tracking.wandb import WandbTracker, close_run, upload_summary_and_artifacts
+from fedlocal.tracking.wandb import (
+    WandbTracker,
+    allow_finish,
+    close_run,
+    upload_summary_and_artifacts,
+)
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.secret_files import protect_seed_files, uses_differential_privacy
 
@@ -41,13 +46,7 @@ class TrackerGroup(Tracker):
 
     def _send_results(self, summary: dict[str, Any] | None) -> None:
         """Finish the services, but leave open the W&B run, to which the user's code may log."""
-        self._call_each_service(
-            lambda one: (
-                upload_summary_and_artifacts(one, summary)
-                if _can_defer_wandb_close(one)
-                else one.finish(summary)
-            )
-        )
+        self._call_each_service(lambda one: _send_results_to(one, summary))
 
     def _close_wandb_runs(self, summary: dict[str, Any] | None) -> None:
         """Close the W&B runs that `_send_results` left open for the user's code."""
@@ -64,6 +63,16 @@ class TrackerGroup(Tracker):
                 self._services.remove(service)
                 reason = _summarize_error(error)
                 warn(f"{service.title} is off for this run: {reason}", stacklevel=4)
+
+
+def _send_results_to(service: Service, summary: dict[str, Any] | None) -> None:
+    """Send a run's results to a service, and finish the service unless that can wait."""
+    if _can_defer_wandb_close(service):
+        upload_summary_and_artifacts(service, summary)
+        return
+    if isinstance(service, WandbTracker):
+        allow_finish(service)
+    service.finish(summary)
 
 
 def _can_defer_wandb_close(service: Service) -> TypeGuard[WandbTracker]:
@@ -125,7 +134,6 @@ class Tracking(Callback, ResourceOwningCallback):
         self._trackers.log(run.row)
 
     def on_end(self, run: Snapshot) -> None:
-        # The results go first, because the user's `on_end` may call `wandb.finish`.
         self._trackers._send_results(self.summary)
         self._restrict_seed_files()
 

@@ -9,7 +9,8 @@ from typing import Any, ClassVar, Literal
 
 from fedlocal.tracking.earlier_rounds import read_metrics_before_resume, read_offline_wandb_rounds
 from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id
-from fedlocal.tracking.wandb_history import LOGGED_ROUND, WandbHistoryWriter, has_open_wandb_runs
+from fedlocal.tracking.wandb_history import LOGGED_ROUND, WandbHistoryWriter
+from fedlocal.tracking.wandb_sharing import detach_open_wandb_runs, has_open_wandb_runs
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION
 from fedlocal.utils.run_warnings import warn
 
@@ -87,6 +88,8 @@ class WandbTracker:
         self._folder = folder
         is_stacked = getcurrent().parent is not None
         is_only_run = not (is_stacked and has_open_wandb_runs())
+        if is_only_run:
+            detach_open_wandb_runs()
         # The output of a private run stays here, and stacked jobs share their output.
         console: dict[str, Any] = {"console": "off"} if config.get("privacy") or is_stacked else {}
         if not config.get("name"):
@@ -113,13 +116,13 @@ class WandbTracker:
         has_steps = mode not in ("disabled", "shared")
         sent = _find_logged_rounds(self._run, folder, has_steps) if resumed else set[int]()
         self._history = WandbHistoryWriter(self._run, sent, has_steps)
-        self._history.attach(is_only_run)
+        self._history.shared_run.attach()
         for row in read_metrics_before_resume(folder, resumed):
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
         """Send one round's metrics, unless W&B already has them. None values are skipped."""
-        self._history.log_round({key: value for key, value in row.items() if value is not None})
+        self._history.log_round(row)
 
     def finish(self, summary: dict[str, Any] | None) -> None:
         """Send the summary and files, then close the run (as failed if `summary` is None)."""
@@ -155,7 +158,13 @@ def upload_summary_and_artifacts(tracker: WandbTracker, summary: dict[str, Any] 
 
 def close_run(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
     """Close the W&B run, as failed if there is no summary."""
-    tracker._history.close(exit_code=0 if summary is not None else 1)
+    tracker._history.shared_run.close(exit_code=0 if summary is not None else 1)
+
+
+def allow_finish(tracker: WandbTracker) -> None:
+    """Let `wandb.finish` close the tracker's run, as the `finish` of a subclass may do."""
+    if tracker._history is not None:
+        tracker._history.shared_run.detach()
 
 
 def _choose_run_id(folder: Path, sweep: str | None, completed_rounds: int) -> str | None:

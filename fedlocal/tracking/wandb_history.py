@@ -5,15 +5,13 @@ a row without a step into the open one. Both writers therefore go through `Wandb
 """
 
 from collections.abc import Collection, Mapping
-from contextvars import ContextVar
 from typing import Any
+
+from fedlocal.tracking.wandb_axes import WandbAxes
+from fedlocal.tracking.wandb_sharing import SharedRun
 
 # Key of the last round that fedlocal has logged. The user's rows may have any `round`.
 LOGGED_ROUND = "fedlocal_round"
-
-# The jobs of a stacked sweep are open together, each in its own context.
-_open_histories: list["WandbHistoryWriter"] = []
-_current_history = ContextVar["WandbHistoryWriter | None"]("wandb_history", default=None)
 
 
 class WandbHistoryWriter:
@@ -35,28 +33,14 @@ class WandbHistoryWriter:
         self._finished_round = 0
         self._logged_round = max(sent, default=0)
         self._round_step = -1
-
-    def attach(self, is_alone: bool) -> None:
-        """Intercept the user's `wandb.log` calls; `is_alone` means all other runs have ended."""
-        if is_alone:
-            _open_histories.clear()
-        _open_histories.append(self)
-        _current_history.set(self)
-        self._run.log = _log_to_current_run
-        self._activate()
-
-    def close(self, exit_code: int) -> None:
-        """Finish the run."""
-        _open_histories[:] = [one for one in _open_histories if one is not self]
-        self._run.log = self._original_log
-        self._run.finish(exit_code=exit_code)
-        if _open_histories:
-            _open_histories[0]._activate()
+        self._axes = WandbAxes(run.define_metric)
+        handlers = {"log": self.log_user_row, "define_metric": self._axes.define_user_metric}
+        self.shared_run = SharedRun(run, handlers)
 
     def log_round(self, row: Mapping[str, Any]) -> None:
         """Log a round unless W&B has it. Its row stays open for a callback's `step=round`."""
-        if len(_open_histories) > 1:
-            self._activate()
+        self.shared_run.reactivate()
+        self._axes.add_columns(row)
         number = self._finished_round = row["round"]
         if number in self._sent_rounds:
             return
@@ -64,9 +48,12 @@ class WandbHistoryWriter:
         step = None
         if self._has_steps:
             step = self._round_step = max(number, self._round_step + 1, self._run.step)
-        self._original_log({**row, LOGGED_ROUND: number}, step=step)
+        values = {key: value for key, value in row.items() if value is not None}
+        self._original_log({**values, LOGGED_ROUND: number}, step=step)
 
-    def log_user_row(self, data: Mapping[str, Any], step: int | None, commit: bool | None) -> None:
+    def log_user_row(
+        self, data: Mapping[str, Any], step: int | None = None, commit: bool | None = None
+    ) -> None:
         """Log the arguments of a `wandb.log` call."""
         if self._has_steps:
             counter = self._run.step
@@ -77,31 +64,3 @@ class WandbHistoryWriter:
                 # The user's keys, such as `round`, must not replace those of the open round.
                 self._original_log({}, commit=True)
         self._original_log({**data, LOGGED_ROUND: self._logged_round}, step=step, commit=commit)
-
-    def _activate(self) -> None:
-        """Point `wandb.run`, `wandb.config`, `wandb.summary` and `wandb.log` to this run."""
-        import wandb
-
-        wandb.run = self._run
-        wandb.config = self._run.config
-        wandb.summary = self._run.summary
-        wandb.log = _log_to_current_run
-
-
-def has_open_wandb_runs() -> bool:
-    """Return whether fedlocal has started a W&B run in this process and not yet finished it."""
-    return bool(_open_histories)
-
-
-def _log_to_current_run(
-    data: Mapping[str, Any], step: int | None = None, commit: bool | None = None
-) -> None:
-    """Log the user's metrics to the W&B run of the training job from which the call comes.
-
-    This function is installed in place of `wandb.log` and takes the same arguments, because several
-    jobs of a sweep may have open W&B runs in one process. A call from a thread that the user
-    started goes to the run that was opened last.
-    """
-    # A thread that the user's code started does not inherit the context variable.
-    history = _current_history.get() or _open_histories[-1]
-    history.log_user_row(data, step, commit)

@@ -424,8 +424,13 @@ def check_ranges() -> None:
 
 def check_wandb_globals() -> None:
     import wandb
+    from wandb.sdk.lib.module import set_global
 
-    assert {"run", "config", "summary", "log"} <= vars(wandb).keys()
+    from fedlocal.tracking.wandb_sharing import GLOBAL_METHODS
+
+    names = {"run", "config", "summary", *GLOBAL_METHODS}
+    assert names == {*inspect.signature(set_global).parameters}
+    assert "self._finish(" in inspect.getsource(wandb.Run.__exit__)
     assert [*inspect.signature(wandb.Run.log).parameters] == ["self", "data", "step", "commit"]
 
 

@@ -357,6 +357,58 @@ def test_a_callback_that_finishes_the_run_loses_no_results(cli, here, home):
     assert kinds == {"partition", "model"}
 
 
+OTHER_CALLS = """
+import fedlocal
+import wandb
+
+class Calls(fedlocal.Callback):
+    def on_start(self, run):
+        wandb.define_metric("*", step_metric="train/global_step")
+
+    def on_round(self, run):
+        with wandb.init(mode="offline") as own:
+            own.log({"copy": run.row["local_steps"]})
+            own.summary["last"] = run.row["local_steps"]
+        wandb.finish(exit_code=1)
+
+    def on_end(self, run):
+        wandb.log_artifact(__file__, name=f"steps{run.row['local_steps']}", type="code")
+
+class Separate(Calls):
+    def on_round(self, run):
+        with wandb.init(mode="offline", reinit="finish_previous"):
+            wandb.log({"copy": 0})
+        super().on_round(run)
+"""
+
+
+@pytest.mark.parametrize(
+    ("callback", "launcher"),
+    [
+        ("Calls", ["hydra/launcher=stacked"]),
+        pytest.param("Separate", ["hydra/launcher=stacked"], marks=pytest.mark.slow),
+        pytest.param("Separate", [], marks=pytest.mark.slow),
+    ],
+)
+def test_the_users_calls_reach_their_job_and_keep_its_curves(cli, here, home, callback, launcher):
+    (here / "calling.py").write_text(OTHER_CALLS)
+    sweep = "-m dataset=quadratic K=2 H=1,2 rounds=2 hydra.sweep.dir=sweep"
+    tracking = f"tracking=wandb tracking.mode=offline +callbacks.a._target_=calling.{callback}"
+    outcome = cli(*sweep.split(), *tracking.split(), *launcher)
+    assert (outcome.code, outcome.err) == (0, "")
+    for job, steps in enumerate(([1, 2], [2, 4])):
+        (written,) = written_in(here / f"sweep/{job}")
+        for key in ("local_steps", "copy"):
+            assert [int(row[key]) for row in history_in(written) if key in row] == steps
+        axes = {one.metric.name: one.metric.step_metric for one in written}
+        assert axes["train_loss"] == axes["local_steps"] == "round"
+        summary = values(item for one in written for item in one.summary.update)
+        assert int(summary["last"]) == steps[-1]
+        artifacts = {one.artifact.type: one.artifact.name for one in written}
+        assert artifacts["code"] == f"steps{steps[-1]}" and "model" in artifacts
+        assert [one.exit.exit_code for one in written if one.HasField("exit")] == [0]
+
+
 def test_offline_by_the_switch_of_wandb(cli, here, home, monkeypatch):
     monkeypatch.setenv("WANDB_MODE", "offline")
     outcome = cli(*QUICK, "hydra.run.dir=run")
@@ -403,6 +455,7 @@ def failing(words: str):
 
 def in_place_of_wandb(monkeypatch, run: SimpleNamespace) -> None:
     def start(self, *_):
+        run.define_metric = None
         self._run = run
         self._history = WandbHistoryWriter(run, (), has_steps=False)
 

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from fedlocal.tracking import TrackerGroup, WandbTracker
+from fedlocal.tracking.wandb_sharing import GLOBAL_METHODS
 from tests.support.report.metrics_file import write_rounds
 
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -15,14 +16,18 @@ def run(tmp_path, monkeypatch):
     """A mock run; `given` has the arguments of `wandb.init`, and `sent` the steps and rows."""
     wandb = pytest.importorskip("wandb")
     run = SimpleNamespace(id="known", step=0, summary={}, config={}, given={}, sent=[])
-    run.define_metric = lambda *_, **__: None
+    vars(run).update(dict.fromkeys(GLOBAL_METHODS))
+    run.axes = {}
+    run.exits = []
+    run.define_metric = lambda name, step_metric=None, **_: run.axes.update({name: step_metric})
+    run.finish = run._finish = lambda exit_code=None: run.exits.append(exit_code)
     run.log = lambda row, step, commit=None: run.sent.append((step, row))
     monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path))
     monkeypatch.setattr(wandb, "setup", lambda settings: None)
     monkeypatch.setattr(wandb, "init", lambda **settings: run.given.update(settings) or run)
     # The tracker sets these, and the mock does not reset them.
-    monkeypatch.setattr("fedlocal.tracking.wandb_history._open_histories", [])
-    for name in ("run", "config", "summary", "log"):
+    monkeypatch.setattr("fedlocal.tracking.wandb_sharing._open_runs", [])
+    for name in ("run", "config", "summary", *GLOBAL_METHODS):
         monkeypatch.setattr(wandb, name, getattr(wandb, name))
     return run
 
@@ -87,3 +92,32 @@ def test_a_setting_that_is_refused_is_told_with_its_reason(tmp_path):
     service = SimpleNamespace(title="W&B", log=lambda row: wandb.Settings(run_tags=["a" * 70]))
     with pytest.warns(UserWarning, match="off for this run: run_tags: .* is 70 characters"):
         TrackerGroup([service]).log({})
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+@pytest.mark.parametrize("rule", ["*", "test_*", "test_loss"])
+@pytest.mark.parametrize(("axis", "right"), [("epoch", "round"), ("local_steps", "local_steps")])
+def test_only_a_column_can_be_the_axis_of_a_column(tmp_path, run, is_early, rule, axis, right):
+    tracker = WandbTracker(mode="offline")
+    tracker.start(tmp_path, {}, "a run", None, 0)
+    if is_early:
+        run.define_metric(rule, axis)
+    tracker.log({"round": 1, "local_steps": 5, "test_loss": 0.5})
+    if not is_early:
+        run.define_metric(name=rule, step_metric=axis)
+    assert run.axes.get("test_loss", run.axes[rule]) == right
+
+
+def test_a_subclass_may_finish_the_run_itself(tmp_path, run):
+    import wandb
+
+    class Own(WandbTracker):
+        def finish(self, summary):
+            wandb.finish(3)
+
+    init = wandb.init
+    group = TrackerGroup([Own(mode="offline")])
+    group.start(tmp_path, {}, "a run", None, 0)
+    wandb.finish(2)
+    group.finish({})
+    assert run.exits == [3] and wandb.init is init
