@@ -226,25 +226,44 @@ class BatchDrawer:
             self._create_rng(Purpose.BATCHES, next(self._epoch_rng_offsets))
         )
 
-    def draw_epoch(self, steps: int) -> "RoundBatches":
+    def draw_epoch(self, steps: int, drop_last: bool) -> "RoundBatches":
         """Return the `steps` batches of one pass over `client.loader()`.
 
-        With `batch_order=round` they form a new epoch, whose last batch may be short. Otherwise
-        they are the next batches of the client's sequence.
+        They form an epoch, whose last batch may be short. With a sequence of batches, a pass that
+        need not have each example once takes the next batches of that sequence instead.
         """
-        if self.cursor is not None:
-            return RoundBatches(self, self._continue_sequence(self.cursor, steps), steps)
-        skip = next(self._epoch_rng_offsets)
-        order = self.epoch.draw_order(self._create_rng(Purpose.BATCHES, skip))
-        padded = np.resize(order, (steps, self.epoch.batch_size))
-        examples = self._select_examples(self._data.clients.examples(self.client)[padded])
-        return RoundBatches(self, self._load_batches(examples, len(order), skip), steps)
+        cursor = self.cursor
+        if cursor is None:
+            skip = next(self._epoch_rng_offsets)
+            order = self.epoch.draw_order(self._create_rng(Purpose.BATCHES, skip))
+            return RoundBatches(self, self._load_in_order(order, steps, skip), steps)
+        has_sampler = self.epoch.is_weighted or self.epoch.length != self.epoch.size
+        is_permutation = cursor.sequences.order == "epoch" and not (drop_last or has_sampler)
+        # A single batch of the sequence already has all examples.
+        if is_permutation and steps > 1:
+            return RoundBatches(self, self._take_pass(cursor, steps), steps)
+        return RoundBatches(self, self._continue_sequence(cursor, steps), steps)
 
     def read_all_examples(self) -> "RoundBatches":
         """Return batches that hold each of the client's examples once."""
         examples = self._select_examples(np.sort(self._data.clients.examples(self.client)))
         batches = OrderedBatches(examples, int(self._data.widths[self.client]))
         return RoundBatches(self, iter(batches), len(batches))
+
+    def _take_pass(self, cursor: BatchCursor, steps: int) -> Iterator[Any]:
+        """Yield each example once, in `steps` batches; each whole batch advances the cursor."""
+        width = self.epoch.batch_size
+        order = cursor.sequences.draw_pass(self.client, cursor.position, width)
+        for step, batch in enumerate(self._load_in_order(order, steps, next(self._rng_offsets))):
+            if step < len(order) // width:
+                cursor.position += 1
+            yield batch
+
+    def _load_in_order(self, order: IntArray, steps: int, skip: int) -> Iterator[Any]:
+        """Return `steps` batches of the examples at `order`, which indexes `dataset`."""
+        padded = np.resize(order, (steps, self.epoch.batch_size))
+        examples = self._select_examples(self._data.clients.examples(self.client)[padded])
+        return self._load_batches(examples, len(order), skip)
 
     def _continue_sequence(self, cursor: BatchCursor, steps: int) -> Iterator[Any]:
         """Yield the client's next `steps` batches, and advance the cursor as each is consumed."""

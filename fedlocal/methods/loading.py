@@ -56,7 +56,7 @@ class ClientLoader(DataLoader[Any]):
 
     def __iter__(self) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         # A generator draws nothing for an iterator that a library creates and discards.
-        yield from _get_current_drawer(self._drawer).draw_epoch(len(self))
+        yield from _get_current_drawer(self._drawer).draw_epoch(len(self), self.drop_last)
 
 
 class _EpochSampler(Sampler[int]):

@@ -83,8 +83,8 @@ class Client:
         """Return a `DataLoader` over `dataset`, with the run's batch size, collation and seed.
 
         Each pass is an epoch in a new order. Its batches are on the device, and each counts as a
-        local step. Unless `batch_order` is "round", a pass instead has the next `len(loader)`
-        whole batches of the sequence that `batches` also reads.
+        local step. With `batch_order="replacement"`, or "epoch" with `drop_last` or a sampler, a
+        pass instead has the next `len(loader)` whole batches of the sequence that `batches` reads.
 
         Args:
             drop_last: Whether to leave out an incomplete batch. None follows the `DataLoader` that

@@ -116,6 +116,20 @@ class BatchSequences:
             return interleave_batch_pairs(columns)
         return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
 
+    def draw_pass(self, client: int, position: int, width: int) -> IntArray:
+        """Return a permutation of a client's examples, as indices into `Clients.examples`.
+
+        It has the whole batches of the shuffled epoch in which `position` lies, rotated to begin at
+        that position, and then the examples that the epoch skips. `width` is the batch size.
+        """
+        indices = np.arange(self.clients.sizes[client])
+        steps = len(indices) // width
+        offset = position % steps
+        sampler = _create_shuffled_sampler(indices, width)
+        batches = sampler.draw(position - offset, steps, partial(self._create_rng, client, 0))
+        order = np.roll(batches, -offset, axis=0).ravel()
+        return np.concatenate([order, np.delete(indices, order)])
+
     def _create_rng(self, client: int, pool: int, block: int) -> np.random.Generator:
         return create_generator(
             self.seed, Purpose.BATCH_SEQUENCE, client, block, pool * _POOL_STRIDE

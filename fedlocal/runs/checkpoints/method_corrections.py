@@ -18,19 +18,25 @@ from fedlocal.utils.formats import parse_major_minor
 def list_method_fix_warnings(
     sim: MethodSimulation, saved_version: str | None, completed_rounds: int
 ) -> list[str]:
-    """Return a list with one warning if the bug fixes of 0.7 may change a resumed `Method` run.
+    """Return a warning for each later bug fix that may change a resumed `Method` run.
 
     `saved_version` is the fedlocal version that saved the run after `completed_rounds`, or None for
-    a new run. The list is empty unless the run is from before 0.7, is unfinished, and uses a
-    feature that was fixed.
+    a new run. The list is empty unless the run is unfinished, and uses a feature that was fixed.
     """
-    if (
-        saved_version is None
-        or parse_major_minor(saved_version) >= CORRECTED_IN
-        or completed_rounds >= sim.rounds
-    ):
+    if saved_version is None or completed_rounds >= sim.rounds:
         return []
-    return [format_0_7_fixes_warning(completed_rounds)] if _is_affected_by_0_7_fixes(sim) else []
+    release = parse_major_minor(saved_version)
+    warnings = list[str]()
+    if release < CORRECTED_IN and _is_affected_by_0_7_fixes(sim):
+        warnings.append(format_0_7_fixes_warning(completed_rounds))
+    may_use_loader = overrides_hook(sim.method, "setup_client", "train")
+    if release < (0, 9) and completed_rounds and sim.batch_order == "epoch" and may_use_loader:
+        warnings.append(
+            f"may take other batches from round {completed_rounds + 1} on: before 0.9, a pass over"
+            " client.loader() repeated and skipped examples with batch_order=epoch. If the method"
+            " makes such passes, run it again in a new folder"
+        )
+    return warnings
 
 
 def describe_wrong_best_round(sim: MethodSimulation, saved_progress: Progress) -> list[str]:
