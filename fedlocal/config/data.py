@@ -123,8 +123,7 @@ def load_data_and_fill_settings(
         data_function: The user's own dataset loader, if the job has imported it already.
 
     Returns:
-        The dataset, and a message that names the chosen values and the overrides that restore
-        fedlocal 0.4's defaults. The message is "" if the data changed no default.
+        The dataset, and a message that names the chosen values; "" if no default changed.
     """
     initial_settings = _format_dataset_settings(cfg)
     with temporary_default_client_count(cfg) if initial_settings is None else nullcontext():
@@ -180,10 +179,7 @@ def _load_and_split_dataset(
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
         # `fit_table_preprocessing` computes the inputs once the training examples are known.
         dataset = dataset.unprepared
-    if fraction and dataset.name == "tokens" and dataset.x_val is not None:
-        # Version 0.4 did not read validation files, so it ran with this setting.
-        log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
-        dataset = replace(dataset, x_val=None, y_val=None)
+    dataset = _drop_unwanted_validation_files(dataset, fraction, test_part)
     if fraction or isinstance(test_part, Fold):
         key = "dataset.validation_fraction" if fraction else "dataset.folds"
         warn_of_text_window_leakage(dataset, key)
@@ -194,12 +190,32 @@ def _load_and_split_dataset(
         subsample_dataset, ignores_labels=is_public, by_client=not has_optional_ids(dataset)
     )
     if limit is not None:
-        dataset = limit_size(dataset, limit)
+        # An image folder has the same training and test rows with and without its val folder.
+        dataset = limit_size(dataset, limit, counts_validation=dataset.name != "imagefolder")
     if fraction != 0:
         dataset = split_off_validation_set(dataset, fraction, is_public)
     if train_limit is not None:
         dataset = limit_size(dataset, train_limit, train_only=True)
     return dataset
+
+
+def _drop_unwanted_validation_files(
+    dataset: Dataset, fraction: float, test_part: Fold | Site | None
+) -> Dataset:
+    """Drop the validation set that came with the data, if the settings exclude it."""
+    if dataset.x_val is None:
+        return dataset
+    if fraction:
+        log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
+    elif isinstance(test_part, Site) and dataset.name == "imagefolder":
+        log.warning(
+            "the validation folder is not used, since it may have images of dataset.held_out=%s;"
+            " dataset.validation_fraction=0.1 validates on the other clients",
+            test_part.client,
+        )
+    else:
+        return dataset
+    return replace(dataset, x_val=None, y_val=None)
 
 
 def build_dataset_conversion_flags(cfg: DictConfig) -> dict[str, bool]:

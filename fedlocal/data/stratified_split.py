@@ -123,15 +123,10 @@ def split_off_validation_set(
             differential privacy requires. False stratifies by class.
 
     Raises:
-        ValueError: A share outside (0, 1), or data that have a validation set or are on other
-            machines.
+        ValueError: A share outside (0, 1), or data that are on other machines.
     """
     if not 0 < fraction < 1:
         raise ValueError(f"dataset.validation_fraction must be in [0, 1), got {fraction}")
-    if dataset.x_val is not None:
-        raise ValueError(
-            f"dataset {dataset.name} has a validation set; leave dataset.validation_fraction out"
-        )
     if dataset.here is not None:
         raise ValueError(
             "dataset.validation_fraction cannot be taken from training examples on other machines;"
@@ -202,6 +197,7 @@ def subsample_dataset(
     ignores_labels: bool = False,
     train_only: bool = False,
     by_client: bool = True,
+    counts_validation: bool = True,
 ) -> Dataset:
     """Subsample the dataset to `limit` examples, the same in every run.
 
@@ -218,6 +214,7 @@ def subsample_dataset(
         train_only: Whether the limit applies to the train set only; the other sets and all clients
             are then kept.
         by_client: Whether to use the examples' client ids; False ignores them.
+        counts_validation: Whether the validation set counts toward `limit`; it shrinks either way.
 
     Raises:
         ValueError: Fewer than 2 examples, or data that are on other machines.
@@ -235,7 +232,8 @@ def subsample_dataset(
     targets_by_split = {
         part: y for part in ids_by_split if (y := getattr(dataset, f"y_{part}")) is not None
     }
-    total = sum(map(len, targets_by_split.values()))
+    counted = [part for part in targets_by_split if counts_validation or part != "val"]
+    total = sum(len(targets_by_split[part]) for part in counted)
     if limit >= total:
         return dataset
     rng = np.random.default_rng(0)
@@ -269,7 +267,7 @@ def subsample_dataset(
         if len(kept_clients) < len(clients)
         else ""
     )
-    used = sum(len(new_fields[f"y_{part}"]) for part in targets_by_split)
+    used = sum(len(new_fields[f"y_{part}"]) for part in counted)
     log.warning("%s: %s of %s examples%s", key, f"{used:,}", f"{total:,}", fewer)
     return replace(dataset, **new_fields)
 

@@ -65,6 +65,8 @@ LEGACY_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
     },
     # Identifier columns were recognized by their names alone.
     (0, 7): {"fedlocal.data.huggingface": {"reading": 5}},
+    # A validation folder next to the test folder was not read.
+    (0, 9): {"fedlocal.data.imagefolder": {"reading": 3}},
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.
 # `deterministic` only chooses among kernels that cuDNN was free to take before.

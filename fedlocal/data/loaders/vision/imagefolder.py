@@ -15,7 +15,7 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.names import map_to_canonical_spellings
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.loaders.vision.image_cache import Color, read_images, stretch
+from fedlocal.data.loaders.vision.image_cache import Color, read_images, read_rgb, stretch
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.scaling import (
     UNIT_SCALING,
@@ -31,7 +31,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 # Usual names of the parts of a dataset, in any case; the first one that is there is taken.
 _TRAIN_FOLDER_NAMES = ("train", "training")
-_TEST_FOLDER_NAMES = ("test", "testing", "val", "valid", "validation")
+_VALIDATION_FOLDER_NAMES = ("val", "valid", "validation")
+_TEST_FOLDER_NAMES = ("test", "testing", *_VALIDATION_FOLDER_NAMES)
 
 
 def imagefolder(
@@ -41,7 +42,7 @@ def imagefolder(
     seed: int = 0,
     background: Sequence[int] | None = None,
     clients: bool | None = None,
-    reading: int = 3,
+    reading: int = 4,
     normalize: Normalize = None,
     stream: bool = False,
     workers: int = 0,
@@ -51,6 +52,7 @@ def imagefolder(
     Args:
         path: Either `path/CLASS/image.png`, or `path/train/CLASS/...` with `path/test/CLASS/...`;
             these may also be called training, and testing, val, valid or validation.
+            Next to a test folder, a folder with one of the last three names is the validation set.
             Classes are numbered in the order of their names; hidden folders and files are not
             classes.
         size: Height and width in pixels. The image is stretched, not cropped.
@@ -61,7 +63,7 @@ def imagefolder(
         clients: True reads `CLIENT/CLASS/image.png` in place of `CLASS/image.png`, and gives
             every example a client id. None acts like False, but warns if the folders could be
             either clients or classes.
-        reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
+        reading: Loader version. 1 to 3 read as earlier releases did, to resume their runs; see
             docs/upgrading.md.
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None is
@@ -98,7 +100,39 @@ def imagefolder(
         listing = _list_images(path, clients, reading)
         train, test = map(listing.select_rows, stratified_split(listing.y, test_fraction, seed))
 
-    def build_dataset(x_train: Tensor, x_test: Tensor) -> Dataset:
+    def open_stream(part: _ImageListing, scaling: Pixels) -> Tensor:
+        files = ImageFiles(part.files, part.y, size, stretch, color, scaling)
+        return files.open_stream("imagefolder", workers)
+
+    def decode(files: list[str]) -> Tensor:
+        # A value takes a byte when it is decoded, and four more as a float.
+        check_data_fits_in_memory(f"dataset imagefolder at size={size}", len(files), 15 * size**2)
+        return read_images("imagefolder", [*map(Path, files)], size, stretch, background=color)
+
+    def scale(images: Tensor) -> Tensor:
+        return standardize_uint8_images(images.numpy(), UNIT_SCALING.mean, UNIT_SCALING.std)
+
+    parts = [train, test]
+    inputs = list[Tensor]()
+    if not stream:
+        inputs += map(scale, decode(train.files + test.files).tensor_split([len(train.y)]))
+    if validation_folder := _find_validation_folder(path, reading):
+        try:
+            validation = _list_validation_images(validation_folder, train.classes, clients, reading)
+            if stream:
+                # A damaged file would otherwise end the run at its first evaluation.
+                for file in validation.files:
+                    read_rgb(Path(file), color)
+            else:
+                inputs.append(scale(decode(validation.files)))
+            parts.append(validation)
+        except (OSError, ValueError) as error:
+            reason = str(error).removeprefix("dataset imagefolder: ")
+            log.warning(
+                "dataset imagefolder: %s has %s, not read: %s", path, validation_folder.name, reason
+            )
+
+    def build_dataset(x_train: Tensor, x_test: Tensor, x_val: Tensor | None = None) -> Dataset:
         return DatasetWithVocabulary(
             "imagefolder",
             x_train,
@@ -106,6 +140,8 @@ def imagefolder(
             x_test,
             torch.from_numpy(test.y),
             num_classes=len(train.classes),
+            x_val=x_val,
+            y_val=None if x_val is None else torch.from_numpy(parts[-1].y),
             client_ids=train.client_ids if clients else None,
             test_client_ids=test.client_ids if clients else None,
             client_names=train.clients if clients else None,
@@ -115,25 +151,12 @@ def imagefolder(
         )
 
     def open_scaled(scaling: Pixels) -> Dataset:
-        image_sets = (
-            ImageFiles(one.files, one.y, size, stretch, color, scaling) for one in (train, test)
-        )
-        return build_dataset(*(files.open_stream("imagefolder", workers) for files in image_sets))
+        return build_dataset(*(open_stream(part, scaling) for part in parts))
 
     normalize = "imagenet" if normalize is None else normalize
     if stream:
         return open_normalized_image_stream(open_scaled, normalize)
-    # A value takes a byte when it is decoded, and four more as a float.
-    check_data_fits_in_memory(
-        f"dataset imagefolder at size={size}", len(train.y) + len(test.y), 15 * size**2
-    )
-    files = [*map(Path, train.files + test.files)]
-    images = read_images("imagefolder", files, size, stretch, background=color).numpy()
-    scaled = (
-        standardize_uint8_images(part, UNIT_SCALING.mean, UNIT_SCALING.std)
-        for part in np.split(images, [len(train.y)])
-    )
-    return normalize_images(build_dataset(*scaled), normalize)
+    return normalize_images(build_dataset(*inputs), normalize)
 
 
 class _ImageListing(NamedTuple):
@@ -167,7 +190,8 @@ def resolve_split_folders(path: Path, loader_version: int = 2) -> tuple[Path, Pa
     """
     train, test = find_train_test_folders(path, loader_version)
     if train and test:
-        others = [name for name, part in list_subfolders(path) if part not in (train, test)]
+        used = train, test, _find_validation_folder(path, loader_version)
+        others = [name for name, part in list_subfolders(path) if part not in used]
         if others:
             log.warning("dataset imagefolder: %s has %s, not read", path, ", ".join(others))
         return train, test
@@ -177,6 +201,33 @@ def resolve_split_folders(path: Path, loader_version: int = 2) -> tuple[Path, Pa
             f" {folder.name}"
         )
     return None
+
+
+def _find_validation_folder(path: Path, loader_version: int) -> Path | None:
+    """Return the validation folder next to a test folder; None before loader version 4."""
+    _, test = find_train_test_folders(path)
+    if loader_version < 4 or test is None or test.name.lower() in _VALIDATION_FOLDER_NAMES:
+        return None
+    folders = {name.lower(): folder for name, folder in list_subfolders(path)}
+    return next((folders[name] for name in _VALIDATION_FOLDER_NAMES if name in folders), None)
+
+
+def _list_validation_images(
+    folder: Path, classes: list[str], has_client_folders: bool | None, loader_version: int
+) -> _ImageListing:
+    """List a validation folder's images, with labels that index the training set's `classes`.
+
+    Raises:
+        ValueError: The folder has another class, or is a link to the training or test folder.
+    """
+    for other in find_train_test_folders(folder.parent):
+        if other is not None and folder.samefile(other):
+            raise ValueError(f"it is the same folder as {other.name}")
+    listing = _list_images(folder, bool(has_client_folders), loader_version)
+    if unknown := sorted({*listing.classes} - {*classes}):
+        raise ValueError(f"the training set lacks its classes {', '.join(unknown)}")
+    labels = _find_name_indices(listing.classes, classes)[listing.y]
+    return listing._replace(y=labels, classes=classes)
 
 
 def _list_images(
