@@ -77,6 +77,7 @@ PASSED_IF_REQUIRED = {
     "dataset/svhn": "normalize merge_test",
     "dataset/tiny_imagenet": "normalize",
     "dataset/tokens": "token_dtype",
+    "inner/adamw": "decayed",
     "model/causal_lm": "frozen_dtype gradient_checkpointing",
     "model/cnn": "padding",
     "model/dropout_cnn": "variant",

@@ -20,7 +20,7 @@ from fedlocal.slots import Companion, Guarantee, InnerOptimiser
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Buffers, Momentum, WeightedIterate
 from fedlocal.slots.inner import sgd as plain_or_momentum
-from fedlocal.slots.inner.adamw import LayeredAdamW
+from fedlocal.slots.inner.adamw import DecayedParameters, LayeredAdamW, restrict_weight_decay
 from fedlocal.slots.inner.base import Buffered
 from fedlocal.slots.inner.desynced import Desynced
 from fedlocal.slots.mixing.gradient_step import GradientStep, PooledGradientStep
@@ -62,13 +62,22 @@ def adam(betas: tuple[float, float] | None = None, eps: float | None = None) -> 
     return _bind_settings(Adam, betas=_parse_betas(betas), eps=eps)
 
 
-def adamw(betas: tuple[float, float] | None = None, eps: float | None = None) -> OptimizerFactory:
+def adamw(
+    betas: tuple[float, float] | None = None,
+    eps: float | None = None,
+    decayed: DecayedParameters | None = None,
+) -> OptimizerFactory:
     """Return a factory for AdamW as the clients' optimizer, for the config option `inner=adamw`.
 
     The strategy supplies the learning rate and weight decay. An argument of None takes the
     strategy's value if it has one, and otherwise PyTorch's default.
     """
-    return _bind_settings(AdamW, betas=_parse_betas(betas), eps=eps)
+    return _bind_settings(_build_adamw, betas=_parse_betas(betas), eps=eps, decayed=decayed)
+
+
+def _build_adamw(*arguments: Any, decayed: DecayedParameters = "all", **settings: Any) -> AdamW:
+    """Build AdamW with weight decay on the `decayed` parameters."""
+    return restrict_weight_decay(AdamW(*arguments, **settings), decayed)
 
 
 def _bind_settings(constructor: Callable[..., Buffered], **settings: object) -> OptimizerFactory:
@@ -230,8 +239,10 @@ def _convert_adam_to_chosen_optimizer(
     _reject_duplicate_hyperparameters(
         cfg, [key for key in ("betas", "eps") if key in make_optimizer.keywords]
     )
-    if make_optimizer.func is AdamW and type(original) is not Adam:
-        return replace(original, **make_optimizer.keywords)
+    if make_optimizer.func is _build_adamw and type(original) is not Adam:
+        if "decayed" not in make_optimizer.keywords:
+            return replace(original, **make_optimizer.keywords)
+        return _build_adamw(**_get_hyperparameters(original) | make_optimizer.keywords)
     if type(original) is LayeredAdamW and original.decayed != "all":
         raise _build_incompatibility_error(
             cfg, f"only AdamW supports decayed={original.decayed}", "strategy.decayed=all"
@@ -275,7 +286,7 @@ def _replace_sgd_with_adam(
     original: Any = unwrap_optimizer(strategy.inner)
     _check_allows_adam(cfg, strategy)
     companion = strategy.companion
-    if make_optimizer.func is AdamW and (
+    if make_optimizer.func is _build_adamw and (
         decay_of(strategy.correction) or _get_personalized_weight_decay(companion)
     ):
         reason = "it adds strategy.weight_decay to the gradients, so the decay cannot be decoupled"

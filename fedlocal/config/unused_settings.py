@@ -154,6 +154,11 @@ def warn_of_unread_settings(
     if OmegaConf.select(cfg, "inner._target_") == SGD_TARGET and "betas" in cfg.strategy:
         for key in sorted(overridden.intersection(ADAMW_KEYS)):
             log.warning("%s=%s has no effect with inner=sgd", key, OmegaConf.select(cfg, key))
+    if "strategy.decayed" in overridden:
+        hidden = OmegaConf.select(cfg, "strategy.decayed")
+        decayed = OmegaConf.select(cfg, "inner.decayed")
+        if hidden and decayed not in (None, hidden):
+            log.warning("strategy.decayed=%s has no effect with inner.decayed=%s", hidden, decayed)
 
 
 def _warn_of_inactive_setting(cfg: DictConfig, key: str) -> None:

@@ -6,7 +6,9 @@ All values that persist between rounds are in the parameter groups, so a `state_
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from math import isnan, nan
+from operator import not_
 from typing import Any
 
 import torch
@@ -18,6 +20,7 @@ from fedlocal.methods.step_schedule import find_active_lr_schedule, get_active_l
 from fedlocal.objective.widening import widen_to_float32
 from fedlocal.slots import Rate
 from fedlocal.slots.inner import Adam, AdamW, Momentum
+from fedlocal.slots.inner.adamw import LayeredAdamW
 from fedlocal.vectors.lengths import l2_norm
 
 
@@ -132,6 +135,8 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
         optimizer = adam_class(
             params, lr, betas=betas, eps=inner.eps, weight_decay=inner.weight_decay
         )
+        if isinstance(inner, LayeredAdamW) and inner.decayed == "matrices" and inner.weight_decay:
+            _exempt_vectors_from_decay(optimizer)
     elif isinstance(inner, Momentum) and inner.momentum:
         optimizer = ClientSGD(
             params,
@@ -149,6 +154,19 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
             group["run_lr"] = first_lr
     apply_lr_schedule(optimizer)
     return optimizer
+
+
+def _exempt_vectors_from_decay(optimizer: ClientOptimizer) -> None:
+    """Move biases and gains to further groups without decay, unless their group has its own."""
+    for group in [*optimizer.param_groups]:
+        is_vector = [param.dim() < 2 for param in group["params"]]
+        if group["weight_decay"] is not optimizer.defaults["weight_decay"] or not any(is_vector):
+            continue
+        exempt = group | {"weight_decay": 0.0}
+        for key in group.keys() & {"params", "param_names"}:
+            exempt[key] = [*compress(group[key], is_vector)]
+            group[key] = [*compress(group[key], map(not_, is_vector))]
+        optimizer.param_groups.append(exempt)
 
 
 def apply_lr_schedule(optimizer: ClientOptimizer) -> None:

@@ -65,7 +65,7 @@ class RunProtocol:
     def list_step_settings(self) -> Iterator[str]:
         """Yield "name=value" for each active setting that only `client.optimizer()` applies."""
         if isinstance(self.inner, AdamW):
-            yield f"inner={type(self.inner).__name__.lower()}"
+            yield f"inner={type(self.inner).__name__.removeprefix('Layered').lower()}"
         for name in ("momentum", "weight_decay", "clip_norm"):
             if value := self.get_step_setting(name):
                 yield f"{name}={value}"

@@ -65,6 +65,12 @@ ADAM, ADAMW, MOMENTUM = (
     for kind in (torch.optim.Adam, torch.optim.AdamW, torch.optim.SGD)
 )
 PLAIN_SERVER = "strategy.outer_lr=1 strategy.outer_momentum=0"
+MATRICES = "inner=adamw inner.decayed=matrices"
+
+
+def decay_matrices(params, **settings):
+    weight, bias = params
+    return ADAMW([{"params": [weight]}, {"params": [bias], "weight_decay": 0}], **settings)
 
 
 @pytest.mark.extended
@@ -75,6 +81,8 @@ PLAIN_SERVER = "strategy.outer_lr=1 strategy.outer_momentum=0"
     [
         ("fedavg inner=adam", ADAM, True),
         ("fedavg inner=adamw", ADAMW, True),
+        (f"fedavg {MATRICES}", decay_matrices, True),
+        (f"diloco {MATRICES} {PLAIN_SERVER}", partial(decay_matrices, betas=(0.9, 0.95)), False),
         ("local_sgd inner=adam", ADAM, False),
         ("local_sgd inner=adamw strategy.buffers=reset", ADAMW, True),
         ("fedsam inner=adam strategy.rho=0", ADAM, True),
@@ -204,3 +212,31 @@ def test_the_usual_key_gets_a_hint():
 def test_the_hint_names_the_optimizer_of_the_strategy():
     with pytest.raises(ConfigError, match=r"did you mean strategy\.optimiser"):
         compose("strategy=fedopt optimizer=yogi")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("line", "right"),
+    [
+        ("halos inner=adamw", "matrices"),
+        ("halos inner=adamw inner.decayed=all", "all"),
+        (f"local_only {MATRICES}", "matrices"),
+    ],
+)
+def test_the_default_of_decayed_is_the_strategys(line, right):
+    assert getattr(strategy_of(*line.split()).inner, "decayed", "all") == right
+
+
+@pytest.mark.extended
+def test_a_method_decays_matrices_as_fedavg_does(summary):
+    line = f"model=logistic K=2 H=3 rounds=2 dtype=float64 rate=cosine lr=0.1 {MATRICES} {DECAYED}"
+    own = summary("strategy=fedlocal.Method", *line.split())
+    built_in = summary("strategy=fedavg", *line.split())
+    assert own["train_loss"] == pytest.approx(built_in["train_loss"], abs=1e-10)
+    assert own["protocol"]["parameter_groups"] == ["weight_decay=0"]
+
+
+@pytest.mark.extended
+def test_a_hidden_decayed_is_reported(cli):
+    outcome = cli(*f"strategy=diloco strategy.decayed=all {MATRICES} rounds=1 H=1".split())
+    assert "decayed=all has no effect with inner.decayed=matrices" in outcome.out + outcome.err
