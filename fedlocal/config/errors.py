@@ -24,7 +24,7 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBase
 from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_targets
 from fedlocal.config.arguments import MULTI_OPTION_GROUPS, SHARED_DATASET_KEYS, WARMUP_KEYS
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.config.setting_synonyms import find_setting_hint
+from fedlocal.config.setting_synonyms import NAMES_IN_GROUPS, find_setting_hint
 from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.utils import spelling
 from fedlocal.utils.checks import did_you_mean, format_suggestions
@@ -233,8 +233,8 @@ def suggest_key(group: Any, group_key: str, key: str, valid_keys: Sequence[str])
     # A user's target has no aliases.
     matches = matches[:3] or [name for name in valid_keys if name == key.replace("iz", "is")]
     # The keys of a user's class, or of a dataset, may mean something else.
-    has_usual_meaning = group_key in ("", "strategy") and not _has_user_target(group)
-    hint = find_setting_hint(key) if has_usual_meaning else ""
+    has_usual_meaning = group_key in ("", "strategy") or key in NAMES_IN_GROUPS.get(group_key, ())
+    hint = find_setting_hint(key) if has_usual_meaning and not _has_user_target(group) else ""
     return format_suggestions(matches) or (f" ({hint})" if hint else did_you_mean(key, valid_keys))
 
 

@@ -69,8 +69,7 @@ class Job:
         deterministic: True for deterministic cuDNN kernels, False for cuDNN's benchmark mode; None
             leaves its flags unchanged.
         vocabulary: What token and class indices stand for; None if the dataset does not say.
-        split_advice: Message on how to get the client split of version 0.4, if the dataset now
-            implies a different split; else "".
+        split_advice: Message that names the settings which the data's client ids chose; else "".
         images: Size and scaling of the images that the model's layers get; None for other data.
         data_function: The user's data function; None for a built-in loader.
         network: Description of the model before its first call; of client 0 if models differ.

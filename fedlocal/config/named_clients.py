@@ -111,8 +111,7 @@ def fill_data_derived_settings(
         dataset: The loaded data.
 
     Returns:
-        A message that names the chosen values and the overrides that restore fedlocal 0.4's
-        defaults; "" if the data changed no default.
+        A message that names the chosen values; "" if the data changed no default.
     """
     count = _count_natural_clients(cfg, dataset)
     default_split = _format_partition_overrides(cfg)
@@ -129,11 +128,7 @@ def fill_data_derived_settings(
         use_natural_partition(cfg)
     if (split := _format_partition_overrides(cfg)) == default_split:
         return ""
-    chosen, advice = (" ".join(one[key] for key in unset_keys) for one in (split, default_split))
-    return (
-        f"the client ids of the data chose {chosen}; for the default split of fedlocal 0.4,"
-        f" add {advice}"
-    )
+    return f"the client ids of the data chose {' '.join(split[key] for key in unset_keys)}"
 
 
 def _format_partition_overrides(cfg: DictConfig) -> dict[str, str]:

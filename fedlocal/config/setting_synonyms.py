@@ -102,6 +102,11 @@ TERMS = (
     Term("experiment tracking", "tracking=wandb", "wandb use_wandb logger tensorboard"),
 )
 # fmt: on
+# The names that keep their meaning as keys of these groups.
+NAMES_IN_GROUPS = {
+    "dataset": ("heterogeneity", "val_fraction", "val_ratio"),
+    "partition": ("concentration", "heterogeneity", "overlap", "replication"),
+}
 
 
 def find_setting_hint(name: str) -> str:

@@ -45,6 +45,8 @@ from fedlocal.utils.warnings_file import append_warnings, read_warnings
 _EXPLAINED_FAILURE = re.compile(r"the Flower run has failed: (?:ConfigError|NodesMissing): (.*)")
 # A line of `report_site_participation`.
 _ATTENDANCE_LINE = re.compile(r"site \S+ sent \d+ of \d+ updates")
+# Flower prints this warning even if the number of nodes is given, as it always is here.
+_DEFAULT_NODES_WARNING = "default simulated SuperNodes changed"
 
 
 @dataclass(frozen=True)
@@ -197,6 +199,8 @@ def _print_log_line_if_relevant(shown_devices: str, line: str) -> None:
     warnings and errors. A description of the nodes' devices is printed once, unless it equals
     `shown_devices`, the description that the user has already seen.
     """
+    if _DEFAULT_NODES_WARNING in line:
+        return
     if (
         line.startswith((ROUND, DRIFT_RATE_PREFIX))
         or _ATTENDANCE_LINE.match(line)

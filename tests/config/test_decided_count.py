@@ -1,7 +1,6 @@
 """References to K follow the data, and a run says how to get the split of version 0.4."""
 
 import json
-import re
 
 import numpy as np
 import pytest
@@ -99,13 +98,15 @@ def test_settings_are_checked_with_the_decided_count():
         (f"{ARRAYS} partition=iid", 8, "iid"),
     ],
 )
-def test_the_advice_gives_the_split_of_data_without_ids(line, count, scheme, cli, here, summary):
+def test_stated_settings_give_the_split_of_data_without_ids(
+    line, count, scheme, cli, here, summary
+):
     """Version 0.4 ignored the ids, unless the partition was `natural`."""
     outcome = cli(*line.split(), *QUICK, "hydra.run.dir=today")
-    found = re.search(r"default split of fedlocal 0\.4, add (.*)", outcome.out)
-    assert found, outcome.out + outcome.err
-    outcome = cli(*line.split(), *QUICK, *found[1].split(), "hydra.run.dir=advised")
-    assert "fedlocal 0.4" not in outcome.out
+    assert "the client ids of the data chose" in outcome.out and "fedlocal 0.4" not in outcome.out
+    stated = [one for one in (f"K={count}", f"partition={scheme}") if one not in line]
+    outcome = cli(*line.split(), *QUICK, *stated, "hydra.run.dir=advised")
+    assert "the data chose" not in outcome.out
     today, advised = (
         json.loads((here / name / "summary.json").read_text()) for name in ("today", "advised")
     )
@@ -119,7 +120,7 @@ def test_the_advice_gives_the_split_of_data_without_ids(line, count, scheme, cli
     assert today["partition_sha256"] != advised["partition_sha256"] == earlier["partition_sha256"]
 
 
-def test_a_sweep_advises_once_and_an_unchanged_split_never(cli):
-    assert cli("-m", *ARRAYS.split(), *QUICK, "seed=0,1").out.count("split of fedlocal 0.4") == 1
+def test_a_sweep_names_its_split_once_and_an_unchanged_split_never(cli):
+    assert cli("-m", *ARRAYS.split(), *QUICK, "seed=0,1").out.count("the data chose") == 1
     outcome = cli(*TABLE.split(), *QUICK)
-    assert outcome.code == 0 and "fedlocal 0.4" not in outcome.out
+    assert outcome.code == 0 and "the data chose" not in outcome.out

@@ -21,6 +21,12 @@ NAMES = [name for term in TERMS for name in term.names.split()]
         ("fraction_fit=0.5", " participation="),
         ("num-server-rounds=3", " rounds="),
         ("--join_ratio 0.5", " participation="),
+        ("heterogeneity=0.1", " partition.alpha="),
+        ("partition.heterogeneity=0.1", " partition.alpha="),
+        ("overlap=0.25", " redundancy="),
+        ("partition.overlap=0.25", " redundancy="),
+        ("val_fraction=0.1", " dataset.validation_fraction="),
+        ("dataset.val_fraction=0.1", " dataset.validation_fraction="),
         ("momentum=0.9", " strategy.momentum"),
     ],
 )
