@@ -8,6 +8,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -20,6 +21,7 @@ from fedlocal.data.clients import are_all_clients_remote
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.sources import Source
+from fedlocal.data.target_check import has_target_value
 from fedlocal.objective import Loss
 from fedlocal.objective.checks.default_loss import (
     choose_cross_entropy,
@@ -294,15 +296,25 @@ class _ModelDryRun:
             return (
                 choose_cross_entropy(output, targets) if user_loss is cross_entropy else user_loss
             )
-        is_padded = not (train.has_labels or targets.is_floating_point()) and targets.dim() < 3
-        if is_padded and self.task.forward and output.shape[:-1] == train.first.shape:
-            if output.shape[-1] > 1 and (
-                targets.dim() == 2 or (targets == TORCH_IGNORE_INDEX).any()
-            ):
-                return CrossEntropy(ignore_index=TORCH_IGNORE_INDEX, class_dim=-1)
         has_channels = output.shape[2:] == targets.shape[1:] and targets.dim() > 2
+        has_classes_last = output.shape[:-1] == train.first.shape and output.shape[-1] > 1
+        if self.task.forward and has_classes_last and not has_channels and self._may_pad(train):
+            return CrossEntropy(ignore_index=TORCH_IGNORE_INDEX, class_dim=-1)
         chosen = choose_default_loss(None if self.has_hooks or has_channels else output, targets)
         return compute_squared_error if chosen is squared_error else chosen
+
+    def _may_pad(self, train: OutputAndTargetSample) -> bool:
+        """Return whether the loss may get the class index -100, in training or in an evaluation."""
+        if train.targets.is_floating_point():
+            return False
+        if train.targets.dim() == 2 and not train.has_labels:
+            # Only some batches of these sequences have been read.
+            return True
+        has_padding = partial(has_target_value, value=TORCH_IGNORE_INDEX)
+        # `forward` may remove the padding that a set has.
+        padded = (name for name, source in self.sets.items() if has_padding(source.y))
+        samples = chain([train], map(self.sample_outputs, padded))
+        return any(sample is not None and has_padding(sample.targets) for sample in samples)
 
     def check_sets(self, train: OutputAndTargetSample, loss: Loss) -> None:
         """Raise ValueError if the loss does not fit the outputs and targets of some dataset."""

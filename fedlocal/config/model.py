@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, fields
 from functools import partial
@@ -84,6 +85,10 @@ def build_configured_model(
     _check_per_token_targets(str(cfg.model._target_), dataset)
     if takes_tokens and "num_tokens" not in cfg.model:
         arguments.append(dataset.num_tokens)
+    num_outputs = arguments[1]
+    arguments = select_model_arguments(make_model, arguments)
+    if not arguments:
+        _warn_of_default_output_count(cfg, make_model, num_outputs)
     try:
         inspect.signature(make_model).bind(*arguments)
     except TypeError as error:
@@ -121,6 +126,34 @@ def build_configured_model(
     if options.pop("adapter_only", False):
         mark_for_adapter_only_saving(model)
     return apply_memory_options(model, cfg.model.frozen, **options)
+
+
+def select_model_arguments(make_model: Callable[..., nn.Module], sizes: list[Any]) -> list[Any]:
+    """Return a constructor's arguments: the data's `sizes`, or [] if it only works without them."""
+    for arguments in (sizes, []):
+        with suppress(TypeError):
+            inspect.signature(make_model).bind(*arguments)
+            return arguments
+    return sizes
+
+
+def _warn_of_default_output_count(
+    cfg: DictConfig, make_model: Callable[..., nn.Module], num_outputs: int
+) -> None:
+    """Warn if a constructor that gets no sizes has another default for its number of outputs."""
+    for name, parameter in inspect.signature(make_model).parameters.items():
+        is_count = (
+            name.endswith(("classes", "outputs", "labels")) and type(parameter.default) is int
+        )
+        if is_count and name not in cfg.model and parameter.default != num_outputs:
+            log.warning(
+                "%s keeps its default %s=%d; these data need +model.%s=%s",
+                cfg.model._target_,
+                name,
+                parameter.default,
+                name,
+                num_outputs,
+            )
 
 
 def build_image_normalization_kwargs(

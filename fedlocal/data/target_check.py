@@ -118,9 +118,9 @@ def check_class_index_targets(
         whole = bool((targets == targets.round()).all())
         raise ValueError(
             f"{name} is {format_dtype(targets.dtype)}, and cross_entropy takes class indices: "
-            + (f"pass {name}.long()" if whole else "for regression pass loss=squared_error")
+            + (f"pass {name}.long()" if whole else "for regression pass loss=fedlocal.MSE()")
         )
-    skip = "pass loss=fedlocal.objective.losses.CrossEntropy(ignore_index={})"
+    skip = "pass loss=fedlocal.CrossEntropy(ignore_index={})"
     _check_label_range(targets, outputs, classes, name, skip)
 
 

@@ -193,7 +193,7 @@ def place_loss(loss: Any, like: Tensor) -> Any:
     if not callable(loss):
         raise ValueError(
             f"loss must be a function (output, target) -> mean over the batch, got {loss!r}; for"
-            " example fedlocal.objective.losses.MSE()"
+            " example fedlocal.MSE()"
         )
     if isinstance(loss, nn.Module) and any(p.requires_grad for p in loss.parameters()):
         raise ValueError(

@@ -44,8 +44,7 @@ def detect_per_pixel_targets(
         _warn_of_unaugmented_targets(
             augment,
             y,
-            "if the augmentation moves pixels, add fedlocal.objective.augment.MovesTargets to its"
-            " bases",
+            "if the augmentation moves pixels, add fedlocal.MovesTargets to its bases",
         )
     else:
         are_masks = _are_whole_numbers(y)

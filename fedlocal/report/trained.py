@@ -3,6 +3,7 @@
 import csv
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -19,6 +20,7 @@ from fedlocal.config.model import (
     build_model_factory,
     has_client_id_parameter,
     load_weights,
+    select_model_arguments,
 )
 from fedlocal.config.target_lookup import working_directory_on_sys_path
 from fedlocal.data.tables.columns import format_name_list
@@ -242,7 +244,8 @@ def _load_model(path: Path, cfg: DictConfig, inputs: PredictionInputs, client: i
     # As in the run: the file lacks random tensors that are no part of the model's state_dict.
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(cfg.get("seed") or 0)
-        model = build_model_factory(cfg)(inputs.shape, outputs, **model_kwargs).float()
+        make_model = partial(build_model_factory(cfg), **model_kwargs)
+        model = make_model(*select_model_arguments(make_model, [inputs.shape, outputs])).float()
     verify_checksum(path)
     load_weights(model, path)
     # After loading: `eval()` may cache values of the weights.

@@ -308,7 +308,7 @@ WRONG = [
         torch.tensor([-100, 1, 2, -100]),
         "labels run from -100 to 2 and the model has 3 outputs, classes are 0 to 2: leave out the"
         " 2 labels below 0, or pass"
-        " loss=fedlocal.objective.losses.CrossEntropy(ignore_index=-100) to skip them",
+        " loss=fedlocal.CrossEntropy(ignore_index=-100) to skip them",
     ),
     (
         (8, 3),
@@ -335,7 +335,7 @@ WRONG = [
         (8, 3),
         torch.tensor([0.5, 2.0]),
         "y is float32, and cross_entropy takes class indices: for regression pass"
-        " loss=squared_error",
+        " loss=fedlocal.MSE()",
     ),
 ]
 

@@ -99,3 +99,24 @@ def test_a_folder_that_is_not_a_run_is_refused_with_the_folder_to_give(tmp_path)
     (tmp_path / "0/summary.json").write_text("{}")
     with pytest.raises(FileNotFoundError, match=r"give one of them, such as .*0$"):
         fedlocal.predict(tmp_path, {"age": 1})
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("parameters", "settings"), [("", []), ("classes=3", []), ("width", ["+model.width=3"])]
+)
+def test_a_model_that_takes_no_sizes_trains_and_predicts(cli, here, parameters, settings):
+    (here / "fixed.py").write_text(
+        "import torch\n"
+        "class Net(torch.nn.Linear):\n"
+        f"    def __init__(self, {parameters}):\n"
+        "        super().__init__(1, 2)\n"
+        "    def forward(self, x):\n"
+        "        return super().forward(x[:, :1])\n"
+    )
+    own = "model=own", "model._target_=fixed.Net", *settings
+    outcome = cli(*RUN[:6], *own, "rounds=1", "hydra.run.dir=run")
+    assert outcome.code == 0, outcome.err
+    assert ("need +model.classes=2" in outcome.out + outcome.err) == ("classes" in parameters)
+    reported = json.loads((here / "run/summary.json").read_text())["test_loss"]
+    assert loss_of(fedlocal.predict("run", "new.csv")) == pytest.approx(reported, rel=1e-5)

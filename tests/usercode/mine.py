@@ -227,9 +227,9 @@ class Turning(Rotary):
         return out
 
 
-class WithoutArguments(nn.Linear):
-    def __init__(self):
-        super().__init__(4, 3)
+class WithOneArgument(nn.Linear):
+    def __init__(self, width):
+        super().__init__(width, 3)
 
 
 def no_model(input_shape, num_outputs):

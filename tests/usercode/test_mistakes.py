@@ -487,9 +487,9 @@ MISTAKES = {
         command=own("model", "no_model"),
     ),
     "model: without the two arguments": Mistake(
-        f"model._target_={FILE}.WithoutArguments is called with (input_shape, num_outputs),"
+        f"model._target_={FILE}.WithOneArgument is called with (input_shape, num_outputs),"
         " which fails: too many positional arguments",
-        command=own("model", "WithoutArguments"),
+        command=own("model", "WithOneArgument"),
     ),
     "model: a name that the file lacks": Mistake(
         f"model._target_={FILE}.Nope: {FILE} ({mine.__file__}) has no Nope; it has Averaged, …",
@@ -535,7 +535,7 @@ MISTAKES = {
     ),
     "loss: a name": Mistake(
         "loss must be a function (output, target) -> mean over the batch, got 'mse'; for"
-        " example fedlocal.objective.losses.MSE()",
+        " example fedlocal.MSE()",
         python=python(loss="mse"),
     ),
     "loss: with parameters": Mistake(
@@ -943,7 +943,7 @@ MISTAKES = {
     ),
     "data: labels from -1": Mistake(
         "labels run from -1 to 1 and the model has 3 outputs, classes are 0 to 2: leave out the 14"
-        " labels below 0, or pass loss=fedlocal.objective.losses.CrossEntropy(ignore_index=-1) to"
+        " labels below 0, or pass loss=fedlocal.CrossEntropy(ignore_index=-1) to"
         " skip them",
         python=python(y=Y - 1),
     ),

@@ -19,7 +19,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves
 
-LEAVE_OUT_PATH = "fedlocal.rounds.extensions.guard.leave_out"
+LEAVE_OUT_PATH = "fedlocal.leave_out"
 
 
 def collect_round_hooks(sim: Simulation) -> RoundHooks:
