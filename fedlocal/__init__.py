@@ -34,7 +34,17 @@ if TYPE_CHECKING:
         FedRS,
         Huber,
     )
-    from fedlocal.objective.metrics import AUROC, R2, BalancedAccuracy, MacroF1
+    from fedlocal.objective.metrics import (
+        AUROC,
+        F1,
+        R2,
+        BalancedAccuracy,
+        MacroF1,
+        MacroPrecision,
+        MacroRecall,
+        Precision,
+        Recall,
+    )
     from fedlocal.objective.metrics import MAE as MeanAbsoluteError
     from fedlocal.objective.metrics import MSE as MeanSquaredError
     from fedlocal.objective.metrics import TopK as TopKAccuracy
@@ -91,6 +101,7 @@ if TYPE_CHECKING:
 __all__ = [
     "ALIE",
     "AUROC",
+    "F1",
     "IPM",
     "MAE",
     "MOON",
@@ -136,6 +147,8 @@ __all__ = [
     "Loop",
     "LossContext",
     "MacroF1",
+    "MacroPrecision",
+    "MacroRecall",
     "Markov",
     "MeanAbsoluteError",
     "MeanSquaredError",
@@ -148,7 +161,9 @@ __all__ = [
     "Outcome",
     "Overheard",
     "Pareto",
+    "Precision",
     "Privacy",
+    "Recall",
     "RegionClock",
     "ResizedCrop",
     "Result",
@@ -205,6 +220,7 @@ HOMES = {
     "Evaluate": "rounds.evaluations.scoring",
     "ExamplePrivacy": "rounds.privacy",
     "Extension": "rounds.extensions.base",
+    "F1": "objective.metrics",
     "FedDecorr": "objective.losses",
     "FedLC": "objective.losses",
     "FedNTD": "objective.losses",
@@ -225,6 +241,8 @@ HOMES = {
     "MSE": "objective.losses",
     "MacroF1": "objective.metrics",
     "Markov": "rounds.extensions.availability",
+    "MacroPrecision": "objective.metrics",
+    "MacroRecall": "objective.metrics",
     "MeanAbsoluteError": "objective.metrics",
     "MeanSquaredError": "objective.metrics",
     "Method": "methods.method",
@@ -237,8 +255,10 @@ HOMES = {
     "Outcome": "rounds.extensions.base",
     "Overheard": "rounds.attacks",
     "Pareto": "rounds.clock",
+    "Precision": "objective.metrics",
     "Privacy": "rounds.privacy",
     "R2": "objective.metrics",
+    "Recall": "objective.metrics",
     "RegionClock": "rounds.clock",
     "ResizedCrop": "objective.augment",
     "Result": "runs.results.result",

@@ -43,7 +43,8 @@ def check_arguments(
     if column.dtype.kind not in kinds:
         raise ValueError(
             f"labels must be {'integers' if kinds == 'iu' else 'integers or strings'}, got dtype "
-            f"{column.dtype}; cast them, for regression targets pass zeros"
+            f"{column.dtype}; cast them, for regression targets pass zeros, or their quantile"
+            " bins for label skew"
         )
     return column, np.random.default_rng(seed)
 

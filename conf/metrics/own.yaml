@@ -3,6 +3,6 @@
 # evaluation set, or a class such as torchmetrics.classification.MulticlassF1Score. Pass keyword
 # arguments as +metrics.own.beta=2. The column is named test_own; for another name, use
 # +metrics.NAME._target_=mine.my_metric. A function (model, batches) needs the decorator
-# @fedlocal.ModelMetric.
+# @fedlocal.ModelMetric. A dict of numbers gives one column test_own_KEY for each key.
 own:
   _target_: ???

@@ -1,3 +1,4 @@
+# For a numeric target, partition.bins=10 treats its deciles as classes, as in every scheme.
 _target_: partitions.dirichlet
 _partial_: true
 alpha: 0.1      # concentration, > 0; a smaller alpha gives stronger non-IID label skew

@@ -165,8 +165,8 @@ def simulate(
             training examples; that is the default when clients have personalized models in addition
             to the global model.
         metrics: Metrics in addition to loss and accuracy, by name. Each is a function (outputs,
-            targets) -> number of a whole evaluation set, a metric object of fedlocal or
-            torchmetrics, or a `fedlocal.ModelMetric`, which calls the model.
+            targets) -> number or dict of numbers of a whole evaluation set, a metric object of
+            fedlocal or torchmetrics, or a `fedlocal.ModelMetric`, which calls the model.
         callbacks: Objects that define some of the methods of `fedlocal.Callback`.
         checkpoint: How often to save checkpoints, and the metric that selects the best round.
         resume: Directory for checkpoints. The run resumes from the checkpoint in this directory, or

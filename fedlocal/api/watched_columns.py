@@ -2,7 +2,7 @@
 
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE, infer_higher_is_better
 from fedlocal.rounds.goal import Mode, describe_missing_set, resolve_min_max_mode
-from fedlocal.rounds.metrics import LOCAL_LOSS, is_model_metric_column
+from fedlocal.rounds.metrics import LOCAL_LOSS, is_user_metric_column
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.state_scores import get_evaluation_column_directions, list_held_out_sets
 from fedlocal.utils.checks import did_you_mean
@@ -23,7 +23,7 @@ def resolve_metric_direction(
         ValueError: The run does not measure the metric, or its direction cannot be inferred.
     """
     columns = {**get_evaluation_column_directions(sim), LOCAL_LOSS: False}
-    if metric_name not in columns and is_model_metric_column(sim, metric_name):
+    if metric_name not in columns and is_user_metric_column(sim, metric_name):
         return resolve_min_max_mode(
             config_key, metric_name, mode, sim.metrics.find_direction(metric_name)
         )

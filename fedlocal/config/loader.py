@@ -13,6 +13,7 @@ from typing import Any
 
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import MissingConfigException
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
@@ -20,7 +21,7 @@ from fedlocal._compat.added_keys import is_key_added_after_release
 from fedlocal._compat.recipes_v4 import LEGACY_KEY, LEGACY_RECIPES_OVERRIDE
 from fedlocal._compat.recipes_v5 import CHANGED_IN
 from fedlocal.config.aliases import SpellingTranslator, respell_config_keys_in_place
-from fedlocal.config.arguments import WARMUP_KEYS
+from fedlocal.config.arguments import MULTI_OPTION_GROUPS, WARMUP_KEYS
 from fedlocal.config.dotted_strategy import force_add_custom_strategy_keys
 from fedlocal.config.early_warnings import attach_config_warnings
 from fedlocal.config.experiment_keys import drop_inapplicable_experiment_keys
@@ -81,7 +82,15 @@ class Loader(ConfigLoaderImpl):
     ) -> DictConfig:
         """Compose a configuration; for a single run, attach the warnings of its composition."""
         with collect_warnings() as collected:
-            cfg = self._compose_run(config_name, overrides, run_mode, *args, **kwargs)
+            try:
+                cfg = self._compose_run(config_name, overrides, run_mode, *args, **kwargs)
+            except MissingConfigException as error:
+                # Hydra gives no options for an entry of a list, as in metrics=[a,b].
+                group = str(error.missing_cfg_file).rpartition("/")[0]
+                if not error.options and group in MULTI_OPTION_GROUPS:
+                    _, repo = self._parse_overrides_and_create_caching_repo(config_name, overrides)
+                    error.options = repo.get_group_options(group)
+                raise
         if run_mode == RunMode.RUN:
             attach_config_warnings(cfg, collected.messages)
         return cfg
@@ -304,15 +313,16 @@ def _force_add_optional_key(override: str, is_group: Callable[[str], bool]) -> s
     """Give an override Hydra's `++` prefix (add or replace) if its key may or may not exist.
 
     This applies to `+KEY=...` for a key that fedlocal has since defined, so that old commands still
-    run. It also applies to the optional keys `rate.warmup_*` and `scoring.*`, so that they need no
-    plus. conf/config.yaml omits `scoring.*`, which would be merged into a user's own `scoring`.
-    A user's config group, which `is_group` recognizes, keeps its one plus.
+    run. It also applies to the optional keys `rate.warmup_*`, `partition.bins` and `scoring.*`, so
+    that they need no plus. conf/config.yaml omits `scoring.*`, which would be merged into a user's
+    own `scoring`. A user's config group, which `is_group` recognizes, keeps its one plus.
 
     >>> _force_add_optional_key("+deterministic=true", lambda key: False)
     '++deterministic=true'
     """
     key = override.partition("=")[0]
-    if key.startswith("scoring.") or key in (f"rate.{name}" for name in WARMUP_KEYS):
+    optional = ("partition.bins", *(f"rate.{name}" for name in WARMUP_KEYS))
+    if key.startswith("scoring.") or key in optional:
         return f"++{override}"
     is_later = key.startswith("+") and (
         key[1:] in LATER_DEFAULTS or is_key_added_after_release(key[1:])

@@ -8,62 +8,19 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.mixed_loaders import check_mixed_loaders
 from fedlocal.config.named_clients import warn_of_ignored_client_ids
+from fedlocal.config.partition_labels import check_partition_labels, has_bins_key
 from fedlocal.config.partitions_used import Partition, get_redundancy, set_redundancy
 from fedlocal.config.redundancy import add_copies, check_no_copies_across_machines
-from fedlocal.data.dataset import Dataset, are_segmentation_masks, get_example_categories
+from fedlocal.data.dataset import Dataset
 from fedlocal.data.flwr_partitioner import NATURAL_ID_PARTITIONERS, flwr_partition
-from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.custom import OpenedDataset
 from fedlocal.data.split_constraints import Ties
-from fedlocal.objective.network.forward import Task
 from fedlocal.utils.formats import LEGACY_CLIENT_TESTS_KEY
-from fedlocal.utils.run_warnings import get_logger
-
-log = get_logger(__name__)
-
-# Schemes whose clients differ by their classes.
-LABEL_SCHEMES = (
-    "classes_per_client",
-    "dirichlet",
-    "dirichlet_prior",
-    "label_blocks",
-    "niid_bench",
-    "shards",
-    "similarity",
-)
-
-
-def get_partition_labels(dataset: Dataset) -> NDArray[np.int64]:
-    """Return the label of each training example that label-skew partitions split by, [n].
-
-    These are the dataset's separate `categories` if it has them, or else its class targets. Data
-    with neither, as for regression, get all zeros.
-    """
-    if (categories := get_example_categories(dataset)) is not None:
-        return categories
-    if not dataset.has_labels:
-        return np.zeros(len(dataset.y_train), dtype=np.int64)
-    return dataset.y_train.cpu().numpy()
-
-
-def warn_of_label_mismatch(dataset: Dataset, task: Task | None) -> None:
-    """Warn if the class targets of a batch differ from the labels used for partitioning.
-
-    `task` holds the targets that were observed in a sample batch; None skips the check.
-    """
-    targets = None if task is None or task.has_labels or not dataset.has_labels else task.targets
-    if targets is not None and targets.dim() == 1 and not targets.is_floating_point():
-        log.warning(
-            "the targets of a batch differ from the labels by which dataset %s is partitioned and"
-            " its %d outputs are counted; list the classes in the Dataset's attribute `targets`",
-            dataset.name,
-            dataset.num_outputs,
-        )
 
 
 def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -> Partition:
@@ -77,32 +34,7 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
     """
     scheme, seed = _build_partition_function(cfg)
     column = dataset.client_ids if _is_client_id_scheme(scheme) else labels
-    kind = str(cfg.partition._target_).removeprefix("partitions.")
-    base = str(OmegaConf.select(cfg.partition, "base._target_")).removeprefix("partitions.")
-    is_structured = isinstance(dataset.x_train, CollatedInputs) or (
-        dataset.num_classes is None and dataset.y_train.dim() > 2
-    )
-    has_labels = dataset.has_labels or get_example_categories(dataset) is not None
-    if is_structured and not has_labels and {kind, base} & {*LABEL_SCHEMES}:
-        raise ValueError(
-            f"partition={kind} splits by class, but dataset {dataset.name} has no labels 0, 1, ...:"
-            " neither an attribute `targets`, nor such a last entry in its examples; partition=iid"
-            " and partition=quantity need none"
-        )
-    if dataset.has_token_targets and not has_labels and kind in LABEL_SCHEMES:
-        log.warning(
-            "partition=%s splits by class, but token windows have no class, so the clients' texts"
-            " are close to IID; use partition=natural for the dataset's own clients, or"
-            " partition=iid for equal shares%s",
-            kind,
-            "; dataset.label=KEY gives conversations a class" * (dataset.name == "instructions"),
-        )
-    if kind in LABEL_SCHEMES and are_segmentation_masks(dataset.x_train, dataset.y_train):
-        log.warning(
-            "partition=%s splits by class, but an image with a mask has no single class, so the"
-            " clients' images are close to IID; use partition=iid for equal shares",
-            kind,
-        )
+    check_partition_labels(cfg, dataset, _is_client_id_scheme(scheme))
     ties = dataset.ties if column is labels else None
     if ties is not None and ties.count < len(labels):
         # All examples of a group go to the same client.
@@ -170,6 +102,9 @@ def _build_partition_function(cfg: DictConfig) -> tuple[Any, int]:
         raise ValueError(
             f"partition.seed must be a whole number >= 0 or null (None), got {partition_seed}"
         )
+    if has_bins_key(scheme):
+        with open_dict(scheme):
+            del scheme["bins"]
     group = scheme
     group_key = "partition"
     while isinstance(group, DictConfig):

@@ -14,6 +14,7 @@ from fedlocal.config.components import (
     build_personalized_model_trainer,
 )
 from fedlocal.config.errors import instantiate_group
+from fedlocal.config.file_units import add_errors_in_file_units
 from fedlocal.config.held_out_sets import to_optional_pair
 from fedlocal.config.model import import_custom_forward, read_model_options
 from fedlocal.config.partitions_used import Partition
@@ -148,17 +149,18 @@ def build_environment(cfg: DictConfig, runtime: Runtime, has_external_engine: bo
 
 
 def build_monitoring_settings(
-    cfg: DictConfig, checkpoint: Checkpointing, scoring: Scoring
+    cfg: DictConfig, dataset: Dataset, checkpoint: Checkpointing, scoring: Scoring
 ) -> Observation:
     """Build the `Observation`: what a run measures and saves, and its stopping goal.
 
-    The evaluation schedule, diagnostics, goal and metrics come from `cfg`.
+    The evaluation schedule, diagnostics, goal and metrics come from `cfg`, and the scale of a
+    table's target from `dataset`.
     """
     return Observation(
         evaluate=instantiate_group("evaluate", cfg.evaluate),
         diagnostics=cfg.diagnostics,
         goal=instantiate_group("goal", cfg.goal),
-        metrics=build_metrics(cfg),
+        metrics=add_errors_in_file_units(build_metrics(cfg), dataset),
         checkpoint=checkpoint,
         scoring=scoring,
     )

@@ -133,6 +133,13 @@ def is_arrivals_key_builtin(runtime_config: DictConfig) -> bool:
     return is_engine and not can_take_parameter("runtime", runtime_config, "arrivals")
 
 
+def is_bins_key_builtin(partition_config: DictConfig) -> bool:
+    """Return whether fedlocal handles `partition.bins`: unless the scheme takes `bins` itself."""
+    # The keywords of `partition=flwr` belong to its partitioner.
+    is_flower = str(partition_config._target_).startswith("fedlocal.")
+    return is_flower or not can_take_parameter("partition", partition_config, "bins")
+
+
 def list_accepted_keys(group_key: str, group: DictConfig, given_keys: Sequence[str]) -> list[str]:
     """Return the keys allowed in the config node `group`, whose dotted name is `group_key`.
 
@@ -184,6 +191,8 @@ def _collect_setting_types(group_key: str, group: DictConfig) -> dict[str, Any]:
             for key, kind in SHARED_MODEL_KEYS.items()
             if not can_take_parameter(group_key, group, key)
         }
+    if group_key == "partition" and is_bins_key_builtin(group):
+        hints["bins"] = int | None
     if group_key == "rate":
         hints |= {
             key: kind

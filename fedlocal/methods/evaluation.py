@@ -18,7 +18,7 @@ from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
 from fedlocal.rounds.evaluations.batched_metrics import compute_perplexity
 from fedlocal.rounds.evaluations.batching import split_evaluation_batches
-from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
+from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, CustomMetrics
 from fedlocal.rounds.evaluations.l2_term import sum_squares
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
@@ -66,6 +66,8 @@ def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]
         client: _flatten_scores_to_columns(client_values)
         for client, client_values in scores.items()
     }
+    aligned = sim.metrics.align_scores([*client_columns.values()], ("test_", "validation_"))
+    client_columns = dict(zip(client_columns, aligned, strict=True))
     weighted = average_over_clients(client_columns, sim.clients.counts)
     means = average_over_clients(client_columns)
     means |= {name: value for name, value in weighted.items() if name.startswith("train_")}
@@ -164,10 +166,12 @@ def _evaluate_on_dataset(
         trained = (parameter for parameter in load_model().parameters() if parameter.requires_grad)
         values[_L2_TERM] = decay / 2 * sum_squares(trained)
     default = evaluation.score or ClientScore({}, {})
-    return _attach_metric_states(values, default)
+    return _attach_metric_states(values, default, metrics)
 
 
-def _attach_metric_states(hook_scores: Scores, default_score: ClientScore) -> ClientScore:
+def _attach_metric_states(
+    hook_scores: Scores, default_score: ClientScore, metrics: CustomMetrics
+) -> ClientScore:
     """Return an `evaluate` hook's scores with the statistics that pool each metric across clients.
 
     These statistics, the metric states, come from `default_score`, the result of the built-in
@@ -175,11 +179,8 @@ def _attach_metric_states(hook_scores: Scores, default_score: ClientScore) -> Cl
     `hook_scores`.
     """
     # Compare reprs, so that two NaNs are equal.
-    valid = (
-        key
-        for key in default_score.states
-        if repr(hook_scores.get(key)) == repr(default_score.values[key])
-    )
+    changed = {k for k, v in default_score.values.items() if repr(hook_scores.get(k)) != repr(v)}
+    valid = (k for k in default_score.states if changed.isdisjoint(metrics.list_score_names(k)))
     return ClientScore(hook_scores, {key: default_score.states[key] for key in valid})
 
 

@@ -1,8 +1,8 @@
 """Metrics of a model's outputs on a whole set of examples.
 
-A metric of your own is a function (outputs [n, ...], targets [n, ...]) -> number, or an object with
-`update`, `compute` and `reset`, such as those of torchmetrics. The classes of this module take the
-predicted classes as the run's `fedlocal.Scoring` defines them.
+A metric of your own is a function (outputs [n, ...], targets [n, ...]) -> number or dict of
+numbers, or an object with `update`, `compute` and `reset`, such as those of torchmetrics. The
+classes of this module take the predicted classes as the run's `fedlocal.Scoring` defines them.
 """
 
 from abc import ABC, abstractmethod
@@ -30,6 +30,7 @@ from fedlocal.utils.device import to_float64
 
 # scikit-learn refuses infinite scores; scores are clamped to this magnitude.
 MAX_SCORE = 1e300
+_MACRO_ADVICE = "use macro_precision, macro_recall or macro_f1"
 NO_TARGET_REASON = "it needs a target that the loss does not ignore"
 
 
@@ -172,6 +173,97 @@ class TopK(Metric):
             true, predicted = evaluated.classes()
             return float(np.mean(true == predicted))
         return float(to_float64(is_in_top_k(scores, true, self.k)).mean())
+
+
+class ClassCounts(NamedTuple):
+    """Numbers of true, of predicted and of correctly predicted elements per class, [C] each."""
+
+    true: np.ndarray
+    predicted: np.ndarray
+    correct: np.ndarray
+
+
+class CountedMetric(Metric):
+    """Base class of metrics that need only the counts of each class, or of each label."""
+
+    def of(self, evaluated: Evaluated) -> float:
+        return self.score_counts(_count_classes(evaluated))
+
+    @abstractmethod
+    def score_counts(self, counts: ClassCounts) -> float:
+        """Compute the metric from the counts of a whole set."""
+
+
+class _PositiveClassMetric(CountedMetric):
+    """Base class of the metrics of class 1 in a binary classification."""
+
+    def of(self, evaluated: Evaluated) -> float:
+        if evaluated.labels() is not None:
+            raise ValueError(f"it scores one label, but an example has several; {_MACRO_ADVICE}")
+        return super().of(evaluated)
+
+    def _select_positive(self, counts: ClassCounts) -> tuple[int, int, int]:
+        """Return the numbers of true, of predicted and of correctly predicted positives."""
+        if len(counts.true) != 2:
+            raise ValueError(
+                f"it scores the positive one of 2 classes, but there are {len(counts.true)};"
+                f" {_MACRO_ADVICE}"
+            )
+        true, predicted, correct = (int(count[1]) for count in counts)
+        if not true and not predicted:
+            raise Undefined("the positive class neither occurs nor is predicted")
+        return true, predicted, correct
+
+
+@dataclass(frozen=True)
+class Precision(_PositiveClassMetric):
+    """Fraction of the predictions of class 1 that are right; 0 if a model misses that class."""
+
+    def score_counts(self, counts: ClassCounts) -> float:
+        _, predicted, correct = self._select_positive(counts)
+        return correct / max(predicted, 1)
+
+
+@dataclass(frozen=True)
+class Recall(_PositiveClassMetric):
+    """Fraction of the elements of class 1 that are predicted as such, also called sensitivity."""
+
+    def score_counts(self, counts: ClassCounts) -> float:
+        true, _, correct = self._select_positive(counts)
+        if not true:
+            raise Undefined("it needs an example of the positive class")
+        return correct / true
+
+
+@dataclass(frozen=True)
+class F1(_PositiveClassMetric):
+    """Harmonic mean of the precision and the recall of class 1 in a binary classification."""
+
+    def score_counts(self, counts: ClassCounts) -> float:
+        true, predicted, correct = self._select_positive(counts)
+        return 2 * correct / (true + predicted)
+
+
+@dataclass(frozen=True)
+class MacroPrecision(CountedMetric):
+    """Precision of each class or label that occurs or is predicted, averaged without weights.
+
+    A class that is never predicted scores 0, as in scikit-learn.
+    """
+
+    def score_counts(self, counts: ClassCounts) -> float:
+        return _average_over_classes(counts, counts.predicted)
+
+
+@dataclass(frozen=True)
+class MacroRecall(CountedMetric):
+    """Recall of each class or label that occurs or is predicted, averaged without weights.
+
+    A class that is only predicted scores 0, as in scikit-learn; `BalancedAccuracy` leaves it out.
+    """
+
+    def score_counts(self, counts: ClassCounts) -> float:
+        return _average_over_classes(counts, counts.true)
 
 
 @dataclass(frozen=True)
@@ -334,6 +426,33 @@ def is_in_top_k(scores: Tensor, labels: Tensor, k: int) -> Tensor:
     `scores` is [m, C] for C classes, and `labels` holds the true classes, [m].
     """
     return (scores.topk(k, dim=1).indices == labels.unsqueeze(1)).any(1)
+
+
+def _count_classes(evaluated: Evaluated) -> ClassCounts:
+    """Count the elements of each class, or the positives of each label of multi-label data."""
+    if (labels := evaluated.each_label()) is not None:
+        masks = [(true == 1, predicted == 1) for true, predicted, _ in labels]
+        rows = [(true.sum(), found.sum(), (true & found).sum()) for true, found in masks]
+        return ClassCounts(*np.array(rows).T)
+    axis = evaluated._require_rule().axis
+    classes = 2 if axis is None else evaluated.outputs.shape[axis]
+    # The negative class may have the label -1.
+    true, predicted = (one.clip(0) for one in evaluated.classes())
+    return count_predictions(true, predicted, classes)
+
+
+def count_predictions(true: np.ndarray, predicted: np.ndarray, num_classes: int) -> ClassCounts:
+    """Count true and predicted class indices, [m] each, by class."""
+    groups = true, predicted, true[true == predicted]
+    return ClassCounts(*(np.bincount(one, minlength=num_classes) for one in groups))
+
+
+def _average_over_classes(counts: ClassCounts, totals: np.ndarray) -> float:
+    """Return the mean of `counts.correct / totals` over the classes that occur or are predicted."""
+    is_present = counts.true + counts.predicted > 0
+    if not is_present.any():
+        raise Undefined("no label occurs or is predicted")
+    return float(np.mean((counts.correct / totals.clip(1))[is_present]))
 
 
 def _compute_f1(true_mask: np.ndarray, predicted_mask: np.ndarray) -> float:

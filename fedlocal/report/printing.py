@@ -29,7 +29,7 @@ METRIC_LABELS = (
 )
 # Metrics that `--percent` converts; a column that ends in _n counts clients.
 FRACTION_METRICS = re.compile(
-    r"((best|test|validation|train|local|client)_(\w+_)?(accuracy|top_k|f1)"
+    r"((best|test|validation|train|local|client)_(\w+_)?(accuracy|top_k|f1|precision|recall)"
     r"|accuracy|attack_success|sensitivity|specificity)"
     r"(_(mean|std|min|max|pooled|p\d+|worst10|best10))*"
 )
@@ -64,12 +64,14 @@ class DisplayNames:
         percent: Whether accuracies and similar fractions are shown in percent.
         time_kind: The word that labels use for `sim_seconds`: "simulated", or "measured" if the
             runs recorded the real arrival times of updates.
+        standardized: The columns with errors of a standardized target.
     """
 
     custom_labels: Mapping[str, str] = field(default_factory=dict)
     custom_strategies: CustomStrategies = field(default_factory=lambda: CustomStrategies({}, {}))
     percent: bool = False
     time_kind: str = "simulated"
+    standardized: frozenset[str] = frozenset()
 
     @classmethod
     def from_label_arguments(
@@ -129,7 +131,9 @@ class DisplayNames:
         return 100 if self.percent and FRACTION_METRICS.fullmatch(metric) else 1
 
     def add_unit(self, metric: str, label: str) -> str:
-        """Return the label of a metric, marked if the metric is shown in percent."""
+        """Return the label of a metric, marked if the metric is standardized or in percent."""
+        if metric in self.standardized:
+            return f"{label} (standardized)"
         return label if self.get_display_factor(metric) == 1 else f"{label} (%)"
 
     def format_metric_value(self, metric: str, level: float) -> str:

@@ -16,6 +16,7 @@ from fedlocal.report.analysis.comparison_keys import (
     split_comparison_keys,
 )
 from fedlocal.report.analysis.dense_broadcast import list_dense_broadcast_notes
+from fedlocal.report.analysis.file_units import fill_errors_in_file_units, find_standardized_columns
 from fedlocal.report.analysis.final_metrics import FinalResults
 from fedlocal.report.analysis.loss_growth import list_loss_growth_notes
 from fedlocal.report.analysis.measured_seconds import (
@@ -195,6 +196,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     Raises:
         ValueError: An option does not fit the runs; the message lists the valid values.
     """
+    runs = [*map(fill_errors_in_file_units, runs)]
     runs, notes = _apply_clock_changes(runs, options.clock)
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
@@ -208,7 +210,10 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         notes + new_notes + schedule_notes + limit_notes + list_seed_and_fold_mismatch_notes(groups)
     )
     names = _build_display_names(options.labels, groups)
-    names = replace(names, percent=percent, time_kind=describe_time_source(runs))
+    standardized = find_standardized_columns(run.summary for run in runs)
+    names = replace(
+        names, percent=percent, standardized=standardized, time_kind=describe_time_source(runs)
+    )
     tuned = select_best_hyperparameters(groups, options.best, options.by) if options.best else None
     if tuned is not None:
         groups = tuned.groups

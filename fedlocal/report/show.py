@@ -1,6 +1,7 @@
 """Tables of runs and rounds on the terminal."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,6 +12,7 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from fedlocal.config.per_strategy import PER_STRATEGY
+from fedlocal.report.analysis.file_units import find_standardized_columns, is_main_error
 from fedlocal.report.analysis.loss_growth import choose_growth_mark
 from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.overrides import (
@@ -176,6 +178,7 @@ def show_rounds(
     evaluated = [row for row in history if row["train_loss"] is not None] or history
     stride = max(1, len(evaluated) // count)
     rows = [row | {"steps": row["local_steps"]} for row in evaluated[::-1][::stride][::-1]]
+    names = replace(names, standardized=find_standardized_columns(rows))
     print_metrics_table(rows, ["round", "steps"], names)
 
 
@@ -243,7 +246,9 @@ def _list_metrics(rows: list[dict[str, Any]]) -> list[str]:
         key
         for row in rows
         for key, value in row.items()
-        if key.startswith("test_") and key not in COLUMNS and isinstance(value, float)
+        if (key.startswith("test_") or is_main_error(key))
+        and key not in COLUMNS
+        and isinstance(value, float)
     )
     place = usual.index("test_r2") + 1
     return [*usual[:place], *further, *usual[place:]]

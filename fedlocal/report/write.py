@@ -21,11 +21,11 @@ from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.published import write_published_comparison
 from fedlocal.report.tabular.ranked_tables import rank_group_table, rank_target_table
 from fedlocal.report.tabular.tables import (
+    add_units_to_headings,
     apply_display_names,
     format_cell,
     format_table,
     mark_grown_losses,
-    mark_percent_headings,
     write_table,
 )
 from fedlocal.utils.checksums import update_checksums
@@ -79,7 +79,7 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
     runs = mark_grown_losses(runs, report.runs)
     write_table(
         report.run_table,
-        mark_percent_headings(runs, names),
+        add_units_to_headings(runs, names),
         output_folder / "summary",
         report.run_table_notes,
     )
@@ -91,10 +91,10 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
             texts, is_bold = rank_table(report, format_table(apply_display_names(means, names)))
             write_table(
                 means,
-                mark_percent_headings(texts, names),
+                add_units_to_headings(texts, names),
                 output_folder / stem,
                 report.comparability_notes,
-                mark_percent_headings(is_bold, names),
+                add_units_to_headings(is_bold, names),
             )
     if report.warnings:
         items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)

@@ -16,6 +16,7 @@ from fedlocal.rounds.evaluations.batched_metrics import has_perplexity
 from fedlocal.rounds.evaluations.client_scores import GLOBAL_PREFIX, TUNED_PREFIX
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore
+from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX
 from fedlocal.rounds.simulation import Simulation
 
 Columns = dict[str, float | None]
@@ -44,6 +45,10 @@ def summarize_client_scores(metrics: CustomMetrics, scores: Sequence[ClientScore
     Each statistic (mean, standard deviation, percentiles, ...) skips clients that have no value for
     the metric. Accuracy and stateful metrics are also pooled over all clients' test examples.
     """
+    aligned = metrics.align_scores(
+        [one.values for one in scores], ("", TUNED_PREFIX, GLOBAL_PREFIX)
+    )
+    scores = [one._replace(values=values) for one, values in zip(scores, aligned, strict=True)]
     columns: Columns = {}
     for name in list_score_names(scores):
         defined = [value for score in scores if (value := score.values.get(name)) is not None]
@@ -90,18 +95,21 @@ def _compute_pooled_metric(
     Each client's score holds the metric's additive state, such as counts of correct predictions,
     and these states are summed. The result is None if a client with test examples sent no state.
     """
-    is_accuracy = _strip_metric_prefix(name) == "accuracy"
+    base_name = _strip_metric_prefix(name)
+    is_accuracy = base_name == "accuracy"
+    # The entries of a dict share the state of their metric.
+    state_name = name.removesuffix(base_name) + (metrics.find_source(base_name) or base_name)
     states = []
     for score in scores:
-        if name in score.states:
-            states.append(score.states[name])
+        if state_name in score.states:
+            states.append(score.states[state_name])
         elif score.values.get(name) is not None:
             return None
         elif not is_accuracy and score.values.get("loss") is not None:
             return None
     if is_accuracy:
         return compute_pooled_accuracy(states)
-    return metrics.compute_from_states(_strip_metric_prefix(name), states)
+    return metrics.compute_from_states(base_name, states)
 
 
 def compute_pooled_accuracy(client_counts: Sequence[dict[str, Any]]) -> float | None:
@@ -155,11 +163,12 @@ def list_client_score_names(sim: Simulation, names: Iterable[str]) -> list[str]:
 def is_optional_score(sim: Simulation, name: str) -> bool:
     """Return whether the server accepts a score of this name that it did not expect of a client.
 
-    The server cannot always foresee r2, perplexity and the scores that a `ModelMetric` returns, so
-    a remote client may add these to its reply.
+    The server cannot always foresee r2, perplexity, the keys that a user's metric returns, and
+    whether sites standardize their targets, so a remote client may add these to its reply.
     """
     base_name = _strip_metric_prefix(name)
-    is_known = base_name in ("r2", "perplexity") or sim.metrics.is_model_metric_score(base_name)
+    is_known = base_name in ("r2", "perplexity") or sim.metrics.is_user_score(base_name)
+    is_known |= any(base_name == metric + FILE_UNITS_SUFFIX for metric in sim.metrics)
     return (
         is_known and base_name.isidentifier() and name in list_client_score_names(sim, [base_name])
     )
@@ -222,4 +231,6 @@ def average_extreme_decile(values: Sequence[float], best: bool = False) -> float
 
 def _is_pooled_over_clients(metrics: CustomMetrics, name: str) -> bool:
     """Return whether the metric `name` is also reported on the union of all clients' test sets."""
-    return _strip_metric_prefix(name) in ("accuracy", *metrics.stateful_names)
+    base_name = _strip_metric_prefix(name)
+    is_stateful = metrics.find_source(base_name) in metrics.stateful_names
+    return base_name == "accuracy" or (is_stateful and metrics.can_return(base_name))

@@ -7,8 +7,6 @@ summary keeps that for its reports. Only where neither exists does the name deci
 import re
 from collections.abc import Mapping
 
-from fedlocal.rounds.model_metric import ModelMetric
-
 # Key in a summary of the columns whose declared direction their names would not give.
 DIRECTIONS_KEY = "higher_is_better"
 # The training loss plus the L2 term. A user's other "objective" may be one to maximize.
@@ -128,12 +126,12 @@ def find_metric_direction(column: str, metrics: Mapping[str, object]) -> bool | 
     """Return whether larger is better for a column, given the run's metrics; None if unknown.
 
     A metric's `higher_is_better` is used if it is declared; otherwise the column's name decides.
-    For a `ModelMetric` that returns a dict, the key counts more than the metric's name: the key
+    For a metric that returns a dict, the key counts more than the metric's name: the key
     "wer" of a metric "f1" gives test_f1_wer, a word error rate, for which smaller is better.
     """
     declared = get_declared_directions(metrics)
     name = max((one for one in metrics if f"_{one}_" in f"_{column}_"), key=len, default="")
-    if isinstance(metrics.get(name), ModelMetric) and declared[name] is None:
+    if name and declared[name] is None:
         key_direction = infer_higher_is_better(f"_{column}".replace(f"_{name}_", "_", 1)[1:])
         if key_direction is not None:
             return key_direction

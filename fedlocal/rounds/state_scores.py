@@ -123,7 +123,8 @@ def _score_honest_clients(
             for model in _iterate_client_models(models, clients)
         ]
 
-    return _average_scores(map_clients(sim.population, sim.honest, evaluate))
+    scores = map_clients(sim.population, sim.honest, evaluate)
+    return _average_scores(sim.metrics.align_scores(scores))
 
 
 def list_held_out_sets(sim: Simulation) -> Iterator[tuple[str, Examples]]:

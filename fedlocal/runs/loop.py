@@ -7,6 +7,7 @@ from fedlocal.rounds.goal import KeepBest, has_spent_budget
 from fedlocal.rounds.ledger import append_record
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import BestRound, Progress, is_finished
+from fedlocal.runs.history_columns import backfill_new_columns, drop_placeholder_columns
 from fedlocal.runs.trainer import ActiveRun, State, Trainer
 from fedlocal.utils.memory import LARGEST_BLOCK_BYTES, release_freed_memory
 
@@ -56,14 +57,11 @@ def _append_metrics(trainer: Trainer, history: list[Row], row: Row, state: State
         # A goal on `local_loss` can end the run between two evaluations.
         metrics = trainer.evaluate(state)
         row |= {column: value for column, value in metrics.items() if row.get(column) is None}
-    _backfill_new_columns(history)
-
-
-def _backfill_new_columns(history: list[Row]) -> None:
-    """Add the columns that first appear in the last row to the earlier rows, as empty cells."""
-    if new_columns := [column for column in history[-1] if column not in history[0]]:
-        for row in history[:-1]:
-            row.update({column: row.get(column) for column in new_columns})
+    watched = {settings.goal.column: "goal.metric"}
+    if settings.keep_best is not None:
+        watched[settings.keep_best.column] = "checkpoint.best"
+    drop_placeholder_columns(history, settings.metrics, watched)
+    backfill_new_columns(history)
 
 
 def _choose_best_round(

@@ -56,6 +56,7 @@ class SlotTrainer(Trainer):
             guard=get_guard(sim),
             max_steps=sim.max_steps,
             model_nbytes=sim.start.nbytes,
+            metrics=sim.metrics,
             defers_scores=has_live_arrivals(sim.clock),
         )
         self.running_sim: Simulation | None = None

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, CustomMetrics
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal, KeepBest
@@ -39,6 +40,7 @@ class RoundLoopSettings:
             end.
         max_steps: Local steps after which no further round begins, or None.
         defers_scores: Whether the evaluations before the last round lack the clients' scores.
+        metrics: The metrics whose columns the rows have before the first evaluation.
     """
 
     rounds: int
@@ -50,6 +52,7 @@ class RoundLoopSettings:
     model_nbytes: int = 0
     max_steps: int | None = None
     defers_scores: bool = False
+    metrics: CustomMetrics = NO_METRICS
 
     def is_evaluated(self, state: State) -> bool:
         """Return whether the round that ended in this state has an evaluation."""

@@ -229,4 +229,4 @@ def test_a_score_may_belong_to_any_of_several_model_metrics():
     metric = fedlocal.ModelMetric(lambda model, batches: 0.0)
     metrics = CustomMetrics({"text": metric, "boxes": metric})
     names = "text", "text_error", "boxes_map", "texture", "f1"
-    assert [*map(metrics.is_model_metric_score, names)] == [True, True, True, False, False]
+    assert [*map(metrics.is_user_score, names)] == [True, True, True, False, False]

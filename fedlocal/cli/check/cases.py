@@ -74,6 +74,7 @@ _REQUIRED_OVERRIDES = {
     "loss=nll": f"{_CUSTOM_MODEL}.log_probabilities",
     **{f"loss={name}": _REGRESSION for name in ("huber", "mae", "mse", "squared_error")},
     **{f"metrics={name}": f"{_REGRESSION} {_VALIDATED}" for name in ("mae", "mse", "r2")},
+    **{f"metrics={name}": "dataset.path=two_classes.npz" for name in ("f1", "precision", "recall")},
     "period=gaps": "period.gaps=[1,2]",
     "period=epochs": "partition=quantity",
     "period=by_speed": "clock.spread=1",

@@ -25,6 +25,8 @@ SHOWN_METRIC_SUFFIXES = (
     "_auroc",
     "_auroc_mean",
     "_r2",
+    "_file_units",
+    "_file_units_mean",
     "epsilon",
 )
 

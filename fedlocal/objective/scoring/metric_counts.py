@@ -8,23 +8,33 @@ import numpy as np
 
 from fedlocal.objective.accuracy import select_predictions_and_labels, select_scores_and_labels
 from fedlocal.objective.metrics import (
+    F1,
     NO_TARGET_REASON,
     BalancedAccuracy,
+    ClassCounts,
+    CountedMetric,
     Evaluated,
     MacroF1,
+    MacroPrecision,
+    MacroRecall,
+    Precision,
+    Recall,
     TopK,
     Undefined,
     check_top_k,
+    count_predictions,
     is_in_top_k,
 )
+
+_COUNTED = (TopK, Precision, Recall, F1, MacroPrecision, MacroRecall, MacroF1, BalancedAccuracy)
 
 
 def can_compute_from_counts(metrics: Iterable[Any]) -> bool:
     """Return whether all metrics can be computed from running counts, without storing outputs.
 
-    This holds for `TopK`, `MacroF1` and `BalancedAccuracy`, but not for their subclasses.
+    This holds for the built-in metrics of classes except `AUROC`, but not for their subclasses.
     """
-    return all(type(metric) in (TopK, MacroF1, BalancedAccuracy) for metric in metrics)
+    return all(type(metric) in _COUNTED for metric in metrics)
 
 
 class MetricCounts:
@@ -46,8 +56,7 @@ class MetricCounts:
         predicted, true = (
             t.cpu().numpy() for t in select_predictions_and_labels(output, targets, rule)
         )
-        groups = true, predicted, true[true == predicted]
-        self._by_class = self._by_class + [np.bincount(one, minlength=classes) for one in groups]
+        self._by_class = self._by_class + np.array(count_predictions(true, predicted, classes))
         for k in self._in_top:
             found = is_in_top_k(*select_scores_and_labels(output, targets, rule), min(k, classes))
             self._in_top[k] += int(found.sum())
@@ -67,6 +76,8 @@ class MetricCounts:
         if isinstance(metric, TopK):
             check_top_k(metric.k, len(true))
             return self._in_top[metric.k] / int(true.sum())
+        if isinstance(metric, CountedMetric):
+            return metric.score_counts(ClassCounts(true, predicted, correct))
         is_f1 = type(metric) is MacroF1
         hits = 2 * correct if is_f1 else correct
         total = true + predicted if is_f1 else true

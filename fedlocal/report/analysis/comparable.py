@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+from fedlocal.report.analysis.file_units import is_main_error
 from fedlocal.report.overrides import get_run_setting_text, is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.run_layout import PERSONAL
@@ -30,7 +31,7 @@ def choose_accuracy_metric(groups: list[Group]) -> str:
     if are_tested_on_held_out_clients(runs):
         return "test_accuracy"
     global_count = sum(not _has_personal_parameters(run) for run in runs)
-    per_client_count = sum(map(_has_client_accuracy, runs))
+    per_client_count = sum(_has_logged(run, CLIENT_ACCURACY) for run in runs)
     has_personal = global_count < len(runs) and per_client_count
     return CLIENT_ACCURACY if has_personal and per_client_count >= global_count else "test_accuracy"
 
@@ -57,22 +58,22 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     if len(runs) == 1 or not any(personal):
         return runs, []
     left_out = "" if all(personal) else " of runs with personal parameters are left out: they"
+    metric = _choose_client_metric(runs)
     advice = (
         "by_client.md has each model's result on the held-out client"
         if are_tested_on_held_out_clients(runs)
-        else f"compare {CLIENT_ACCURACY}"
+        else f"compare {metric}"
     )
     notes = [
         f"test_* and validation_*{left_out} are means over the clients' models, each evaluated on"
         f" the data of all clients; {advice}"
     ]
-    lacking = [run.label for run in runs if not _has_client_accuracy(run)]
+    lacking = [run.label for run in runs if not _has_logged(run, metric)]
     if lacking and not are_tested_on_held_out_clients(runs):
         some_lack = (
-            f"{len(lacking)} of {len(runs)} runs lack {CLIENT_ACCURACY}, the first is run"
-            f" {lacking[0]}"
+            f"{len(lacking)} of {len(runs)} runs lack {metric}, the first is run {lacking[0]}"
         )
-        problem = f"no run has {CLIENT_ACCURACY}" if len(lacking) == len(runs) else some_lack
+        problem = f"no run has {metric}" if len(lacking) == len(runs) else some_lack
         notes.append(f"{problem}; evaluate.clients=true measures it")
     if left_out:
         pairs = zip(runs, personal, strict=True)
@@ -123,9 +124,17 @@ def _has_personal_parameters(run: FinishedRun) -> bool:
     )
 
 
-def _has_client_accuracy(run: FinishedRun) -> bool:
-    """Return whether a run has logged the mean per-client accuracy in any round."""
-    return any(row.get(CLIENT_ACCURACY) is not None for row in run.history)
+def _has_logged(run: FinishedRun, column: str) -> bool:
+    """Return whether a run has a value of this column in any round."""
+    return any(row.get(column) is not None for row in run.history)
+
+
+def _choose_client_metric(runs: Sequence[FinishedRun]) -> str:
+    """Return the mean over clients to compare: of the accuracy, or of a regression's error."""
+    if not any(_has_logged(run, key) for run in runs for key in ("test_r2", "client_r2_mean")):
+        return CLIENT_ACCURACY
+    errors = (key for run in runs for key in run.summary if is_main_error(key))
+    return next((key for key in errors if key.startswith("client_")), "client_loss_mean")
 
 
 def _hide_test_and_validation_metrics(run: FinishedRun) -> FinishedRun:

@@ -12,6 +12,7 @@ from fedlocal.report.analysis.comparable import (
     are_tested_on_held_out_clients,
     choose_accuracy_metric,
 )
+from fedlocal.report.analysis.file_units import is_main_error
 from fedlocal.report.analysis.loss_growth import has_grown_loss
 from fedlocal.report.analysis.series import (
     collect_result_display_names,
@@ -64,7 +65,7 @@ class FinalResults(NamedTuple):
 
     @property
     def default_metrics(self) -> list[str]:
-        """The default columns for model quality: the accuracies, or else a loss."""
+        """The default columns for model quality: the accuracies, or else a loss and errors."""
         metrics = collect_result_display_names(self.groups)
         is_held_out = are_tested_on_held_out_clients(
             [run for group in self.groups for run in group.runs]
@@ -72,7 +73,10 @@ class FinalResults(NamedTuple):
         client_metrics = () if is_held_out else CLIENT_ACCURACY_METRICS
         accuracies = dict.fromkeys([choose_accuracy_metric(self.groups), *client_metrics])
         losses = [key for key in ("train_loss", "local_loss") if key in metrics]
-        return [key for key in accuracies if key in metrics] or losses[:1]
+        errors = [key for key in metrics if is_main_error(key)]
+        if is_held_out:
+            errors = [key for key in errors if key.startswith("test_")]
+        return [key for key in accuracies if key in metrics] or [*losses[:1], *errors]
 
     def is_cost_to_target(self, metric: str) -> bool:
         """Return whether a column is a cost to the target, and not a run metric of that name."""

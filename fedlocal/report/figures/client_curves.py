@@ -12,6 +12,7 @@ from fedlocal.report.figures.lines import COLOR_COUNT, add_legend, choose_line_s
 from fedlocal.report.overrides import describe_prevailing_settings
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.runs import Group
+from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_layout import CLIENT_SCORES
@@ -30,7 +31,7 @@ def has_client_scores(groups: list[Group]) -> bool:
 def draw_client_metric_cdf(
     groups: list[Group], path: Path, names: DisplayNames = DEFAULT_NAMES
 ) -> None:
-    """Save a PNG with the cumulative distribution of the clients' test accuracy, or else loss.
+    """Save a PNG with the cumulative distribution of the clients' test accuracy, error or loss.
 
     Each group of runs gets a curve: the fraction of clients whose result is no better than x. The
     clients of all seeds are pooled. A dotted line marks the worst tenth.
@@ -45,7 +46,18 @@ def draw_client_metric_cdf(
         for name in PLOTTED_METRICS
         if any(len(_get_defined_values(t, name)) for _, t in tables)
     )
-    column = next(available, PLOTTED_METRICS[0])
+    # Runs of 0.8 and earlier lack the errors in the file's units.
+    errors = (
+        name
+        for _, table in tables[:1]
+        for name in map(str, table)
+        if name.endswith(FILE_UNITS_SUFFIX)
+        and all(
+            len(_get_defined_values(one, name)) == len(_get_defined_values(one, "loss"))
+            for _, one in tables
+        )
+    )
+    column = next(errors, None) or next(available, PLOTTED_METRICS[0])
     figure = Figure(figsize=(6.0, 4.0), layout="constrained")
     plot: Any = figure.subplots()
     # A group's fine-tuned line has the same color and a different dash pattern.
@@ -59,13 +71,13 @@ def draw_client_metric_cdf(
         for name, (label, style_offset) in kinds.items():
             values = names.get_display_factor(column) * _get_defined_values(table, name)
             if len(values):
-                curve = compute_ecdf(values, column == "loss")
+                curve = compute_ecdf(values, column != "accuracy")
                 style = choose_line_style(number + style_offset)
                 (lines[label],) = plot.step(*curve, where="post", **style)
     plot.axhline(WORST_DECILE, color="grey", linestyle=":", linewidth=1)
-    label = names.add_unit(column, f"{column} on a client's own test examples")
+    label = names.add_unit(column, f"{column.replace('_', ' ')} on a client's own test examples")
     plot.set(xlabel=label, ylabel="share of clients")
-    if column == "loss":
+    if column != "accuracy":
         plot.invert_xaxis()
     plot.grid(alpha=0.3)
     majority_note = describe_prevailing_settings([group.settings for group in groups])

@@ -1,9 +1,11 @@
 """The figure curves.png: loss and accuracy against rounds, steps, bytes and simulated time."""
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 from fedlocal.report.analysis.comparable import choose_accuracy_metric
+from fedlocal.report.analysis.file_units import is_main_error
 from fedlocal.report.analysis.measured_seconds import describe_time_source
 from fedlocal.report.analysis.series import (
     AXES,
@@ -48,7 +50,8 @@ def draw_training_curves(
     from matplotlib.figure import Figure
 
     metric_names = collect_metric_display_names(groups)
-    preferred = ("train_loss", choose_accuracy_metric(groups))
+    error = _choose_error_metric(groups, metric_names)
+    preferred = ("train_loss", error or choose_accuracy_metric(groups))
     metrics = [key for key in preferred if key in metric_names] or ["local_loss"]
     # Keep a name for the local loss: a run whose nodes never answered has no metric.
     metric_names = {"local_loss": METRICS["local_loss"]} | metric_names
@@ -98,6 +101,15 @@ def _compute_margins(figure: Any, **inches: float) -> dict[str, float]:
         "wspace": 0.12,
         "hspace": 0.08,
     }
+
+
+def _choose_error_metric(groups: list[Group], columns: Iterable[str]) -> str:
+    """Return the first of the errors in the file's units that most groups have; or ""."""
+
+    def count_groups(column: str) -> int:
+        return sum(group.runs[0].summary.get(column) is not None for group in groups)
+
+    return max(filter(is_main_error, columns), key=count_groups, default="")
 
 
 def _draw_series(plot: Any, curves: list[Series], styles: FigureStyles, metric: str) -> None:

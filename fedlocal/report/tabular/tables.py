@@ -163,8 +163,8 @@ def apply_display_names(table: pd.DataFrame, names: DisplayNames) -> pd.DataFram
     return shown.assign(**{key: pd.Series(cells, dtype=object) for key, cells in columns.items()})
 
 
-def mark_percent_headings(texts: pd.DataFrame, names: DisplayNames) -> pd.DataFrame:
-    """Return the table with " (%)" appended to the headings of the metrics shown in percent."""
+def add_units_to_headings(texts: pd.DataFrame, names: DisplayNames) -> pd.DataFrame:
+    """Return the table with " (%)" or " (standardized)" after the headings of such metrics."""
     return texts.rename(columns=lambda key: names.add_unit(key, key))
 
 

@@ -33,7 +33,11 @@ from fedlocal.objective.steps.target_weights import (
 )
 from fedlocal.objective.widening import call_in_at_least_float32
 from fedlocal.rounds.evaluations.batching import compute_max_batch_size, split_evaluation_batches
-from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, CustomMetrics, compute_metric
+from fedlocal.rounds.evaluations.extra_metrics import (
+    NO_METRICS,
+    CustomMetrics,
+    compute_metric_scores,
+)
 from fedlocal.rounds.evaluations.scoring import (
     ChunkScores,
     ClientScore,
@@ -160,7 +164,7 @@ class BatchScorer:
         states = {}
         for name in self.metrics:
             joined = self._join_for_metric(name, batches)
-            scores[name] = self.metrics.compute_one(name, joined, self.place)
+            scores |= self.metrics.compute_one(name, joined, self.place)
             if self.is_pooled:
                 states |= self.metrics.compute_states(joined, name)
         return build_client_score(scores, count, **states)
@@ -173,7 +177,7 @@ class BatchScorer:
         is_per_target = type(metric) is AUROC or can_compute_from_counts([metric])
         if (has_classes and is_per_target) or not flat.is_defined:
             return flat
-        if (padded := batches.pad_if_invariant(partial(compute_metric, metric))) is not None:
+        if (padded := batches.pad_if_invariant(partial(compute_metric_scores, metric))) is not None:
             return padded
         self.metrics.warn_of_unequal_batches(name, _FLATTENING_EFFECT)
         return flat
@@ -191,7 +195,8 @@ class BatchScorer:
                 for part, (output, targets) in zip(parts, pairs, strict=True)
             ]
             raw = RaggedBatchConcatenator(raw_parts)
-            if padded := raw.pad_if_invariant(lambda part: float(self._compute_loss(part[:2]))):
+            padded = raw.pad_if_invariant(lambda one: {"loss": float(self._compute_loss(one[:2]))})
+            if padded:
                 return self._compute_loss(padded[:2])
             self.metrics.warn_of_unequal_batches("the loss", "is a mean over the batches")
             weights = [len(output) for output, _ in pairs]
@@ -231,10 +236,11 @@ def score_with_custom_forward(
         return_metric_states: Whether to return the metrics' states, for pooling over clients.
     """
     assert objective.task is not None
+    names = metrics.list_score_names(*metrics)
     if not len(examples.x):
-        return ClientScore(dict.fromkeys(("loss", "accuracy", *metrics)), {})
+        return ClientScore(dict.fromkeys(("loss", "accuracy", *names)), {})
     if not all(bool(one.isfinite().all()) for one in leaves((x, parts.personal))):
-        return ClientScore(dict.fromkeys(("loss", *metrics), nan) | {"accuracy": None}, {})
+        return ClientScore(dict.fromkeys(("loss", *names), nan) | {"accuracy": None}, {})
     model = build_eval_module(objective, x, parts)
     batches = split_evaluation_batches(
         objective.task, to_example_set(objective, examples), batch_size

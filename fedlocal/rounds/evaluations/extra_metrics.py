@@ -1,12 +1,15 @@
 """Metrics that a run computes besides loss and accuracy."""
 
+import re
+import sys
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from inspect import signature
+from itertools import product
 from math import isnan, nan
 from typing import Any
 
@@ -24,6 +27,8 @@ log = get_logger(__name__)
 
 # State of a metric after one set of examples: numbers or nested lists of them, by name.
 MetricState = dict[str, Any]
+# Values by metric, None where one is not defined: loss, accuracy, and custom metrics.
+Scores = dict[str, float | None]
 RESERVED_METRIC_NAMES = ("loss", "accuracy")
 # Pattern of the warnings that torchmetrics gives when it returns 0 or 1 for an undefined value.
 UNDEFINED_WARNING_PATTERN = ".*(meaningless|is undefined)"
@@ -38,13 +43,14 @@ class CustomMetrics:
 
     Attributes:
         metrics: Objects of `fedlocal.objective.metrics`, functions (outputs [n, ...], targets
-            [n, ...]) -> number, or objects like those of torchmetrics. A `ModelMetric` among them
-            is moved to `model_metrics`.
+            [n, ...]) -> number or dict of numbers, or objects like those of torchmetrics. A
+            `ModelMetric` among them is moved to `model_metrics`, and a `MetricCollection` is
+            replaced by its members.
         strict: Whether an error in a metric ends the run. Otherwise the metric's value is None, and
             its first failure is logged.
         model_metrics: The metrics that take the model and the batches instead of outputs and
             targets.
-        score_names: For each of `model_metrics`, the names of the scores that it last returned.
+        score_names: For each metric, the names of the scores that it has returned.
     """
 
     metrics: Mapping[str, Any] = field(default_factory=dict)
@@ -73,8 +79,9 @@ class CustomMetrics:
             _check_metric(name, metric)
             if isinstance(metric, ModelMetric):
                 self.model_metrics[name] = metric
+        members = _expand_collections(self.metrics)
         # Copy the metrics, so that the caller's stateful objects stay unchanged.
-        copies = {k: deepcopy(m) for k, m in self.metrics.items() if k not in self.model_metrics}
+        copies = {k: deepcopy(m) for k, m in members.items() if k not in self.model_metrics}
         object.__setattr__(self, "metrics", copies)
 
     def __iter__(self) -> Any:
@@ -85,11 +92,51 @@ class CustomMetrics:
         """Return whether larger values of a metric or of its column are better; None if unknown."""
         return find_metric_direction(column, {**self.metrics, **self.model_metrics})
 
-    def is_model_metric_score(self, name: str) -> bool:
-        """Return whether a `ModelMetric` may return a score of this name, judging by its prefix."""
-        return any(f"{name}_".startswith(f"{metric}_") for metric in self.model_metrics)
+    @property
+    def user_names(self) -> list[str]:
+        """Names of the metrics that are not built in, and so may return a dict."""
+        plain = (name for name in self if not isinstance(self.metrics[name], Metric))
+        return [*plain, *self.model_metrics]
 
-    def compute(self, evaluated: Evaluated, place: str) -> dict[str, float | None]:
+    def is_user_score(self, score: str) -> bool:
+        """Return whether a user's metric may return a score of this name, judging by its prefix."""
+        return any(f"{score}_".startswith(f"{name}_") for name in self.user_names)
+
+    def find_source(self, score: str) -> str:
+        """Return the name of the metric that gives a score, judging by its prefix; or ""."""
+        names = (one for one in (*self, *self.model_metrics) if f"{score}_".startswith(f"{one}_"))
+        return max(names, key=len, default="")
+
+    def list_score_names(self, *names: str) -> list[str]:
+        """List the scores that these metrics have returned; before that, a metric's own name."""
+        return [score for name in names for score in self.score_names.get(name, [name])]
+
+    def can_return(self, score: str) -> bool:
+        """Return False for the name of an entry of a metric that has returned one number."""
+        name = self.find_source(score)
+        return score == name or self.score_names.get(name) != [name]
+
+    def align_scores(
+        self, by_model: Sequence[Scores], prefixes: Sequence[str] = ("",)
+    ) -> list[Scores]:
+        """Give a failed or diverged model the keys that a metric has returned for other models.
+
+        Until a metric's keys are known, such a model has None or NaN under the metric's name.
+        `prefixes` are the texts that may precede that name in `by_model`.
+        """
+        aligned = [*map(dict, by_model)]
+        found = dict.fromkeys(score for scores in by_model for score in scores)
+        for prefix, name in product(prefixes, self.user_names):
+            whole = prefix + name
+            keys = [key for key in found if key.startswith(f"{whole}_")]
+            keys = [key for key in keys if self.find_source(key.removeprefix(prefix)) == name]
+            for scores in aligned:
+                value = scores.get(whole, 0.0)
+                if keys and (value is None or isnan(value)) and scores.keys().isdisjoint(keys):
+                    scores.update(dict.fromkeys(keys, scores.pop(whole)))
+        return aligned
+
+    def compute(self, evaluated: Evaluated, place: str) -> Scores:
         """Compute all metrics; None where one fails.
 
         Args:
@@ -99,11 +146,45 @@ class CustomMetrics:
         Raises:
             ValueError: A metric fails and `strict` is set.
         """
-        return self.compute_all_with(lambda metric: compute_metric(metric, evaluated), place)
+        scores: Scores = {}
+        for name in self:
+            scores |= self.compute_one(name, evaluated, place)
+        return scores
 
-    def compute_one(self, name: str, evaluated: Evaluated, place: str) -> float | None:
-        """Compute one metric on a set; None if it fails. `place` names the set in messages."""
-        return self._try_compute(name, lambda metric: compute_metric(metric, evaluated), place)
+    def compute_one(self, name: str, evaluated: Evaluated, place: str) -> Scores:
+        """Compute one metric's scores on a set; None if it fails. `place` names the set."""
+        if not evaluated.is_defined:
+            return dict.fromkeys(self.list_score_names(name), nan)
+        metric = self.metrics[name]
+        # Regression outputs may have diverged although none is NaN.
+        has_diverged = evaluated.rule is None and not evaluated.outputs.isfinite().all()
+        keeps_nan = has_diverged or isinstance(metric, Metric)
+        return self.collect_scores(name, partial(_call_metric, metric, evaluated), place, keeps_nan)
+
+    def collect_scores(
+        self, name: str, call: Callable[[], Any], place: str, keeps_nan: bool = False
+    ) -> Scores:
+        """Call a metric, and return its scores by name; on an error, report it and give None.
+
+        Args:
+            name: The metric's name.
+            call: Returns the metric's result, a number or a dict of numbers.
+            place: Label of the round and the evaluation set, for error messages.
+            keeps_nan: Whether NaN means divergence. Otherwise such a score is undefined.
+        """
+        others = {*self, *self.model_metrics} - {name}
+        used_names = {*others, *self.list_score_names(*others)}
+        try:
+            scores = _convert_to_named_scores(name, call(), used_names)
+        except Exception as error:  # Functions of users may raise anything.
+            self.report_failure(name, error, place)
+            return dict.fromkeys(self.list_score_names(name))
+        self.score_names[name] = [*dict.fromkeys([*self.score_names.get(name, ()), *scores])]
+        for key, value in scores.items():
+            if value is not None and isnan(value) and not keeps_nan:
+                self.report_failure(key, Undefined("it returned nan"), place)
+                scores[key] = None
+        return scores
 
     def warn_of_unequal_batches(self, name: str, effect: str) -> None:
         """Warn once per run that the score `name` may depend on the evaluation batches.
@@ -120,14 +201,15 @@ class CustomMetrics:
             effect,
         )
 
-    def compute_all_with(
-        self, value: Callable[[Any], float], place: str
-    ) -> dict[str, float | None]:
+    def compute_all_with(self, value: Callable[[Any], float], place: str) -> Scores:
         """Return `value(metric)` for each metric by name; None for a metric that fails.
 
         `place` names the round and the set in messages.
         """
-        return {name: self._try_compute(name, value, place) for name in self}
+        scores: Scores = {}
+        for name, metric in self.metrics.items():
+            scores |= self.collect_scores(name, partial(value, metric), place, keeps_nan=True)
+        return scores
 
     @property
     def stateful_names(self) -> list[str]:
@@ -154,21 +236,23 @@ class CustomMetrics:
                     states[name] = {key: value.tolist() for key, value in state.items()}
         return states
 
-    def compute_from_states(self, name: str, states: Sequence[MetricState]) -> float | None:
-        """Compute a metric from the sum of its states over several sets; None without any."""
+    def compute_from_states(self, score: str, states: Sequence[MetricState]) -> float | None:
+        """Compute a score from the sum of its metric's states on several sets; None without any."""
         if not states:
             return None
         if not all(states):
             return nan
+        name = self.find_source(score)
         metric = self.metrics[name]
         metric.reset()
         for key, like in metric.metric_state.items():
             total = sum(torch.tensor(state[key], dtype=like.dtype) for state in states)
             setattr(metric, key, total.to(like.device))  # type: ignore[union-attr]
         with _suppress_warnings():
-            value = float(metric.compute())
+            scores = self.collect_scores(name, metric.compute, "pooled clients", keeps_nan=True)
+        value = scores.get(score)
         finite = all(total.isfinite().all() for total in metric.metric_state.values())
-        return None if isnan(value) and finite else value
+        return None if value is None or (isnan(value) and finite) else value
 
     def _is_summable(self, name: str, metric: Any, outputs: Tensor, targets: Tensor) -> bool:
         """Return whether a metric's state on a set is the sum over its halves; tested once."""
@@ -195,14 +279,6 @@ class CustomMetrics:
             self._summable[name] = is_additive
         return is_additive
 
-    def _try_compute(self, name: str, compute: Callable[[Any], float], place: str) -> float | None:
-        """Compute one metric with `compute`; on an error, report it and return None."""
-        try:
-            return compute(self.metrics[name])
-        except Exception as error:  # Functions of users may raise anything.
-            self.report_failure(name, error, place)
-            return None
-
     def report_failure(self, name: str, error: Exception, place: str) -> None:
         """Log the first failure of a metric, or raise ValueError if `strict` is set."""
         first_line = f"{type(error).__name__}: {error}".partition("\n")[0]
@@ -214,11 +290,8 @@ class CustomMetrics:
             log.warning("%s; its cells stay empty where it fails", reason)
 
 
-NO_METRICS = CustomMetrics()
-
-
 def compute_metric(metric: Any, evaluated: Evaluated) -> float:
-    """Compute one metric from a model's outputs and the targets of a whole evaluation set.
+    """Compute a metric of one number from a model's outputs and the targets of a whole set.
 
     The result is NaN if the output for any example gives no prediction, as after divergence.
 
@@ -226,23 +299,79 @@ def compute_metric(metric: Any, evaluated: Evaluated) -> float:
         Undefined: The metric has no value on these examples.
         TypeError: The metric does not return a number.
     """
-    if not evaluated.is_defined:
-        return nan
+    return _convert_metric_result(_call_metric(metric, evaluated)) if evaluated.is_defined else nan
+
+
+def compute_metric_scores(metric: Any, evaluated: Evaluated) -> Scores:
+    """Compute a metric that may return a dict, for a trial; its errors are left to the caller."""
+    return _convert_to_named_scores("trial", _call_metric(metric, evaluated), ())
+
+
+def _call_metric(metric: Any, evaluated: Evaluated) -> Any:
+    """Return whatever a metric of outputs and targets gives on a whole set."""
     if isinstance(metric, Metric):
         return metric.of(evaluated)
     # Copies: a function may write to what it is given.
     outputs = evaluated.outputs.clone()
     targets = evaluated.targets.clone()
     function = partial(_compute_stateful_metric, metric) if _is_stateful_metric(metric) else metric
-    result = call_in_at_least_float32(function, outputs, targets)
-    # Regression outputs may have diverged although none is NaN.
-    defined = evaluated.rule is not None or evaluated.outputs.isfinite().all()
-    if isnan(value := convert_metric_result(result)) and defined:
-        raise Undefined("it returned nan")
-    return value
+    return call_in_at_least_float32(function, outputs, targets)
 
 
-def convert_metric_result(result: Any) -> float:
+def _convert_to_named_scores(name: str, result: Any, used_names: Collection[str]) -> Scores:
+    """Convert the result of the metric `name`, a number or a dict, to scores by column name.
+
+    A dict gives one score `<name>_<key>` per entry.
+
+    Raises:
+        ValueError: Such a name is invalid, repeated, or already taken (`used_names`).
+
+    >>> _convert_to_named_scores("rank", {"ndcg@10": 0.5}, ())
+    {'rank_ndcg_10': 0.5}
+    """
+    if not isinstance(result, Mapping):
+        return {name: _convert_metric_result(result)}
+    if not result:
+        raise Undefined("it returned an empty dict")
+    scores: Scores = {}
+    for key, value in result.items():
+        score_name = _name_score(name, key, scores, used_names)
+        try:
+            scores[score_name] = None if value is None else _convert_metric_result(value)
+        except TypeError as error:
+            raise TypeError(f"its key {key!r} is no number; leave that key out") from error
+    return scores
+
+
+def _name_score(name: str, key: object, *used_names: Collection[str]) -> str:
+    """Return the name of a metric's entry `key`; raise ValueError if it is invalid or taken."""
+    score_name = re.sub(r"\W", "_", f"{name}_{key}")
+    if not score_name.isidentifier() or any(score_name in names for names in used_names):
+        raise ValueError(f"its key {key!r} cannot have the name {score_name}; choose another key")
+    return score_name
+
+
+def _expand_collections(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace each `MetricCollection` of torchmetrics by its members, named `<name>_<key>`.
+
+    Each member then has its own direction and pooled value. A collection would also keep one
+    state for all members whose states happen to be equal on the first set.
+    """
+    collection = getattr(sys.modules.get("torchmetrics"), "MetricCollection", None)
+    members = dict[str, Any]()
+    for name, metric in metrics.items():
+        if type(metric) is not collection:
+            members[name] = metric
+            continue
+        for key, member in metric.items():
+            try:
+                members[_name_score(name, key, members, metrics)] = member
+            except ValueError as error:
+                raise ValueError(f"metrics: {name}: {error}") from error
+    return members
+
+
+def _convert_metric_result(result: Any) -> float:
     """Return the result of a metric as a float; raise TypeError unless it is one number."""
     if isinstance(result, Tensor) and result.numel() != 1:
         raise TypeError(f"it returned a tensor {list(result.shape)}, and one number is needed")
@@ -330,3 +459,6 @@ def _check_metric(name: str, metric: Any) -> None:
     except ValueError:
         # Functions in C have no signature.
         return
+
+
+NO_METRICS = CustomMetrics()

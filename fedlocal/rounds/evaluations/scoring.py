@@ -33,6 +33,7 @@ from fedlocal.rounds.evaluations.extra_metrics import (
     NO_METRICS,
     CustomMetrics,
     MetricState,
+    Scores,
     compute_metric,
 )
 from fedlocal.rounds.evaluations.model_outputs import (
@@ -117,10 +118,6 @@ class Examples(NamedTuple):
 
     x: Tensor
     y: Tensor
-
-
-# Values by metric, None where one is not defined: loss, accuracy, and custom metrics.
-Scores = dict[str, float | None]
 
 
 class ClientScore(NamedTuple):

@@ -10,6 +10,7 @@ from torch import Tensor
 from fedlocal.objective.accuracy import convert_targets_to_labels
 from fedlocal.objective.class_criteria import TORCH_IGNORE_INDEX
 from fedlocal.objective.metrics import Evaluated
+from fedlocal.rounds.evaluations.extra_metrics import Scores
 from fedlocal.utils.hook_error import HookError
 
 
@@ -41,8 +42,8 @@ class RaggedBatchConcatenator:
             targets = targets.cpu()
         return self._parts[0]._replace(outputs=outputs, targets=targets)
 
-    def pad_if_invariant(self, function: Callable[[Evaluated], float]) -> Evaluated | None:
-        """Return the padded batches; None if padding changes the function's value on any batch."""
+    def pad_if_invariant(self, function: Callable[[Evaluated], Scores]) -> Evaluated | None:
+        """Return the padded batches; None if padding changes a function's scores on any batch."""
         if (padded := self.padded) is None:
             return None
         sizes = [len(part.targets) for part in self._parts]
@@ -52,11 +53,11 @@ class RaggedBatchConcatenator:
         for part, outputs, targets in zip(self._parts, padded_outputs, padded_targets, strict=True):
             before = _try_metric(function, part)
             after = _try_metric(function, part._replace(outputs=outputs, targets=targets))
-            if before is None and after is None:
-                continue
-            if before is None or after is None or not isclose(before, after, rel_tol=1e-5):
+            if before.keys() != after.keys():
                 return None
-            has_value = True
+            if not all(isclose(before[key], after[key], rel_tol=1e-5) for key in before):
+                return None
+            has_value |= bool(before)
         return padded if has_value else None
 
     def _find_padding(self) -> int | None:
@@ -71,13 +72,13 @@ class RaggedBatchConcatenator:
         return TORCH_IGNORE_INDEX if rule.ignored is None else rule.ignored
 
 
-def _try_metric(function: Callable[[Evaluated], float], batch: Evaluated) -> float | None:
-    """Return a metric's value on a batch; None if it raises an error or returns NaN."""
+def _try_metric(function: Callable[[Evaluated], Scores], batch: Evaluated) -> dict[str, float]:
+    """Return a metric's scores on a batch, except None and NaN; {} if it raises an error."""
     try:
-        value = function(batch)
+        scores = function(batch)
     except Exception:  # Functions of users may raise anything.
-        return None
-    return None if isnan(value) else value
+        return {}
+    return {key: value for key, value in scores.items() if value is not None and not isnan(value)}
 
 
 def _pad_and_concatenate(tensors: list[Tensor], value: int) -> Tensor:

@@ -14,6 +14,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.identity import compute_run_identity
 from fedlocal.runs.checkpoints.legacy_behavior import restore_legacy_behavior
+from fedlocal.runs.history_columns import backfill_new_columns
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
@@ -76,8 +77,7 @@ def resume_dp_run_with_new_noise(
         last_lost_round = max(completed_rounds, sim.account.requested.last_round)
         if completed_rounds >= sim.rounds > 0:
             # A budget has ended the run, which computes no further round.
-            last_row = _recompute_last_round_metrics(sim, progress)
-            return progress._replace(history=[*progress.history[:-1], last_row])
+            return progress._replace(history=_recompute_last_round_metrics(sim, progress))
     restarts = [*earlier_restarts, Restart(completed_rounds, last_lost_round, __version__)]
     resumed = apply_privacy_restarts(sim, restarts)
     if resumed.rounds == 0:
@@ -87,10 +87,8 @@ def resume_dp_run_with_new_noise(
         )
     # Plain tuples: a checkpoint opens without this module.
     extensions = {**dict(state.extensions), RESTARTS_KEY: tuple(map(tuple, restarts))}
-    last_rows = [_recompute_last_round_metrics(resumed, progress)] if completed_rounds else []
-    progress = progress._replace(
-        state=state._replace(extensions=extensions), history=progress.history[:-1] + last_rows
-    )
+    history = _recompute_last_round_metrics(resumed, progress) if completed_rounds else []
+    progress = progress._replace(state=state._replace(extensions=extensions), history=history)
     save_checkpoint(folder, Checkpoint(compute_run_identity(sim), progress))
     log.warning(
         "%s: %s", folder.parent, _format_new_noise_warning(resumed, restarts[-1], sim.rounds)
@@ -116,8 +114,8 @@ def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
         )
 
 
-def _recompute_last_round_metrics(sim: Simulation, progress: Progress) -> Row:
-    """Return the last completed round's metrics, with epsilon recomputed after a resume.
+def _recompute_last_round_metrics(sim: Simulation, progress: Progress) -> list[Row]:
+    """Return the history, with the last completed round's epsilon recomputed after a resume.
 
     If that round is now the run's final round, its missing evaluation metrics are computed too.
     """
@@ -127,7 +125,9 @@ def _recompute_last_round_metrics(sim: Simulation, progress: Progress) -> Row:
     if completed_rounds == sim.rounds:
         measured = evaluate_run_state(derive_single_process_run(sim), progress.state)
         row = row | {key: value for key, value in measured.items() if row.get(key) is None}
-    return row | {EPSILON: sim.account.epsilon(completed_rounds)}
+    history = [*progress.history[:-1], row | {EPSILON: sim.account.epsilon(completed_rounds)}]
+    backfill_new_columns(history)
+    return history
 
 
 def _format_new_noise_warning(sim: Simulation, restart: Restart, planned_rounds: int) -> str:

@@ -4,7 +4,15 @@ import pytest
 import torch
 
 from fedlocal.objective.accuracy import PredictionRule
-from fedlocal.objective.metrics import AUROC, BalancedAccuracy, Evaluated, MacroF1, TopK
+from fedlocal.objective.metrics import (
+    AUROC,
+    BalancedAccuracy,
+    Evaluated,
+    MacroF1,
+    MacroPrecision,
+    MacroRecall,
+    TopK,
+)
 from fedlocal.objective.scoring.metric_counts import MetricCounts, can_compute_from_counts
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
 
@@ -16,7 +24,9 @@ def outcome(compute, *arguments):
         return type(error), str(error)
 
 
-@pytest.mark.parametrize("metric", [TopK(3), TopK(30), MacroF1(), BalancedAccuracy()])
+@pytest.mark.parametrize(
+    "metric", [TopK(3), TopK(30), MacroF1(), MacroPrecision(), MacroRecall(), BalancedAccuracy()]
+)
 @pytest.mark.parametrize("case", ["plain", "classes first", "ignored", "all ignored", "nan"])
 def test_parts_give_the_value_or_the_error_of_the_whole(metric, case):
     rng = torch.Generator().manual_seed(0)

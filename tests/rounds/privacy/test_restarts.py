@@ -145,7 +145,9 @@ def test_a_run_whose_charge_spends_its_budget_ends_with_the_model_of_its_checkpo
     saved = load_checkpoint(Path("client/checkpoint"), CPU)
     assert saved is not None
     loss = saved.progress.history[-1]["test_loss"]
-    saved.progress.history[-1]["test_loss"] = None
+    # An earlier version may lack a column.
+    for row in saved.progress.history:
+        del row["test_loss"]
     save_checkpoint(Path("client/checkpoint"), saved)
     summary = resume("client")
     assert (summary["round"], summary["privacy"]["rounds_charged_twice"]) == (4, 12)

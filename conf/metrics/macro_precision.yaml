@@ -1,0 +1,2 @@
+macro_precision:
+  _target_: fedlocal.objective.metrics.MacroPrecision

@@ -1,0 +1,2 @@
+macro_recall:
+  _target_: fedlocal.objective.metrics.MacroRecall
