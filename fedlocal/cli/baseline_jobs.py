@@ -8,6 +8,13 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from fedlocal.cli.baseline_lengths import (
+    SharedBaselines,
+    has_rounds_override,
+    match_planned_steps,
+    needs_plan,
+    plan_length,
+)
 from fedlocal.cli.sweep_jobs import Composer, Job
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baseline_settings import (
@@ -18,10 +25,13 @@ from fedlocal.config.baseline_settings import (
     resolve_training_setup,
 )
 from fedlocal.config.baselines import (
+    LENGTH_KEYS,
     append_baseline_jobs,
     is_client_optimizer_config_key,
+    is_under_any_key,
     override_key,
 )
+from fedlocal.config.data import cache_datasets_across_jobs
 from fedlocal.config.per_strategy import (
     PER_STRATEGY,
     has_per_strategy_reference,
@@ -54,15 +64,21 @@ def add_baselines(
 
     Returns:
         The overrides of all jobs, and messages for the user on baselines that train differently.
+
+    Raises:
+        ValueError: A job sets `rounds`, and their lengths are not known in advance.
     """
-    if _has_legacy_sgd_baselines(folder := Path(sweep_config.hydra.sweep.dir)):
+    folder = Path(sweep_config.hydra.sweep.dir)
+    if _has_legacy_sgd_baselines(folder) and not any(map(has_rounds_override, jobs)):
         line = (
             f"the baselines in {folder} use plain SGD whatever the clients' optimizer, as at the"
             " start of the sweep; in a new folder they use the clients' optimizer"
         )
         return append_baseline_jobs(jobs), [line]
     matcher = _BaselineMatcher(sweep_config, compose)
-    return append_baseline_jobs(jobs, matcher.build_overrides), [*matcher.messages]
+    with cache_datasets_across_jobs():
+        all_jobs = append_baseline_jobs(jobs, matcher.build_overrides)
+    return [*map(matcher.shared.complete, all_jobs)], [*matcher.messages]
 
 
 def _has_legacy_sgd_baselines(folder: Path) -> bool:
@@ -94,6 +110,7 @@ class _BaselineMatcher:
 
     Attributes:
         messages: Messages about settings that could not be matched, as an ordered set.
+        shared: The baselines that take planned steps.
     """
 
     def __init__(self, sweep: DictConfig, compose: Composer) -> None:
@@ -102,10 +119,12 @@ class _BaselineMatcher:
         self._recipe_keys = [*flatten({PER_STRATEGY: unresolved.get(PER_STRATEGY)})]
         self._compose = compose
         self._describe = cache(self._describe_job)
+        self._plans = dict[tuple[str, ...], TrainingSetup]()
+        self.shared = SharedBaselines(sweep)
         self.messages = dict[str, None]()
 
     def build_overrides(self, job: Job, baseline: Job) -> list[str]:
-        """Return the overrides that make a baseline train like a job.
+        """Return the overrides that make a baseline train like a job; [] if none can.
 
         Args:
             job: Overrides of the job that the baseline is compared with.
@@ -123,8 +142,15 @@ class _BaselineMatcher:
         if job_training is not None and job_training.cfg.get(OWN_REDUNDANCY_KEY):
             shared += [one for one in job if override_key(one).split(".")[0] == "redundancy"]
         overrides = [baseline[0], *(one for one in job if one in baseline[1:] or one in shared)]
+        if name == "pooled" and self._has_period(overrides):
+            # It comes from a config file, and pooled training has one step in each round.
+            overrides.append("~period")
         if job_training is None or (baseline_training := self._describe((*overrides,))) is None:
-            return overrides
+            return [] if job_training is None and has_rounds_override(job) else overrides
+        if is_planned := needs_plan(job_training):
+            job_training = self._plan(job, job_training)
+        if job_training.steps is None and has_rounds_override(job):
+            return []
         self._note_differences(job_training, is_tuned)
         if conditions := [
             key
@@ -142,15 +168,41 @@ class _BaselineMatcher:
                 f" of strategy={job_training.cfg.hydra.runtime.choices.strategy} in"
                 f" {', '.join(key for key in optimizer if key != 'lr')}"
             ] = None
-        settings = ({} if is_tuned else optimizer) | derive_baseline_length_settings(
-            job_training, baseline_training
-        )
-        return [
-            *overrides,
-            *self._format_overrides(
-                settings, explicit_keys, prefix, job_training.optimizer.get("inner")
-            ),
-        ]
+
+        def format_settings(settings: Settings) -> Job:
+            option = job_training.optimizer.get("inner")
+            return self._format_overrides(settings, explicit_keys, prefix, option)
+
+        overrides += format_settings({} if is_tuned else optimizer)
+        has_own_length = any(is_under_any_key(key, LENGTH_KEYS) for key in explicit_keys)
+        if has_own_length or not (is_planned and job_training.steps and baseline_training.steps):
+            length = derive_baseline_length_settings(job_training, baseline_training)
+            return [*overrides, *format_settings(length)]
+        length = match_planned_steps(job_training, baseline_training, name)
+        return self.shared.add(overrides, format_settings(length), job_training, baseline_training)
+
+    def _has_period(self, job: Job) -> bool:
+        training = self._describe((*job,))
+        return training is not None and training.cfg.get("period") is not None
+
+    def _plan(self, job: Job, training: TrainingSetup) -> TrainingSetup:
+        """Return a job's training with its planned length, or refuse rounds of unknown lengths."""
+        key = tuple(one for one in job if override_key(one) != "lr")
+        if key not in self._plans:
+            try:
+                self._plans[key] = plan_length(training)
+            except Exception as error:
+                # The other jobs of the sweep may be valid.
+                self.messages[f"the steps of a job cannot be given to baselines: {error}"] = None
+                return training
+        plan = self._plans[key]
+        if plan.steps is None and has_rounds_override(job):
+            raise ValueError(
+                "baselines=true needs steps= and stop_at_steps=true in place of rounds=: the local"
+                f" steps of strategy={training.cfg.hydra.runtime.choices.strategy} are not known"
+                " in advance with this period and sampling"
+            )
+        return training._replace(rounds=plan.rounds, steps=plan.steps)
 
     def _describe_job(self, job: tuple[str, ...]) -> TrainingSetup | None:
         """Return the optimizer and length of a job's training; None if the job is invalid."""
@@ -174,10 +226,10 @@ class _BaselineMatcher:
                 f"the baselines of {name} use SGD, because no option of inner= is its client"
                 f" optimizer; +{PER_STRATEGY}.pooled.KEY=VALUE changes a baseline"
             ] = None
-        if training.steps is None:
+        if training.steps is None and not training.cfg.stop_at_steps:
             self.messages[
                 f"{name} may take another number of local steps than its baselines, because its"
-                " rounds have no fixed length; compare the column local_steps"
+                " rounds have no fixed length; stop_at_steps=true gives all the same steps"
             ] = None
 
     def _format_overrides(

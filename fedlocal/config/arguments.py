@@ -37,8 +37,13 @@ SHARED_MODEL_KEYS = {
     "forward": str | None,
     "adapter_only": bool,
 }
-# Keys of the group rate that add a warm-up to any schedule, unless its target takes them itself.
-WARMUP_KEYS = {"warmup_steps": int | None, "warmup_first": float, "warmup_by_round": bool}
+# Keys of the group rate that fedlocal applies to any schedule, unless its target takes them itself.
+SHARED_RATE_KEYS = {
+    "warmup_steps": int | None,
+    "warmup_first": float,
+    "warmup_by_round": bool,
+    "by_steps": bool,
+}
 # Groups that may have several options in a run.
 MULTI_OPTION_GROUPS = ("metrics", "experiment")
 # Quotes and brackets, whose commas separate no values of a sweep.

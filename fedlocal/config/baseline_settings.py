@@ -1,6 +1,7 @@
 """The settings with which a baseline trains like a strategy: optimizer, length and schedule."""
 
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import fields
 from math import ceil
 from typing import Any, NamedTuple
@@ -14,13 +15,14 @@ from fedlocal.config.client_optimizer import (
 )
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.named_clients import temporary_default_client_count
+from fedlocal.config.schedule_horizon import fit_default_horizon
 from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
 from fedlocal.config.user_method import build_user_method
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
 from fedlocal.slots.inner.muon import Muon
-from fedlocal.slots.period import period_of
+from fedlocal.slots.period import Period, period_of
 
 Settings = dict[str, Any]
 
@@ -35,6 +37,7 @@ class TrainingSetup(NamedTuple):
         lr: The learning rate.
         rounds: The number of rounds.
         steps: A client's local steps over all rounds; None if they are not known in advance.
+        period: The rule for the local steps of a round.
     """
 
     cfg: DictConfig
@@ -42,6 +45,7 @@ class TrainingSetup(NamedTuple):
     lr: Any
     rounds: int
     steps: int | None
+    period: Period
 
 
 def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
@@ -51,10 +55,10 @@ def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
             method, protocol = built
             inner = protocol.list_changes().get("inner")
             # A Method may create an optimizer itself; if none is given, the baselines keep theirs.
-            steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
-            return TrainingSetup(
-                cfg, _optimizer_to_config_values(inner, 0.0), method.lr, cfg.rounds, steps
-            )
+            optimizer = _optimizer_to_config_values(inner, 0.0)
+            period = period_of(method.period, method.epochs)
+            steps = period.steps_in(cfg.rounds)
+            return TrainingSetup(cfg, optimizer, method.lr, cfg.rounds, steps, period)
         make_strategy = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
         strategy = make_strategy()
         if cfg.get("inner") is None or is_sgd_or_adam_configured(cfg):
@@ -71,7 +75,7 @@ def resolve_training_setup(cfg: DictConfig) -> TrainingSetup:
         period = instantiate_group("period", cfg.get("period"), _convert_="all") or strategy.period
         rounds = strategy.rounds or cfg.rounds
         lr = cfg.strategy.get("lr", getattr(inner, "lr", None))
-        return TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds))
+        return TrainingSetup(cfg, optimizer, lr, rounds, period.steps_in(rounds), period)
 
 
 def _optimizer_to_config_values(client_optimizer: Any, extra_weight_decay: float) -> Settings:
@@ -143,32 +147,44 @@ def derive_baseline_length_settings(job: TrainingSetup, baseline: TrainingSetup)
         settings = {"rounds": rounds} if rounds != baseline.rounds else {}
     if rounds == job.rounds:
         return settings
+    return settings | rescale_lr_schedule(job, baseline, rounds)
+
+
+def rescale_lr_schedule(job: TrainingSetup, baseline: TrainingSetup, rounds: int) -> Settings:
+    """Return the config values that stretch a job's schedule over `rounds` of its baseline."""
     with temporary_default_client_count(job.cfg):
-        ratio = rounds / job.rounds
-        return settings | dict(_rescale_lr_schedule(job.cfg, baseline.cfg, ratio))
+        return dict(_iter_rescaled_settings(job, baseline.cfg, rounds / job.rounds))
 
 
-def _rescale_lr_schedule(
-    job: DictConfig, baseline: DictConfig, rounds_ratio: float
+def _iter_rescaled_settings(
+    job: TrainingSetup, baseline: DictConfig, rounds_ratio: float
 ) -> Iterator[Any]:
     """Yield the (config key, value) pairs that stretch a job's lr schedule for its baseline job.
 
     The baseline has `rounds_ratio` times as many rounds as the job. Nothing is yielded unless both
     use the same built-in schedule.
     """
-    rate = job.get("rate")
+    rate = job.cfg.get("rate")
     target = OmegaConf.select(baseline, "rate._target_")
     if rate is None or rate._target_ != target or not target.startswith("fedlocal."):
         return
     if target.endswith(".ExponentialRate"):
         yield "rate.factor", rate.factor ** (1 / rounds_ratio)
     if "shift" in rate and OmegaConf.is_interpolation(rate, "shift"):
-        yield "rate.shift", rate.shift
+        fitted = deepcopy(job.cfg)
+        fit_default_horizon(fitted, job.period.steps_in)
+        yield "rate.shift", fitted.rate.shift
     unresolved: Any = OmegaConf.to_container(rate)
     # A reference to `rounds` follows the baseline's rounds.
     if "at" in unresolved and "${rounds}" not in str(unresolved["at"]):
-        yield "rate.at", [ceil(one * rounds_ratio) for one in rate.at]
+        yield "rate.at", [ceil(_convert_to_mean_rounds(job, one) * rounds_ratio) for one in rate.at]
     for key in ("rounds", "rate.rounds"):
         value = OmegaConf.select(rate, key)
         if value is not None and "${rounds}" not in str(unresolved):
-            yield f"rate.{key}", ceil(value * rounds_ratio)
+            yield f"rate.{key}", ceil(_convert_to_mean_rounds(job, value) * rounds_ratio)
+
+
+def _convert_to_mean_rounds(job: TrainingSetup, rounds: int) -> float:
+    """Return how many rounds of the job's mean length have the steps of its first `rounds`."""
+    steps = job.period.steps_in(rounds)
+    return steps * job.rounds / job.steps if steps and job.steps else rounds

@@ -2,7 +2,15 @@
 
 from collections.abc import Callable, Sequence
 
+from fedlocal.config.schedule_horizon import BY_STEPS_KEY, DEFAULT_HORIZONS
+
 BASELINES = ("pooled", "local_only")
+# Keys and groups that set the number of local steps in a run.
+LENGTH_KEYS = ("rounds", "steps", "H", "period", "strategy.period")
+# Keys that depend on the number of rounds.
+SCHEDULE_KEYS = (*DEFAULT_HORIZONS, BY_STEPS_KEY, "rate.factor", "evaluate.every")
+# A baseline of jobs in rounds or epochs has this key: for each job, its values of the above.
+MATCHED_JOBS = "baselines"
 # Settings that concern the method or its messages, which a baseline is not given as they are.
 ALGORITHM_KEYS = (
     "strategy",
@@ -35,7 +43,12 @@ def is_federated_only_config_key(key: str) -> bool:
 
     The centralized and local-only baselines of a sweep do not inherit overrides of such keys.
     """
-    return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in ALGORITHM_KEYS)
+    return is_under_any_key(key, ALGORITHM_KEYS)
+
+
+def is_under_any_key(key: str, parents: Sequence[str]) -> bool:
+    """Return whether a dotted config key is one of `parents`, or is nested in one."""
+    return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in parents)
 
 
 def is_client_optimizer_config_key(key: str) -> bool:
@@ -56,10 +69,7 @@ def append_baseline_jobs(
     Args:
         jobs: Overrides of each job.
         adapt_baseline: Takes a job's overrides and those of its baseline with plain SGD, and
-            returns the baseline's final overrides. The default leaves them unchanged.
-
-    Raises:
-        ValueError: A job sets `rounds` instead of `steps`; centralized training has no rounds.
+            returns the baseline's final overrides, or none to omit it. The default keeps them.
 
     >>> for job in append_baseline_jobs([["strategy=fedprox", "strategy.mu=1", "seed=3"]]):
     ...     print(*job)
@@ -68,11 +78,6 @@ def append_baseline_jobs(
     strategy=local_only seed=3 evaluate.clients=true
     """
     keys = {override_key(one) for job in jobs for one in job}
-    if "rounds" in keys:
-        raise ValueError(
-            "baselines=true needs steps= in place of rounds=: the pooled model has no rounds, and"
-            " takes as many steps as the other methods"
-        )
     evaluated_jobs = [
         [*job, *["evaluate.clients=true"] * ("evaluate.clients" not in keys)] for job in jobs
     ]
@@ -83,7 +88,7 @@ def append_baseline_jobs(
         for job, others in zip(evaluated_jobs, common, strict=True)
     )
     existing = {frozenset(job) for job in evaluated_jobs}
-    return [*evaluated_jobs, *([*job] for job in added if frozenset(job) not in existing)]
+    return [*evaluated_jobs, *([*job] for job in added if job and frozenset(job) not in existing)]
 
 
 def _select_baseline_overrides(job: Sequence[str]) -> list[str]:

@@ -20,8 +20,9 @@ from fedlocal.config.errors import BUILTIN_TARGET_PREFIXES, instantiate_group
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.model import import_custom_forward
 from fedlocal.config.partitions_used import Partition
-from fedlocal.config.rates import build_lr_schedule, warn_of_long_warmup
+from fedlocal.config.rates import build_lr_schedule, spread_decay_over_steps, warn_of_long_warmup
 from fedlocal.config.run_length import warn_of_step_count_mismatch
+from fedlocal.config.schedule_horizon import BY_STEPS_KEY, fit_default_horizon
 from fedlocal.config.target_lookup import build_callable, locate_target
 from fedlocal.data.dataset import NO_TOKEN, Dataset
 from fedlocal.data.held_out import HeldOut
@@ -64,6 +65,12 @@ def build_configured_strategy(cfg: DictConfig) -> Strategy:
     _warn_of_unused_regions(cfg, strategy)
     # The clock only takes steps away from the innermost period.
     *_, period = iter_nested_periods(strategy.period)
+    fit_default_horizon(cfg, period.steps_in)
+    if OmegaConf.select(cfg, BY_STEPS_KEY):
+        schedules["lr"] = spread_decay_over_steps(build_lr_schedule(cfg), period)
+        # A setting of the strategy may refer to the horizon.
+        make_strategy = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
+        strategy = make_strategy(**schedules)
     warn_of_long_warmup(cfg, schedules.get("lr"), period.steps_in(strategy.rounds or cfg.rounds))
     # A strategy that makes its link from the chosen one, as gossip does, keeps what it made.
     free_slots = [slot for slot in ("uplink", "downlink") if slot not in cfg.strategy]

@@ -14,6 +14,7 @@ from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
 from fedlocal.config.arguments import force_add_generic_keys, quote_numeric_names
+from fedlocal.config.baselines import MATCHED_JOBS, override_key
 from fedlocal.config.early_warnings import get_config_warnings
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.config.hydra_state import initialize_hydra_temporarily
@@ -163,14 +164,13 @@ def build_run_metadata(composed: ComposedConfig) -> dict[str, Any]:
 
 
 def format_run_name(overrides: Sequence[str]) -> str:
-    """Return a default run name: the overrides joined by commas, except those of `tracking`.
+    """Return a default run name: the overrides joined by commas, except those that only record.
 
     >>> format_run_name(["strategy=vrl_sgd", "tracking=wandb", "tracking.mode=offline"])
     'strategy=vrl_sgd'
     """
-    description = [
-        one for one in overrides if one.lstrip("+~").partition("=")[0].split(".")[0] != "tracking"
-    ]
+    hidden = ("tracking", MATCHED_JOBS)
+    description = [one for one in overrides if override_key(one).split(".")[0] not in hidden]
     return ",".join(description) or "fedlocal"
 
 

@@ -22,7 +22,7 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBaseException
 
 from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_targets
-from fedlocal.config.arguments import MULTI_OPTION_GROUPS, SHARED_DATASET_KEYS, WARMUP_KEYS
+from fedlocal.config.arguments import MULTI_OPTION_GROUPS, SHARED_DATASET_KEYS, SHARED_RATE_KEYS
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.setting_synonyms import NAMES_IN_GROUPS, find_setting_hint
 from fedlocal.config.users_names import USER_NAMESPACE
@@ -198,7 +198,7 @@ def _explain_unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
     if not group_key:
         # Groups without a choice are not in the configuration.
         known = [*dict.fromkeys([*known, *read_top_level_names()[1]])]
-    optional = {"dataset": SHARED_DATASET_KEYS, "rate": WARMUP_KEYS}.get(group_key, {})
+    optional = {"dataset": SHARED_DATASET_KEYS, "rate": SHARED_RATE_KEYS}.get(group_key, {})
     suggestion = suggest_key(
         parent, group_key, str(error.key), [*dict.fromkeys([*known, *optional])]
     )

@@ -21,7 +21,7 @@ from fedlocal._compat.added_keys import is_key_added_after_release
 from fedlocal._compat.recipes_v4 import LEGACY_KEY, LEGACY_RECIPES_OVERRIDE
 from fedlocal._compat.recipes_v5 import CHANGED_IN
 from fedlocal.config.aliases import SpellingTranslator, respell_config_keys_in_place
-from fedlocal.config.arguments import MULTI_OPTION_GROUPS, WARMUP_KEYS
+from fedlocal.config.arguments import MULTI_OPTION_GROUPS, SHARED_RATE_KEYS
 from fedlocal.config.dotted_strategy import force_add_custom_strategy_keys
 from fedlocal.config.early_warnings import attach_config_warnings
 from fedlocal.config.experiment_keys import drop_inapplicable_experiment_keys
@@ -321,7 +321,7 @@ def _force_add_optional_key(override: str, is_group: Callable[[str], bool]) -> s
     '++deterministic=true'
     """
     key = override.partition("=")[0]
-    optional = ("partition.bins", *(f"rate.{name}" for name in WARMUP_KEYS))
+    optional = ("partition.bins", *(f"rate.{name}" for name in SHARED_RATE_KEYS))
     if key.startswith("scoring.") or key in optional:
         return f"++{override}"
     is_later = key.startswith("+") and (

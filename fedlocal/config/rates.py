@@ -6,11 +6,12 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.config.arguments import WARMUP_KEYS
+from fedlocal.config.arguments import SHARED_RATE_KEYS
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.slots.inner.base import ConstantRate, Rate
-from fedlocal.slots.inner.lr_schedules import CosineRate, LinearRate, WarmupRate
+from fedlocal.slots.inner.lr_schedules import CosineRate, DecayBySteps, LinearRate, WarmupRate
+from fedlocal.slots.period import Period
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.run_warnings import get_logger
 
@@ -24,16 +25,26 @@ def build_lr_schedule(cfg: DictConfig) -> Any:
         ValueError: The warm-up settings are invalid, or the schedule already includes a warm-up.
     """
     group = cfg.get("rate")
-    warmup = _read_warmup_settings(group)
-    if not warmup:
+    shared = _read_shared_settings(group)
+    if not shared:
         return instantiate_group("rate", group, _convert_="all")
-    rate = instantiate_group("rate", _remove_keys(group, [*warmup]), _convert_="all")
-    if "warmup_steps" not in warmup:
+    rate = instantiate_group("rate", _remove_keys(group, [*shared]), _convert_="all")
+    warmup = {key: value for key, value in shared.items() if key.startswith("warmup_")}
+    if warmup and "warmup_steps" not in warmup:
         log.warning("rate.%s has no effect without fedlocal's rate.warmup_steps", min(warmup))
     if not (steps := warmup.get("warmup_steps")):
         return rate
     by_round = warmup.get("warmup_by_round", group.get("by_round") is True)
     return _add_warmup(rate, steps, warmup.get("warmup_first", 0.0), by_round)
+
+
+def spread_decay_over_steps(rate: Any, period: Period) -> Any:
+    """Return a schedule whose cosine or linear decay, if any, follows the planned steps."""
+    if type(rate) is WarmupRate:
+        return replace(rate, rate=spread_decay_over_steps(rate.rate, period))
+    if type(rate) in (CosineRate, LinearRate) and period.steps_in(1) is not None:
+        return DecayBySteps(rate, period)
+    return rate
 
 
 def warn_of_long_warmup(cfg: DictConfig, lr_schedule: object, total_steps: int | None) -> None:
@@ -50,14 +61,14 @@ def warn_of_long_warmup(cfg: DictConfig, lr_schedule: object, total_steps: int |
         )  # fmt: skip
 
 
-def _read_warmup_settings(schedule_config: Any) -> dict[str, Any]:
-    """Return the `warmup_*` settings of `schedule_config`, the config of a learning rate schedule.
+def _read_shared_settings(schedule_config: Any) -> dict[str, Any]:
+    """Return the `SHARED_RATE_KEYS` in `schedule_config`, the config of a learning rate schedule.
 
     Settings that the schedule's constructor accepts are left out, since it applies them itself.
     """
     if not isinstance(schedule_config, DictConfig) or "_target_" not in schedule_config:
         return {}
-    given = [key for key in WARMUP_KEYS if key in schedule_config.keys()]
+    given = [key for key in SHARED_RATE_KEYS if key in schedule_config.keys()]
     return {
         key: schedule_config[key]
         for key in given

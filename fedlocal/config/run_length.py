@@ -23,7 +23,7 @@ def choose_round_limit(cfg: DictConfig, strategy: object, is_private: bool) -> i
     schedule may be planned for the wrong length.
     """
     if is_budget_goal(cfg.get("goal")):
-        _warn_of_lr_schedule_length(cfg, f"the budget of {cfg.goal.metric}")
+        _warn_of_lr_schedule_length(cfg, f"the budget of {cfg.goal.metric}", is_planned=False)
     if not cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds"):
         return cfg.rounds
     needed = (
@@ -31,7 +31,7 @@ def choose_round_limit(cfg: DictConfig, strategy: object, is_private: bool) -> i
     )
     limit = needed or max(cfg.steps, cfg.rounds)
     if limit != cfg.rounds:
-        _warn_of_lr_schedule_length(cfg, "stop_at_steps=true")
+        _warn_of_lr_schedule_length(cfg, "stop_at_steps=true", is_planned=True)
     # The noise and the accounting of restarts are planned for `cfg.rounds`.
     return min(limit, cfg.rounds) if is_private else limit
 
@@ -61,14 +61,16 @@ def warn_of_step_count_mismatch(cfg: DictConfig, strategy: Strategy) -> None:
         )  # fmt: skip
 
 
-def _warn_of_lr_schedule_length(cfg: DictConfig, cause: str) -> None:
+def _warn_of_lr_schedule_length(cfg: DictConfig, cause: str, is_planned: bool) -> None:
     """Warn of each learning rate schedule that is planned for exactly `cfg.rounds` rounds.
 
     `cause` names, for the message, the setting that may end the run earlier or later.
+    `is_planned` says that a schedule which follows the planned steps accounts for it.
     """
     written: Any = OmegaConf.to_container(cfg, resolve=False)
     for group in ("rate", "outer_rate"):
-        if "rounds}" in str(written.get(group)):
+        follows_steps = OmegaConf.select(cfg, f"{group}.by_steps")
+        if "rounds}" in str(written.get(group)) or (follows_steps and not is_planned):
             log.warning(
                 "the schedule of %s is planned for %s rounds; if %s ends the run in another round,"
                 " set the schedule's length yourself", group, cfg.rounds, cause,

@@ -13,7 +13,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.arguments import SHARED_DATASET_KEYS, SHARED_MODEL_KEYS, WARMUP_KEYS
+from fedlocal.config.arguments import SHARED_DATASET_KEYS, SHARED_MODEL_KEYS, SHARED_RATE_KEYS
 from fedlocal.config.data_function import has_custom_dataset_loader
 from fedlocal.config.errors import suggest_key
 from fedlocal.config.target_lookup import locate_target
@@ -196,7 +196,7 @@ def _collect_setting_types(group_key: str, group: DictConfig) -> dict[str, Any]:
     if group_key == "rate":
         hints |= {
             key: kind
-            for key, kind in WARMUP_KEYS.items()
+            for key, kind in SHARED_RATE_KEYS.items()
             if not can_take_parameter(group_key, group, key)
         }
     if group_key == "dataset":

@@ -69,7 +69,7 @@ def _read_unswept_override_keys(sweep_file: Path, mtime_ns: int) -> set[str]:
     # The data may choose a partition, and baselines add methods whose clients are evaluated.
     added = ["partition"]
     if record.get("baselines") is True:
-        added.append("evaluate.clients")
+        added += ["evaluate.clients", "baselines"]
         swept.add("strategy")
     shared = {*(one.get_key_element() for one in parsed), *added} - swept
     # The sweep records its aliases as they were typed.

@@ -19,6 +19,7 @@ from fedlocal.config.named_clients import (
 )
 from fedlocal.config.natural_partition import CSV_TARGET
 from fedlocal.config.protocol import record_changes_from_paper
+from fedlocal.config.schedule_horizon import BY_STEPS_KEY, DEFAULT_HORIZONS
 from fedlocal.jobs.provenance import (
     SITE_REPORTED_KEYS,
     TARGET,
@@ -94,6 +95,13 @@ def restore_original_defaults(cfg: DictConfig, overrides: Sequence[str], folder:
         if not is_setting_equal_to(cfg, key, value) and _is_restorable_key(cfg, key)
     }
     derived_keys = {key for key in DERIVED_KEYS if OmegaConf.select(cfg, key) is None}
+    if restorable.get(BY_STEPS_KEY) and OmegaConf.select(cfg, BY_STEPS_KEY) is None:
+        # The run has derived its horizon, so the default in `cfg` says nothing about a change.
+        horizon = {key: restorable[key] for key in DEFAULT_HORIZONS if key in restorable}
+        restored |= horizon | {BY_STEPS_KEY: True}
+        derived_keys.add(BY_STEPS_KEY)
+        if _has_same_length(stored, overrides):
+            derived_keys.update(horizon)
     if is_in_sweep:
         is_legacy = first_version is not None and parse_major_minor(first_version) < CHANGED_IN
         # `_restore_data_defaults` gives these to new jobs too.
@@ -346,9 +354,7 @@ def _select_stored_defaults(stored_origin: Origin, overrides: Sequence[str]) -> 
     }
     if stored_origin.config.get("dataset", {}).get(TARGET) == ON_NODES:
         excluded |= {*SITE_REPORTED_KEYS}
-    same_length = _select_run_length_overrides(
-        stored_origin.overrides
-    ) == _select_run_length_overrides(overrides)
+    same_length = _has_same_length(stored_origin, overrides)
     return {
         key: value
         for key, value in flatten(stored_origin.config).items()
@@ -379,6 +385,12 @@ def _find_legacy_values_of_new_keys(
 def _flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:
     """Return the settings by dotted key, without resolving interpolations."""
     return flatten(OmegaConf.to_container(cfg, resolve=False))  # pyright: ignore[reportArgumentType]
+
+
+def _has_same_length(stored_origin: Origin, overrides: Sequence[str]) -> bool:
+    """Return whether a command overrides `rounds` and `steps` as the stored run did."""
+    stored = _select_run_length_overrides(stored_origin.overrides)
+    return stored == _select_run_length_overrides(overrides)
 
 
 def _select_run_length_overrides(overrides: Sequence[str]) -> dict[str, str]:

@@ -16,7 +16,9 @@ from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_ta
 from fedlocal._compat.recipes_v4 import pin_experiment_to_release
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.schedule_horizon import DEFAULT_HORIZONS
 from fedlocal.config.target_lookup import locate_target
+from fedlocal.jobs.corrected_schedule import is_schedule_corrected
 from fedlocal.runs.record.comparison import join_differences
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting
@@ -265,6 +267,9 @@ def _filter_provenance_after_upgrade(stored: Origin, current: Origin) -> tuple[O
     """
     known = {*flatten(stored.config), *map(override_key, current.overrides), *LATER_DEFAULTS}
     config = {key: value for key, value in flatten(current.config).items() if key in known}
+    if is_schedule_corrected(stored.config, current.config):
+        corrected = DEFAULT_HORIZONS.keys() - map(override_key, stored.overrides)
+        config |= {key: value for key, value in flatten(stored.config).items() if key in corrected}
     is_same_version = stored.versions.get("fedlocal") == current.versions["fedlocal"]
     edited = (
         list_uncommitted_sources() | _find_shadowing_files(current) if is_same_version else set()

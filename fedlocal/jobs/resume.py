@@ -8,6 +8,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.stored_split import is_partition_unchanged
 from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.jobs.corrected_schedule import is_schedule_corrected, warn_of_corrected_schedule
 from fedlocal.jobs.private_runs import (
     add_privacy_cost_of_restarts,
     find_interrupted_dp_run_version,
@@ -75,12 +76,14 @@ def start_or_resume_job(
     job = replace(job, simulation=keep_legacy_rules(job.simulation, folder, first_version))
     record = create_job_record(job, origin)
     stored = None
+    had_wrong_schedule = False
     if can_resume or is_finished:
         # Checked first: other code may be unable to read the checkpoint.
         check_command_matches_stored_run(
             folder, origin, record, strict=job.checkpoint.strict, unused_keys=unused_keys
         )
         stored = load_record(folder)
+        had_wrong_schedule = is_schedule_corrected(load_origin(folder).config, origin.config)
     if is_finished:
         # The rows decide, because a kept checkpoint may be older than the last round.
         rows = read_rows(folder)
@@ -93,6 +96,8 @@ def start_or_resume_job(
                     folder, stored, record, may_train=False, strict=job.checkpoint.strict
                 )
             _warn_of_outdated_results(folder, job, stored, record)
+            if had_wrong_schedule:
+                warn_of_corrected_schedule(folder, None)
             return None, record
         if not can_resume:
             raise ConfigError(
@@ -104,6 +109,8 @@ def start_or_resume_job(
         check_layers_and_code_unchanged(folder, stored, record, strict=job.checkpoint.strict)
     rules = _JobResumeRules(folder, stored, record, job=job, origin=origin, unread=unused_keys)
     run = resume_or_start_run(create_trainer(job.simulation), rules, first_version)
+    if had_wrong_schedule:
+        warn_of_corrected_schedule(folder, len(run.progress.history))
     return run, rules.update_record(len(run.progress.history))
 
 

@@ -1,9 +1,11 @@
 """Decide whether a command matches a stored run, however its overrides are written."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal._compat.recipes_v4 import LEGACY_RECIPES_OVERRIDE
 from fedlocal.config.baselines import override_key
@@ -48,6 +50,9 @@ def has_equivalent_overrides(
 def is_setting_equal_to(cfg: DictConfig, key: str, value: Any) -> bool:
     """Return whether the setting `key` equals `value`; a renamed `_target_` counts as equal."""
     current = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
+    if OmegaConf.is_list(current):
+        with suppress(OmegaConfBaseException):
+            current = OmegaConf.to_container(current, resolve=True)
     return repr(current) == repr(value) or (
         key.endswith(TARGET) and is_same_target(key, value, current)
     )

@@ -116,7 +116,8 @@ def read_run_entry(folder: Path) -> RunEntry:
         plain = [one.lstrip("+") for one in overrides]
         name = next((one[5:] for one in plain if one.startswith("name=")), "")
         name = str((record.get("config") or {}).get("name") or name)
-        settings = " ".join(one for one in plain if not one.startswith(("name=", "tracking")))
+        hidden = ("name=", "tracking", "baselines=")
+        settings = " ".join(one for one in plain if not one.startswith(hidden))
         result = _format_main_metric(row)
         rounds = format_count(row.get("round", 0), "round", ".0f")
     except (OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError):

@@ -56,6 +56,10 @@ from fedlocal.report.overrides import (
 )
 from fedlocal.report.printing import DisplayNames, read_strategy_display_names
 from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.selection.baselines import (
+    hide_derived_overrides,
+    list_baselines_under_their_jobs,
+)
 from fedlocal.report.selection.conditions import expose_differing_conditions, expose_method_names
 from fedlocal.report.selection.corrected_rules import (
     list_corrected_rule_notes,
@@ -197,14 +201,14 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         ValueError: An option does not fit the runs; the message lists the valid values.
     """
     runs = [*map(fill_errors_in_file_units, runs)]
-    runs, notes = _apply_clock_changes(runs, options.clock)
+    runs, notes = _apply_clock_changes([*map(hide_derived_overrides, runs)], options.clock)
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
     runs, new_notes = mark_data_versions(runs)
     runs, compared = expose_differing_conditions(expose_method_names(runs), options.compared)
     runs, compared, schedule_notes = tag_runs_with_schedule_length(runs, compared)
     runs = tag_runs_with_corrected_rules(runs, options.best)
-    uncapped, limit_notes = drop_unused_round_limits(runs)
+    uncapped, limit_notes = drop_unused_round_limits(list_baselines_under_their_jobs(runs))
     groups = group_runs(uncapped)
     notes = (
         notes + new_notes + schedule_notes + limit_notes + list_seed_and_fold_mismatch_notes(groups)

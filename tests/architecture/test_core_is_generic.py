@@ -56,6 +56,7 @@ def test_the_core_reads_later_members_from_its_hooks():
     assert {name: n for name, n in outside.items() if name != "member_clashes.py"} == {
         "components.py": 1,
         # The sampling of a `Method`, which has no strategy.
+        "epoch_steps.py": 1,
         "round.py": 1,
         "run_checks.py": 1,
     }

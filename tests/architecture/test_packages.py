@@ -65,6 +65,7 @@ HYDRA = (
     "fedlocal/config/aliases.py",
     "fedlocal/config/build.py",
     "fedlocal/config/components.py",
+    "fedlocal/config/epoch_steps.py",
     "fedlocal/config/compose.py",
     "fedlocal/config/data.py",
     "fedlocal/config/errors.py",

@@ -102,7 +102,7 @@ def test_a_held_out_client_is_the_test_set(table, summary, here, client):
         ("dataset.held_out=nort", "did you mean north"),
         ("dataset.held_out=7", "east, north, west"),
         ("dataset.held_out=0 dataset.client=null", "natural clients"),
-        ("baselines=true rounds=3", "steps="),
+        ("baselines=true rounds=3 strategy=adacomm", "steps="),
     ],
 )
 def test_refusals(table, cli, given, words):

@@ -101,10 +101,10 @@ def test_a_tuned_baseline_keeps_its_settings(baselines):
     ("line", "said"),
     [
         (f"fedavg strategy._target_={__name__}.with_lars", "use SGD, because"),
-        ("fedavg strategy.epochs=2", "another number of local steps"),
+        ("adacomm", "another number of local steps"),
         ("diloco +per_strategy.pooled.lr=0.3", "differs from that of strategy=diloco in inner"),
     ],
-    ids=["optimizer", "epochs", "tuned"],
+    ids=["optimizer", "length", "tuned"],
 )
 def test_a_sweep_says_what_it_cannot_match(line, said, baselines):
     assert said in "".join(baselines(f"strategy={line}")[1])
@@ -120,6 +120,12 @@ def test_pooled_has_the_methods_rate_at_the_start_of_each_round(line, baselines)
     )
     ours = [pooled.rates(5 * at, 5 * at, 1)[0] for at in range(10)]
     assert ours == pytest.approx([method.rates(at, 5 * at, 5)[0] for at in range(10)], rel=1e-12)
+
+
+def test_a_stated_drop_after_short_rounds_falls_on_the_same_step(baselines):
+    line = "strategy=post_local_sgd +per_strategy.post_local_sgd.rounds=22 rate=step rate.at=[20]"
+    (pooled, _), _ = baselines(line)
+    assert (pooled.rounds, pooled.rate.at) == (40, [20])
 
 
 @pytest.mark.parametrize("is_large", [False, True])

@@ -1,5 +1,6 @@
 """Describe the training protocol of a stored run, for comparison with other runs."""
 
+from math import ceil
 from typing import Any
 
 import numpy as np
@@ -39,7 +40,7 @@ ASPECTS = {
     "Adam's betas": ("inner", "strategy.betas"),
     "optimizer state": ("inner", "strategy.buffers"),
     "weight decay": ("strategy.weight_decay",),
-    "parameter groups": ("strategy.decayed",),
+    "parameter groups": ("strategy.decayed", "inner.decayed"),
     "learning rate": ("lr", "strategy.lr", "rate"),
     "schedule": ("rate",),
     "clipping": ("clip_norm",),
@@ -94,7 +95,7 @@ def describe_training_setup(run: FinishedRun) -> dict[str, str]:
         "optimizer state": "" if optimizer in ("SGD", UNKNOWN) else optimizer_state,
         "weight decay": format_setting_value(protocol.get("weight_decay", UNKNOWN) or "none"),
         "parameter groups": _describe_parameter_groups(protocol),
-        **_describe_learning_rate(run),
+        **describe_learning_rate(run),
         "clipping": format_setting_value(protocol.get("clip_norm", UNKNOWN) or "none"),
         "client weights": client_weights if has_weights else "",
         "batch_size": get_run_setting_text(run, "batch_size"),
@@ -178,7 +179,7 @@ def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
         return np.zeros(0, np.int64)
 
 
-def _describe_learning_rate(run: FinishedRun) -> dict[str, str]:
+def describe_learning_rate(run: FinishedRun) -> dict[str, str]:
     """Describe a run's learning rate as texts under the keys "learning rate" and "schedule".
 
     They come from the run's config, or from its logged `lr` values if it stored no config choices.
@@ -191,11 +192,21 @@ def _describe_learning_rate(run: FinishedRun) -> dict[str, str]:
         f"{key}={value}"
         for key, value in flatten_config_to_strings(_get_config_group(run, "rate")).items()
         if value not in ("", "0", "false") and not key.endswith(("_", "lr"))
-        if not (key.endswith("rounds") and value == get_run_setting_text(run, "rounds"))
+        if not _is_default_horizon(run, key, value)
     ]
     rates = (get_run_setting_text(run, key) for key in ("rate.lr", "rate.rate.lr", "strategy.lr"))
     schedule = " ".join([run.summary["choices"].get("rate") or "constant", *settings])
     return {"learning rate": next(filter(None, rates), ""), "schedule": schedule}
+
+
+def _is_default_horizon(run: FinishedRun, key: str, value: str) -> bool:
+    """Return whether a setting of `rate` follows from the run's rounds, which differ by method."""
+    rounds = get_run_setting_text(run, "rounds")
+    if get_run_setting_text(run, "rate.by_steps") == "true":
+        return key in ("by_steps", "at", "rounds", "rate.rounds")
+    if key == "at" and rounds.isdecimal():
+        return value == f"[{ceil(int(rounds) / 2)},{ceil(3 * int(rounds) / 4)}]"
+    return key.endswith("rounds") and value == rounds
 
 
 def _infer_training_setup(run: FinishedRun) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from fedlocal.report.analysis.comparison_keys import (
     are_keys_swept_across_methods,
     is_always_condition_key,
 )
+from fedlocal.report.analysis.logged_rates import LoggedRates, have_different_rates
 from fedlocal.report.analysis.protocols import (
     EXAMPLES_PER_STEP,
     TOTAL_STEPS,
@@ -100,7 +101,26 @@ def list_unequal_training_notes(
         if text := next(filter(None, first_conditions), ""):
             example = f", for example at {first_conditions[text]}" * (len(first_conditions) > 1)
             parts[verb].append(f"{aspect}{example}: {text}")
+    for block in blocks:
+        if pairs := _find_unequal_rates({methods[index]: groups[index] for index in block}):
+            condition = names.format_settings(rows[block[0]], comparison_keys.conditions)
+            example = f", for example at {condition}" * (len(blocks) > 1)
+            parts["also differ"].append(f"learning rates at equal steps{example}: {pairs}")
+            break
     return [f"The methods {verb} in {'; '.join(some)}." for verb, some in parts.items() if some]
+
+
+def _find_unequal_rates(groups: dict[str, Group]) -> str:
+    """Name the methods that logged other learning rates than the first with the same schedule."""
+    first_by_schedule = dict[str, tuple[str, LoggedRates]]()
+    pairs = list[str]()
+    for method, group in groups.items():
+        name = method.replace(", ", " ") or "default"
+        rates = LoggedRates(group.runs[0])
+        first_name, first_rates = first_by_schedule.setdefault(rates.schedule, (name, rates))
+        if have_different_rates(first_rates, rates):
+            pairs.append(f"{name} against {first_name}")
+    return abridge_list(pairs)
 
 
 def _has_differing_values(values: set[str]) -> bool:

@@ -60,6 +60,7 @@ class Plot(NamedTuple):
         note: Caption that explains the lines and bands.
         is_unit_square: Whether both axes are fractions in [0, 1]; if so, the diagonal is drawn.
         is_loss: Whether y is a loss; the y range then ignores diverged curves.
+        references: Indices of the curves that are drawn as horizontal lines, at their one point.
     """
 
     curves: Sequence[Curve]
@@ -69,6 +70,7 @@ class Plot(NamedTuple):
     note: str = ""
     is_unit_square: bool = False
     is_loss: bool = False
+    references: Sequence[int] = ()
 
 
 def draw_panels(
@@ -137,9 +139,13 @@ def _draw_panels_and_legend(
     grid: Any = figure.subplots(rows, columns, squeeze=False, sharex=True, sharey=True).ravel()
     panels = dict(zip(titles, grid, strict=False))
     lines = {}
-    for (_, points), style in zip(plot.curves, styles.line_styles, strict=True):
+    for index, (_, points) in enumerate(plot.curves):
+        style = styles.line_styles[index]
         if count := sum(map(isfinite, points.mean)):
             kwargs = styles.build_line_kwargs(style, count, for_paper)
+            if index in plot.references:
+                lines.setdefault(style, _draw_reference(panels[style.panel], points, kwargs))
+                continue
             if plot.has_markers:
                 kwargs |= {"marker": kwargs.get("marker", "."), "markevery": None}
             (lines[style],) = panels[style.panel].plot(points.x, points.mean, **kwargs)
@@ -164,6 +170,14 @@ def _draw_panels_and_legend(
     note = "; ".join(filter(None, [plot.note, hidden]))
     add_style_legend(figure, styles, visibility, note, for_paper)
     return figure, list_caption_notes(styles, visibility, note)
+
+
+def _draw_reference(panel: Any, point: Series, style: dict[str, Any]) -> Any:
+    """Draw a point's mean and band across a panel, and return the line."""
+    for low, high in zip(*compute_band_edges(point), strict=True):
+        panel.axhspan(low, high, color=style["color"], alpha=0.2, lw=0)
+    panel.update_datalim([(point.x[0], point.mean[0])])
+    return panel.axhline(point.mean[0], **style | {"marker": ""})
 
 
 def choose_column_count(panel_count: int, preferred: int, limit: int) -> int:

@@ -92,7 +92,8 @@ def build_metric_plot(
         groups: Groups of runs that differ only in seed and fold.
         metric: Name of the metric on the y axis.
         x_key: A progress axis such as "rounds" or "bytes", or a swept numeric setting such as "lr".
-            Over a setting, each point is the mean final value of one group's runs.
+            Over a setting, each point is the mean final value of one group's runs. Groups
+            without the setting become horizontal lines.
         names: Display names.
 
     Raises:
@@ -121,9 +122,8 @@ def build_metric_plot(
         x_label = names.custom_labels.get(x_key, names.apply_time_kind(axes[x_key].label))
         return Plot(curves, x_label, y_label, False, note, is_loss=is_loss)
     varied = list_varied_keys([group.settings for group in groups])
-    numeric_keys = [
-        key for key in varied if all(_is_finite_number(group.settings[key]) for group in groups)
-    ]
+    values = {key: {group.settings[key] for group in groups} - {""} for key in varied}
+    numeric_keys = [key for key in varied if all(map(_is_finite_number, values[key]))]
     if x_key not in numeric_keys:
         hint = ""
         if x_key in varied:
@@ -137,6 +137,7 @@ def build_metric_plot(
     tuned = _find_tuned_keys([group.settings for group in groups], x_key)
     lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
     rows = []
+    reference_rows = []
     missed_note = ""
     is_cost = metric in collect_cost_display_names(groups)
     for settings, group in zip(lines, groups, strict=True):
@@ -145,16 +146,23 @@ def build_metric_plot(
         if is_cost and _has_unsuccessful_run(group):
             moments = (nan, nan)
             missed_note = "no point where a run missed its target or diverged"
-        rows.append((settings, float(settings[x_key]), *moments))
+        if settings[x_key]:
+            rows.append((settings, float(settings[x_key]), *moments))
+        else:
+            reference_rows.append((settings, min(map(float, values[x_key])), *moments))
     tuned_note = f"each point with its own {', '.join(names.format_keys(tuned).values())}" * bool(
         tuned
     )
-    note = "; ".join(filter(None, [note, tuned_note, missed_note]))
+    x_label = names.format_keys([x_key])[x_key]
+    reference_note = f"horizontal lines: runs without {x_label}" * bool(reference_rows)
+    note = "; ".join(filter(None, [note, tuned_note, missed_note, reference_note]))
+    joined = join_points_into_curves(rows, x_key)
     curves = [
         Curve(row, scale_series(points, factor))
-        for row, points in join_points_into_curves(rows, x_key)
+        for row, points in joined + join_points_into_curves(reference_rows, x_key)
     ]
-    return Plot(curves, names.format_keys([x_key])[x_key], y_label, True, note, is_loss=is_loss)
+    references = range(len(joined), len(curves))
+    return Plot(curves, x_label, y_label, True, note, is_loss=is_loss, references=references)
 
 
 def _has_unsuccessful_run(group: Group) -> bool:

@@ -15,6 +15,7 @@ from fedlocal.report.overrides import (
     parse_run_overrides,
 )
 from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.selection.baselines import list_baselines_under_their_jobs, select_by_setting
 from fedlocal.report.selection.lengths import is_unused_privacy_rounds_key
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.flat_config import is_non_cpu_device_setting
@@ -46,13 +47,14 @@ def filter_runs(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun
             value = rounded.partition("=")[2].removesuffix(".0")
         values.setdefault(key, []).append("" if value == "null" else value)
     for key, accepted in values.items():
-        counts = Counter(get_run_setting_text(run, key) for run in runs)
+        listed = list_baselines_under_their_jobs(runs)
+        counts = Counter(get_run_setting_text(run, key) for run in listed)
         for value in (value for value in accepted if value not in counts):
             available = ", ".join(f"{one or 'nothing'} ({count})" for one, count in counts.items())
             raise ValueError(
                 f"no run has {key}={value}{did_you_mean(value, counts)}; {key} is {available}"
             )
-        runs = [run for run in runs if get_run_setting_text(run, key) in accepted]
+        runs = [kept for run in runs for kept in select_by_setting(run, key, accepted)]
     return runs
 
 

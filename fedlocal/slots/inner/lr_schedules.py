@@ -5,13 +5,14 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.slots.custom import walk_fields
 from fedlocal.slots.inner.base import InnerOptimiser, Rate, check_lr
+from fedlocal.slots.period.base import Period
 from fedlocal.utils.checks import check_integer, check_number
 
 
@@ -110,7 +111,7 @@ class CosineRate(Rate):
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
         progress = _compute_lr_decay_fractions(self, round_index, first_step, steps)
-        return self.last + (self.lr - self.last) * (1 + np.cos(np.pi * progress)) / 2
+        return _compute_decayed_rates(self, progress)
 
 
 @dataclass(frozen=True)
@@ -141,7 +142,42 @@ class LinearRate(Rate):
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
         progress = _compute_lr_decay_fractions(self, round_index, first_step, steps)
-        return self.last + (self.lr - self.last) * (1 - progress)
+        return _compute_decayed_rates(self, progress)
+
+
+@dataclass(frozen=True)
+class DecayBySteps(Rate):
+    """A cosine or linear decay of which each round gets a part in proportion to its planned steps.
+
+    Attributes:
+        decay: The schedule, which by itself gives all rounds equal parts.
+        period: The rounds' lengths, which must be known in advance.
+    """
+
+    decay: CosineRate | LinearRate
+    period: Period
+
+    def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
+        decay = self.decay
+        steps_in: Any = self.period.steps_in
+        start = steps_in(round_index)
+        total = steps_in(decay.rounds)
+        # A round that is cut short still covers its part.
+        stride = (steps_in(round_index + 1) - start) / steps
+        positions = start + stride * _list_schedule_step_offsets(steps, decay.by_round)
+        last_position = steps_in(decay.rounds - 1) if decay.by_round else total - 1
+        decayed_steps = np.maximum(np.minimum(positions, last_position) - decay.after, 0)
+        return _compute_decayed_rates(decay, decayed_steps / max(total - decay.after, 1))
+
+
+def _compute_decayed_rates(
+    schedule: CosineRate | LinearRate, progress: NDArray[np.float64]
+) -> NDArray[np.float64]:
+    """Return the learning rates after these fractions of a decay."""
+    span = schedule.lr - schedule.last
+    if isinstance(schedule, CosineRate):
+        return schedule.last + span * (1 + np.cos(np.pi * progress)) / 2
+    return schedule.last + span * (1 - progress)
 
 
 def find_lr_decay_end_round(optimizer: InnerOptimiser) -> float:

@@ -9,6 +9,7 @@ from matplotlib.colors import to_hex
 from fedlocal.report import write
 from fedlocal.report.figures import heat_maps as drawing
 from fedlocal.report.figures.heat_maps import build_heat_maps
+from fedlocal.report.figures.panels import render_figure
 from fedlocal.report.figures.sweep_plots import build_metric_plot
 from fedlocal.report.webpage.page_curves import build_line_styles
 from fedlocal.report.webpage.page_tables import render_cost_to_target_tables, render_heat_map_tables
@@ -123,3 +124,14 @@ def test_the_best_cell_of_a_heat_map_is_the_brightest(tmp_path, monkeypatch, met
     plot = figures[0].axes[0]
     assert to_hex(plot.images[0].to_rgba(best)) == BRIGHTEST
     assert {float(text.get_text()): text.get_color() for text in plot.texts}[best] == "black"
+
+
+@pytest.mark.extended
+def test_runs_without_the_key_are_horizontal_lines(tmp_path):
+    method_folder(tmp_path, "a", accuracies=(0.9,))
+    for mu, accuracy in ((0.01, 0.7), (1, 0.8)):
+        method_folder(tmp_path, "b", f"strategy.mu={mu}", accuracies=(accuracy,))
+    plot = build_metric_plot(report(tmp_path).displayed_groups, "test_accuracy", "strategy.mu")
+    (panel,) = render_figure(plot).axes
+    assert [[*line.get_ydata()] for line in panel.get_lines()] == [[0.7, 0.8], [0.9, 0.9]]
+    assert panel.get_ylim()[1] > 0.9 and "runs without mu" in plot.note

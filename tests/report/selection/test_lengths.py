@@ -64,14 +64,14 @@ def grown(cli, here):
         pytest.param("rate=inverse_time", "local_sgd", "rate.shift=6", marks=pytest.mark.slow),
         pytest.param("outer_rate=cosine", "diloco", "outer_rate.rounds=2", marks=pytest.mark.slow),
         pytest.param("period=switch", "local_sgd", "period.at=1", marks=pytest.mark.slow),
-        ("rate=step period=switch", "local_sgd", "period.at=1 rate.at=[1,2]"),
+        ("rate=step period=switch", "local_sgd", "period.at=1 rate.at=[2,3]"),
         (
             "rate=warmup_cosine rate.steps=2 outer_rate=cosine",
             "diloco",
             "rate.rate.rounds=2 outer_rate.rounds=2",
         ),
         pytest.param("seed=0", "post_local_sgd", "strategy.switch_round=1", marks=pytest.mark.slow),
-        ("rate=inverse_time", "post_local_sgd", "strategy.switch_round=1 rate.shift=6"),
+        ("rate=inverse_time", "post_local_sgd", "strategy.switch_round=1 rate.shift=4"),
     ],
 )
 def test_an_extended_schedule_is_kept_apart(grown, capsys, given, first, kept):
