@@ -61,6 +61,7 @@ class Halving(Trainer):
 def test_another_trainer_gets_checkpoints_callbacks_a_goal_and_a_resume(tmp_path):
     rules = create_autospec(ResumeRules, instance=True, folder=tmp_path)
     rules.find_lost_attempt.return_value = None
+    rules.identify_run.return_value = Halving().identify()
     rows, results = [], []
 
     def drive(held):
