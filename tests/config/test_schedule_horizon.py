@@ -19,7 +19,7 @@ CORE = (
     "double_compression,choco_sgd,squarm_sgd,cocod_sgd,overlap_local_sgd,ri_sgd,vrl_sgd"
 )
 SMALL = "device=cpu model=logistic K=3 H=4 steps=32 partition=iid runtime=loop evaluate.every=99"
-POST_LOCAL = f"{SMALL} strategy=post_local_sgd checkpoint.every=99 hydra.run.dir=r".split()
+POST_LOCAL = f"{SMALL} strategy=post_local_sgd checkpoint.every=20 hydra.run.dir=r".split()
 # The factor on lr at step t of n.
 SCHEDULES = {
     "cosine": lambda t, n: (1 + math.cos(math.pi * t / n)) / 2,
