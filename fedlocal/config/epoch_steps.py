@@ -61,12 +61,13 @@ def _plan_rounds(sim: AnySimulation) -> list[int] | None:
     """Return the longest client's steps in each round; None if the cohorts are not yet known."""
     counts = sim.clients.counts
     if isinstance(sim, MethodSimulation):
-        sampling = view_as_base(sim.protocol.sampling)
+        choose = view_as_base(sim.protocol.sampling).choose
         seed = sim.seed
     else:
-        sampling = sim.hooks
+        hooks = sim.hooks
+        choose = hooks.choose
         seed = sim.private_seed
-        learns = sampling.polls_losses or is_present(sampling.init_sampling(len(counts)))
+        learns = hooks.polls_losses or is_present(hooks.init_sampling(len(counts)))
         if learns or sim.strategy.timing is Timing.ASYNCHRONOUS:
             return None
     candidates = Candidates(
@@ -80,7 +81,7 @@ def _plan_rounds(sim: AnySimulation) -> list[int] | None:
     )
     steps = list[int]()
     for round_index in range(sim.rounds):
-        cohort = sampling.choose((), candidates._replace(round_index=round_index))
+        cohort = choose((), candidates._replace(round_index=round_index))
         steps.append(_count_most_steps(sim, round_index, cohort))
         if sim.max_steps and sum(steps) >= sim.max_steps:
             break

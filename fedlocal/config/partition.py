@@ -13,7 +13,11 @@ from omegaconf import DictConfig, open_dict
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.mixed_loaders import check_mixed_loaders
 from fedlocal.config.named_clients import warn_of_ignored_client_ids
-from fedlocal.config.partition_labels import check_partition_labels, has_bins_key
+from fedlocal.config.partition_labels import (
+    check_partition_labels,
+    has_bins_key,
+    warn_of_missing_skew,
+)
 from fedlocal.config.partitions_used import Partition, get_redundancy, set_redundancy
 from fedlocal.config.redundancy import add_copies, check_no_copies_across_machines
 from fedlocal.data.dataset import Dataset
@@ -34,7 +38,7 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
     """
     scheme, seed = _build_partition_function(cfg)
     column = dataset.client_ids if _is_client_id_scheme(scheme) else labels
-    check_partition_labels(cfg, dataset, _is_client_id_scheme(scheme))
+    check_partition_labels(cfg, dataset)
     ties = dataset.ties if column is labels else None
     if ties is not None and ties.count < len(labels):
         # All examples of a group go to the same client.
@@ -64,6 +68,7 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
     check_no_copies_across_machines(cfg, dataset)
     check_mixed_loaders(dataset, partition)
+    warn_of_missing_skew(cfg, dataset, _is_client_id_scheme(scheme))
     warn_of_ignored_client_ids(cfg, dataset, _is_client_id_scheme(scheme))
     return partition if ties is None else _expand_groups_to_examples(partition, ties)
 

@@ -111,12 +111,22 @@ def _assign_quantiles(values: FloatArray, bins: int) -> NDArray[np.int64]:
     return np.unique(quantiles, return_inverse=True)[1].astype(np.int64)[codes]
 
 
-def check_partition_labels(cfg: DictConfig, dataset: Dataset, is_by_client_id: bool) -> None:
-    """Warn if a partition by label gets no labels, or if one by client ids gets bins.
+def check_partition_labels(cfg: DictConfig, dataset: Dataset) -> None:
+    """Refuse a partition by label of structured examples, whose labels may be hidden."""
+    if _has_classes(dataset) or not _is_structured(dataset):
+        return
+    kind = str(cfg.partition._target_).removeprefix("partitions.")
+    base = str(OmegaConf.select(cfg.partition, "base._target_")).removeprefix("partitions.")
+    if {kind, base} & {*LABEL_SCHEMES}:
+        raise ValueError(
+            f"partition={kind} splits by class, but dataset {dataset.name} has no labels 0, 1, ...:"
+            " neither an attribute `targets`, nor such a last entry in its examples; partition=iid"
+            " and partition=quantity need none"
+        )
 
-    Raises:
-        ValueError: The examples without labels are structured, so their labels may be hidden.
-    """
+
+def warn_of_missing_skew(cfg: DictConfig, dataset: Dataset, is_by_client_id: bool) -> None:
+    """Warn if a partition by label gets no labels, or if one by client ids gets bins."""
     is_numeric = _has_one_numeric_target(dataset)
     is_binned = is_numeric and _read_bins(cfg) is not None
     if is_binned and is_by_client_id:
@@ -124,16 +134,8 @@ def check_partition_labels(cfg: DictConfig, dataset: Dataset, is_by_client_id: b
             "partition.bins has no effect on clients that the data name; for label skew, add"
             " partition=dirichlet"
         )
-    if is_binned or dataset.has_labels or get_example_categories(dataset) is not None:
+    if is_binned or _has_classes(dataset):
         return
-    kind = str(cfg.partition._target_).removeprefix("partitions.")
-    base = str(OmegaConf.select(cfg.partition, "base._target_")).removeprefix("partitions.")
-    if _is_structured(dataset) and {kind, base} & {*LABEL_SCHEMES}:
-        raise ValueError(
-            f"partition={kind} splits by class, but dataset {dataset.name} has no labels 0, 1, ...:"
-            " neither an attribute `targets`, nor such a last entry in its examples; partition=iid"
-            " and partition=quantity need none"
-        )
     if cfg.K == 1 or not (setting := _find_label_scheme(cfg.partition, "partition")):
         return
     remedies = {
@@ -164,6 +166,10 @@ def _find_label_scheme(group: object, key: str) -> str:
 
 def _read_bins(cfg: DictConfig) -> int | None:
     return cfg.partition.bins if has_bins_key(cfg.partition) else None
+
+
+def _has_classes(dataset: Dataset) -> bool:
+    return dataset.has_labels or get_example_categories(dataset) is not None
 
 
 def _is_structured(dataset: Dataset) -> bool:

@@ -42,7 +42,7 @@ def test_jobs_with_equal_steps_share_their_baselines(sweep, here):
 
 
 def test_seeds_with_different_steps_are_averaged(sweep, here):
-    line = "strategy=fedavg rounds=3 period=epochs participation=0.4 seed=0,2 rate=inverse_time"
+    line = "strategy=fedavg rounds=3 period=epochs participation=0.4 seed=0,3 rate=inverse_time"
     steps = sweep(line)
     assert steps == steps[:2] * 3 and steps[0] != steps[1]
     found = report(here / "s")

@@ -10,7 +10,7 @@ import partitions
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.partition import build_partition
-from fedlocal.config.partition_labels import LABEL_SCHEMES, bin_targets, check_partition_labels
+from fedlocal.config.partition_labels import LABEL_SCHEMES, bin_targets, warn_of_missing_skew
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.split_constraints import Ties
 from tests.support.prices import PRICES, write_prices
@@ -37,25 +37,25 @@ def configure(scheme="dirichlet", **keys):
     ],
 )
 def test_a_partition_by_label_warns_without_labels(cfg, caplog):
-    check_partition_labels(cfg, make_data(), False)
+    warn_of_missing_skew(cfg, make_data(), False)
     [message] = caplog.messages
     assert "partition=iid" in message and "partition.bins" in message
-    check_partition_labels(OmegaConf.merge(cfg, {"partition": {"bins": 4}}), make_data(), False)
-    check_partition_labels(cfg, make_data(np.arange(4), 4), False)
-    check_partition_labels(configure("quantity"), make_data(), False)
+    warn_of_missing_skew(OmegaConf.merge(cfg, {"partition": {"bins": 4}}), make_data(), False)
+    warn_of_missing_skew(cfg, make_data(np.arange(4), 4), False)
+    warn_of_missing_skew(configure("quantity"), make_data(), False)
     assert caplog.messages == [message]
 
 
 @pytest.mark.parametrize(("y", "classes"), [(np.eye(4), None), (np.ones((4, 2, 2), int), 2)])
 def test_several_targets_have_no_bins(y, classes, caplog):
-    check_partition_labels(configure(), make_data(y, classes), False)
+    warn_of_missing_skew(configure(), make_data(y, classes), False)
     assert "partition=iid" in caplog.text and "bins" not in caplog.text
     assert bin_targets(configure(bins=2), make_data(y, classes)) is None
     assert "partition.bins=2 has no effect" in caplog.text
 
 
 def test_bins_do_not_change_named_clients(caplog):
-    check_partition_labels(configure("natural", bins=2), make_data(), True)
+    warn_of_missing_skew(configure("natural", bins=2), make_data(), True)
     assert "add partition=dirichlet" in caplog.text
 
 
