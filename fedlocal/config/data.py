@@ -43,6 +43,8 @@ from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_war
 
 log = get_logger(__name__)
 
+_IMAGE_FOLDER_TARGET = "fedlocal.data.imagefolder"
+
 VALIDATION_FRACTION_KEY = "validation_fraction"
 # Datasets by key, each with the warnings of loading it.
 _Cache = dict[str, tuple[Dataset, dict[str, str]]]
@@ -179,7 +181,8 @@ def _load_and_split_dataset(
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
         # `fit_table_preprocessing` computes the inputs once the training examples are known.
         dataset = dataset.unprepared
-    dataset = _drop_unwanted_validation_files(dataset, fraction, test_part)
+    is_image_folder = str(cfg.dataset._target_) == _IMAGE_FOLDER_TARGET
+    dataset = _drop_unwanted_validation_files(dataset, fraction, test_part, is_image_folder)
     if fraction or isinstance(test_part, Fold):
         key = "dataset.validation_fraction" if fraction else "dataset.folds"
         warn_of_text_window_leakage(dataset, key)
@@ -191,7 +194,7 @@ def _load_and_split_dataset(
     )
     if limit is not None:
         # An image folder has the same training and test rows with and without its val folder.
-        dataset = limit_size(dataset, limit, counts_validation=dataset.name != "imagefolder")
+        dataset = limit_size(dataset, limit, counts_validation=not is_image_folder)
     if fraction != 0:
         dataset = split_off_validation_set(dataset, fraction, is_public)
     if train_limit is not None:
@@ -200,14 +203,14 @@ def _load_and_split_dataset(
 
 
 def _drop_unwanted_validation_files(
-    dataset: Dataset, fraction: float, test_part: Fold | Site | None
+    dataset: Dataset, fraction: float, test_part: Fold | Site | None, is_image_folder: bool
 ) -> Dataset:
     """Drop the validation set that came with the data, if the settings exclude it."""
     if dataset.x_val is None:
         return dataset
     if fraction:
         log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
-    elif isinstance(test_part, Site) and dataset.name == "imagefolder":
+    elif isinstance(test_part, Site) and is_image_folder:
         log.warning(
             "the validation folder is not used, since it may have images of dataset.held_out=%s;"
             " dataset.validation_fraction=0.1 validates on the other clients",

@@ -42,7 +42,7 @@ def imagefolder(
     seed: int = 0,
     background: Sequence[int] | None = None,
     clients: bool | None = None,
-    reading: int = 4,
+    reading: int = 3,
     normalize: Normalize = None,
     stream: bool = False,
     workers: int = 0,
@@ -52,7 +52,6 @@ def imagefolder(
     Args:
         path: Either `path/CLASS/image.png`, or `path/train/CLASS/...` with `path/test/CLASS/...`;
             these may also be called training, and testing, val, valid or validation.
-            Next to a test folder, a folder with one of the last three names is the validation set.
             Classes are numbered in the order of their names; hidden folders and files are not
             classes.
         size: Height and width in pixels. The image is stretched, not cropped.
@@ -63,8 +62,9 @@ def imagefolder(
         clients: True reads `CLIENT/CLASS/image.png` in place of `CLASS/image.png`, and gives
             every example a client id. None acts like False, but warns if the folders could be
             either clients or classes.
-        reading: Loader version. 1 to 3 read as earlier releases did, to resume their runs; see
-            docs/upgrading.md.
+        reading: Loader version. 4, as with `dataset=imagefolder`, reads a folder val, valid or
+            validation next to the test folder as the validation set. 1 and 2 read as earlier
+            releases did, to resume their runs; see docs/upgrading.md.
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None is
             "imagenet".
