@@ -147,7 +147,12 @@ def derive_baseline_length_settings(job: TrainingSetup, baseline: TrainingSetup)
         settings = {"rounds": rounds} if rounds != baseline.rounds else {}
     if rounds == job.rounds:
         return settings
-    return settings | rescale_lr_schedule(job, baseline, rounds)
+    schedule = rescale_lr_schedule(job, baseline, rounds)
+    shift = OmegaConf.select(baseline.cfg, "rate.shift", throw_on_resolution_failure=False)
+    if not settings and schedule == {"rate.shift": shift}:
+        # An override without effect would repeat the baseline of another job.
+        return {}
+    return settings | schedule
 
 
 def rescale_lr_schedule(job: TrainingSetup, baseline: TrainingSetup, rounds: int) -> Settings:

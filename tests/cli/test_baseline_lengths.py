@@ -41,6 +41,10 @@ def test_jobs_with_equal_steps_share_their_baselines(sweep, here):
     assert [run.summary["local_steps"] for run in kept] == [1, 2] * 3
 
 
+def test_a_fitted_schedule_repeats_no_baseline(sweep):
+    assert sweep("strategy=local_sgd,post_local_sgd H=2 steps=4 rate=inverse_time") == [4] * 4
+
+
 def test_seeds_with_different_steps_are_averaged(sweep, here):
     line = "strategy=fedavg rounds=3 period=epochs participation=0.4 seed=0,3 rate=inverse_time"
     steps = sweep(line)
