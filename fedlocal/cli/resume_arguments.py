@@ -12,6 +12,7 @@ from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX
 from fedlocal.config.users_names import find_user_keys_named_like_groups, namespace_user_keys
+from fedlocal.jobs.corrected_schedule import SCHEDULE_BY_ROUNDS
 from fedlocal.jobs.kept_settings import RUN_LENGTH_KEYS
 from fedlocal.jobs.provenance import CHANGEABLE_KEYS, is_listed_as_changeable, load_origin
 from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting
@@ -105,7 +106,8 @@ def _check_added_argument(argument: str, folder: Path) -> None:
     ) and not argument.startswith("-"):
         return
     config = load_origin(folder).config if (folder / ORIGIN).is_file() else {}
-    stored_value = OmegaConf.select(OmegaConf.create(config), key)
+    default = SCHEDULE_BY_ROUNDS.get(key) if config.get("rate") else None
+    stored_value = OmegaConf.select(OmegaConf.create(config), key, default=default)
     if stored_value is not None and stored_value == OmegaConf.select(
         OmegaConf.from_dotlist([argument]), key
     ):

@@ -10,6 +10,9 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
+# The setting that describes a run which stored none, so that a resume may state it.
+SCHEDULE_BY_ROUNDS: Mapping[str, Any] = {BY_STEPS_KEY: False}
+
 
 def is_schedule_corrected(stored: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
     """Return whether only the current configuration has a schedule that follows the steps."""

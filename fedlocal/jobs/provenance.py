@@ -18,7 +18,7 @@ from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.schedule_horizon import DEFAULT_HORIZONS
 from fedlocal.config.target_lookup import locate_target
-from fedlocal.jobs.corrected_schedule import is_schedule_corrected
+from fedlocal.jobs.corrected_schedule import SCHEDULE_BY_ROUNDS, is_schedule_corrected
 from fedlocal.runs.record.comparison import join_differences
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten, is_non_cpu_device_setting
@@ -349,7 +349,7 @@ def list_code_changes(before: Origin, now: Origin) -> list[str]:
 
 def _select_settings_fixed_on_resume(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that a resumed run must keep, by their dotted keys."""
-    settings = {**LATER_DEFAULTS, **flatten(config)}
+    settings = {**LATER_DEFAULTS, **SCHEDULE_BY_ROUNDS, **flatten(config)}
     reported = SITE_REPORTED_KEYS if "dataset.own_client" in settings else ()
     return {
         key: value

@@ -12,6 +12,7 @@ from fedlocal.config.baselines import override_key
 from fedlocal.config.named_clients import DATA_DERIVED_KEY
 from fedlocal.config.redundancy_variable import adds_redundancy_variable
 from fedlocal.config.unused_settings import find_unused_lr_and_step_settings
+from fedlocal.jobs.corrected_schedule import SCHEDULE_BY_ROUNDS
 from fedlocal.jobs.provenance import TARGET, Origin, is_same_target, select_fixed_overrides
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
@@ -40,7 +41,8 @@ def has_equivalent_overrides(
     # The value of an open setting is not known before the data are loaded.
     if any(key.partition(".")[0] in cfg.get(DATA_DERIVED_KEY, ()) for key in keys):
         return False
-    stored = {**LATER_DEFAULTS, **flatten(stored_origin.config)}
+    stated = {key: value for key, value in SCHEDULE_BY_ROUNDS.items() if key in keys}
+    stored = {**LATER_DEFAULTS, **stated, **flatten(stored_origin.config)}
     return all(
         _matches_stored_setting(cfg, key, stored)
         for key in keys - find_unused_lr_and_step_settings(cfg).keys()

@@ -95,12 +95,14 @@ def test_an_extended_run_keeps_its_fitted_schedule(cli, here):
     assert cli(*POST_LOCAL, "rate=inverse_time").code == 0
     again = cli("resume=r")
     assert again.code == 0 and " keeps " not in again.out + again.err
+    assert "it has rate.by_steps=True" in cli("resume=r", "rate.by_steps=false").err
     assert cli("resume=r", "rounds=21").code == 0
     right = np.mean([0.1 * 32 / (32 + t) for t in range(32, 36)])
     assert pd.read_csv("r/metrics.csv").lr.iloc[-1] == pytest.approx(right)
 
 
-def test_a_run_of_version_08_resumes_with_the_correction(cli, here, monkeypatch):
+@pytest.fixture
+def run_of_version_08(cli, here, monkeypatch):
     budget = "goal.metric=local_steps", "goal.target=12"
     with monkeypatch.context() as patch:
         patch.setattr("fedlocal.config.components.fit_default_horizon", lambda *_: None)
@@ -109,6 +111,19 @@ def test_a_run_of_version_08_resumes_with_the_correction(cli, here, monkeypatch)
         assert cli(*POST_LOCAL, "rate=step", *budget).code == 0
     origin = load_origin(here / "r")
     save_origin(here / "r", origin._replace(versions=origin.versions | {"fedlocal": "0.8.0"}))
+
+
+@pytest.mark.usefixtures("run_of_version_08")
+def test_a_run_of_version_08_may_keep_its_schedule(cli):
+    outcome = cli("resume=r", "goal.target=32", "rate.by_steps=false")
+    assert outcome.code == 0 and "other learning rates" not in outcome.out + outcome.err
+    assert [*pd.read_csv("r/metrics.csv").lr] == pytest.approx(
+        [0.1] * 10 + [0.01] * 5 + [0.001] * 5
+    )
+
+
+@pytest.mark.usefixtures("run_of_version_08")
+def test_a_run_of_version_08_resumes_with_the_correction(cli, here):
     outcome = cli("resume=r", "goal.target=32")
     assert "has other learning rates from round 13 on" in outcome.out + outcome.err
     right = [0.1] * 10 + [0.01] * 2 + [0.1] * 4 + [0.01] * 2 + [0.001] * 2

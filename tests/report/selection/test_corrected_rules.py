@@ -51,6 +51,15 @@ def test_tuning_crosses_only_rules_that_follow_from_its_key(tmp_path, key, code,
     assert [*found.group_table["test_accuracy"]] == means
 
 
+@pytest.mark.parametrize(("key", "code", "means"), [("lr", "b", [0.2, 0.9]), ("H", "a", [0.9])])
+def test_tuning_keeps_an_earlier_schedule_apart(tmp_path, key, code, means):
+    add_run(tmp_path, f"post_local_sgd {key}=1", 0.2, code_sha256="a", config={key: 1})
+    config = {key: 2, "rate": {"by_steps": True}}
+    add_run(tmp_path, f"post_local_sgd {key}=2", 0.9, code_sha256=code, config=config)
+    found = report(tmp_path, best=[key], by="test_accuracy")
+    assert [*found.group_table["test_accuracy"]] == means
+
+
 def test_an_ordinary_sweep_does_not_mention_the_rules(tmp_path):
     add_run(tmp_path, "fedavg")
     add_run(tmp_path, "vrl_sgd", **NEW)
