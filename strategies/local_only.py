@@ -2,8 +2,9 @@
 
 A federated method should beat this baseline. In each round in which a client participates, the
 client continues from its local model. The meaningful results are the metrics on the clients' own
-examples (`evaluate.clients=true`). The test-set metrics describe the mean of all clients' models,
-which no client uses.
+examples (`evaluate.clients=true`). The test-set metrics score the average of the clients' weights,
+which no client uses. If the model has personal parameters or running statistics, they are instead
+the means of the scores of the clients' models.
 
 The reports and broadcasts of an added correction are counted as messages to and from a server. The
 simulated time includes the latency of empty messages. On Flower nodes the server stores the

@@ -7,6 +7,7 @@ from fedlocal.config.job import Job
 from fedlocal.config.run_banner import print_run_banner
 from fedlocal.data.folds import Site
 from fedlocal.jobs.job_names import format_job_log_label
+from fedlocal.report.analysis.comparable import SCORE_MEANINGS, mask_incomparable_metrics
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
 from fedlocal.report.show import (
     format_time_spent,
@@ -81,31 +82,34 @@ def print_result(
         was_finished: Whether the run was finished before this command.
     """
     name = run_metadata["name"]
+    summary = read_json(folder / SUMMARY)
     note = spent = ""
     if was_finished:
         # This command may have given another length, which is part of the default name.
-        stored = read_json(folder / SUMMARY)
-        name = stored["name"]
+        name = summary["name"]
         note = " (finished before)"
-        if (old := stored["config"].get("name")) != run_metadata["config"].get("name"):
+        if (old := summary["config"].get("name")) != run_metadata["config"].get("name"):
             note = f" (finished before, and keeps its name {old or '(unnamed)'})"
     if sweep_name is None:
         is_measured = isinstance(job.simulation.clock, RealClock)
         show_rounds(
             history, names=DisplayNames(time_kind="measured") if is_measured else DEFAULT_NAMES
         )
+        meaning = SCORE_MEANINGS.get(summary.get("own_models", ""))
+        losses = summary.get("test_loss"), summary.get("validation_loss")
+        if meaning and losses != (None, None):
+            print(f"test_* and validation_* {meaning}")
         if isinstance(job.simulation, Simulation) and (executor := job.simulation.runner.about):
             print(format_execution_notice(executor))
         _print_goal_outcome(job.simulation.goal, history)
         if PUBLISHED in run_metadata:
             show_run_against_published(folder)
-        summary = read_json(folder / SUMMARY)
         if isinstance(job.simulation, Simulation):
             show_measured_network_traffic(summary)
         spent = format_time_spent(summary)
     else:
         name = format_job_log_label(folder, run_metadata, sweep_name)
-    row = _mask_misleading_metrics(job, history[-1])
+    row = _mask_misleading_metrics(job, history[-1], summary)
     print(
         escape_control_characters(
             f"{name}  {format_round_metrics(row)}  {format_round_speed(row)}{spent}"
@@ -138,15 +142,14 @@ def _print_goal_outcome(goal: Goal, history: list[Row]) -> None:
         )
 
 
-def _mask_misleading_metrics(job: Job, row: Row) -> Row:
+def _mask_misleading_metrics(job: Job, row: Row, summary: dict[str, Any]) -> Row:
     """Return a round's metrics with None for those that would mislead in a comparison of runs.
 
-    These are the global test accuracy and R² if clients have personal parameters, and the mean
-    client accuracy if one client is held out as the test set.
+    These are the scores that reports hide for a run without a global model, and the mean client
+    accuracy if one client is held out as the test set.
     """
-    if isinstance(job.simulation, Simulation) and job.simulation.has_personal:
-        # A mean over personalized models on the data of all clients compares with no other run.
-        row = row | {"test_accuracy": None, "test_r2": None}
+    if summary.get("own_models") in SCORE_MEANINGS:
+        row = mask_incomparable_metrics(row, summary)
     if isinstance(job.test_part, Site):
         row = row | {"client_accuracy_mean": None}
     return row

@@ -12,6 +12,7 @@ from fedlocal.report.analysis.series import COSTS, METRICS, REGION_COSTS
 from fedlocal.report.method_names import STRATEGY, TARGET, CustomStrategies
 from fedlocal.report.overrides import NAME, build_labels_from_settings, shorten_keys
 from fedlocal.report.runs import Group
+from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX
 from fedlocal.utils.checks import did_you_mean
 
 METRIC_LABELS = (
@@ -220,8 +221,14 @@ def read_strategy_display_names() -> dict[str, str]:
 
 
 def get_metric_label(metric: str) -> str:
-    """Return the default display name of a metric or cost."""
-    return METRIC_LABELS.get(metric, metric.replace("_", " "))
+    """Return the default display name of a metric or cost.
+
+    >>> get_metric_label("client_mae_file_units_mean")
+    'client mae mean (file units)'
+    """
+    unit = " (file units)" if FILE_UNITS_SUFFIX in metric else ""
+    words = metric.replace(FILE_UNITS_SUFFIX, "").replace("_", " ")
+    return METRIC_LABELS.get(metric, words + unit)
 
 
 def format_mean_column(values: Sequence[tuple[float, float]]) -> list[str]:

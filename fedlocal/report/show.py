@@ -1,5 +1,6 @@
 """Tables of runs and rounds on the terminal."""
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import accumulate
@@ -110,7 +111,12 @@ def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
     """Format the values that all runs share as a line such as "all runs: K=8; ran 20 rounds".
 
     The prefix is left out for a single run. The result is "" if there is nothing to show.
+
+    >>> _describe_shared_settings({"metrics": "{mae:{_target_:fedlocal.objective.metrics.MAE}}"}, 1)
+    'metrics=[mae]'
     """
+    if "metrics" in shared:
+        shared = shared | {"metrics": _abbreviate_metrics(str(shared["metrics"]))}
     settings = [
         f"{key}={value}" for key, value in shared.items() if key not in (*RUN_COLUMNS, PER_STRATEGY)
     ]
@@ -123,6 +129,12 @@ def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
     ran = f"ran {' and '.join(length)}" if length else ""
     text = "; ".join(filter(None, [" ".join(settings), ran]))
     return f"all runs: {text}" if text and run_count > 1 else text
+
+
+def _abbreviate_metrics(setting: str) -> str:
+    """Return the setting `metrics` as a list of names, if all are built in and have no options."""
+    names = re.sub(r":\{_target_:fedlocal\.[\w.]+\}", "", setting)
+    return re.sub(r"^\{([\w,]+)\}$", r"[\1]", names) if ":" not in names else setting
 
 
 def show_published_comparisons(

@@ -52,7 +52,7 @@ def test_runs_without_the_columns_resume_and_are_reported(cli, summary, here, ta
         report = build_report(read_runs([here / "old"]), ReportOptions())
         found = pd.DataFrame(report.runs[0].history)[expected.columns]
         assert found.to_numpy() == pytest.approx(expected[:rounds].to_numpy(), rel=1e-12)
-        assert "test mae file units" in build_paper_tables(report).results.texts
+        assert "test mae (file units)" in build_paper_tables(report).results.texts
         assert "client_mse_p90" in report.figure_options.names.standardized
 
 

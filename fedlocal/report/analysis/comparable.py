@@ -1,8 +1,8 @@
 """Choose metrics by which personalized runs can be compared with other runs.
 
-Their `test_*` and `validation_*` are means over the models of all clients, each on data of all
-clients. They are not comparable with the metrics of a single global model. The mean of the clients'
-accuracies, each on that client's test examples, is comparable.
+Their `test_*` and `validation_*` are means of the scores of the clients' models, or the scores of
+one model that stands for them. Neither is comparable with the scores of a global model. The mean of
+the clients' accuracies, each on that client's test examples, is comparable.
 """
 
 import re
@@ -18,6 +18,15 @@ GLOBAL_METRIC_PATTERN = re.compile("(best_)?(test|validation)_.*")
 CLIENT_ACCURACY = "client_accuracy_mean"
 # Summary key that holds a run's validation metrics when the report hides them.
 HIDDEN_METRICS = "left out"
+# What the test and validation metrics do in a run without a global model, by its `own_models`.
+SCORE_MEANINGS = {
+    "parts": "are means of the scores of the clients' models, each on the whole set",
+    "instead": (
+        "score a single model, as does train_loss: the average of the clients' weights, unless the"
+        " method selects a model (ifca: the one that most clients chose)"
+    ),
+}
+_RUN_KINDS = {"parts": "personal parameters", "instead": "a model per client or cluster"}
 
 
 def choose_accuracy_metric(groups: list[Group]) -> str:
@@ -44,8 +53,8 @@ def are_tested_on_held_out_clients(runs: Sequence[FinishedRun]) -> bool:
 def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
     """Hide the test and validation metrics of personalized runs that are compared with others.
 
-    These metrics are means over the clients' models, so they are not comparable with those of a
-    global model. They are kept if all runs are personalized.
+    These metrics are not comparable with those of a global model; see `SCORE_MEANINGS`. They are
+    kept if all runs are personalized.
 
     Returns:
         All runs, with the hidden metrics set to None, and explanatory notes for the report.
@@ -53,11 +62,10 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     runs = [
         _fill_in_personalization_flags(run, runs) if is_unfinished(run) else run for run in runs
     ]
-    # A run with personalized models may also have a global model, which is comparable.
-    personal = [_has_personal_parameters(run) and "companion" not in run.summary for run in runs]
-    if len(runs) == 1 or not any(personal):
+    kinds = [*map(_classify_test_scores, runs)]
+    if len(runs) == 1 or not any(kinds):
         return runs, []
-    left_out = "" if all(personal) else " of runs with personal parameters are left out: they"
+    left_out = "" if all(kinds) else " are left out: they"
     metric = _choose_client_metric(runs)
     advice = (
         "by_client.md has each model's result on the held-out client"
@@ -65,8 +73,10 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
         else f"compare {metric}"
     )
     notes = [
-        f"test_* and validation_*{left_out} are means over the clients' models, each evaluated on"
-        f" the data of all clients; {advice}"
+        f"test_* and validation_* of runs with {_RUN_KINDS[kind]}{left_out} {meaning};"
+        f" the first such run is {runs[kinds.index(kind)].label}; {advice}"
+        for kind, meaning in SCORE_MEANINGS.items()
+        if kind in kinds
     ]
     lacking = [run.label for run in runs if not _has_logged(run, metric)]
     if lacking and not are_tested_on_held_out_clients(runs):
@@ -76,12 +86,35 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
         problem = f"no run has {metric}" if len(lacking) == len(runs) else some_lack
         notes.append(f"{problem}; evaluate.clients=true measures it")
     if left_out:
-        pairs = zip(runs, personal, strict=True)
-        runs = [
-            _hide_test_and_validation_metrics(run) if is_personal else run
-            for run, is_personal in pairs
-        ]
+        pairs = zip(runs, kinds, strict=True)
+        runs = [_hide_test_and_validation_metrics(run) if kind else run for run, kind in pairs]
     return runs, notes
+
+
+def is_hidden_metric(run: FinishedRun, metric: str) -> bool:
+    """Return whether `drop_incomparable_metrics` has hidden this metric of the run."""
+    return HIDDEN_METRICS in run.summary and _is_incomparable(metric, run.summary)
+
+
+def mask_incomparable_metrics(row: dict[str, Any], summary: dict[str, Any]) -> dict[str, Any]:
+    """Return a row of a run without a global model, with None for the incomparable metrics."""
+    return {key: None if _is_incomparable(key, summary) else value for key, value in row.items()}
+
+
+def _is_incomparable(metric: str, summary: dict[str, Any]) -> bool:
+    """Return whether a metric of a run without a global model is unfit for comparisons."""
+    if metric in ("train_loss", "train_objective"):
+        # With personal parameters, each client's model is scored on its own training examples.
+        return summary.get("own_models") == "instead"
+    return bool(GLOBAL_METRIC_PATTERN.fullmatch(metric))
+
+
+def _classify_test_scores(run: FinishedRun) -> str:
+    """Return the run's key of `SCORE_MEANINGS`, or "" if its scores are those of a global model."""
+    if (kind := run.summary.get("own_models", "")) in SCORE_MEANINGS:
+        return kind
+    # A companion by itself leaves the global model complete.
+    return "parts" if _has_personal_parameters(run) and "companion" not in run.summary else ""
 
 
 def _fill_in_personalization_flags(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
@@ -140,17 +173,7 @@ def _choose_client_metric(runs: Sequence[FinishedRun]) -> str:
 def _hide_test_and_validation_metrics(run: FinishedRun) -> FinishedRun:
     """Return a copy of a personalized run whose test and validation metrics are None."""
     rows: Sequence[dict[str, Any]] = [*run.history, run.summary]
-    # With `local_only`, the training loss also belongs to a model that no client uses.
-    training_keys = (
-        ("train_loss", "train_objective") if run.summary.get("own_models") == "instead" else ()
-    )
-    *history, summary = (
-        {
-            key: None if key in training_keys or GLOBAL_METRIC_PATTERN.fullmatch(key) else value
-            for key, value in row.items()
-        }
-        for row in rows
-    )
+    *history, summary = (mask_incomparable_metrics(row, run.summary) for row in rows)
     # Tuning may still use the validation metrics to choose among the runs of one method.
     summary[HIDDEN_METRICS] = {
         key: run.summary[key] for key in summary if key.startswith("validation_")

@@ -10,6 +10,7 @@ from fedlocal.report.analysis.by_client import (
     list_prediction_metrics,
     split_groups_by_test_client,
 )
+from fedlocal.report.analysis.comparable import is_hidden_metric
 from fedlocal.report.analysis.comparison_keys import find_per_method_keys, is_determined_by_keys
 from fedlocal.report.analysis.series import (
     AXES,
@@ -62,8 +63,7 @@ def draw_paper_figure(
         options: Width, panels and display names.
 
     Returns:
-        The text for the figure's caption, and a note on the lines that are left out, since they
-        have no finite value.
+        The text for the figure's caption, and notes on which lines are left out, and why.
 
     Raises:
         ValueError: No run has the metric, or an option does not fit.
@@ -77,10 +77,27 @@ def draw_paper_figure(
         needed = f"{metric} and {axis}" if axis in {one.key for one in OTHER_AXES} else metric
     caption = "; ".join(draw_panels(plot, path, options, for_paper=True))
     names = build_labels_from_settings([curve.settings for curve in plot.curves])
-    is_drawn = [any(map(isfinite, curve.series.mean)) for curve in plot.curves]
-    missing = "; ".join(name for name, shown in zip(names, is_drawn, strict=True) if not shown)
-    note = f"{path.name} leaves out the lines without a finite {needed}: {missing}"
-    return [f"for the caption of {path.name}: {caption}"] * bool(caption) + [note] * bool(missing)
+    missing = dict[str, list[str]]()
+    for name, curve in zip(names, plot.curves, strict=True):
+        if any(map(isfinite, curve.series.mean)):
+            continue
+        reason = (
+            f"without a global model, whose {metric} is not comparable"
+            if _is_hidden_curve(curve, groups, metric)
+            else f"without a finite {needed}"
+        )
+        missing.setdefault(reason, []).append(name)
+    notes = [
+        f"{path.name} leaves out the lines {reason}: {'; '.join(lines)}"
+        for reason, lines in missing.items()
+    ]
+    return [f"for the caption of {path.name}: {caption}"] * bool(caption) + notes
+
+
+def _is_hidden_curve(curve: Curve, groups: list[Group], metric: str) -> bool:
+    """Return whether the report hides the metric of the runs from which a curve is drawn."""
+    sources = (group for group in groups if curve.settings.items() <= group.settings.items())
+    return any(is_hidden_metric(run, metric) for group in sources for run in group.runs)
 
 
 def build_metric_plot(

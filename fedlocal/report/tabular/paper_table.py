@@ -332,6 +332,9 @@ def _list_table_notes(
     if table.is_bold.any(axis=None):
         labels = [*names.format_keys(keys.conditions).values()]
         conditions = " and ".join(filter(None, [", ".join(labels[:-1]), *labels[-1:]]))
+        if any(label.endswith("s") for label in labels):
+            # "Each" cannot precede a plural, such as "epochs".
+            conditions = f"value of {conditions}"
         within = f" for each {conditions}" if conditions else ""
         notes.append(f"Bold: the best {'mean' if repeats else 'value'}{within}.")
     notes += explain_daggers(table.texts)

@@ -2,12 +2,18 @@
 
 import json
 import subprocess
+from dataclasses import replace
 
 import pandas as pd
 import pytest
+import torch
+from torch import nn
 
+import fedlocal
+import strategies
 from fedlocal.report.analysis.comparable import choose_accuracy_metric, drop_incomparable_metrics
 from fedlocal.report.command import main as report
+from fedlocal.report.figures.sweep_plots import draw_paper_figure
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import group_runs
@@ -83,6 +89,81 @@ def test_runs_that_train_on_unequal_parts_of_the_same_clients(tmp_path, weights,
     notes = build_report(read_runs([tmp_path]), ReportOptions()).notes
     assert len(notes) == bool(says)
     assert all(note.startswith(says) and "evaluate.clients=true" in note for note in notes)
+
+
+class Alone(fedlocal.Method):
+    keeps_models = True
+
+    def broadcast(self, server, client_id):
+        return None
+
+
+MEAN = "means of the scores of the clients' models"
+AVERAGE = "the average of the clients' weights"
+CHOSEN = "the one that most clients chose"
+DITTO = strategies.ditto().companion
+
+
+@pytest.mark.parametrize(
+    ("method", "layer", "says"),
+    [
+        (strategies.local_only(period=3), nn.Identity, AVERAGE),
+        (replace(strategies.local_only(period=3), companion=DITTO), nn.Identity, AVERAGE),
+        (strategies.local_only(period=3), nn.BatchNorm1d, MEAN),
+        (strategies.fedproto(period=3), nn.Identity, MEAN),
+        (strategies.ifca(period=3), nn.Identity, CHOSEN),
+        (Alone(period=3), nn.Identity, MEAN),
+    ],
+)
+def test_the_note_says_what_the_test_loss_is(tmp_path, method, layer, says):
+    torch.manual_seed(0)
+    x = torch.randn(20, 2)
+    y = (x[:, 0] > 0).long()
+    model = nn.Sequential(nn.Linear(2, 3), layer(3), nn.Linear(3, 2))
+
+    def simulate(method):
+        data = [(x, 1 - y), (x, y), (x, y)]
+        return fedlocal.simulate(model, data, method, rounds=2, test=(x, y), device="cpu")
+
+    def score(weights):
+        return nn.functional.cross_entropy(torch.func.functional_call(model.eval(), weights, x), y)
+
+    result = simulate(method)
+    result.save(tmp_path / "0")
+    if getattr(method, "companion", None):
+        result = simulate(replace(method, companion=None))
+    own = [result.client_model(client).state_dict() for client in range(3)]
+    candidates = {
+        MEAN: sum(map(score, own)) / 3,
+        AVERAGE: score({key: sum(one[key] for one in own) / 3 for key in own[0]}),
+        CHOSEN: score(own[2]),
+    }
+    stored = pytest.approx(read_json(tmp_path / "0/summary.json")["test_loss"])
+    assert [text for text, loss in candidates.items() if float(loss) == stored] == [says]
+    run_folder(tmp_path / "1")
+    runs, notes = drop_incomparable_metrics(read_runs([tmp_path]))
+    assert says in notes[0] and (MEAN in notes[0]) == (says == MEAN)
+    assert runs[0].summary["test_loss"] is None
+
+
+@pytest.mark.extended
+def test_a_single_run_explains_its_test_scores(cli):
+    outcome = cli("strategy=local_only", "dataset=synthetic", "K=2", "H=1", "rounds=1")
+    (last,) = (line for line in outcome.out.splitlines() if " -> " in line)
+    assert AVERAGE in outcome.out and "client acc" in last and "  loss " not in last
+
+
+@pytest.mark.parametrize("axis", ["rounds", "H"])
+def test_a_figure_tells_hidden_lines_from_missing_ones(tmp_path, monkeypatch, axis):
+    monkeypatch.setattr("fedlocal.report.figures.sweep_plots.draw_panels", lambda *_, **__: [])
+    run_folder(tmp_path / "0", "K=1", "H=1")
+    run_folder(tmp_path / "1", "K=1", "H=2")
+    run_folder(tmp_path / "2", "K=2", "H=1", config=HEAD)
+    run_folder(tmp_path / "3", "K=3", "H=1", columns={"test_accuracy": (None,) * 3})
+    groups = build_report(read_runs([tmp_path]), ReportOptions()).groups
+    hidden, missing = draw_paper_figure(groups, tmp_path / "f.svg", "test_accuracy", axis)
+    assert "without a global model, whose test_accuracy is not comparable: K=2" in hidden
+    assert "without a finite test_accuracy: K=3" in missing
 
 
 MEASURED = clients(0.6, 0.9)
