@@ -94,6 +94,7 @@ if TYPE_CHECKING:
     from fedlocal.runs.results.retimed import replay
     from fedlocal.runtime import Distributed, Loop, Vmapped
     from fedlocal.slots.strategy import Strategy
+    from fedlocal.user_loop.synchronizer import Synchronizer, synchronize
     from fedlocal.utils.version import __version__
     from fedlocal.vectors.trees import Tree
 
@@ -173,6 +174,7 @@ __all__ = [
     "SignFlip",
     "Snapshot",
     "Strategy",
+    "Synchronizer",
     "TopKAccuracy",
     "Tree",
     "TreePrivacy",
@@ -190,6 +192,7 @@ __all__ = [
     "read_step_times",
     "replay",
     "simulate",
+    "synchronize",
 ]
 
 # The module that defines each name. It is imported on first use, because torch loads slowly.
@@ -268,6 +271,7 @@ HOMES = {
     "SignFlip": "rounds.attacks",
     "Snapshot": "runs.callbacks",
     "Strategy": "slots.strategy",
+    "Synchronizer": "user_loop.synchronizer",
     "TopKAccuracy": "objective.metrics",
     "Tree": "vectors.trees",
     "TreePrivacy": "rounds.privacy",
@@ -285,6 +289,7 @@ HOMES = {
     "read_step_times": "rounds.clock",
     "replay": "runs.results.retimed",
     "simulate": "api",
+    "synchronize": "user_loop.synchronizer",
 }
 
 # The name inside that module, where two modules use the same name for different things.

@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import OuterOptimiser, Period, Rate, Round
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner.base import Buffers
 from fedlocal.slots.inner.sgd import check_momentum, check_nesterov, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
@@ -48,7 +49,7 @@ class BlockState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class BlockMomentum(OuterOptimiser):
+class BlockMomentum(OuterOptimiser, Elementwise):
     """A server optimizer that applies block momentum to each round's mean update.
 
     Delta <- eta Delta + zeta (after - before), where before is the global model, and after is the

@@ -33,6 +33,7 @@ from fedlocal.slots import (
     Switches,
     Timing,
 )
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import OwnModels
@@ -53,7 +54,7 @@ class LastLocalUpdate(NamedTuple):
 
 
 @dataclass(frozen=True)
-class MeanOfStarts(OwnModels, ReadsSums, SendsStartModel):
+class MeanOfStarts(OwnModels, ReadsSums, SendsStartModel, Elementwise):
     """CoCoD-SGD's aggregation rule, which averages the models from which clients started a round.
 
     The averaging can therefore overlap with the local steps. Each client starts the next round from

@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import OuterOptimiser, Period, Rate, Round, Switches, Timing
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner.adamw import DecayedParameters
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import OwnModels
@@ -50,7 +51,7 @@ class EagerState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class EagerMean(OwnModels):
+class EagerMean(OwnModels, Elementwise):
     """An aggregation rule in which each client takes an outer step without waiting for the others.
 
     The optimizer `outer` steps along the mean of the client's current update and the other clients'

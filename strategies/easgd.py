@@ -27,6 +27,7 @@ from typing import ClassVar, NamedTuple
 from torch import Tensor
 
 from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round, Switches, Timing
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -57,7 +58,7 @@ class ElasticState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ElasticAveraging(Mixing):
+class ElasticAveraging(Mixing, Elementwise):
     """Elastic averaging, which pulls the clients' models and a center model toward each other.
 
     The models x^i of the K clients and the center z are updated simultaneously:

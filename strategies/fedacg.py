@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.correction import Proximal
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
@@ -41,7 +42,7 @@ class ServerMomentum(NamedTuple):
 
 
 @dataclass(frozen=True)
-class MeanAhead(WeightedMean, ReadsSums):
+class MeanAhead(WeightedMean, ReadsSums, Elementwise):
     """An aggregation rule that broadcasts the mean model plus a lookahead along its momentum.
 
     The cohort's models are averaged into theta. Clients start from theta + server_momentum m, where

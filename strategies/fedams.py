@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import OuterOptimiser, Period, Rate, Round
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
@@ -46,7 +47,7 @@ class Moments(NamedTuple):
 
 
 @dataclass(frozen=True)
-class AMSGrad(OuterOptimiser):
+class AMSGrad(OuterOptimiser, Elementwise):
     """The AMSGrad server optimizer, which scales its step by the largest second moment so far.
 
     With Adam's moments m and v of the mean update, the global model x becomes

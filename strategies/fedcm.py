@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Correction, Guarantee, Period, Rate, ReadsSums, Round, View
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.correction import with_decay
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
@@ -44,7 +45,7 @@ class ServerDirection(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ClientLevelMomentum(Correction, ReadsSums):
+class ClientLevelMomentum(Correction, ReadsSums, Elementwise):
     """A gradient correction that blends each gradient with the server's last update direction.
 
     A local step follows alpha g + (1 - alpha) Delta, where g is the gradient, and Delta is the

@@ -28,6 +28,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Correction, Guarantee, OuterOptimiser, Period, Rate, Round, View
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.period import period_of
 from fedlocal.slots.stability import (
@@ -66,7 +67,7 @@ class ServerState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class DynamicRegulariser(Correction):
+class DynamicRegulariser(Correction, Elementwise):
     """A gradient correction that adds FedDyn's linear and proximal terms to the client's loss.
 
     A local step follows g - g_k + alpha (x - start), where g is the gradient at the local model x,
@@ -104,7 +105,7 @@ class DynamicRegulariser(Correction):
 
 
 @dataclass(frozen=True)
-class CorrectedMean(OuterOptimiser, HasInstabilities):
+class CorrectedMean(OuterOptimiser, HasInstabilities, Elementwise):
     """FedDyn's server optimizer, which adds the accumulated past updates to the mean client model.
 
     The new global model is the mean of the participating clients' models plus a correction. The

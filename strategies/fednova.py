@@ -33,6 +33,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.correction.proximal import Proximal
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
@@ -44,7 +45,7 @@ from fedlocal.vectors.trees import Tree, is_absent
 
 
 @dataclass(frozen=True)
-class NormalisedMean(WeightedMean, ReadsSums):
+class NormalisedMean(WeightedMean, ReadsSums, Elementwise):
     """FedNova's aggregation rule, which normalizes each update by the client's local work.
 
     This keeps clients with more local steps from dominating. The result is the weighted mean of the
@@ -110,7 +111,7 @@ class NormalisedMean(WeightedMean, ReadsSums):
 
 
 @dataclass(frozen=True)
-class ConvexNormalizedMean(NormalisedMean, ReadsSums):
+class ConvexNormalizedMean(NormalisedMean, ReadsSums, Elementwise):
     """Flower's variant of FedNova, a convex combination of the clients' updates.
 
     Each client's weight is divided by its local work, and the results are scaled to sum to 1.

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import OuterOptimiser, Period, Rate, Round
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.outer import OuterSGD
@@ -56,7 +57,7 @@ class AdaptiveState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Adaptive(OuterOptimiser):
+class Adaptive(OuterOptimiser, Elementwise):
     """An adaptive server optimizer: Adam, Yogi or Adagrad, as `rule` selects.
 
     For the mean update D, m <- beta1 m + (1 - beta1) D, and the second moment v is updated by
@@ -122,7 +123,7 @@ class BiasCorrectedState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class BiasCorrectedAdaptive(Adaptive):
+class BiasCorrectedAdaptive(Adaptive, Elementwise):
     """Adam or Yogi whose step t is multiplied by sqrt(1 - beta2^t) / (1 - beta1^t), as in Keras."""
 
     def init(self, anchor: Tensor) -> Tree:

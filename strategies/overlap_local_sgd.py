@@ -32,6 +32,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Compressor, Period, Rate, Round, SendsStartModel, Switches, Timing
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import OwnModels
@@ -68,7 +69,7 @@ class AnchorState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class LateAnchor(OwnModels, SendsStartModel):
+class LateAnchor(OwnModels, SendsStartModel, Elementwise):
     """Delayed averaging that pulls each client toward a global model that is one round old.
 
     The model of client i becomes x_i <- (1 - alpha) x_i + alpha z. The global (anchor) model z

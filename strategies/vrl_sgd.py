@@ -43,6 +43,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Compressor, Correction, Guarantee, Rate, View
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.correction.damping import Damped, build_with_rate, register_variant_of
 from fedlocal.slots.inner import Buffers, sgd
@@ -67,7 +68,7 @@ class DriftState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class DriftCorrection(Correction):
+class DriftCorrection(Correction, Elementwise):
     """Subtract from each local gradient the client's estimated deviation from the mean gradient."""
 
     @property
@@ -103,7 +104,7 @@ class DriftCorrection(Correction):
 
 @register_variant_of(DriftCorrection)
 @dataclass(frozen=True)
-class _DampedDriftCorrection(Damped, DriftCorrection):
+class _DampedDriftCorrection(Damped, DriftCorrection, Elementwise):
     """VRL-SGD's correction with a factor on the update of the drift."""
 
     learns_from_broadcast: ClassVar[bool] = True

@@ -22,6 +22,7 @@ from fedlocal.rounds.extensions.tokens import TrainedTokens
 from fedlocal.rounds.population import InProcessPopulation
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.region_rows import can_deduplicate_region_models
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.runtime_interface import GroupRunner
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import list_components_needing_each_update
@@ -62,7 +63,7 @@ def find_streaming_runner_class(sim: Simulation) -> type[GroupRunner] | None:
     return find_method_owner_with_mixin(sim.runner, "run", GroupRunner) if is_in_process else None
 
 
-def list_individual_update_readers(sim: Simulation) -> list[str]:
+def list_individual_update_readers(sim: RoundSetup) -> list[str]:
     """Name the strategy components and extensions that need individual client updates.
 
     If there are none, a round can save memory by keeping only a running sum of the updates.
@@ -82,7 +83,7 @@ def list_old_state_readers(sim: Simulation) -> list[str]:
     return [describe_extension(sim, each) for each in sim.extensions if type(each) not in harmless]
 
 
-def list_client_state_readers(sim: Simulation) -> list[str]:
+def list_client_state_readers(sim: RoundSetup) -> list[str]:
     """Name the extensions that may read the states of all clients in any round.
 
     If there are any, the ranks of a distributed run must exchange their clients' states.
@@ -121,7 +122,7 @@ def _reads_individual_updates(extension: Extension) -> bool:
     return type(extension) not in (*STREAMABLE_EXTENSIONS, MinimumUpdateCheck)
 
 
-def describe_extension(sim: Simulation, extension: Extension) -> str:
+def describe_extension(sim: RoundSetup, extension: Extension) -> str:
     """Name an extension for a message: by its setting, such as "guard=skip", or by its class."""
     if type(extension) is SkipBadUpdates:
         return f"guard={extension.options.mode}"

@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.start_models import build_start_models
@@ -32,7 +33,7 @@ class _LazyRound(Round):
 
 
 def build_round_info(
-    sim: Simulation,
+    sim: RoundSetup,
     state: RunState,
     plan: RoundPlan,
     members: IntArray,
@@ -91,7 +92,7 @@ def build_round_info(
 
 
 def _compute_aggregation_weights(
-    sim: Simulation, plan: RoundPlan, members: IntArray, steps: Tensor
+    sim: RoundSetup, plan: RoundPlan, members: IntArray, steps: Tensor
 ) -> tuple[Tensor, float]:
     """Return the weights [S] of the clients `members`, and a factor for their aggregated update.
 
@@ -107,7 +108,7 @@ def _compute_aggregation_weights(
     return factors / factors.sum(), float(plan.factors.sum())
 
 
-def _compute_cohort_fraction(sim: Simulation, members: IntArray) -> float:
+def _compute_cohort_fraction(sim: RoundSetup, members: IntArray) -> float:
     """Return the fraction of all clients that the clients `members` make up.
 
     If the strategy's gradient correction weights clients by their examples, return their fraction
@@ -118,7 +119,7 @@ def _compute_cohort_fraction(sim: Simulation, members: IntArray) -> float:
     return len(members) / len(sim.clients)
 
 
-def reweight_by_target_counts(sim: Simulation, info: Round, uploads: Upload) -> Round:
+def reweight_by_target_counts(sim: RoundSetup, info: Round, uploads: Upload) -> Round:
     """Return `info` with each client's weight scaled by its number of targets, and renormalized.
 
     Targets are the labels or tokens behind an uploaded gradient, so the gradients are averaged as
@@ -127,12 +128,13 @@ def reweight_by_target_counts(sim: Simulation, info: Round, uploads: Upload) -> 
     """
     if is_absent(uploads.targets):
         return info
+    assert isinstance(sim, Simulation), "only its clients send gradients"
     shares = info.weights * uploads.targets
     weights = torch.where(shares.sum() > 0, shares / shares.sum(), info.weights)
     return info._replace(weights=weights, scale=1.0, clip_norm=sim.objective.clip_norm)
 
 
-def compute_mean_lr(sim: Simulation, plan: RoundPlan) -> float:
+def compute_mean_lr(sim: RoundSetup, plan: RoundPlan) -> float:
     """Return the clients' learning rate, averaged over the local steps of the planned round.
 
     Initial steps that train only personal parameters are left out.
@@ -145,6 +147,6 @@ def average_learning_rates(rates: FloatArray) -> float:
     return float(rates[0]) if (rates == rates[0]).all() else fsum(rates) / len(rates)
 
 
-def get_round_staleness(sim: Simulation) -> int:
+def get_round_staleness(sim: RoundSetup) -> int:
     """Return the staleness of a synchronous round: 1 with overlapped communication, else 0."""
     return int(sim.strategy.timing is Timing.OVERLAPPED)

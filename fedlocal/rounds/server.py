@@ -14,8 +14,8 @@ from fedlocal.rounds.round_info import (
     build_round_info,
     reweight_by_target_counts,
 )
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Compressor, Round, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, RunsOnClients, TracksDirection
 from fedlocal.slots.correction.mean_drift import MeanDriftState, encode_without_mean_drift
@@ -59,7 +59,7 @@ class LateUpdates(NamedTuple):
 
 
 def build_received_updates(
-    sim: Simulation, state: RunState, plan: RoundPlan, answers: Answers
+    sim: RoundSetup, state: RunState, plan: RoundPlan, answers: Answers
 ) -> ReceivedUpdates | None:
     """Bundle the clients' uploads with the weights, steps and learning rates needed to aggregate.
 

@@ -5,14 +5,14 @@ from typing import cast
 import numpy as np
 from torch import Tensor
 
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import select_global_models
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
 
 
 def build_start_models(
-    sim: Simulation,
+    sim: RoundSetup,
     global_models: Tensor,
     model_indices: Tensor,
     members: IntArray,

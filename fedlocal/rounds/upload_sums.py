@@ -15,9 +15,9 @@ from fedlocal.rounds.messages.summed import SummedMessages, has_finite_auxiliary
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.previous_sums import PreviousSums
 from fedlocal.rounds.round_info import build_round_info, reweight_by_target_counts
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import argsort_by_most_steps
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import get_clipping_norm, list_sum_weights
 from fedlocal.slots import Round
 from fedlocal.slots.compress.base import Dense
@@ -42,7 +42,7 @@ class UploadSums:
 
     def __init__(
         self,
-        sim: Simulation,
+        sim: RoundSetup,
         state: RunState,
         plan: RoundPlan,
         members: IntArray,

@@ -260,3 +260,19 @@ class IgnoresSeconds(ABC):  # noqa: B024 - a marker
     A finished run's times can then be recomputed for other client or network speeds. The marker
     counts only if the class that defines the sampler's `observe` lists it as a direct base.
     """
+
+
+class Elementwise(ABC):  # noqa: B024 - a marker
+    """Marks a component that treats each coordinate alike, and independently of the others.
+
+    It then gives the same result on slices of a model, such as shards. The marker counts only for
+    a class that lists it as a direct base, and only if the components inside it are marked too.
+    """
+
+
+class MatchesTorchOptimizer(ABC):  # noqa: B024 - a marker
+    """Marks a client optimizer whose steps torch's SGD, Adam or AdamW can take.
+
+    A user's own optimizer may then replace it. The marker counts only for a class that lists it as
+    a direct base.
+    """

@@ -6,6 +6,7 @@ import re
 import sys
 import warnings
 from copy import deepcopy
+from datetime import timedelta
 from importlib.metadata import distribution
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,7 +15,9 @@ from unittest.mock import patch
 import flwr
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 
 from fedlocal.data.loaders.seeded_call import capture_global_seed_calls
 from fedlocal.flower import flower_internals
@@ -28,6 +31,7 @@ from fedlocal.runtime.tracing.flop_count import count_flops
 from fedlocal.runtime.tracing.recorder import record_graph
 from fedlocal.utils import torch_private
 from fedlocal.vectors.global_rng import use_global_seed
+from tests.support.user_loop import single_rank
 
 FLOWER = Path(flwr.__file__).parent
 
@@ -199,7 +203,6 @@ def attempts():
 
 
 def meeting():
-    from datetime import timedelta
 
     import torch.distributed as dist
 
@@ -515,7 +518,25 @@ def check_loader_methods():
         assert [*override.parameters] == [*original.parameters]
 
 
+def check_ddp_group():
+    with single_rank():
+        wrapper = nn.parallel.DistributedDataParallel(nn.Linear(1, 1))
+        group = dist.new_group()
+        torch_private.replace_ddp_process_group(wrapper, group)
+        assert wrapper.process_group is group
+        assert not torch_private.has_communication_hook(wrapper)
+        wrapper.register_comm_hook(None, noop_hook)
+        assert torch_private.has_communication_hook(wrapper)
+
+
+def check_group_timeout():
+    with single_rank():
+        assert torch_private.get_process_group_timeout(dist.group.WORLD).seconds == 77
+
+
 CHECKS = {
+    "DistributedDataParallel._update_process_group": check_ddp_group,
+    "ProcessGroup._get_backend": check_group_timeout,
     "torch.autocast_increment_nesting": check_autocast_nesting,
     "Optimizer.step.hooked": check_hooked_step,
     "torch.utils.weak.WeakIdKeyDictionary": check_weak_dictionary,

@@ -27,7 +27,7 @@ ROOMS = (
     {"objective"},
     {"models"},
     {"rounds"},
-    {"methods"},
+    {"methods", "user_loop"},
     {"runtime"},
     {"runs"},
     {"api"},

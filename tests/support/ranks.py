@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 IMPORTED = [
     *("tests.conftest", "fedlocal.cli.main", "fedlocal.cli.processes", "matplotlib.figure"),
     *("tests.runtime.test_ranks", "tests.runtime.test_rank_commands"),
-    *("tests.runtime.test_rank_exchanges", "torch._dynamo"),
+    *("tests.runtime.test_rank_exchanges", "torch._dynamo", "tests.support.user_loop"),
 ]
 
 

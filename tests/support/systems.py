@@ -32,7 +32,12 @@ NOT_ON_WINDOWS = {
         f"{_PRIVATE_API}[`ray_bootstrap_config.yaml`",
         "tests/flower/test_isolation.py",
     ),
-    "torch has no HashStore": (f"{_PRIVATE_API}[`torch.distributed.rendezvous`",),
+    "torch has no HashStore": (
+        "tests/user_loop/",
+        f"{_PRIVATE_API}[`torch.distributed.rendezvous`",
+        f"{_PRIVATE_API}[`DistributedDataParallel._update_process_group`",
+        f"{_PRIVATE_API}[`ProcessGroup._get_backend`",
+    ),
     "there is no SIGKILL": (
         "tests/flower/client/test_worker.py",
         "tests/flower/test_process_groups.py",

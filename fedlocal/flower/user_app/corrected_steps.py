@@ -10,11 +10,9 @@ from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
     register_optimizer_step_pre_hook,
 )
-from torch.utils.hooks import RemovableHandle
 
 from fedlocal.flower.user_app.strategy_checks import (
     check_optimizer_suits_strategy,
-    needs_guarantee,
     reject_extra_gradient,
 )
 from fedlocal.rounds.run_state import RoundStart
@@ -22,6 +20,8 @@ from fedlocal.slots import Guarantee, View
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.correction.proximal import Proximal
 from fedlocal.slots.strategy import Strategy
+from fedlocal.user_loop.requirements import needs_guarantee
+from fedlocal.user_loop.step_hook import StepHook, advance_momentum, get_dense_gradient
 from fedlocal.utils.torch_private import has_step_post_hooks
 from fedlocal.vectors.trees import ParamSpec, Tree, tree_map
 
@@ -58,20 +58,13 @@ class StepSizeLog:
         """Record an optimizer's next step, with its current learning rate and momentum."""
         group = optimizer.param_groups[0]
         lr = float(group["lr"])
-        momentum = float(group.get("momentum", 0.0))
         # Without and with the proximal term.
         grads = [1.0, 1.0 - self._mu * self.proximal_step_sum]
-        velocities = grads
-        if momentum and self.has_stepped(optimizer):
-            previous = self._velocities[id(optimizer)][1]
-            grad_weight = 1 - group.get("dampening", 0.0)
-            velocities = [
-                momentum * v + grad_weight * g for v, g in zip(previous, grads, strict=True)
-            ]
-        self._velocities[id(optimizer)] = optimizer, velocities
-        directions = velocities
-        if group.get("nesterov"):
-            directions = [g + momentum * v for v, g in zip(velocities, grads, strict=True)]
+        previous = self._velocities[id(optimizer)][1] if self.has_stepped(optimizer) else [None] * 2
+        velocities, directions = zip(
+            *map(advance_momentum, [group] * 2, previous, grads), strict=True
+        )
+        self._velocities[id(optimizer)] = optimizer, [*velocities]
         self.learning_rates.append(lr)
         self.effective_step_sizes.append(lr * directions[0])
         self.proximal_step_sum += lr * directions[1]
@@ -114,19 +107,17 @@ class GradientCorrectionHooks:
         self._needs_linear_steps = needs_guarantee(strategy, Guarantee.LINEAR_STEPS)
         # If several optimizers share the model, the one with this parameter counts the steps.
         self._counting_param_name = ""
-        # Parameters and the user's gradients, while a step takes the corrected ones.
-        self._user_gradients: list[tuple[Tensor, Tensor | None]] = []
         # Parameters after the last step; None while one is taken.
         self._params_after_step: Tensor | None = self.flatten_params(dict(model.named_parameters()))
+        self._step_hook = StepHook(self._correct_gradients)
         self._global_hooks = [
             register_optimizer_step_pre_hook(self._put_hook_last),
             register_optimizer_step_post_hook(self._after_step),
         ]
-        self._optimizer_hooks: dict[int, RemovableHandle] = {}
 
     def remove_hooks(self) -> None:
         """Remove this round's hooks from all optimizers."""
-        for hook in (*self._global_hooks, *self._optimizer_hooks.values()):
+        for hook in (*self._global_hooks, self._step_hook):
             hook.remove()
 
     def get_final_params(self) -> Tensor:
@@ -163,21 +154,10 @@ class GradientCorrectionHooks:
     def _put_hook_last(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        """Register `_before_step` as the optimizer's last pre-step hook, after the user's hooks."""
-        if id(optimizer) in self._optimizer_hooks:
-            self._optimizer_hooks[id(optimizer)].remove()
-        self._optimizer_hooks[id(optimizer)] = optimizer.register_step_pre_hook(self._before_step)
-
-    def _before_step(
-        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        """Correct the model's gradients before an optimizer step.
-
-        If the step has a closure, return new (args, kwargs) whose closure applies the correction.
-        """
-        params, optimized_names = self._find_optimized_params(optimizer)
+        """Hook an optimizer of the model, after the user's hooks."""
+        _, optimized_names = self._find_optimized_params(optimizer)
         if not optimized_names:
-            return None
+            return
         if self._needs_linear_steps and len(optimized_names) < len(self._spec.names):
             raise ValueError(
                 f"{self._strategy.correction} needs one optimizer for the whole model, and this"
@@ -185,18 +165,7 @@ class GradientCorrectionHooks:
                 f" {len(self._spec.names)} trained tensors;"
                 " freeze others with requires_grad_(False) before local_round"
             )
-        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
-        if closure is None:
-            self._correct_gradients(optimizer, params, optimized_names)
-            return None
-
-        def corrected() -> Any:
-            # The gradients are computed within the step, as Lightning does it.
-            loss = closure()
-            self._correct_gradients(optimizer, params, optimized_names)
-            return loss
-
-        return args[:1], {**kwargs, "closure": corrected}
+        self._step_hook.attach_last(optimizer)
 
     def _find_optimized_params(self, optimizer: Optimizer) -> tuple[dict[str, Tensor], set[str]]:
         """Return all parameters by name, and the names of the trainable ones in this optimizer."""
@@ -204,14 +173,9 @@ class GradientCorrectionHooks:
         named = self._get_named_params()
         return named, {name for name in self._spec.names if id(named[name]) in param_ids}
 
-    def _correct_gradients(
-        self, optimizer: Optimizer, params: dict[str, Tensor], optimized_names: set[str]
-    ) -> None:
+    def _correct_gradients(self, optimizer: Optimizer) -> None:
         """Count the next step, and replace the optimizer's gradients with the corrected ones."""
-        # A GradScaler skips a step if gradients are infinite, within the step of some optimizers.
-        infinite = getattr(optimizer, "found_inf", None)
-        if infinite is not None and float(infinite):
-            return
+        params, optimized_names = self._find_optimized_params(optimizer)
         check_optimizer_suits_strategy(
             self._strategy, optimizer, not self.step_log.has_stepped(optimizer)
         )
@@ -237,7 +201,7 @@ class GradientCorrectionHooks:
                 f"{self._strategy.correction} needs gradients that are not scaled; call"
                 " scaler.unscale_(optimizer) before scaler.step(optimizer)"
             )
-        grads = {name: _get_dense_gradient(name, params[name]) for name in self._spec.names}
+        grads = {name: _get_gradient_or_zeros(name, params[name]) for name in self._spec.names}
         start, control = tree_map(lambda t: t.to(x.device), (self._start, self._control))
         view = View(start.start, control, reject_extra_gradient)
         grad = self._spec.flat(grads, x)
@@ -247,8 +211,7 @@ class GradientCorrectionHooks:
             if name not in optimized_names:
                 continue
             if params[name].grad is not None and params[name].requires_grad:
-                self._user_gradients.append((params[name], params[name].grad))
-                params[name].grad = new_grad.to(params[name].dtype)
+                self._step_hook.replace_gradient(params[name], new_grad.to(params[name].dtype))
             elif bool(new_grad.any()):
                 # The loop does not update this parameter, so only the correction would move it.
                 raise ValueError(
@@ -261,10 +224,7 @@ class GradientCorrectionHooks:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         """Restore the user's uncorrected gradients, which another step may use."""
-        user_gradients = self._user_gradients
-        self._user_gradients = []
-        for parameter, grad in user_gradients:
-            parameter.grad = grad
+        self._step_hook.restore_gradients()
         if self._params_after_step is None:
             self._params_after_step = self.flatten_params(self._get_named_params())
 
@@ -288,14 +248,7 @@ class GradientCorrectionHooks:
             )
 
 
-def _get_dense_gradient(name: str, parameter: Tensor) -> Tensor:
+def _get_gradient_or_zeros(name: str, parameter: Tensor) -> Tensor:
     """Return a parameter's gradient, or zeros if it has none; raise ValueError if it is sparse."""
-    grad = parameter.grad
-    if grad is None:
-        return torch.zeros_like(parameter)
-    if grad.is_sparse:
-        raise ValueError(
-            f"the gradient of {name} is sparse, and a gradient correction is dense; create the"
-            " layer with sparse=False"
-        )
-    return grad
+    grad = get_dense_gradient(name, parameter)
+    return torch.zeros_like(parameter) if grad is None else grad

@@ -7,87 +7,39 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer
 
-from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradient
-from fedlocal.slots import Guarantee, Timing
+from fedlocal.slots import Guarantee
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
-from fedlocal.slots.correction.after_step import has_post_step_correction
 from fedlocal.slots.correction.example_weights import is_example_weighted
 from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
-from fedlocal.slots.mixing.batch_weights import is_weighted_by_batch_size
 from fedlocal.slots.mixing.per_client_controls import has_per_client_control
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
+from fedlocal.user_loop.requirements import (
+    SECOND_GRADIENT,
+    check_runs_in_user_loop,
+    describe_nonlinear_steps,
+)
 from fedlocal.vectors.trees import is_absent, is_present, leaves
 
 # Stands for the optimizer of the user's loop before its first step.
 PLACEHOLDER_OPTIMIZER = SGD(1.0, "reset")
+_CLIENT_APP = "fedlocal's ClientApp (fedlocal.flower.client_app)"
+_SERVER_APP = "fedlocal's ServerApp (fedlocal.flower.server_app)"
 
 
 def check_supports_user_loop(strategy: Strategy) -> None:
     """Raise ValueError if a strategy does not support a user's training loop."""
-    if not isinstance(strategy, Strategy):
-        raise ValueError(
-            f"the method must be what a function of `strategies` returns, got {strategy!r}; write"
-            " strategies.vrl_sgd() after import strategies"
-        )
+    check_runs_in_user_loop(strategy, on_client=_CLIENT_APP, on_server=_SERVER_APP)
     correction = strategy.correction
-    hooks = Hooks(strategy)
-    if strategy.companion is not None:
-        raise ValueError(
-            f"{strategy.companion} trains or evaluates a personalized model on each client, which"
-            " your training loop does not support; use fedlocal's ClientApp"
-            " (fedlocal.flower.client_app)"
-        )
-    if hooks.reads_losses or hooks.clients_choose:
-        raise ValueError(
-            f"{strategy.mixing} needs the loss over all examples of a client; use fedlocal's"
-            " ClientApp (fedlocal.flower.client_app)"
-        )
-    if is_weighted_by_batch_size(strategy.mixing):
-        raise ValueError(
-            "weights=batch_size needs the batch sizes, which your loop does not report; use"
-            " weights=examples, or fedlocal's ClientApp (fedlocal.flower.client_app)"
-        )
-    if hooks.delay:
-        raise ValueError(
-            f"with delay={hooks.delay} clients send before their last step, and fedlocal cannot"
-            " tell which step of your loop is the last; use delay=0, or fedlocal's ClientApp"
-            " (fedlocal.flower.client_app)"
-        )
     if isinstance(strategy.uplink, Shifted) or isinstance(strategy.downlink, Shifted):
         raise ValueError(
             "shifted compression needs the same learning rates on the server and the clients, and"
             " your loop sets its own learning rate; use fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
-        )
-    if strategy.sends_gradients:
-        raise ValueError(
-            f"with {strategy.mixing} clients send gradients, and your loop takes steps; use"
-            " fedlocal's ClientApp (fedlocal.flower.client_app)"
-        )
-    if hooks.exchanges is not None:
-        raise ValueError(
-            f"with {strategy.mixing} clients exchange features in place of their models, which your"
-            " loop does not collect; use fedlocal's ClientApp (fedlocal.flower.client_app)"
-        )
-    if hooks.learns_from is not None:
-        raise ValueError(
-            f"with {strategy.mixing} the server trains on server-side examples, which your app does"
-            " not provide; use fedlocal's ServerApp (fedlocal.flower.server_app)"
-        )
-    if correction.reads_all_data or correction.needs_gradient_exchange:
-        raise ValueError(
-            f"{correction} needs gradients over all examples of a client; use fedlocal's ClientApp"
-            " (fedlocal.flower.client_app)"
-        )
-    if has_post_step_correction(correction):
-        raise ValueError(
-            f"{correction} moves the model after each step, and in your loop fedlocal corrects only"
-            " gradients; use form='paper', or fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
     if is_example_weighted(correction):
         raise ValueError(
@@ -95,21 +47,11 @@ def check_supports_user_loop(strategy: Strategy) -> None:
             " app does not know; use weights='uniform', or fedlocal's ServerApp"
             " (fedlocal.flower.server_app)"
         )
-    has_sampling_state = next(leaves(hooks.init_sampling(1)), None) is not None
-    for part, has_state in (
-        (correction, hooks.updates_state),
-        (strategy.sampling, has_sampling_state),
-    ):
-        if has_state:
-            raise ValueError(
-                f"{part} learns from earlier steps or rounds, and your own app does not report"
-                " them; use fedlocal's ServerApp and ClientApp (fedlocal.flower.server_app,"
-                " .client_app)"
-            )
-    if strategy.timing is Timing.ASYNCHRONOUS or strategy.mixing.polls:
+    if next(leaves(Hooks(strategy).init_sampling(1)), None) is not None:
         raise ValueError(
-            f"{strategy.mixing} does not have the synchronous rounds that a Flower strategy runs;"
-            " use the `fedlocal` command"
+            f"{strategy.sampling} learns from earlier steps or rounds, and your own app does not"
+            " report them; use fedlocal's ServerApp and ClientApp (fedlocal.flower.server_app,"
+            " .client_app)"
         )
     if not find_custom_components(correction) and not find_custom_components(strategy.mixing):
         # Built-in components take a vector of any length, so they are refused before any round.
@@ -165,14 +107,6 @@ def can_send_state_dict(strategy: Strategy, flat_parameters: Tensor) -> bool:
     return type(strategy.uplink) is Identity and is_absent(strategy.mixing.memory(flat_parameters))
 
 
-def needs_guarantee(strategy: Strategy, guarantee: Guarantee) -> bool:
-    """Return whether any component of the strategy lists `guarantee` among its requirements.
-
-    A guarantee is an assumption about training, such as that all clients take equally many steps.
-    """
-    return any(guarantee in part.requires for _, part in strategy.components())
-
-
 def check_optimizer_suits_strategy(
     strategy: Strategy, optimizer: Optimizer, is_first_step: bool
 ) -> None:
@@ -186,7 +120,6 @@ def check_optimizer_suits_strategy(
         optimizer: Optimizer of the user's loop, with its present settings.
         is_first_step: Whether the optimizer has taken no step in this round.
     """
-    reason = ""
     groups = optimizer.param_groups
     if is_first_step and groups[0].get("momentum") and optimizer.state:
         needed = (Guarantee.FRESH_BUFFERS, Guarantee.EQUAL_BUFFERS, Guarantee.LINEAR_STEPS)
@@ -195,14 +128,7 @@ def check_optimizer_suits_strategy(
         )
     else:
         needed = (Guarantee.LINEAR_STEPS,)
-        keys = ("momentum", "dampening", "nesterov", "maximize")
-        settings = {(float(g["lr"]), *(g.get(key) for key in keys)) for g in groups}
-        if type(optimizer) is not torch.optim.SGD:
-            reason = f"{type(optimizer).__name__} does not take plain SGD steps"
-        elif len(settings) > 1:
-            reason = "this SGD has several learning rates"
-        elif groups[0]["maximize"]:
-            reason = "this SGD has maximize=True"
+        reason = describe_nonlinear_steps(optimizer)
     if not reason:
         return
     for _, part in strategy.components():
@@ -214,23 +140,9 @@ def check_optimizer_suits_strategy(
             )
 
 
-def _reject_gradient_call(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
-    """Raise NotImplementedError; a placeholder for the strategy's gradient function.
-
-    It should never be called, because the user's training loop computes all gradients.
-    """
-    raise NotImplementedError("gradients are computed by the user's loop")
-
-
-NO_GRADIENTS = Gradients(_reject_gradient_call, _reject_gradient_call)
-
-
 def reject_extra_gradient(point: Tensor) -> Tensor:
     """Raise ValueError when a strategy asks for the gradient at other parameters, `point`.
 
     A user's training loop computes gradients only at the model's current parameters.
     """
-    raise ValueError(
-        "this method needs the gradient at a second point in every step, which your training loop"
-        " does not compute; use fedlocal's ClientApp (fedlocal.flower.client_app)"
-    )
+    raise ValueError(f"{SECOND_GRADIENT}; use {_CLIENT_APP}")

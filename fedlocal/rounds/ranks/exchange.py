@@ -10,7 +10,7 @@ from fedlocal.rounds.memory_needs import (
     list_individual_update_readers,
 )
 from fedlocal.rounds.ranks.message_sizes import measure_rank_message_size
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import SendsStartModel
 from fedlocal.utils.opt_in import find_method_owner_with_mixin
@@ -32,7 +32,7 @@ class Exchange(NamedTuple):
     overlaps: bool
 
 
-def choose_rank_exchange(sim: Simulation, keeps_updates_on_device: bool = False) -> Exchange:
+def choose_rank_exchange(sim: RoundSetup, keeps_updates_on_device: bool = False) -> Exchange:
     """Choose whether distributed ranks exchange summed updates, single updates or client states.
 
     The result also says whether the transfer overlaps with the local steps. The choice does not
@@ -47,7 +47,7 @@ def choose_rank_exchange(sim: Simulation, keeps_updates_on_device: bool = False)
     return Exchange("messages" if sends_messages else "sums", overlaps)
 
 
-def _is_all_gather_cheaper(sim: Simulation) -> bool:
+def _is_all_gather_cheaper(sim: RoundSetup) -> bool:
     """Return whether all-gathering compressed updates is cheaper than all-reducing their dense sum.
 
     It compares the bytes that the ranks of a distributed run would send in one round.
@@ -62,12 +62,12 @@ def _is_all_gather_cheaper(sim: Simulation) -> bool:
     return members * size.longest < copies * count_summed_update_bytes(sim)
 
 
-def count_summed_update_bytes(sim: Simulation) -> int:
+def count_summed_update_bytes(sim: RoundSetup) -> int:
     """Return the size in bytes of a sum of updates, which has at least 32 bits per entry."""
     return len(sim.start) * max(4, sim.start.element_size())
 
 
-def find_overlap_obstacle(sim: Simulation) -> str:
+def find_overlap_obstacle(sim: RoundSetup) -> str:
     """Return why ranks cannot exchange client messages during the local steps; "" if they can.
 
     Overlapping communication with training needs messages that are final before the steps begin.

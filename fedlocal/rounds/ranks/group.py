@@ -78,6 +78,7 @@ class Ranks:
         keeps_updates_on_device: Whether NCCL connects the ranks within one host. Packing a message
             on the CPU then takes longer than sending a dense vector.
         agreement: The check that must pass before this view waits for a gather or a sum.
+        cpu_group: The same ranks' process group for CPU tensors; None for the default group.
     """
 
     rank: int
@@ -86,6 +87,7 @@ class Ranks:
     group: Any = None
     keeps_updates_on_device: bool = False
     agreement: AgreementCheck | None = None
+    cpu_group: Any = None
 
     def start_agreement_check(self, models: Tensor, clients: IntArray) -> "Ranks":
         """Start to compare the ranks' models and cohorts; return the view for their round."""
@@ -203,22 +205,23 @@ class Ranks:
         tensors = [t.cpu().contiguous() for t in tensors]
         if source == target:
             return tensors
+        group = self.cpu_group
         shapes_and_dtypes: list[Any] = [[(t.shape, t.dtype) for t in tensors]]
         if target is None:
-            dist.broadcast_object_list(shapes_and_dtypes, source)
+            dist.broadcast_object_list(shapes_and_dtypes, group=group, group_src=source)
         elif self.rank == source:
-            dist.send_object_list(shapes_and_dtypes, target)
+            dist.send_object_list(shapes_and_dtypes, group=group, group_dst=target)
         else:
-            dist.recv_object_list(shapes_and_dtypes, source)
+            dist.recv_object_list(shapes_and_dtypes, group=group, group_src=source)
         if self.rank != source:
             tensors = [torch.empty(shape, dtype=dtype) for shape, dtype in shapes_and_dtypes[0]]
         for data in (t.view(-1).view(torch.uint8) for t in tensors if t.numel()):
             if target is None:
-                dist.broadcast(data, source)
+                dist.broadcast(data, group=group, group_src=source)
             elif self.rank == source:
-                dist.send(data, target)
+                dist.send(data, group=group, group_dst=target)
             else:
-                dist.recv(data, source)
+                dist.recv(data, group=group, group_src=source)
             SENT_BYTES.add(len(data) * (self.size - 1 if target is None else 1))
         return tensors
 
@@ -227,7 +230,7 @@ class Ranks:
         return 0 if self.agreement is None else self.agreement.tag
 
     def _start_gathering_numbers(self, numbers: Sequence[int]) -> Callable[[], list[list[int]]]:
-        return self._confirm_before(start_gathering_numbers(numbers, self._tag))
+        return self._confirm_before(start_gathering_numbers(numbers, self._tag, self.cpu_group))
 
     def _prepare_payload(self, tensor: Tensor) -> Tensor:
         """Return the tensor on the exchange device, once it is safe to send it."""

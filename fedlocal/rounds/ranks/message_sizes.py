@@ -14,7 +14,7 @@ from fedlocal.rounds.messages.packing import (
     pack_stacked_messages,
     unpack_stacked_messages,
 )
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.slots.custom import find_custom_components
 from fedlocal.vectors.trees import Tree, expand, leaves, tree_map
 
@@ -38,7 +38,7 @@ class MessageSize(NamedTuple):
     fits_layout: bool = True
 
 
-def measure_rank_message_size(sim: Simulation) -> MessageSize:
+def measure_rank_message_size(sim: RoundSetup) -> MessageSize:
     """Measure the bytes in which distributed ranks send one client's compressed update.
 
     This also decides whether updates are bit-packed: only if that shortens them and keeps their
@@ -57,7 +57,7 @@ def measure_rank_message_size(sim: Simulation) -> MessageSize:
 
 
 def try_pack_losslessly(
-    sim: Simulation, messages: Tree, num_clients: int
+    sim: RoundSetup, messages: Tree, num_clients: int
 ) -> tuple[bytes, Tree] | None:
     """Bit-pack the clients' compressed updates, and verify that no value is changed.
 
@@ -78,14 +78,14 @@ def try_pack_losslessly(
     return None
 
 
-def unpack_messages(sim: Simulation, data: memoryview, count: int) -> Tree:
+def unpack_messages(sim: RoundSetup, data: memoryview, count: int) -> Tree:
     """Unpack the bit-packed compressed updates of `count` clients into CPU tensors [count, ...]."""
     sample, _ = sim.messages.upload.sample
     layout, _ = sim.messages.upload.layout
     return unpack_stacked_messages(data, layout, sample, sim.start.dtype, count)
 
 
-def _passes_bit_packing_test(sim: Simulation) -> bool:
+def _passes_bit_packing_test(sim: RoundSetup) -> bool:
     """Return False if bit packing fails on, or alters, a compressed test update; else True.
 
     This tests the bit widths that a user's compressor declares. If the compressor cannot encode
@@ -99,7 +99,7 @@ def _passes_bit_packing_test(sim: Simulation) -> bool:
     return try_pack_losslessly(sim, message, 1) is not None
 
 
-def _compress_test_update(sim: Simulation) -> Tree:
+def _compress_test_update(sim: RoundSetup) -> Tree:
     """Compress a fixed synthetic update with the run's uplink compressor, to test bit packing.
 
     The update has both signs and many magnitudes. The result is a batch of one message, [1, ...].

@@ -15,8 +15,8 @@ from fedlocal.rounds.ranks.message_sizes import (
     try_pack_losslessly,
     unpack_messages,
 )
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.runtime_interface import argsort_by_most_steps
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.running_sums import count_rows_per_block
 from fedlocal.vectors.stacking import RowReorderBuffer, StackBuilder
@@ -60,7 +60,7 @@ class PackedOutbox:
     """
 
     def __init__(
-        self, sim: Simulation, ranks: Ranks, shares: list[IntArray], steps: IntArray
+        self, sim: RoundSetup, ranks: Ranks, shares: list[IntArray], steps: IntArray
     ) -> None:
         self._ranks = ranks
         self._sim = sim
@@ -144,7 +144,7 @@ class PackedOutbox:
 
 
 def create_outbox(
-    sim: Simulation, ranks: Ranks, indices_by_rank: list[IntArray], steps: IntArray
+    sim: RoundSetup, ranks: Ranks, indices_by_rank: list[IntArray], steps: IntArray
 ) -> TensorOutbox | PackedOutbox:
     """Create the object that collects this rank's encoded updates and sends them to all ranks.
 

@@ -14,6 +14,7 @@ from fedlocal.rounds.ranks.exchange import Exchange, choose_rank_exchange
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.ranks.tables import PartialTable, replicate_states
 from fedlocal.rounds.ranks.uploads import AllGatherExchanger, AllReduceExchanger, UploadExchanger
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.streaming import create_state_buffer_pool, train_groups
@@ -57,18 +58,19 @@ def train_and_exchange_uploads(
         sim, plan, lazy_noise=True, member_indices=places, consumed_batches=positions
     )
 
-    uploads = _create_upload_collector(
+    uploads = create_upload_exchanger(
         sim, population, state, plan, indices_by_rank=shares, chosen_model_indices=cohort.choice
     )
     early_messages = None
-    if sim.once(_choose_exchange).overlaps:
+    if sim.once(choose_population_exchange).overlaps:
         early_messages = encode_before_training(
             cohort, old_states, work, uploads.put_messages, offload_folder=population.spill
         )
         uploads.send_messages()
     new_states = train_groups(cohort, old_states, work, uploads.put, early_messages)
     population.flags.send(ranks)
-    answers = Answers(members, plan.invited, *uploads.receive())
+    receive_uploads = uploads.start_receiving()
+    answers = Answers(members, plan.invited, *receive_uploads())
 
     table = table if is_idle else new_states
     if not (isinstance(table, PartialTable) or table.is_empty):
@@ -78,13 +80,14 @@ def train_and_exchange_uploads(
     return table, answers
 
 
-def _choose_exchange(sim: Simulation) -> Exchange:
+def choose_population_exchange(sim: RoundSetup) -> Exchange:
+    """Choose what the ranks of a run's `RankPopulation` send each other, and when."""
     assert isinstance(sim.population, RankPopulation)
     return choose_rank_exchange(sim, sim.population.ranks.keeps_updates_on_device)
 
 
-def _create_upload_collector(
-    sim: Simulation,
+def create_upload_exchanger(
+    sim: RoundSetup,
     population: RankPopulation,
     state: RunState,
     plan: RoundPlan,
@@ -109,7 +112,7 @@ def _create_upload_collector(
             sim, plan, sums=None, population=population, shares=indices_by_rank
         )
     ranks = population.ranks
-    exchange = sim.once(_choose_exchange)
+    exchange = sim.once(choose_population_exchange)
     sums = UploadSums(
         sim,
         state,

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -74,7 +75,7 @@ def start_all_reduce(total: Tensor, group: Any) -> Callable[[], Tensor]:
     """Start to sum a tensor over the ranks in place; return a function that waits for the sum."""
     transfer = dist.all_reduce(total, dist.ReduceOp.SUM, group, True)
     # In a ring, each part of a sum travels N - 1 times to be added, and as often to be shared.
-    SENT_BYTES.add(2 * (dist.get_world_size() - 1) * total.nbytes)
+    SENT_BYTES.add(2 * (dist.get_world_size(group) - 1) * total.nbytes)
 
     def wait() -> Tensor:
         _wait_for_transfers([transfer])
@@ -98,13 +99,14 @@ def start_all_gather(
         group: The process group; None for the default group.
         tag: With gloo, only transfers with equal tags meet.
     """
-    rank = dist.get_rank()
+    rank = dist.get_rank(group)
     size = len(lengths)
     parts = [payload if at == rank else payload.new_empty(lengths[at]) for at in range(size)]
     peers = [(rank + offset) % size for offset in range(1, size)]
+    create_operation = partial(dist.P2POp, group=group, tag=tag)
     # A sender waits for its receiver's request, which must not queue behind a long payload.
-    operations = [dist.P2POp(dist.irecv, parts[peer], peer, group, tag) for peer in peers]
-    operations += [dist.P2POp(dist.isend, payload, peer, group, tag) for peer in peers]
+    operations = [create_operation(dist.irecv, parts[peer], group_peer=peer) for peer in peers]
+    operations += [create_operation(dist.isend, payload, group_peer=peer) for peer in peers]
     operations = [operation for operation in operations if len(operation.tensor)]
     transfers = dist.batch_isend_irecv(operations) if operations else []
     in_flight = _IN_FLIGHT.setdefault(dist.group.WORLD, set())
@@ -121,10 +123,12 @@ def start_all_gather(
     return wait
 
 
-def start_gathering_numbers(numbers: Sequence[int], tag: int = 0) -> Callable[[], list[list[int]]]:
+def start_gathering_numbers(
+    numbers: Sequence[int], tag: int = 0, group: Any = None
+) -> Callable[[], list[list[int]]]:
     """Start to all-gather equally many integers; return a function that waits for each rank's."""
     payload = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-    wait = start_all_gather(payload, [len(numbers)] * dist.get_world_size(), None, tag)
+    wait = start_all_gather(payload, [len(numbers)] * dist.get_world_size(group), group, tag)
     return lambda: [part.tolist() for part in wait()]
 
 

@@ -1,11 +1,11 @@
 """Give every rank the uploads of a whole cohort, as sums or as a stack.
 
 A message is sent separately from the rest of its upload, so that it can travel during the local
-steps. All ranks must call `send_messages` and `receive` together.
+steps. All ranks must call `send_messages` and `start_receiving` together.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import torch
@@ -14,13 +14,16 @@ from torch import Tensor
 from fedlocal.rounds.cohort import draw_uplink_randomness
 from fedlocal.rounds.ranks.outboxes import MessageReceiver, create_outbox
 from fedlocal.rounds.ranks.population import RankPopulation
+from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.run_state import RoundPlan, Upload
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.running_sums import count_rows_per_block
 from fedlocal.vectors.stacking import StackBuilder, assemble_rows
 from fedlocal.vectors.trees import Tree, take
+
+# Waits for the transfers, and returns the uploads and the noise of all members.
+UploadReceiver = Callable[[], tuple[Upload, Tensor]]
 
 
 class UploadExchanger(ABC):
@@ -36,15 +39,15 @@ class UploadExchanger(ABC):
 
     @abstractmethod
     def send_messages(self) -> None:
-        """Start the transfer of the messages, if it is to begin before `receive`."""
+        """Start the transfer of the messages, if it is to begin before `start_receiving`."""
 
     @abstractmethod
     def put(self, rows: IntArray, trained: tuple[Upload, Tensor]) -> None:
         """Add uploads and their noise after the local steps."""
 
     @abstractmethod
-    def receive(self) -> tuple[Upload, Tensor]:
-        """Complete the transfers, and return the uploads and the noise of all members."""
+    def start_receiving(self) -> UploadReceiver:
+        """Start the remaining transfers, and return the function that waits for all."""
 
 
 class AllReduceExchanger(UploadExchanger):
@@ -68,10 +71,14 @@ class AllReduceExchanger(UploadExchanger):
     def put(self, rows: IntArray, trained: tuple[Upload, Tensor]) -> None:
         self._sums.put(rows, trained)
 
-    def receive(self) -> tuple[Upload, Tensor]:
+    def start_receiving(self) -> UploadReceiver:
         wait_for_sums = self._sums.start_join(self._ranks, self._shares, self._previous_sums)
-        wait_for_sums()
-        return self._sums.build_summed_upload()
+
+        def receive() -> tuple[Upload, Tensor]:
+            wait_for_sums()
+            return self._sums.build_summed_upload()
+
+        return receive
 
 
 class AllGatherExchanger(UploadExchanger):
@@ -79,7 +86,7 @@ class AllGatherExchanger(UploadExchanger):
 
     def __init__(
         self,
-        sim: Simulation,
+        sim: RoundSetup,
         plan: RoundPlan,
         sums: UploadSums | None,
         population: RankPopulation,
@@ -109,37 +116,48 @@ class AllGatherExchanger(UploadExchanger):
         else:
             self._uploads.put(rows, trained)
 
-    def receive(self) -> tuple[Upload, Tensor]:
+    def start_receiving(self) -> UploadReceiver:
         if isinstance(self._uploads, StackBuilder):
-            return self._stack_uploads(self._uploads)
-        return self._sum_uploads(self._uploads)
+            return self._start_stacking(self._uploads)
+        return self._start_summing(self._uploads)
 
-    def _stack_uploads(self, local_reports: StackBuilder) -> tuple[Upload, Tensor]:
-        """Return the uploads of all members, stacked [S, ...], and their compression noise."""
+    def _start_stacking(self, local_reports: StackBuilder) -> UploadReceiver:
+        """Start the transfers; the receiver returns the members' uploads stacked, [S, ...]."""
         members = self._plan.members
         ranks = self._population.ranks
         receive_reports = ranks.start_gathering_rows(local_reports.rows, self._shares)
         receive_messages = self._receive_messages or self._outbox.send()
-        reports = receive_reports()
-        messages = assemble_rows(receive_messages(), len(members))
-        return reports._replace(message=messages), self._draw_noise(members)
 
-    def _sum_uploads(self, sums: UploadSums) -> tuple[Upload, Tensor]:
-        """Add the messages of all ranks to `sums`; return the summed uploads and their noise."""
+        def receive() -> tuple[Upload, Tensor]:
+            reports = receive_reports()
+            messages = assemble_rows(receive_messages(), len(members))
+            return reports._replace(message=messages), self._draw_noise(members)
+
+        return receive
+
+    def _start_summing(self, sums: UploadSums) -> UploadReceiver:
+        """Start the transfers; the receiver adds the messages of all ranks to `sums`."""
         population = self._population
         wait_for_reports = sums.start_join(population.ranks, self._shares, population.previous_sums)
         receive_messages = self._receive_messages or self._outbox.send()
-        # The weights may depend on what the clients of other ranks report.
-        wait_for_reports()
+
+        def receive() -> tuple[Upload, Tensor]:
+            # The weights may depend on what the clients of other ranks report.
+            wait_for_reports()
+            # All ranks need the same bits, and rounding may depend on the number of threads.
+            with _limit_threads(population.threads):
+                self._add_messages(sums, receive_messages)
+            return sums.build_summed_upload()
+
+        return receive
+
+    def _add_messages(self, sums: UploadSums, receive_messages: MessageReceiver) -> None:
         width = count_rows_per_block(len(self._sim.start))
-        # All ranks need the same bits, and rounding may depend on the number of threads.
-        with _limit_threads(population.threads):
-            for places, messages in receive_messages():
-                for first in range(0, len(places), width):
-                    block = slice(first, first + width)
-                    noise = self._draw_noise(self._plan.members[places[block]])
-                    sums.add_messages(places[block], take(messages, block), noise)
-        return sums.build_summed_upload()
+        for places, messages in receive_messages():
+            for first in range(0, len(places), width):
+                block = slice(first, first + width)
+                noise = self._draw_noise(self._plan.members[places[block]])
+                sums.add_messages(places[block], take(messages, block), noise)
 
     def _draw_noise(self, clients: IntArray) -> Tensor:
         """Redraw the random numbers with which these clients have encoded their messages."""

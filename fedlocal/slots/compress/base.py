@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.component import Component
 from fedlocal.slots.custom import is_shipped_with_fedlocal
 from fedlocal.vectors.trees import Tree, map_rows
@@ -111,7 +112,7 @@ class Dense(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Identity(Compressor):
+class Identity(Compressor, Elementwise):
     """No compression."""
 
     @property

@@ -5,6 +5,7 @@ from typing import Self
 
 from torch import Tensor
 
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.vectors.trees import ParamSpec, Tree
 
@@ -36,7 +37,7 @@ class CompressorWrapper(Compressor):
 
 
 @dataclass(frozen=True)
-class Contractive(CompressorWrapper):
+class Contractive(CompressorWrapper, Elementwise):
     """A wrapper that scales an unbiased compressor down, so that its error is below its input.
 
     Decoded vectors are multiplied by 1 / (1 + omega), where E|C(v) - v|^2 <= omega |v|^2 for the

@@ -5,6 +5,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.component import Component
 from fedlocal.slots.guarantees import Guarantee, Round, View
 from fedlocal.vectors.trees import Tree
@@ -113,7 +114,7 @@ class Correction(Component):
 
 
 @dataclass(frozen=True)
-class NoCorrection(Correction):
+class NoCorrection(Correction, Elementwise):
     """No correction: step along the mini-batch gradient."""
 
     @property

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from fedlocal._compat.member_clashes import view_as_base
-from fedlocal.slots.capabilities import Delegates
+from fedlocal.slots.capabilities import Delegates, Elementwise
 from fedlocal.slots.correction.base import Correction, NoCorrection
 from fedlocal.slots.correction.sharpness import SharpnessAware
 from fedlocal.slots.guarantees import Guarantee, Round, View
@@ -17,7 +17,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree, leaves
 
 
 @dataclass(frozen=True, init=False, repr=False)
-class Chain(Correction, Delegates):
+class Chain(Correction, Delegates, Elementwise):
     """A sequence of corrections, each applied to the gradient that the previous ones return.
 
     This holds at every point, not only at the current model: the `view.gradient` of a correction

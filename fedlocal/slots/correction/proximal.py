@@ -5,6 +5,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.correction.base import Correction
 from fedlocal.slots.guarantees import Guarantee, View
 from fedlocal.utils.checks import check_number
@@ -12,7 +13,7 @@ from fedlocal.vectors.trees import Tree
 
 
 @dataclass(frozen=True)
-class Proximal(Correction):
+class Proximal(Correction, Elementwise):
     """The proximal term of FedProx, which adds the gradient of mu / 2 |x - start|^2.
 
     Reference: Li et al. Federated Optimization in Heterogeneous Networks. 2020.

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from fedlocal._compat.member_clashes import view_as_base
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.correction.base import Correction
 from fedlocal.slots.correction.chain import Chain
 from fedlocal.slots.guarantees import Guarantee, View
@@ -14,7 +15,7 @@ from fedlocal.vectors.trees import Tree
 
 
 @dataclass(frozen=True)
-class WeightDecay(Correction):
+class WeightDecay(Correction, Elementwise):
     """Add the gradient of weight_decay / 2 |x|^2 before the later corrections of a chain.
 
     The client optimizer's own weight decay, in contrast, is applied after all corrections.

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import MatchesTorchOptimizer
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.slots.inner.base import (
     BROKEN_BY_BUFFERS,
@@ -34,7 +35,7 @@ class MomentumState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Momentum(SGD):
+class Momentum(SGD, MatchesTorchOptimizer):
     """SGD with heavy-ball or Nesterov momentum.
 
     Attributes:

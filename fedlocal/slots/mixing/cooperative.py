@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.guarantees import Guarantee, Round, Switches
 from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.graph import (
@@ -45,7 +46,7 @@ class AuxiliaryModels(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Cooperative(OwnModels):
+class Cooperative(OwnModels, Elementwise):
     """Cooperative SGD: each node's model becomes a weighted average of its neighbors' models.
 
     The nodes are the K clients and v auxiliary models, which take no gradient steps. With models X,

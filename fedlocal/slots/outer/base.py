@@ -10,6 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.component import Component
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.inner.sgd import check_momentum, check_nesterov
@@ -55,7 +56,7 @@ class OuterState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class OuterSGD(OuterOptimiser):
+class OuterSGD(OuterOptimiser, Elementwise):
     """Server optimizer: SGD with optional momentum. The defaults give plain model averaging.
 
     The pseudo-gradient d is the global model minus the aggregate of the clients' models. Each round
@@ -117,7 +118,7 @@ class SlowState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class SlowMomentum(OuterOptimiser):
+class SlowMomentum(OuterOptimiser, Elementwise):
     """SlowMo's server optimizer, which applies momentum to the averaged update of each round.
 
     The step is u <- beta u + (x - y) / gamma, then x <- x - alpha gamma u. Here x is the global

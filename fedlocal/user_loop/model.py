@@ -1,0 +1,166 @@
+"""The user's model on one rank: its tensors, inside the wrappers of DDP, FSDP2 or the compiler."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from fedlocal.objective.network.frozen import compute_tensor_checksum
+from fedlocal.objective.network.uncompiled import ORIGINAL_MODULE_ATTRIBUTE
+from fedlocal.utils.torch_private import has_communication_hook, replace_ddp_process_group
+
+
+class UserModel:
+    """Access to the tensors of a user's model, and to the ranks over which DDP averages.
+
+    Attributes:
+        module: The model without its outer wrappers.
+        trained: The parameters that require a gradient, by name.
+        buffer_names: Names of the persistent buffers.
+        is_sharded: Whether FSDP2 has divided the parameters between the ranks of a worker.
+        device: The device of the trained parameters.
+    """
+
+    def __init__(self, model: nn.Module, worker_ranks: list[int]) -> None:
+        """Read the model; raise ValueError if these ranks cannot train it as one worker."""
+        if not isinstance(model, nn.Module):
+            raise ValueError(
+                f"model must be a torch.nn.Module, got {type(model).__name__}; put several models"
+                " into a torch.nn.ModuleList"
+            )
+        self.module = _unwrap_module(model)
+        self._sharded_layers: list[Any] = [
+            layer for layer in self.module.modules() if hasattr(layer, "reshard")
+        ]
+        self.reshard()
+        self.trained: dict[str, Tensor] = {
+            name: p for name, p in self.module.named_parameters() if p.requires_grad
+        }
+        self.device = _find_common_device(self.trained.values())
+        self.is_sharded = any(map(is_sharded, self.trained.values()))
+        saved_names = self.module.state_dict().keys()
+        self.buffer_names = [
+            name
+            for name, buffer in self.module.named_buffers()
+            if name in saved_names and buffer.layout is torch.strided
+        ]
+        wrappers = [one for one in model.modules() if isinstance(one, DistributedDataParallel)]
+        # The wrappers that average over other ranks than the worker's, with their process groups.
+        self._wide_wrappers = [
+            (wrapper, wrapper.process_group)
+            for wrapper in wrappers
+            if dist.get_process_group_ranks(wrapper.process_group) != worker_ranks
+        ]
+        if len(worker_ranks) > 1 and not (wrappers or self.is_sharded):
+            raise ValueError(
+                f"ranks_per_worker={len(worker_ranks)} needs DDP or FSDP2, which average the"
+                " gradients within a worker; pass the wrapped model"
+            )
+        self._check_communication(model, worker_ranks)
+
+    def restrict_ddp(self, worker_group: Any) -> None:
+        """Let DDP communicate only within the worker.
+
+        A script may overwrite the flag behind `no_sync`, and a communication hook would leave the
+        exchanges of buffers and of unused parameters on the slow link.
+        """
+        for wrapper, _ in self._wide_wrappers:
+            replace_ddp_process_group(wrapper, worker_group)
+
+    def restore_ddp(self) -> None:
+        """Let DDP communicate between the ranks that it was built for."""
+        for wrapper, group in self._wide_wrappers:
+            replace_ddp_process_group(wrapper, group)
+
+    def reshard(self) -> None:
+        """Drop the gathered weights that FSDP2 keeps after a forward pass without a backward."""
+        for layer in self._sharded_layers:
+            layer.reshard()
+
+    def collect_buffers(self) -> dict[str, Tensor]:
+        """Return the persistent buffers, which a layer may replace in any step."""
+        return {name: self.module.get_buffer(name) for name in self.buffer_names}
+
+    def collect_tensors(self) -> dict[str, Tensor]:
+        """Return all parameters and persistent buffers by name."""
+        self.reshard()
+        return dict(self.module.named_parameters()) | self.collect_buffers()
+
+    def copy_changing_tensors(self) -> dict[str, Tensor]:
+        """Return copies of this rank's values of the trained parameters and the buffers."""
+        tensors = self.trained | self.collect_buffers()
+        return {name: get_local_tensor(tensor).clone() for name, tensor in tensors.items()}
+
+    def load_tensors(self, values: Mapping[str, Tensor]) -> None:
+        """Copy this rank's values into the parameters and buffers with these names."""
+        tensors = self.collect_tensors()
+        for name, value in values.items():
+            get_local_tensor(tensors[name]).copy_(value)
+
+    def _check_communication(self, model: nn.Module, worker_ranks: list[int]) -> None:
+        """Raise ValueError if the model would communicate between workers in every step."""
+        for layer in model.modules():
+            if isinstance(layer, nn.SyncBatchNorm):
+                raise ValueError(
+                    "SyncBatchNorm communicates in every step; use BatchNorm, whose statistics are"
+                    " averaged in every round"
+                )
+            # By name, because importing the class takes a second.
+            if type(layer).__name__ == "FullyShardedDataParallel":
+                raise ValueError("FSDP1 is not supported; shard the model with fully_shard")
+        if any(has_communication_hook(wrapper) for wrapper, _ in self._wide_wrappers):
+            raise ValueError(
+                "this DDP model has a communication hook, which would run between workers; remove"
+                " it, or give DDP and the hook a process group of the worker's ranks"
+            )
+        shards: list[Any] = [*filter(is_sharded, self.trained.values())]
+        for mesh in {shard.device_mesh for shard in shards}:
+            if mesh.mesh.tolist() != worker_ranks:
+                raise ValueError(
+                    f"the model is sharded over the ranks {mesh.mesh.tolist()}, but this worker has"
+                    f" the ranks {worker_ranks}; give fully_shard a one-dimensional mesh of"
+                    " ranks_per_worker consecutive ranks"
+                )
+
+
+def is_sharded(tensor: Tensor) -> bool:
+    """Return whether this is a `DTensor`, without the slow import of that class."""
+    return hasattr(tensor, "device_mesh")
+
+
+def get_local_tensor(tensor: Any) -> Tensor:
+    """Return a view of the values that this rank holds, outside of autograd."""
+    return tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
+
+
+def compute_checksum(tensors: Iterable[Tensor]) -> int:
+    """Return a checksum of this rank's values of the tensors, which fits into 63 bits."""
+    return sum(compute_tensor_checksum(get_local_tensor(one)) for one in tensors) % 2**63
+
+
+def _unwrap_module(model: nn.Module) -> nn.Module:
+    if isinstance(model, DistributedDataParallel):
+        return _unwrap_module(model.module)
+    original = dict(model.named_children()).get(ORIGINAL_MODULE_ATTRIBUTE)
+    return model if original is None else _unwrap_module(original)
+
+
+def _find_common_device(parameters: Iterable[Tensor]) -> torch.device:
+    """Return the device of all trained parameters; raise ValueError if they cannot be a vector."""
+    parameters = [*parameters]
+    if not parameters:
+        raise ValueError("no parameter of the model requires a gradient; nothing can be trained")
+    if any(map(nn.parameter.is_lazy, parameters)):
+        raise ValueError("the model has lazy parameters; call it once on a batch first")
+    if any(p.is_complex() for p in parameters):
+        raise ValueError("the model has complex parameters; store them with torch.view_as_real")
+    devices = {p.device for p in parameters}
+    if len(devices) > 1:
+        raise ValueError(
+            f"the trained parameters are on {' and '.join(sorted(map(str, devices)))}; move them"
+            " to one device"
+        )
+    return devices.pop()

@@ -1,0 +1,70 @@
+"""Say at the start what the user's optimizer decides, and what the strategy does."""
+
+import sys
+
+from torch.optim import SGD, Adam, Optimizer
+
+from fedlocal.rounds.memory_needs import list_individual_update_readers
+from fedlocal.slots import InnerOptimiser, inner
+from fedlocal.slots.correction.base import NoCorrection
+from fedlocal.slots.correction.weight_decay import decay_of
+from fedlocal.slots.stability_notes import report_stability
+from fedlocal.slots.strategy import Strategy
+from fedlocal.user_loop.worker import Worker
+from fedlocal.utils.run_warnings import warn
+
+
+def report_start(worker: Worker, strategy: Strategy, period: int) -> None:
+    """Print the lines and warnings of a start; `strategy` still has its own optimizer."""
+    setup = worker.buckets[0].setup
+    workers = worker.groups.workers.size
+    name = type(worker.optimizer.wrapped).__name__
+    lines = [
+        f"{workers} worker(s) of {worker.groups.ranks_per_worker} rank(s); the first round has"
+        f" {period} step(s). Your {name} sets the learning rate, momentum and weight decay; the"
+        f" strategy's are ignored. The strategy {_describe_effects(worker, strategy)}."
+    ]
+    if readers := list_individual_update_readers(setup):
+        lines.append(
+            f"with {', '.join(readers)}, each rank receives the updates of all workers, so its"
+            " memory and traffic grow with their number."
+        )
+    elif len(worker.buckets[0].server.anchor) > 1:
+        lines.append(
+            "each rank holds a model of every worker, so its memory grows with their number."
+        )
+    for line in lines:
+        print(f"fedlocal: {line}", file=sys.stderr, flush=True)
+    report_stability(setup.strategy, len(setup.start))
+    _warn_of_other_optimizer(strategy.inner, worker.optimizer.wrapped)
+
+
+def _describe_effects(worker: Worker, strategy: Strategy) -> str:
+    effects = []
+    if type(strategy.correction) is not NoCorrection:
+        effects.append("corrects the gradients")
+        if decay := decay_of(strategy.correction):
+            effects.append(f"adds a weight decay of {decay:g} to them")
+    treatments = {
+        "keep": "leaves the optimizer's state alone",
+        "reset": "resets the optimizer's state in every round",
+        "average": "averages the optimizer's state in every round",
+    }
+    return ", and ".join([*effects, treatments[worker.optimizer.treatment]])
+
+
+def _warn_of_other_optimizer(defined: InnerOptimiser, actual: Optimizer) -> None:
+    """Warn if the optimizers differ in kind; momentum counts only if the strategy has it."""
+    if isinstance(defined, inner.AdamW):
+        expected, matches = "Adam or AdamW", isinstance(actual, Adam)
+    elif isinstance(defined, inner.Momentum) and defined.momentum:
+        has_momentum = isinstance(actual, SGD) and actual.param_groups[0]["momentum"]
+        expected, matches = "SGD with momentum", has_momentum
+    else:
+        expected, matches = "SGD", isinstance(actual, SGD)
+    if not matches:
+        warn(
+            f"this strategy is defined with {expected}, but the local steps are those of your"
+            f" {type(actual).__name__}; tune its other settings for that optimizer",
+            stacklevel=5,
+        )

@@ -1,0 +1,276 @@
+"""Apply a strategy to a user's own training script on `torch.distributed`."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import asdict
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from fedlocal.rounds.round_info import average_learning_rates
+from fedlocal.slots.strategy import Strategy
+from fedlocal.user_loop import saved_state
+from fedlocal.user_loop.agreement import Call, CommonRound, RoundAgreement, check_on_all_ranks
+from fedlocal.user_loop.model import compute_checksum
+from fedlocal.user_loop.notices import report_start
+from fedlocal.user_loop.start import Settings, start_worker
+from fedlocal.user_loop.steps import RoundSteps, StepObserver
+from fedlocal.user_loop.worker import Worker
+from fedlocal.utils.rank_error import RankError
+
+
+def synchronize(
+    model: nn.Module,
+    optimizer: Optimizer,
+    strategy: Strategy,
+    *,
+    ranks_per_worker: int = 1,
+    examples: float | None = None,
+    seed: int = 0,
+) -> "Synchronizer":
+    """Apply a strategy to your own training loop on `torch.distributed`. Call it on all ranks.
+
+        sync = fedlocal.synchronize(model, optimizer, vrl_sgd(period=32))
+        for batch in loader:
+            ...  # your own step
+            sync.step()
+        sync.finish()
+
+    Each worker is one client of the strategy, and starts from rank 0's weights. Your optimizer
+    decides the learning rate, momentum and weight decay. The strategy decides everything else.
+
+    Args:
+        model: The model as your loop calls it: plain, compiled, in DDP or sharded by FSDP2.
+        optimizer: The one optimizer of all its trained parameters.
+        strategy: What a function of `strategies` returns.
+        ranks_per_worker: Number of consecutive ranks that form a worker. DDP or FSDP2 averages
+            their gradients in every step.
+        examples: This rank's number of examples, for strategies that weight workers by their data.
+        seed: Seed of the strategy's random numbers, such as those of a compressor.
+
+    Raises:
+        ValueError: Your loop cannot run the strategy with this model and optimizer, or the ranks
+            have different settings.
+    """
+    with _communicate():
+        worker, settings = start_worker(
+            model, optimizer, strategy, ranks_per_worker, examples, seed
+        )
+        return Synchronizer(worker, strategy, settings)
+
+
+@contextmanager
+def _communicate() -> Iterator[None]:
+    """Turn gradients off, and explain the loss of a rank in the terms of a user's script."""
+    try:
+        with torch.no_grad():
+            yield
+    except RankError as error:
+        raise RankError(
+            f"rank {torch.distributed.get_rank()} has lost another rank, which has failed or has"
+            " not reached this exchange within the timeout of init_process_group; all ranks must"
+            " call sync.step() equally often, and then sync.finish()"
+        ) from error.__cause__
+
+
+class Synchronizer:
+    """Counts the steps of your loop, and synchronizes the workers after each round.
+
+    `synchronize` creates it. All ranks must call `step`, `finish` and `load_state_dict` together.
+    """
+
+    def __init__(self, worker: Worker, strategy: Strategy, settings: Settings) -> None:
+        self._worker = worker
+        self._settings = settings
+        self._period = strategy.period
+        self._period_state = strategy.period.init()
+        self._agreement = RoundAgreement(worker.groups)
+        # Why the loop cannot continue now; "" if it can.
+        self._obstacle = ""
+        self._is_finished = False
+        self._begin_round(0, RoundSteps())
+        self._remember_weights()
+        if worker.groups.everyone.rank == 0:
+            report_start(worker, strategy, self._planned_steps)
+        worker.optimizer.begin_round()
+        worker.model.restrict_ddp(worker.groups.inside)
+        self._observer = StepObserver(worker.optimizer.wrapped, self._before_optimizer_step)
+
+    @property
+    def round(self) -> int:
+        """The number of completed rounds."""
+        return self._round
+
+    def step(self, loss: Tensor | float | None = None) -> bool:
+        """Count a step, and synchronize the workers if it ends a round.
+
+        Call it once after each `optimizer.step()`, also if a `GradScaler` has skipped the step.
+
+        Args:
+            loss: The loss of the step. Only a strategy that adapts its period needs it.
+
+        Returns:
+            Whether the step has ended a round.
+
+        Raises:
+            RuntimeError: The ranks have taken different numbers of steps, or one has failed.
+        """
+        self._check_can_train("step")
+        self._check_weights_unchanged()
+        if self._period.column is not None:
+            if loss is None:
+                raise ValueError(f"{self._period} reads the loss; call sync.step(loss)")
+            self._steps.loss_sum += float(loss.detach() if isinstance(loss, Tensor) else loss)
+        self._steps.add(self._observer.pop_settings())
+        ends_round = len(self._steps.rates) == self._planned_steps
+        with _communicate():
+            if ends_round:
+                self._end_round(self._agree(Call.step))
+            self._worker.send_early()
+        return ends_round
+
+    def finish(self) -> None:
+        """End a partial round, and leave the global model in the model of every rank.
+
+        The optimizer and DDP then work as they did before `synchronize`.
+        """
+        if self._is_finished:
+            return
+        self._check_can_train("finish")
+        self._observer.check_no_step_pending()
+        self._check_weights_unchanged()
+        with _communicate():
+            common = self._agree(Call.finish)
+            if self._steps.rates:
+                self._end_round(common)
+            self._worker.groups.workers.wait_for_all()
+            self._worker.write_global_model()
+        self._observer.remove()
+        self._worker.model.restore_ddp()
+        self._worker.buckets.clear()
+        self._is_finished = True
+        self._obstacle = "after sync.finish(), which leaves the global model in your model"
+
+    @contextmanager
+    def global_model(self) -> Iterator[None]:
+        """Let the model hold the global model of the last completed round within a `with` block.
+
+        One rank may enter the block alone, unless the workers keep separate models, as in gossip
+        and CoCoD-SGD.
+        """
+        if self._obstacle:
+            yield
+            return
+        worker = self._worker
+        local_model = worker.model.copy_changing_tensors()
+        with _communicate():
+            if worker.buckets[0].needs_all_workers:
+                self._agree(Call.global_model)
+            worker.write_global_model()
+        self._obstacle = "within sync.global_model()"
+        try:
+            yield
+        finally:
+            self._obstacle = ""
+            worker.model.load_tensors(local_model)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state, with its weights and optimizer, without communicating.
+
+        Each rank must save its own state. As in torch, the tensors are not copied.
+        """
+        self._check_can_train("state_dict")
+        self._observer.check_no_step_pending()
+        return {
+            "fedlocal_format": saved_state.FORMAT,
+            "settings": dict(self._settings),
+            "round": self._round,
+            "steps": asdict(self._steps),
+            "period": saved_state.export_tree(self._period_state),
+            **saved_state.export_worker(self._worker),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Resume from this rank's `state_dict`, which also restores the model and the optimizer.
+
+        Raises:
+            ValueError: A rank has another rank's state, or one of another step or other settings.
+        """
+        self._check_can_train("load_state_dict")
+
+        def read_position() -> tuple[None, dict[str, str]]:
+            saved_state.check_saved_state(state, self._settings)
+            position = f"step {len(state['steps']['rates'])} of round {state['round'] + 1}"
+            return None, {"the saved position": position}
+
+        groups = self._worker.groups
+        with _communicate():
+            check_on_all_ranks(groups.everyone, read_position, "load the states of one step")
+            groups.workers.wait_for_all()
+            saved_state.restore_worker(self._worker, state, state["round"])
+        self._observer.pop_settings()
+        self._period_state = saved_state.restore_tree(self._period_state, state["period"])
+        self._begin_round(state["round"], deepcopy(RoundSteps(**state["steps"])))
+        self._remember_weights()
+
+    def _begin_round(self, round_index: int, steps: RoundSteps) -> None:
+        self._round = round_index
+        self._steps = steps
+        (planned,) = self._period.steps(self._period_state, round_index, np.ones(1))
+        self._planned_steps = int(planned)
+
+    def _end_round(self, common: CommonRound) -> None:
+        loss = self._worker.end_round(common)
+        metrics = {
+            "round": self._round + 1,
+            "period": len(common.rates),
+            "lr": average_learning_rates(common.rates),
+            "local_loss": None if self._period.column is None else loss,
+        }
+        self._period_state = self._period.observe(self._period_state, metrics)
+        self._begin_round(self._round + 1, RoundSteps())
+
+    def _agree(self, call: Call) -> CommonRound:
+        worker = self._worker
+        worker.optimizer.check_holds_no_others()
+        local_model = worker.model.trained.values() if self._agreement.compares_workers else ()
+        global_model = (bucket.server.anchor for bucket in worker.buckets)
+        return self._agreement.agree(
+            call,
+            self._round,
+            self._planned_steps,
+            self._steps,
+            worker.buffers.find_changes(),
+            checksums=(compute_checksum(global_model), compute_checksum(local_model)),
+        )
+
+    @torch.no_grad()
+    def _before_optimizer_step(self) -> None:
+        if self._obstacle:
+            raise RuntimeError(f"the optimizer cannot take a step {self._obstacle}")
+        self._check_weights_unchanged()
+        self._worker.optimizer.check_settings()
+        for parameter, gradient in self._worker.compute_corrected_gradients():
+            self._observer.replace_gradient(parameter, gradient)
+
+    def _check_can_train(self, method: str) -> None:
+        if self._obstacle:
+            raise RuntimeError(f"sync.{method}() cannot be called {self._obstacle}")
+
+    def _remember_weights(self) -> None:
+        self._initial_checksum: int | None = compute_checksum(self._worker.model.trained.values())
+
+    def _check_weights_unchanged(self) -> None:
+        """Raise RuntimeError if the weights have changed before the first step."""
+        if self._initial_checksum is None:
+            return
+        if compute_checksum(self._worker.model.trained.values()) != self._initial_checksum:
+            raise RuntimeError(
+                "the model's weights have changed without an optimizer step; load weights before"
+                " synchronize, and resume with sync.load_state_dict"
+            )
+        self._initial_checksum = None

@@ -1,0 +1,132 @@
+"""Each strategy equals `simulate` in a user's loop and resumes to the bit, or it is refused."""
+
+import inspect
+import io
+import pkgutil
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import fedlocal
+import strategies
+from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
+from fedlocal.slots.inner import Adam, AdamW
+from fedlocal.user_loop import slices
+from fedlocal.user_loop.strategy_checks import find_whole_model_component
+from tests.support.user_loop import build_network, draw_batch, flatten, launch, single_rank
+
+ROUNDS = 4
+SETTINGS = {"period": 4, "initial_period": 4, "switch_round": 2, "block": 1, "delay": 0}
+# A word of each refusal.
+REFUSED = {
+    "synchronous rounds": "ad_psgd async_diloco async_local_sgd dynamic_averaging fedasync fedbuff"
+    " halos",
+    "personalized": "apfl ditto fedala fine_tuned local_only per_fedavg pfedme",
+    "second point": "fedasam fedlesam fedsam fedspeed mofedsam",
+    "over all examples": "afl fedlin ifca marina mime qffl",
+    "adapters": "ffa_lora flex_lora flora",
+    "is part of this method": "des_loc muloco",
+    "epochs or seconds": "anytime_minibatch decoupled_diloco",
+    "earlier steps": "fedsmoo scaffnew",
+    "send gradients": "adamw",
+    "features": "fedproto",
+    "ends after 1": "one_shot",
+}
+REASONS = {name: reason for reason, names in REFUSED.items() for name in names.split()}
+NAMES = [one.name for one in pkgutil.iter_modules(strategies.__path__) if one.name[0] != "_"]
+SPARSE = ErrorFeedback(TopK(0.3))
+CASES = [(name, {}) for name in NAMES if name not in REASONS] + [
+    ("vrl_sgd", {"uplink": SPARSE, "downlink": SPARSE}),
+    ("vrl_sgd", {"uplink": QSGD(2), "drift_rate": 0.5}),
+    ("vrl_sgd", {"momentum": 0.9, "nesterov": True, "drift_rate": 0.5, "weights": "examples"}),
+    ("vrl_sgd", {"momentum": 0.9, "buffers": "average", "warmup": True}),
+    ("scaffold", {"momentum": 0.9, "weight_decay": 0.1, "weights": "examples"}),
+    ("feddyn", {"weight_decay": 0.1}),
+    ("local_sgd", {"momentum": 0.9}),
+    ("squarm_sgd", {"overlap": True}),
+]
+DATA = [draw_batch(0, 0), tuple(part[:6] for part in draw_batch(1, 0))]
+
+
+def build_strategy(name, options):
+    build = getattr(strategies, name)
+    shorter = {key: SETTINGS[key] for key in inspect.signature(build).parameters if key in SETTINGS}
+    try:
+        return build(**shorter, **options)
+    except ValueError:
+        # Some methods synchronize after every step by definition.
+        return build(**options)
+
+
+def build_optimizer(model, inner):
+    kind = {Adam: torch.optim.Adam, AdamW: torch.optim.AdamW}.get(type(inner), torch.optim.SGD)
+    keys = ["momentum", "nesterov"] if kind is torch.optim.SGD else ["betas", "eps"]
+    options = {key: getattr(inner, key) for key in ["weight_decay", *keys] if hasattr(inner, key)}
+    return kind(model.parameters(), float(inner.rates(0, 0, 1)[0]), **options)
+
+
+def train(strategy, saved=None):
+    """Return the final model, and a file with the state after the first step of round 3."""
+    model = build_network(norm=True, seed=0 if saved is None else 1)
+    optimizer = build_optimizer(model, strategy.inner)
+    x, y = DATA[dist.get_rank()]
+    sync = fedlocal.synchronize(model, optimizer, strategy, examples=len(y))
+    if saved is not None:
+        sync.load_state_dict(torch.load(io.BytesIO(saved), weights_only=True))
+    file = io.BytesIO()
+    while sync.round < ROUNDS:
+        has_two_rounds = sync.round == 2
+        optimizer.zero_grad()
+        loss = nn.functional.cross_entropy(model(x), y)
+        loss.backward()
+        optimizer.step()
+        sync.step(loss)
+        if has_two_rounds and not file.tell():
+            torch.save(sync.state_dict(), file)
+    sync.finish()
+    return flatten(model), file.getvalue()
+
+
+def train_in_all_ways(cases):
+    results = []
+    for case in cases:
+        strategy = build_strategy(*case)
+        whole, saved = train(strategy)
+        resumed, _ = train(strategy, saved)
+        with patch.object(slices, "MIN_BUCKET_SIZE", 30):
+            is_elementwise = find_whole_model_component(strategy) is None
+            in_buckets = train(strategy, None)[0] if is_elementwise else whole
+        results.append((whole, resumed, in_buckets))
+    return results
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore:.*(BatchNorm|batch norm)")
+@pytest.mark.parametrize("part", range(3))
+def test_a_strategy_equals_simulate_and_resumes_to_the_bit(tmp_path, part):
+    cases = CASES[part::3]
+    first, second = launch(2, tmp_path, train_in_all_ways, cases)
+    simulate = partial(fedlocal.simulate, rounds=ROUNDS, batch_size=None, runtime="loop")
+    for case, (whole, resumed, in_buckets), (other, _, _) in zip(cases, first, second, strict=True):
+        expected = flatten(simulate(build_network(norm=True), DATA, build_strategy(*case)).model)
+        assert (whole - expected).abs().max() < 1e-9, case
+        assert (in_buckets - expected).abs().max() < 1e-9, case
+        assert torch.equal(resumed, whole), case
+        assert torch.equal(other, whole), case
+
+
+def test_enough_strategies_run():
+    assert len(NAMES) - len(REASONS) >= 55
+
+
+def test_the_other_strategies_are_refused():
+    with single_rank():
+        for name, reason in REASONS.items():
+            model = build_network()
+            optimizer = torch.optim.SGD(model.parameters(), 0.1)
+            with pytest.raises(ValueError, match=reason):
+                fedlocal.synchronize(model, optimizer, getattr(strategies, name)(), examples=1)
