@@ -109,6 +109,7 @@ nav:
   - GPUs and deployment:
       - gpu.md
       - distributed.md
+      - own-script.md
       - real-time.md
       - flower.md
       - deployment.md
@@ -154,6 +155,7 @@ nav:
       - Python reference:
           - api.md
           - reference/simulate.md
+          - reference/own-script.md
           - reference/method.md
           - reference/examples.md
           - reference/callbacks.md

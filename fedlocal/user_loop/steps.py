@@ -51,7 +51,7 @@ class StepObserver(StepHook):
         self._optimizer = optimizer
         self._correct_gradients = correct_gradients
         self._settings: dict[str, Any] | None = None
-        self._has_begun = False
+        self._closure: Any = None
         self._has_ended = False
         self._post_hook = optimizer.register_step_post_hook(self._after_step)
         self.attach_last(optimizer)
@@ -69,7 +69,8 @@ class StepObserver(StepHook):
         """Return the settings of the step since the last call; None if it was skipped."""
         settings = self._settings
         self._settings = None
-        self._has_begun = self._has_ended = False
+        self._closure = None
+        self._has_ended = False
         self.restore_gradients()
         self.attach_last(self._optimizer)
         return settings
@@ -83,17 +84,19 @@ class StepObserver(StepHook):
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> StepArguments | None:
         self.check_no_step_pending()
-        if self._has_begun:
+        is_wrapped = self._closure is not None and self._closure in (*args, *kwargs.values())
+        if self._settings is not None or is_wrapped:
             # The hooks run again if the step of a subclass calls that of its base class.
             return None
-        self._has_begun = True
-        return super().before_step(optimizer, args, kwargs)
+        arguments = super().before_step(optimizer, args, kwargs)
+        self._closure = arguments and arguments[1]["closure"]
+        return arguments
 
     def _note_and_correct(self, optimizer: Optimizer) -> None:
+        self._correct_gradients()
         group = optimizer.param_groups[0]
         # A scheduler may change a tensor in place.
         self._settings = {**group, "lr": float(group["lr"])}
-        self._correct_gradients()
 
     def _after_step(self, *_: object) -> None:
         self._has_ended = True

@@ -159,8 +159,8 @@ class Synchronizer:
     def global_model(self) -> Iterator[None]:
         """Let the model hold the global model of the last completed round within a `with` block.
 
-        One rank may enter the block alone, unless the workers keep separate models, as in gossip
-        and CoCoD-SGD.
+        One rank may enter the block alone, unless the global model is the mean of models that only
+        the workers hold, as in CoCoD-SGD.
         """
         if self._obstacle:
             yield

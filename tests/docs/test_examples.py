@@ -62,6 +62,11 @@ def check_two_inputs(runs, output):
     assert float(re.search(r"test accuracy: (\S+)", output)[1]) > 0.75
 
 
+def check_gpt(runs, output):
+    # The frequencies of single bytes give about 3.1.
+    assert float(re.search(r"validation loss: (\S+)", output)[1]) < 2.5
+
+
 def check_client_drift(runs, output):
     check_accuracy(runs, output, 0.8)
     # The axes are K, H, alpha and the strategy.
@@ -88,6 +93,7 @@ CHECKS = {
     "fedavg_method.py": check_fedavg,
     "feddf.py": check_feddf,
     "fedgkd.py": check_fedgkd,
+    "gpt_ddp.py": check_gpt,
     "lora.py": check_lora,
     "own_method.py": check_own_method,
     "scaffold_method.py": lambda runs, output: check_fedavg(runs, output, uploads=2),

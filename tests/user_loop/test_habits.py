@@ -53,8 +53,8 @@ def build_momentum(model, **options):
 
 
 def build_groups(model):
-    first = {"params": model[0].parameters(), "lr": 0.03, "weight_decay": 0}
-    return AdamW([first, {"params": model[2].parameters()}], 0.01)
+    first, *others = model.parameters()
+    return AdamW([{"params": [first], "lr": 0.03, "weight_decay": 0}, {"params": others}], 0.01)
 
 
 def compile_ddp(model):
@@ -276,7 +276,7 @@ def train_with_lightning():
             self.network = build_network()
 
         def configure_optimizers(self):
-            return SGD(self.parameters(), 0.1)
+            return SGD(self.parameters(), 0.2)
 
         def training_step(self, batch):
             x, y = batch
@@ -286,9 +286,12 @@ def train_with_lightning():
 
         def on_train_start(self):
             self.sync = synchronize(self.trainer.model, self.optimizers(), VRL)
+            self.counted_step = self.global_step
 
         def on_train_batch_end(self, *_):
-            self.sync.step()
+            if self.global_step > self.counted_step:
+                self.counted_step = self.global_step
+                self.sync.step()
 
         def on_train_end(self):
             self.sync.finish()
@@ -300,15 +303,19 @@ def train_with_lightning():
         devices=2,
         strategy="ddp",
         max_epochs=1,
-        gradient_clip_val=0.3,
+        gradient_clip_val=0.15,
+        accumulate_grad_batches=2,
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
     )
-    trainer.fit(module, (draw_batch(dist.get_rank(), step) for step in range(STEPS)))
+    numbers = (100 * part + step for step in range(STEPS) for part in range(2))
+    trainer.fit(module, (draw_batch(dist.get_rank(), number) for number in numbers))
     return flatten(module)
 
 
 def test_lightning(tmp_path):
     model, _ = launch(2, tmp_path, train_with_lightning)
-    assert_equal(model, run_by_hand(Script(max_norm=0.3), VarianceReduced))
+    # Lightning averages the two batches, whereas the script adds them.
+    script = Script(micro_batches=2, max_norm=0.3)
+    assert_equal(model, run_by_hand(script, VarianceReduced), atol=1e-5)

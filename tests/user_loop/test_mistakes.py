@@ -169,15 +169,19 @@ def test_a_state_of_other_settings_is_refused(rank):
         start()[0].load_state_dict(state["model"])
 
 
-def test_a_step_of_a_subclass_is_corrected_once(rank):
+@pytest.mark.parametrize("closure", [None, lambda: None])
+def test_a_step_of_a_subclass_is_corrected_once(rank, closure):
     class Subclass(SGD):
-        def step(self):
-            return super().step()
+        def step(self, closure):
+            return super().step(closure)
 
     models = []
     for kind in SGD, Subclass:
         sync, model, optimizer = start(strategies.fedprox(mu=1), None, kind, examples=1)
-        Script().train(sync, model, optimizer, None, range(3))
+        for step in range(3):
+            Script().compute_gradients(model, optimizer, [0], step)
+            optimizer.step(closure)
+            sync.step()
         models.append(flatten(model))
     assert torch.equal(*models)
 

@@ -3,6 +3,8 @@
 import inspect
 import io
 import pkgutil
+import re
+from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
 
@@ -13,10 +15,13 @@ from torch import nn
 
 import fedlocal
 import strategies
+from fedlocal.slots import Timing
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.inner import Adam, AdamW
 from fedlocal.user_loop import slices
 from fedlocal.user_loop.strategy_checks import find_whole_model_component
+from fedlocal.vectors.trees import is_absent
+from tests.support.paths import ROOT
 from tests.support.user_loop import build_network, draw_batch, flatten, launch, single_rank
 
 ROUNDS = 4
@@ -47,12 +52,15 @@ CASES = [(name, {}) for name in NAMES if name not in REASONS] + [
     ("scaffold", {"momentum": 0.9, "weight_decay": 0.1, "weights": "examples"}),
     ("feddyn", {"weight_decay": 0.1}),
     ("local_sgd", {"momentum": 0.9}),
-    ("squarm_sgd", {"overlap": True}),
+    ("squarm_sgd", {"timing": Timing.OVERLAPPED}),
+    ("choco_sgd", {"timing": Timing.OVERLAPPED}),
 ]
 DATA = [draw_batch(0, 0), tuple(part[:6] for part in draw_batch(1, 0))]
 
 
 def build_strategy(name, options):
+    if "timing" in options:
+        return replace(build_strategy(name, {}), **options)
     build = getattr(strategies, name)
     shorter = {key: SETTINGS[key] for key in inspect.signature(build).parameters if key in SETTINGS}
     try:
@@ -60,6 +68,13 @@ def build_strategy(name, options):
     except ValueError:
         # Some methods synchronize after every step by definition.
         return build(**options)
+
+
+def build_model(strategy, seed=0):
+    """Include BatchNorm if `simulate` can average its statistics."""
+    x = torch.zeros(1)
+    shares_model = is_absent(strategy.mixing.memory(x)) and len(strategy.mixing.anchor(x, 2)) == 1
+    return build_network(norm=shares_model, seed=seed)
 
 
 def build_optimizer(model, inner):
@@ -71,7 +86,7 @@ def build_optimizer(model, inner):
 
 def train(strategy, saved=None):
     """Return the final model, and a file with the state after the first step of round 3."""
-    model = build_network(norm=True, seed=0 if saved is None else 1)
+    model = build_model(strategy, seed=0 if saved is None else 1)
     optimizer = build_optimizer(model, strategy.inner)
     x, y = DATA[dist.get_rank()]
     sync = fedlocal.synchronize(model, optimizer, strategy, examples=len(y))
@@ -105,22 +120,26 @@ def train_in_all_ways(cases):
 
 
 @pytest.mark.extended
-@pytest.mark.filterwarnings("ignore:.*(BatchNorm|batch norm)")
 @pytest.mark.parametrize("part", range(3))
 def test_a_strategy_equals_simulate_and_resumes_to_the_bit(tmp_path, part):
     cases = CASES[part::3]
     first, second = launch(2, tmp_path, train_in_all_ways, cases)
     simulate = partial(fedlocal.simulate, rounds=ROUNDS, batch_size=None, runtime="loop")
     for case, (whole, resumed, in_buckets), (other, _, _) in zip(cases, first, second, strict=True):
-        expected = flatten(simulate(build_network(norm=True), DATA, build_strategy(*case)).model)
+        strategy = build_strategy(*case)
+        expected = flatten(simulate(build_model(strategy), DATA, strategy).model)
         assert (whole - expected).abs().max() < 1e-9, case
         assert (in_buckets - expected).abs().max() < 1e-9, case
         assert torch.equal(resumed, whole), case
         assert torch.equal(other, whole), case
 
 
-def test_enough_strategies_run():
-    assert len(NAMES) - len(REASONS) >= 55
+def test_the_manual_lists_what_runs():
+    running = {name: build_strategy(name, {}) for name in NAMES if name not in REASONS}
+    assert len(running) == 60 and "Sixty of the" in (ROOT / "docs/own-script.md").read_text()
+    reference = (ROOT / "docs/reference/own-script.md").read_text()
+    listed = re.findall(r"`(\w+)`", re.search("without a compressor: (.*)", reference)[1])
+    assert listed == [name for name, one in running.items() if not find_whole_model_component(one)]
 
 
 def test_the_other_strategies_are_refused():
@@ -129,4 +148,4 @@ def test_the_other_strategies_are_refused():
             model = build_network()
             optimizer = torch.optim.SGD(model.parameters(), 0.1)
             with pytest.raises(ValueError, match=reason):
-                fedlocal.synchronize(model, optimizer, getattr(strategies, name)(), examples=1)
+                fedlocal.synchronize(model, optimizer, build_strategy(name, {}), examples=1)

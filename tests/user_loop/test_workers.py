@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 import strategies
 from fedlocal import synchronize
 from fedlocal.rounds.ranks import outboxes, transfers
-from fedlocal.slots.compress import QSGD
+from fedlocal.slots.compress import QSGD, TopK
 from fedlocal.user_loop import slices
 from tests.support import user_loop as by_hand
 from tests.support.user_loop import (
@@ -37,7 +37,7 @@ METHODS = {
     "diloco": (strategies.diloco(period=PERIOD), by_hand.OuterNesterov, ADAMW),
     "cocod_sgd": (strategies.cocod_sgd(period=PERIOD), by_hand.Cocod, Script()),
     "double_compression": (
-        strategies.double_compression(period=PERIOD, ratio=1 / 3),
+        strategies.double_compression(period=PERIOD, uplink=TopK(1 / 3), downlink=TopK(1 / 3)),
         by_hand.SparseBothWays,
         Script(),
     ),
@@ -139,7 +139,7 @@ def evaluate_and_resume_shards():
     model, optimizer, _ = script.start(wrap)
     with pytest.raises(ValueError, match="ErrorFeedback needs the whole model"):
         synchronize(model, optimizer, strategies.double_compression(), ranks_per_worker=2)
-    with pytest.raises(ValueError, match="sharded over the ranks .* one-dimensional mesh"):
+    with pytest.raises(ValueError, match=r"sharded over the ranks .* one-dimensional mesh"):
         synchronize(model, optimizer, strategy)
     return plain, evaluated, flatten(resumed)
 
