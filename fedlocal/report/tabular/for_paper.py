@@ -135,7 +135,8 @@ def _split_results_by_client(groups: list[Group], columns: Sequence[str]) -> lis
     if len({part.settings[CLIENT] for part in parts}) < 2:
         raise ValueError(
             "--across client needs classification runs that are tested on each of 2 to 20 clients"
-            " and store predictions.npz; run with evaluate.clients=true"
+            " and store predictions.npz; run with evaluate.clients=true. For a regression, each"
+            " run's clients.csv has the scores of its clients"
         )
     if unknown := [metric for metric in columns if metric not in scores]:
         raise ValueError(f"--across client has the columns {', '.join(scores)}, got {unknown[0]}")
