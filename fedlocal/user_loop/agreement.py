@@ -33,12 +33,15 @@ class CommonRound(NamedTuple):
         rates: The learning rate of each step, averaged over the ranks that took it, [H]. With
             separate rates, one skipped step would move the fixed point of a drift correction.
         gains: The factors of momentum on these steps, averaged likewise, [H].
+        proximal_length: The distance of the steps along a constant gradient of 1, with the
+            proximal term, averaged over all ranks.
         loss_sum: The sum of the steps' losses, averaged over the ranks of this worker.
         buffer_changes: Whether any rank has changed each buffer that was constant so far.
     """
 
     rates: FloatArray
     gains: FloatArray
+    proximal_length: float
     loss_sum: float
     buffer_changes: list[bool]
 
@@ -83,6 +86,7 @@ class RoundAgreement:
         report = np.zeros(1, _build_report_dtype(period, len(buffer_changes)))
         report["call"] = call
         report["steps"] = count
+        report["proximal_length"] = steps.proximal_length
         report["loss_sum"] = steps.loss_sum
         report["checksums"] = checksums
         report["rates"][0, :count] = steps.rates
@@ -98,6 +102,7 @@ class RoundAgreement:
         return CommonRound(
             rates=_average_taken_steps(rates),
             gains=_average_taken_steps(reports["gains"][:, :count]),
+            proximal_length=float(reports["proximal_length"].mean()),
             loss_sum=float(by_worker["loss_sum"][self._groups.workers.rank].mean()),
             buffer_changes=[bool(column.any()) for column in reports["buffer_changes"].T],
         )
@@ -182,6 +187,7 @@ def _build_report_dtype(period: int, num_buffers: int) -> np.dtype:
         [
             ("call", "<i8"),
             ("steps", "<i8"),
+            ("proximal_length", "<f8"),
             ("loss_sum", "<f8"),
             ("checksums", "<i8", (2,)),
             ("rates", "<f8", (period,)),

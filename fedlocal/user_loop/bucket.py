@@ -128,6 +128,9 @@ class Bucket:
             state = self._build_run_state()
             received = build_received_updates(self.setup, state, plan, answers)
             assert received is not None
+            # A rule would otherwise derive these from the strategy's momentum, not from the user's.
+            lengths = torch.full_like(received.info.steps, common.proximal_length)
+            received = received._replace(info=received.info._replace(lengths=lengths))
             server = apply_uploads(self.setup, state, received, None).server
             self.begin_round(plan.round_index + 1, server, client)
             self._write_round_start()

@@ -1,11 +1,15 @@
-"""Find the buffers of a model that training changes, such as BatchNorm's statistics."""
+"""Average the buffers of a model that training changes, such as BatchNorm's statistics."""
 
 from collections.abc import Sequence
 
+import torch
 from torch import Tensor
 
-from fedlocal.user_loop.model import UserModel, compute_checksum, get_local_tensor
+from fedlocal.user_loop.model import UserModel, compute_ordered_checksum
 from fedlocal.vectors.trees import BufferSpec, Tree, is_present
+
+# Float32 would round away the growth of a large counter, so these buffers travel as changes.
+_WIDE_DTYPES = (torch.int32, torch.int64, torch.float64)
 
 
 class ChangingBuffers:
@@ -15,13 +19,17 @@ class ChangingBuffers:
 
     Attributes:
         constant: The initial checksum of each buffer that has not changed, by name.
+        global_values: The values after the last round of the changing and the wide buffers.
     """
 
     def __init__(self, model: UserModel) -> None:
         self._model = model
         buffers = model.collect_buffers()
         self._shapes = {name: buffer.shape for name, buffer in buffers.items()}
-        self.constant = {name: compute_checksum([buffer]) for name, buffer in buffers.items()}
+        self.constant = {name: compute_ordered_checksum(one) for name, one in buffers.items()}
+        self.global_values = {
+            name: one.detach().clone() for name, one in buffers.items() if one.dtype in _WIDE_DTYPES
+        }
 
     def find_changes(self) -> list[bool]:
         """Return for each entry of `constant` whether this rank has changed it."""
@@ -32,7 +40,8 @@ class ChangingBuffers:
                     f"the buffer {name} has changed its shape, so it cannot be averaged; register"
                     " it with persistent=False"
                 )
-        return [compute_checksum([buffers[name]]) != old for name, old in self.constant.items()]
+        initial = self.constant.items()
+        return [compute_ordered_checksum(buffers[name]) != checksum for name, checksum in initial]
 
     def add_changes(self, changes: Sequence[bool]) -> None:
         """Average from now on the entries of `constant` for which `changes` is true."""
@@ -42,14 +51,30 @@ class ChangingBuffers:
     def read(self, like: Tensor) -> Tree:
         """Return the changing buffers as a vector [B] with the dtype of `like`; () for none."""
         spec = self._build_spec()
-        return spec.flat(self._model.collect_buffers(), like).to(like) if spec.names else ()
+        values = self._model.collect_buffers()
+        values |= {name: values[name] - base for name, base in self._collect_bases().items()}
+        return spec.flat(values, like).to(like) if spec.names else ()
 
-    def write(self, values: Tree) -> None:
-        """Copy a result of `read` into the model."""
-        if is_present(values):
-            for name, value in self._build_spec().named(values).items():
-                get_local_tensor(self._model.module.get_buffer(name)).copy_(value)
+    def write_mean(self, mean: Tree) -> None:
+        """Copy the mean of the workers' results of `read` into the model."""
+        if is_present(mean):
+            values = self._build_spec().named(mean)
+            values |= {name: values[name] + base for name, base in self._collect_bases().items()}
+            self.global_values |= values
+            self.write_global_values()
+
+    def write_global_values(self) -> None:
+        """Copy the values after the last round into the model."""
+        self._model.load_tensors(self.global_values)
 
     def _build_spec(self) -> BufferSpec:
         names = tuple(name for name in self._shapes if name not in self.constant)
         return BufferSpec.from_names(names, self._model.module)
+
+    def _collect_bases(self) -> dict[str, Tensor]:
+        """Return the finite values from which the changes of the wide buffers count."""
+        return {
+            name: value.nan_to_num(0, 0, 0)
+            for name, value in self.global_values.items()
+            if name not in self.constant and value.dtype in _WIDE_DTYPES
+        }

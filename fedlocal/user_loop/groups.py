@@ -12,7 +12,12 @@ from torch import Tensor
 
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.transfers import reraise_as_rank_error
-from fedlocal.user_loop.model import UserModel, compute_checksum, get_local_tensor, is_sharded
+from fedlocal.user_loop.model import (
+    UserModel,
+    compute_ordered_checksum,
+    get_local_tensor,
+    is_sharded,
+)
 from fedlocal.utils.torch_private import get_process_group_timeout
 
 T = TypeVar("T")
@@ -117,7 +122,7 @@ class WorkerGroups:
     def copy_from_first_rank(self, tensors: Mapping[str, Tensor]) -> None:
         """Give all ranks the values of rank 0, or the shards of worker 0, where they differ."""
         dense = [tensor for tensor in tensors.values() if tensor.layout is torch.strided]
-        checksums = np.array(gather_objects(self.everyone, [compute_checksum([t]) for t in dense]))
+        checksums = np.array(gather_objects(self.everyone, [*map(compute_ordered_checksum, dense)]))
         by_worker = checksums.reshape(self.workers.size, self.ranks_per_worker, len(dense))
         for index, tensor in enumerate(dense):
             column = by_worker[:, :, index]

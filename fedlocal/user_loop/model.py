@@ -1,5 +1,6 @@
 """The user's model on one rank: its tensors, inside the wrappers of DDP, FSDP2 or the compiler."""
 
+import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -41,11 +42,12 @@ class UserModel:
         }
         self.device = _find_common_device(self.trained.values())
         self.is_sharded = any(map(is_sharded, self.trained.values()))
-        saved_names = self.module.state_dict().keys()
+        # By identity, because wrappers such as activation checkpointing rename the saved tensors.
+        saved = {*map(id, self.module.state_dict(keep_vars=True).values())}
         self.buffer_names = [
             name
             for name, buffer in self.module.named_buffers()
-            if name in saved_names and buffer.layout is torch.strided
+            if id(buffer) in saved and buffer.layout is torch.strided
         ]
         wrappers = [one for one in model.modules() if isinstance(one, DistributedDataParallel)]
         # The wrappers that average over other ranks than the worker's, with their process groups.
@@ -137,8 +139,14 @@ def get_local_tensor(tensor: Any) -> Tensor:
 
 
 def compute_checksum(tensors: Iterable[Tensor]) -> int:
-    """Return a checksum of this rank's values of the tensors, which fits into 63 bits."""
+    """Return a quick checksum of this rank's values, in 63 bits; it ignores their order."""
     return sum(compute_tensor_checksum(get_local_tensor(one)) for one in tensors) % 2**63
+
+
+def compute_ordered_checksum(tensor: Tensor) -> int:
+    """Return a checksum of this rank's values that also tells permutations and masks apart."""
+    values = get_local_tensor(tensor).cpu().contiguous().view(-1)
+    return zlib.crc32(values.view(torch.uint8).numpy().data) if len(values) else 0
 
 
 def _unwrap_module(model: nn.Module) -> nn.Module:

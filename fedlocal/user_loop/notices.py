@@ -21,8 +21,9 @@ def report_start(worker: Worker, strategy: Strategy, period: int) -> None:
     name = type(worker.optimizer.wrapped).__name__
     lines = [
         f"{workers} worker(s) of {worker.groups.ranks_per_worker} rank(s); the first round has"
-        f" {period} step(s). Your {name} sets the learning rate, momentum and weight decay; the"
-        f" strategy's are ignored. The strategy {_describe_effects(worker, strategy)}."
+        f" {period} local step(s). Your {name} sets their learning rate, momentum and weight"
+        " decay, in place of the strategy's values. The strategy"
+        f" {_describe_effects(worker, strategy)}."
     ]
     if readers := list_individual_update_readers(setup):
         lines.append(
@@ -65,6 +66,7 @@ def _warn_of_other_optimizer(defined: InnerOptimiser, actual: Optimizer) -> None
     if not matches:
         warn(
             f"this strategy is defined with {expected}, but the local steps are those of your"
-            f" {type(actual).__name__}; tune its other settings for that optimizer",
+            f" {type(actual).__name__}; to compare with a simulation, give that the same"
+            " optimizer",
             stacklevel=5,
         )

@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.optim import SGD, Adam, Optimizer
 
 from fedlocal.slots import Guarantee
+from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, Buffered, Buffers
 from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop.requirements import describe_nonlinear_steps
@@ -64,6 +65,7 @@ class UserOptimizer:
         self.treatment: Buffers = cast(Buffered, strategy.inner).buffers
         self.stand_in = self._build_stand_in()
         self._check_guarantees(self.stand_in)
+        self._check_minimizes()
         self._check_holds_trained_parameters()
         self.check_holds_no_others()
 
@@ -142,6 +144,14 @@ class UserOptimizer:
                     f"{part} does not work with momentum under buffers={self.treatment!r}; use SGD"
                     " without momentum, or buffers='reset' if the method has that option"
                 )
+
+    def _check_minimizes(self) -> None:
+        correction = self._strategy.correction
+        maximizes = any(group.get("maximize") for group in self.wrapped.param_groups)
+        if maximizes and type(correction) is not NoCorrection:
+            raise ValueError(
+                f"maximize=True would reverse {correction}; minimize the negated objective"
+            )
 
     def _check_holds_trained_parameters(self) -> None:
         held = {*map(id, self._list_parameters())}

@@ -36,7 +36,7 @@ def export_worker(worker: Worker) -> dict[str, Any]:
         "model": {name: get_local_tensor(tensor) for name, tensor in tensors.items()},
         "optimizer": worker.optimizer.wrapped.state_dict(),
         "constant_buffers": dict(worker.buffers.constant),
-        "global_buffers": worker.buckets[0].server.buffers,
+        "global_buffers": dict(worker.buffers.global_values),
         "buckets": [export_tree((b.server._replace(buffers=()), b.client)) for b in worker.buckets],
     }
 
@@ -46,11 +46,11 @@ def restore_worker(worker: Worker, state: Mapping[str, Any], round_index: int) -
     for bucket, saved in zip(worker.buckets, state["buckets"], strict=True):
         states = restore_tree((bucket.server._replace(buffers=()), bucket.client), saved)
         bucket.begin_round(round_index, *states)
-    first = worker.buckets[0]
-    buffers = tree_map(lambda vector: vector.to(worker.model.device), state["global_buffers"])
-    first.server = first.server._replace(buffers=buffers)
     worker.model.load_tensors(state["model"])
     worker.buffers.constant = dict(state["constant_buffers"])
+    worker.buffers.global_values = {
+        name: value.to(worker.model.device) for name, value in state["global_buffers"].items()
+    }
     worker.optimizer.wrapped.load_state_dict(state["optimizer"])
 
 

@@ -7,6 +7,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from fedlocal.slots.correction.proximal import Proximal
+from fedlocal.slots.strategy import Strategy
+
 StepArguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
@@ -77,6 +80,11 @@ def get_dense_gradient(name: str, parameter: Tensor) -> Tensor | None:
             " layer with sparse=False"
         )
     return gradient
+
+
+def get_proximal_weight(strategy: Strategy) -> float:
+    """Return the weight of the proximal term that the strategy adds to gradients, or 0."""
+    return strategy.correction.mu if isinstance(strategy.correction, Proximal) else 0.0
 
 
 def advance_momentum(

@@ -22,21 +22,30 @@ class RoundSteps:
         gains: The factor by which momentum lengthens each step along a constant gradient; NaN for a
             skipped step.
         velocity: The momentum buffer for a constant gradient of 1; None before the first step.
+        proximal_velocity: The same if the strategy's proximal term pulls the model back.
+        proximal_length: The distance of all steps along that gradient, with the proximal term.
         loss_sum: The sum of the reported losses.
     """
 
     rates: list[float] = field(default_factory=list)
     gains: list[float] = field(default_factory=list)
     velocity: float | None = None
+    proximal_velocity: float | None = None
+    proximal_length: float = 0.0
     loss_sum: float = 0.0
 
-    def add(self, group: dict[str, Any] | None) -> None:
-        """Add a step with these settings of the optimizer; None for a skipped step."""
-        gain = nan
-        if group is not None:
-            self.velocity, gain = advance_momentum(group, self.velocity, 1.0)
-        self.rates.append(nan if group is None else group["lr"])
+    def add(self, group: dict[str, Any] | None, mu: float) -> None:
+        """Add a step with the optimizer's settings, None if skipped, and a proximal weight."""
+        if group is None:
+            self.rates.append(nan)
+            self.gains.append(nan)
+            return
+        self.velocity, gain = advance_momentum(group, self.velocity, 1.0)
+        self.rates.append(group["lr"])
         self.gains.append(gain)
+        gradient = 1.0 - mu * self.proximal_length
+        self.proximal_velocity, pull = advance_momentum(group, self.proximal_velocity, gradient)
+        self.proximal_length += group["lr"] * pull
 
 
 class StepObserver(StepHook):

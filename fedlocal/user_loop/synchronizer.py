@@ -1,7 +1,7 @@
 """Apply a strategy to a user's own training script on `torch.distributed`."""
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import asdict
 from typing import Any
@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.round_info import average_learning_rates
 from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop import saved_state
@@ -18,6 +19,7 @@ from fedlocal.user_loop.agreement import Call, CommonRound, RoundAgreement, chec
 from fedlocal.user_loop.model import compute_checksum
 from fedlocal.user_loop.notices import report_start
 from fedlocal.user_loop.start import Settings, start_worker
+from fedlocal.user_loop.step_hook import get_proximal_weight
 from fedlocal.user_loop.steps import RoundSteps, StepObserver
 from fedlocal.user_loop.worker import Worker
 from fedlocal.utils.rank_error import RankError
@@ -65,9 +67,12 @@ def synchronize(
 
 @contextmanager
 def _communicate() -> Iterator[None]:
-    """Turn gradients off, and explain the loss of a rank in the terms of a user's script."""
+    """Suspend the script's autograd, autocast and TF32, and explain the loss of a rank."""
+    accelerator = torch.accelerator.current_accelerator()
     try:
-        with torch.no_grad():
+        with torch.no_grad(), use_full_precision(), ExitStack() as stack:
+            for device_type in {"cpu", accelerator.type if accelerator else "cpu"}:
+                stack.enter_context(torch.autocast(device_type, enabled=False))
             yield
     except RankError as error:
         raise RankError(
@@ -88,6 +93,7 @@ class Synchronizer:
         self._settings = settings
         self._period = strategy.period
         self._period_state = strategy.period.init()
+        self._proximal_weight = get_proximal_weight(strategy)
         self._agreement = RoundAgreement(worker.groups)
         # Why the loop cannot continue now; "" if it can.
         self._obstacle = ""
@@ -97,6 +103,7 @@ class Synchronizer:
         if worker.groups.everyone.rank == 0:
             report_start(worker, strategy, self._planned_steps)
         worker.optimizer.begin_round()
+        worker.send_early()
         worker.model.restrict_ddp(worker.groups.inside)
         self._observer = StepObserver(worker.optimizer.wrapped, self._before_optimizer_step)
 
@@ -125,13 +132,13 @@ class Synchronizer:
             if loss is None:
                 raise ValueError(f"{self._period} reads the loss; call sync.step(loss)")
             self._steps.loss_sum += float(loss.detach() if isinstance(loss, Tensor) else loss)
-        self._steps.add(self._observer.pop_settings())
-        ends_round = len(self._steps.rates) == self._planned_steps
+        self._steps.add(self._observer.pop_settings(), self._proximal_weight)
+        if len(self._steps.rates) < self._planned_steps:
+            return False
         with _communicate():
-            if ends_round:
-                self._end_round(self._agree(Call.step))
+            self._end_round(self._agree(Call.step))
             self._worker.send_early()
-        return ends_round
+        return True
 
     def finish(self) -> None:
         """End a partial round, and leave the global model in the model of every rank.
@@ -212,6 +219,7 @@ class Synchronizer:
             check_on_all_ranks(groups.everyone, read_position, "load the states of one step")
             groups.workers.wait_for_all()
             saved_state.restore_worker(self._worker, state, state["round"])
+            self._worker.send_early()
         self._observer.pop_settings()
         self._period_state = saved_state.restore_tree(self._period_state, state["period"])
         self._begin_round(state["round"], deepcopy(RoundSteps(**state["steps"])))

@@ -90,7 +90,7 @@ class Worker:
         return [(trained[name], gradient) for name, gradient in corrected.items()]
 
     def send_early(self) -> None:
-        """Start the transfers that overlap with the local steps, unless they have started."""
+        """Start the transfers that overlap with the local steps of a new round."""
         for bucket in self.buckets:
             bucket.send_early()
 
@@ -108,7 +108,7 @@ class Worker:
             if len(in_flight) == _BUCKETS_IN_FLIGHT:
                 losses.append(in_flight.popleft()())
         losses += [finish_round() for finish_round in in_flight]
-        self.buffers.write(first.server.buffers)
+        self.buffers.write_mean(first.server.buffers)
         self.optimizer.begin_round()
         return losses[0]
 
@@ -117,7 +117,7 @@ class Worker:
         self.model.reshard()
         for bucket in self.buckets:
             bucket.slices.write(self.model.trained, bucket.compute_global_model())
-        self.buffers.write(self.buckets[0].server.buffers)
+        self.buffers.write_global_values()
 
     def _read_buffers(self, like: Tensor) -> Tree:
         """Return the buffers of the worker's first rank, which count for the worker as in DDP."""

@@ -7,11 +7,12 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import SGD, AdamW, lr_scheduler
 
 from fedlocal import synchronize
-from strategies import cocod_sgd, diloco, easgd, local_sgd, vrl_sgd
+from strategies import cocod_sgd, d_pasgd, diloco, easgd, fednova, local_sgd, vrl_sgd
 from tests.support.user_loop import (
     PERIOD,
     STEPS,
@@ -46,6 +47,11 @@ class Branches(nn.Module):
     def forward(self, x):
         self.seen = self.seen + x.mean()
         return self.first(x) + (self.second(x) if x.mean() > 0.25 else 0)
+
+
+def build_checkpointed():
+    first, norm, *others = build_network(norm=True)
+    return nn.Sequential(first, checkpoint_wrapper(norm), *others)
 
 
 def build_momentum(model, **options):
@@ -88,6 +94,7 @@ HABITS = {
         VRL,
         partial(DistributedDataParallel, find_unused_parameters=True),
     ),
+    "activation checkpointing": (Script(build_checkpointed), VRL),
     "unused parameters without DDP": (Script(Branches), local_sgd(period=PERIOD), lambda m: m),
     "a static graph": (Script(), VRL, partial(DistributedDataParallel, static_graph=True)),
     "DDP that has run": (Script(), VRL, train_before),
@@ -208,6 +215,50 @@ def test_bfloat16_weights_keep_outer_steps_below_their_precision(tmp_path):
     (narrow, wide), _ = launch(2, tmp_path, train_bfloat16)
     assert wide == pytest.approx(1 - 2 * 2**-6, abs=2e-4)
     assert narrow == torch.tensor(wide).bfloat16().item()
+
+
+def train_with_unusual_buffers():
+    rank = dist.get_rank()
+    model = build_network().float()
+    model.register_buffer("order", torch.arange(6).roll(rank))
+    model.register_buffer("tokens", torch.tensor(10**9))
+    model.register_buffer("mask", torch.tensor([1.0, 0.0]))
+    optimizer = SGD(model.parameters(), 0.1)
+    sync = synchronize(model, optimizer, VRL)
+    model.mask = model.mask.roll(rank)
+    for step in range(STEPS):
+        model.tokens += 10 + 2 * rank
+        Script().train(sync, model, optimizer, None, [step])
+    sync.finish()
+    return model.order.tolist(), model.tokens.item(), model.mask.tolist()
+
+
+def test_permutations_and_large_counters_are_synchronized(tmp_path):
+    expected = [*range(6)], 10**9 + 11 * STEPS, [0.5, 0.5]
+    assert launch(2, tmp_path, train_with_unusual_buffers) == [expected] * 2
+
+
+def train_with_settings_that_must_not_matter():
+    script = Script(build_optimizer=build_momentum)
+    momenta = [script.run(fednova(period=PERIOD, mu=1, momentum=m)) for m in (0, 0.9)]
+    precisions = []
+    for is_enabled in False, True:
+        model = build_network().float()
+        optimizer = SGD(model.parameters(), 0.1)
+        sync = synchronize(model, optimizer, d_pasgd(period=1))
+        for step in range(3):
+            Script().compute_gradients(model, optimizer, [dist.get_rank()], step)
+            with torch.autocast("cpu", enabled=is_enabled):
+                optimizer.step()
+                sync.step()
+        precisions.append(flatten(model))
+    return momenta, precisions
+
+
+def test_neither_the_strategys_momentum_nor_autocast_changes_a_round(tmp_path):
+    (momenta, precisions), _ = launch(2, tmp_path, train_with_settings_that_must_not_matter)
+    assert_equal(*momenta)
+    assert torch.equal(*precisions)
 
 
 def train_in_two_phases():

@@ -75,6 +75,14 @@ def with_option(**options):
             {"strategy": vrl_sgd(buffers="keep"), "build_optimizer": with_option(momentum=0.9)},
             "does not work with momentum under buffers='keep'",
         ),
+        (
+            {
+                "strategy": strategies.fedprox(),
+                "examples": 1,
+                "build_optimizer": with_option(maximize=True),
+            },
+            "maximize=True would reverse Proximal",
+        ),
         ({"strategy": strategies.local_adam(), "build_optimizer": RMSprop}, "got RMSprop"),
         ({"build_optimizer": lambda p, lr: [SGD([one], lr) for one in p]}, "several optimizers"),
         ({"build_optimizer": lambda p, lr: SGD([*p][1:], lr)}, "does not hold 0.weight; freeze it"),
@@ -207,9 +215,9 @@ def test_steps_counted_per_micro_batch_warn(rank):
 def test_the_start_says_what_applies(rank, capsys):
     start(vrl_sgd(lr=5.0, period=32))
     assert capsys.readouterr().err == (
-        "fedlocal: 1 worker(s) of 1 rank(s); the first round has 32 step(s). Your SGD sets the"
-        " learning rate, momentum and weight decay; the strategy's are ignored. The strategy"
-        " corrects the gradients, and resets the optimizer's state in every round.\n"
+        "fedlocal: 1 worker(s) of 1 rank(s); the first round has 32 local step(s). Your SGD sets"
+        " their learning rate, momentum and weight decay, in place of the strategy's values. The"
+        " strategy corrects the gradients, and resets the optimizer's state in every round.\n"
     )
     start(strategies.easgd())
     assert "its memory and traffic grow with their number" in capsys.readouterr().err

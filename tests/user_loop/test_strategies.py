@@ -4,6 +4,7 @@ import inspect
 import io
 import pkgutil
 import re
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
@@ -50,6 +51,7 @@ CASES = [(name, {}) for name in NAMES if name not in REASONS] + [
     ("vrl_sgd", {"momentum": 0.9, "nesterov": True, "drift_rate": 0.5, "weights": "examples"}),
     ("vrl_sgd", {"momentum": 0.9, "buffers": "average", "warmup": True}),
     ("scaffold", {"momentum": 0.9, "weight_decay": 0.1, "weights": "examples"}),
+    ("fednova", {"mu": 1.0, "momentum": 0.9, "nesterov": True}),
     ("feddyn", {"weight_decay": 0.1}),
     ("local_sgd", {"momentum": 0.9}),
     ("squarm_sgd", {"timing": Timing.OVERLAPPED}),
@@ -140,6 +142,20 @@ def test_the_manual_lists_what_runs():
     reference = (ROOT / "docs/reference/own-script.md").read_text()
     listed = re.findall(r"`(\w+)`", re.search("without a compressor: (.*)", reference)[1])
     assert listed == [name for name, one in running.items() if not find_whole_model_component(one)]
+
+
+def test_no_other_component_keeps_a_setting_of_the_client_optimizer():
+    """The user's optimizer replaces these settings, so a copy of one would be stale."""
+    found = set()
+    for name in {*NAMES} - {*REASONS}:
+        arguments = inspect.signature(getattr(strategies, name)).parameters
+        for key in arguments.keys() & {"lr", "momentum", "weight_decay"}:
+            with suppress(ValueError):
+                one, other = (build_strategy(name, {key: value}) for value in (0.125, 0.25))
+                if one.inner != other.inner and replace(one, inner=other.inner) != other:
+                    found.add((name, key))
+    # FedNova reads its copy only if the loop reports no lengths.
+    assert found == {("fednova", "momentum")}
 
 
 def test_the_other_strategies_are_refused():

@@ -18,10 +18,14 @@ from fedlocal.flower.user_app.strategy_checks import (
 from fedlocal.rounds.run_state import RoundStart
 from fedlocal.slots import Guarantee, View
 from fedlocal.slots.correction.base import NoCorrection
-from fedlocal.slots.correction.proximal import Proximal
 from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop.requirements import needs_guarantee
-from fedlocal.user_loop.step_hook import StepHook, advance_momentum, get_dense_gradient
+from fedlocal.user_loop.step_hook import (
+    StepHook,
+    advance_momentum,
+    get_dense_gradient,
+    get_proximal_weight,
+)
 from fedlocal.utils.torch_private import has_step_post_hooks
 from fedlocal.vectors.trees import ParamSpec, Tree, tree_map
 
@@ -97,8 +101,7 @@ class GradientCorrectionHooks:
             start: The client's parameters and correction state at the start of the round.
             control: The server's broadcast for the correction.
         """
-        correction = strategy.correction
-        self.step_log = StepSizeLog(correction.mu if isinstance(correction, Proximal) else 0.0)
+        self.step_log = StepSizeLog(get_proximal_weight(strategy))
         self._strategy = strategy
         self._model = model
         self._spec = spec
