@@ -24,12 +24,12 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
-import fedlocal
 import strategies
 from benchmarks import timing
 from benchmarks.links import DelayedLink, run_ranks
 from benchmarks.synchronize_cost import configure_post_local_sgd
 from examples.gpt_ddp import GPT
+from fedlocal import Strategy, synchronize
 from fedlocal.slots.compress import Identity, TopK
 
 LINK = DelayedLink(mbit=20, round_trip_ms=20)
@@ -49,7 +49,7 @@ class Trial(NamedTuple):
 
 _RATES = (0.003, 0.01)
 _PERIODS = (8, 32)
-_STRATEGIES: dict[str, Callable[[int], fedlocal.Strategy]] = {
+_STRATEGIES: dict[str, Callable[[int], Strategy]] = {
     "diloco": lambda period: strategies.diloco(period=period),
     "compressed Local SGD": lambda period: strategies.double_compression(
         period=period, uplink=TopK(0.1), downlink=Identity()
@@ -82,7 +82,7 @@ def train(trial: Trial, windows: Tensor, rounds: int, seed: int) -> Outcome:
     began = perf_counter()
     sync = None
     if trial.method in _STRATEGIES:
-        sync = fedlocal.synchronize(model, optimizer, _STRATEGIES[trial.method](trial.period))
+        sync = synchronize(model, optimizer, _STRATEGIES[trial.method](trial.period))
     elif trial.method == "post-local SGD":
         optimizer = configure_post_local_sgd(model, optimizer, trial.period)
     elif trial.rank:
@@ -119,9 +119,9 @@ def race(text: bytes, budget: float) -> list[str]:
     @cache
     def count_rounds(trial: Trial) -> int:
         """Return the rounds that fit into the budget; the first two also pay for the start."""
-        ends = train(trial, windows, 2 + max(3, 24 // trial.period), seed=0).ends[1:-1]
+        ends = train(trial, windows, 2 + max(2, 12 // trial.period), seed=0).ends[1:]
         seconds = (ends[-1] - ends[0]) / (len(ends) - 1)
-        rounds = [2 + round((budget - ends[0]) / seconds)]
+        rounds = [max(1, 2 + round((budget - ends[0]) / seconds))]
         dist.broadcast_object_list(rounds)
         return rounds[0]
 
@@ -135,6 +135,8 @@ def race(text: bytes, budget: float) -> list[str]:
             print(f"{trial}, seed {seed}: {loss:.3f} after {ends[-1]:.1f} s", flush=True)
         return float(loss), ends[-1], rounds * trial.period
 
+    # The first steps of a process are slow.
+    train(TRIALS[0][0], windows, rounds=2, seed=0)
     lines = [timing.heading(["method", "trial", "steps", "seconds", "validation loss"])]
     for trials in TRIALS:
         best = min(trials, key=lambda trial: run(trial, tuning, seed=0))
@@ -149,7 +151,7 @@ def race(text: bytes, budget: float) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("text", type=Path, help="a text file, which may be gzipped")
-    parser.add_argument("--seconds", type=float, default=25, help="the wall time of each run")
+    parser.add_argument("--seconds", type=float, default=20, help="the wall time of each run")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if not options.inside:

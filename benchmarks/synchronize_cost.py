@@ -24,7 +24,8 @@ from benchmarks.links import DelayedLink, Loopback, read_time_and_bytes, run_ran
 from examples.gpt_ddp import GPT
 
 TORCH = "torch's post-local SGD"
-METHODS = (TORCH, "local_sgd", "diloco", "vrl_sgd", "double_compression", "cocod_sgd")
+# A method with overlap would send during the next method's turn.
+METHODS = (TORCH, "local_sgd", "diloco", "vrl_sgd", "double_compression")
 PERIOD = 16
 CONTEXT = 32
 
@@ -50,11 +51,11 @@ class Training:
         self._batch = torch.randint(256, (batch_size, CONTEXT + 1))
         self._after_step: Callable[[], object] = lambda: None
 
-    def attach(self, method: str) -> "Training":
+    def attach(self, method: str, period: int = PERIOD) -> "Training":
         if method == TORCH:
-            self._optimizer = configure_post_local_sgd(self.model, self._optimizer, PERIOD)
+            self._optimizer = configure_post_local_sgd(self.model, self._optimizer, period)
         else:
-            strategy = getattr(strategies, method)(period=PERIOD)
+            strategy = getattr(strategies, method)(period=period)
             self._after_step = fedlocal.synchronize(self.model, self._optimizer, strategy).step
         return self
 
@@ -92,7 +93,7 @@ def measure_time(rounds: int) -> list[str]:
 
 def measure_memory(method: str) -> list[str]:
     """Return the resident memory that a method adds to plain DDP, in copies of the model."""
-    Training(8, 1, 1).attach(method).take_steps(PERIOD)
+    Training(8, 1, 1).attach(method, period=2).take_steps(2)
     training = Training(512, 8, 1)
     training.take_steps(3)
     Path("/proc/self/clear_refs").write_text("5")
