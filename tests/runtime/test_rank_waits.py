@@ -62,7 +62,12 @@ def count_second_round(case):
 
     def record(owner, name, signs):
         function = getattr(owner, name)
-        return patch.object(owner, name, lambda *given: events.append(signs) or function(*given))
+
+        def record_and_call(*arguments, **options):
+            events.append(signs)
+            return function(*arguments, **options)
+
+        return patch.object(owner, name, record_and_call)
 
     with ExitStack() as stack:
         for name in BLOCKING:
