@@ -63,6 +63,7 @@ TRIALS = [
         for method in ("post-local SGD", *_STRATEGIES)
     ),
 ]
+METHODS = [trials[0].method for trials in TRIALS]
 
 
 class Outcome(NamedTuple):
@@ -74,7 +75,12 @@ class Outcome(NamedTuple):
 def train(trial: Trial, windows: Tensor, rounds: int, seed: int) -> Outcome:
     torch.manual_seed(seed)
     steps = rounds * trial.period
-    model = DistributedDataParallel(GPT(WIDTH, 2, CONTEXT), broadcast_buffers=False)
+    # With gloo, PowerSGD hangs on several buckets.
+    model = DistributedDataParallel(
+        GPT(WIDTH, 2, CONTEXT), bucket_cap_mb=100 if trial.rank else None
+    )
+    # The constant mask would otherwise be broadcast in every step.
+    model.broadcast_buffers = False
     optimizer = torch.optim.AdamW(model.parameters(), trial.lr, betas=(0.9, 0.95))
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda t: _schedule((t + 1) / steps))
     torch.manual_seed(2 * seed + dist.get_rank())
@@ -111,7 +117,7 @@ def _schedule(progress: float) -> float:
     return min(1, progress / WARMUP_SHARE) * (0.55 + 0.45 * cos(pi * min(1, progress)))
 
 
-def race(text: bytes, budget: float) -> list[str]:
+def race(text: bytes, budget: float, methods: list[str]) -> list[str]:
     tokens = torch.tensor([*text])
     training, tuning, validation = tokens.tensor_split([len(text) * 8 // 10, len(text) * 9 // 10])
     windows = training.unfold(0, CONTEXT + 1, 1)
@@ -138,7 +144,7 @@ def race(text: bytes, budget: float) -> list[str]:
     # The first steps of a process are slow.
     train(TRIALS[0][0], windows, rounds=2, seed=0)
     lines = [timing.heading(["method", "trial", "steps", "seconds", "validation loss"])]
-    for trials in TRIALS:
+    for trials in (TRIALS[METHODS.index(method)] for method in methods):
         best = min(trials, key=lambda trial: run(trial, tuning, seed=0))
         losses, seconds, steps = zip(*(run(best, validation, seed) for seed in SEEDS), strict=True)
         setting = f"rank={best.rank}" if best.rank else f"period={best.period}"
@@ -152,6 +158,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("text", type=Path, help="a text file, which may be gzipped")
     parser.add_argument("--seconds", type=float, default=20, help="the wall time of each run")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if not options.inside:
@@ -159,7 +166,8 @@ def main() -> None:
         return run_ranks(LINK, ["-m", __spec__.name, *sys.argv[1:], "--inside"])
     dist.init_process_group("gloo")
     data = options.text.read_bytes()
-    lines = race(gzip.decompress(data) if options.text.suffix == ".gz" else data, options.seconds)
+    text = gzip.decompress(data) if options.text.suffix == ".gz" else data
+    lines = race(text, options.seconds, options.methods)
     if dist.get_rank() == 0:
         print(*lines, sep="\n")
 
