@@ -33,7 +33,8 @@ NOT_ON_WINDOWS = {
         "tests/flower/test_isolation.py",
     ),
     "torch has no HashStore": (
-        "tests/user_loop/",
+        "tests/user_loop/test_mistakes.py",
+        "tests/user_loop/test_strategies.py::test_the_other_strategies_are_refused",
         f"{_PRIVATE_API}[`torch.distributed.rendezvous`",
         f"{_PRIVATE_API}[`DistributedDataParallel._update_process_group`",
         f"{_PRIVATE_API}[`ProcessGroup._get_backend`",
