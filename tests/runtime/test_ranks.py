@@ -232,7 +232,12 @@ def count_sent(strategy):
 
     def counted(name):
         exchange = getattr(dist, name)
-        return lambda *given: sent.append(count_payload_bytes(given[0])) or exchange(*given)
+
+        def count_and_exchange(payload, *arguments, **options):
+            sent.append(count_payload_bytes(payload))
+            return exchange(payload, *arguments, **options)
+
+        return count_and_exchange
 
     def noted(trainer, progress):
         stored.extend(list_stored_clients(progress.state.clients).tolist())
