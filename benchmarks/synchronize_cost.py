@@ -1,4 +1,4 @@
-"""What `fedlocal.synchronize` costs in time, bytes and memory, beside torch's post-local SGD.
+"""Compare the time, bytes and memory of `fedlocal.synchronize` with torch's post-local SGD.
 
 Two ranks train a GPT in DDP with SGD. The methods take turns round by round. See links.py for the
 requirements.

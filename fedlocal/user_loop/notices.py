@@ -57,12 +57,14 @@ def _describe_effects(worker: Worker, strategy: Strategy) -> str:
 def _warn_of_other_optimizer(defined: InnerOptimiser, actual: Optimizer) -> None:
     """Warn if the optimizers differ in kind; momentum counts only if the strategy has it."""
     if isinstance(defined, inner.AdamW):
-        expected, matches = "Adam or AdamW", isinstance(actual, Adam)
+        expected = "Adam or AdamW"
+        matches = isinstance(actual, Adam)
     elif isinstance(defined, inner.Momentum) and defined.momentum:
-        has_momentum = isinstance(actual, SGD) and actual.param_groups[0]["momentum"]
-        expected, matches = "SGD with momentum", has_momentum
+        expected = "SGD with momentum"
+        matches = isinstance(actual, SGD) and actual.param_groups[0]["momentum"]
     else:
-        expected, matches = "SGD", isinstance(actual, SGD)
+        expected = "SGD"
+        matches = isinstance(actual, SGD)
     if not matches:
         warn(
             f"this strategy is defined with {expected}, but the local steps are those of your"
