@@ -113,7 +113,7 @@ def _read_memory(key: str) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--round-trip-ms", type=float, default=0, help="the link has no rate limit")
-    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument("--memory", nargs="+", metavar="METHOD", help="measure memory instead")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
