@@ -5,24 +5,21 @@ docs_dir: docs
 site_dir: site
 use_directory_urls: false   # pages can be read from a disk, too
 exclude_docs: |
-  hooks.py
-  griffe_docstrings.py
-  public_api.py
-  reference_pages.py
-  experiments/*.py
-  experiments/papers
-  experiments/topics
-  experiments/results
-  quickstart.ipynb
-hooks: [docs/hooks.py]
+  contributing/site/*.py
+  evidence/findings/*.py
+  evidence/findings/papers
+  evidence/findings/topics
+  evidence/findings/results
+  start/tutorial.ipynb
+hooks: [docs/contributing/site/hooks.py]
 watch: [README.md, CONTRIBUTING.md, CHANGELOG.md, SECURITY.md, benchmarks, examples, fedlocal, strategies, partitions]
 
 theme:
   name: material
   font: false   # nothing is fetched from elsewhere
-  features: [navigation.sections, navigation.top, content.code.copy]
+  features: [navigation.indexes, navigation.top, content.code.copy]
 
-extra_css: [tables.css]
+extra_css: [contributing/site/tables.css]
 
 extra:
   generator: false
@@ -35,7 +32,7 @@ plugins:
           paths: [.]
           options:
             docstring_style: google
-            extensions: [docs/griffe_docstrings.py]
+            extensions: [docs/contributing/site/griffe_docstrings.py]
             filters: ["!^_"]
             merge_init_into_class: true
             heading_level: 2
@@ -63,123 +60,160 @@ validation:
   nav: {omitted_files: warn, not_found: warn, absolute_links: warn}
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 
-# Design and measurements can be reached by links; the hook keeps them out of the search.
-not_in_nav: |
-  /decisions/
-  /benchmarks/
-  /contributing/
-  /contributing*.md
-  /security.md
-
-# The hook adds the findings and the families of strategies.
+# Each section is a folder of docs/. The hook adds the families of strategies.
 nav:
   - Home: index.md
-  - Getting started:
-      - quickstart.md
-      - examples/README.md
-      - coming-from.md
-      - reproduce.md
-      - data.md
-      - batches.md
-      - streaming.md
-      - models.md
-      - your-own.md
-      - scoring.md
-      - paper.md
-      - study.md
-      - schedules.md
-      - results.md
-      - troubleshooting.md
-      - upgrading.md
+  - Start:
+      - start/install.md
+      - start/tutorial.md
+      - start/examples.md
+      - start/coming-from.md
+      - start/troubleshooting.md
+  - Sweeps:
+      - sweeps/sweep.md
+      - sweeps/results.md
+      - sweeps/paper.md
+      - sweeps/clusters.md
+      - sweeps/reproduce.md
+  - Data and models:
+      - data/tables.md
+      - data/other-data.md
+      - data/partitions.md
+      - data/models.md
+      - data/language.md
   - Methods:
-      - methods.md
-      - personal.md
-      - robust.md
-      - availability.md
-      - privacy.md
-      - language.md
-      - adapters.md
-  - Your own method:
-      - extending.md
-      - training-code.md
-      - protocol.md
-      - gallery.md
-      - slots.md
-      - debugging.md
-  - GPUs and deployment:
-      - gpu.md
-      - distributed.md
-      - own-script.md
-      - real-time.md
-      - flower.md
-      - deployment.md
-      - deployment/services.md
-      - asynchrony.md
-      - deployment/small-devices.md
-      - site-data.md
-      - site-keys.md
-      - site-rules.md
-      - secure-aggregation.md
+      - methods/choose.md
+      - methods/personal.md
+      - methods/robust.md
+      - methods/privacy.md
+      - methods/availability.md
+      - methods/extending.md
+      - methods/training-code.md
+      - methods/slots.md
+      - methods/debugging.md
+  - Run:
+      - run/gpu.md
+      - run/flower.md
+      - run/distributed.md
+      - run/own-script.md
+      - run/real-time.md
+  - Deploy:
+      - deploy/deployment.md
+      - deploy/site-data.md
+      - deploy/site-keys.md
+      - deploy/site-rules.md
+      - deploy/asynchrony.md
+      - deploy/upgrade.md
+  - Evidence:
+      - Findings of the papers:
+          - evidence/findings/index.md
+          - evidence/findings/adacomm_time.md
+          - evidence/findings/async_speedup.md
+          - evidence/findings/byzantine.md
+          - evidence/findings/convex_speedup.md
+          - evidence/findings/cooperative.md
+          - evidence/findings/diloco_gpt.md
+          - evidence/findings/double_compression.md
+          - evidence/findings/dp_curve.md
+          - evidence/findings/easgd_alpha.md
+          - evidence/findings/error_feedback.md
+          - evidence/findings/exact_minimum.md
+          - evidence/findings/family_table.md
+          - evidence/findings/family_table_mnist.md
+          - evidence/findings/gossip.md
+          - evidence/findings/overlap_time.md
+          - evidence/findings/periodic_gossip.md
+          - evidence/findings/personal.md
+          - evidence/findings/redundancy.md
+          - evidence/findings/rounds_by_steps.md
+          - evidence/findings/scale_accuracy.md
+          - evidence/findings/stich_speedup.md
+          - evidence/findings/stragglers.md
+          - evidence/findings/three_ideas.md
+          - evidence/findings/vrl_noniid.md
+          - evidence/findings/vrl_sgd_mnist.md
+          - evidence/findings/vrl_text.md
+      - evidence/speed.md
+      - evidence/reliability.md
+      - evidence/differences.md
+      - evidence/flower-examples.md
+      - evidence/flower-quickstart.md
+      - evidence/security.md
   - Reference:
-      - settings.md
-      - sweep.md
-      - reports.md
-      - formats.md
-      - limits.md
-      - conventions.md
-      - differences.md
+      - reference/settings.md
+      - reference/methods.md
+      - reference/conventions.md
+      - reference/formats.md
+      - reference/limits.md
+      - reference/upgrading.md
+      - reference/changelog.md
       - Rules and special cases:
-          - reference/tables.md
-          - reference/datasets.md
-          - reference/language-data.md
-          - reference/batch-rules.md
-          - reference/model-checks.md
-          - reference/client-optimizers.md
-          - reference/stability.md
-          - reference/components.md
-          - reference/execution.md
-          - reference/distributed-runs.md
           - reference/sweep-rules.md
           - reference/run-record.md
-          - reference/round-times.md
-          - reference/real-savings.md
+          - reference/reports.md
           - reference/report-rules.md
           - reference/recipes.md
+          - reference/tables.md
+          - reference/datasets.md
+          - reference/batch-rules.md
+          - reference/model-checks.md
+          - reference/language-data.md
+          - reference/client-optimizers.md
+          - reference/stability.md
           - reference/privacy-accounting.md
+          - reference/round-times.md
+          - reference/method-rules.md
+          - reference/components.md
+          - reference/examples.md
+          - reference/execution.md
+          - reference/distributed-runs.md
+          - reference/synchronize.md
+          - reference/real-savings.md
           - reference/deployment-details.md
           - reference/deployment-failures.md
           - reference/allow.md
-      - architecture.md
-      - changelog.md
-      - Findings of the papers: []
-      - Python reference:
-          - api.md
-          - reference/simulate.md
-          - reference/own-script.md
-          - reference/method.md
-          - reference/examples.md
-          - reference/callbacks.md
-          - reference/data.md
-          - reference/partitions.md
-          - reference/augmentation.md
-          - reference/models.md
-          - reference/losses.md
-          - reference/metrics.md
-          - Strategies: [reference/strategies.md]
-          - reference/strategy.md
-          - reference/pieces.md
-          - reference/steps.md
-          - reference/server.md
-          - reference/corrections.md
-          - reference/period.md
-          - reference/mixing.md
-          - reference/compress.md
-          - reference/sampling.md
-          - reference/personal.md
-          - reference/availability.md
-          - reference/attacks.md
-          - reference/privacy.md
-          - reference/clock.md
-          - reference/folders.md
-          - reference/tracking.md
-          - reference/flower.md
+  - Python API:
+      - api/index.md
+      - api/simulate.md
+      - api/synchronize.md
+      - api/method.md
+      - api/callbacks.md
+      - api/data.md
+      - api/partitions.md
+      - api/augmentation.md
+      - api/models.md
+      - api/losses.md
+      - api/metrics.md
+      - Strategies: [api/strategies.md]
+      - api/strategy.md
+      - api/pieces.md
+      - api/steps.md
+      - api/server.md
+      - api/corrections.md
+      - api/period.md
+      - api/mixing.md
+      - api/compress.md
+      - api/sampling.md
+      - api/personal.md
+      - api/availability.md
+      - api/attacks.md
+      - api/privacy.md
+      - api/clock.md
+      - api/folders.md
+      - api/tracking.md
+      - api/flower.md
+  - Contributing:
+      - contributing/index.md
+      - contributing/architecture.md
+      - contributing/code-guide.md
+      - contributing/checklists.md
+      - contributing/add-a-method.md
+      - contributing/benchmarks.md
+      - Design:
+          - contributing/design/slots.md
+          - contributing/design/user-code.md
+          - contributing/design/speed.md
+          - contributing/design/runs.md
+          - contributing/design/flower.md
+          - contributing/design/secure-aggregation.md
+          - contributing/design/private-apis.md

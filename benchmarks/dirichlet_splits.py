@@ -2,7 +2,7 @@
 
     python benchmarks/dirichlet_splits.py
 
-docs/differences.md quotes the results.
+docs/evidence/differences.md quotes the results.
 """
 
 import numpy as np

@@ -98,7 +98,7 @@ if TYPE_CHECKING:
     from fedlocal.utils.version import __version__
     from fedlocal.vectors.trees import Tree
 
-# docs/api.md says what is promised for these names. A released name cannot be removed.
+# docs/api/index.md says what is promised for these names. A released name cannot be removed.
 __all__ = [
     "ALIE",
     "AUROC",

@@ -15,7 +15,8 @@ If `buffer_size` equals the number of clients and the clients are equally fast, 
 with uniform weights.
 
 The server averages the buffer, whereas FLSim sums it by default. Multiply a server learning rate
-from FLSim by `buffer_size`; docs/differences.md gives the further factor for its staleness weights.
+from FLSim by `buffer_size`; docs/evidence/differences.md gives the further factor for its
+staleness weights.
 """
 
 from dataclasses import dataclass

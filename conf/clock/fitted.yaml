@@ -1,4 +1,4 @@
-# Predicts the real time on ranks or at sites; see docs/real-time.md. In a distributed or Flower
+# Predicts the real time on ranks or at sites; see docs/run/real-time.md. In a distributed or Flower
 # run, every process reads the file.
 _target_: fedlocal.rounds.clock.read_clock
 _convert_: all

@@ -31,4 +31,4 @@ dataset:
   # Preprocessing file with publicly known ranges, categories and classes; null fits them on the
   # data.
   preparation: null
-  reading: 2            # parser version; runs of earlier versions keep 1 (docs/upgrading.md)
+  reading: 2            # parser version; runs of earlier versions keep 1 (docs/reference/upgrading.md)

@@ -9,6 +9,6 @@ background: null
 # true reads the layout CLIENT/CLASS/image and selects partition=natural; null acts like false, but
 # warns if the folder could have either layout.
 clients: null
-reading: 4 # parser version; runs of earlier versions keep 1 to 3 (docs/upgrading.md)
+reading: 4 # parser version; runs of earlier versions keep 1 to 3 (docs/reference/upgrading.md)
 # Scaling of images: unit, symmetric, standard, imagenet or {mean: [...], std: [...]}.
 normalize: null # null: imagenet

@@ -32,7 +32,7 @@ dataset:
     instruction: null
     input: null
     output: null
-  reading: 2          # parser version; runs of fedlocal 0.4 keep 1 (docs/upgrading.md)
+  reading: 2          # parser version; runs of fedlocal 0.4 keep 1 (docs/reference/upgrading.md)
 
 # A conversation costs as much to evaluate as many ordinary examples, so evaluate less.
 evaluate:

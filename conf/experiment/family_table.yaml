@@ -1,5 +1,5 @@
 # @package _global_
-# Compares the methods listed below, each at its best learning rate. docs/experiments/build.py
+# Compares the methods listed below, each at its best learning rate. docs/evidence/findings/build.py
 # chooses the learning rate by validation accuracy.
 #   fedlocal -m experiment=family_table
 defaults:

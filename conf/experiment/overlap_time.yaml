@@ -1,6 +1,6 @@
 # @package _global_
 # Measures the simulated time to a target loss with and without overlap, by the learning rate.
-# docs/experiments/overlap_time.md adds anchor momentum and synchronous SGD.
+# docs/evidence/findings/overlap_time.md adds anchor momentum and synchronous SGD.
 #   fedlocal -m experiment=overlap_time
 # https://arxiv.org/abs/2002.09539 and https://arxiv.org/abs/1906.12043
 defaults:

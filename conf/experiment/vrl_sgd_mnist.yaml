@@ -1,7 +1,7 @@
 # @package _global_
 # Trains LeNet-5 on MNIST in the setting of the authors of VRL-SGD, who train for 100 epochs of 234
 # steps. The authors start from weights trained for 2 epochs of SGD;
-# docs/experiments/vrl_sgd_mnist.md has the command that produces these weights.
+# docs/evidence/findings/vrl_sgd_mnist.md has the command that produces these weights.
 #   fedlocal -m experiment=vrl_sgd_mnist dataset.root=DIR model.initial_weights=FILE
 # https://arxiv.org/abs/1912.12844
 defaults:

@@ -21,7 +21,7 @@ _TRAIN_HOOK_ADVICE = "its train hook takes the local steps; write this there"
 _PERSONAL_STATE_ADVICE = (
     "its hooks choose what stays on a client; use keeps_models = True or client.state"
 )
-_SLOTS_ADVICE = "compose the method from slots (docs/slots.md)"
+_SLOTS_ADVICE = "compose the method from slots (docs/methods/slots.md)"
 _UPDATES_ADVICE = (
     "its replies need not be model updates; keep the default broadcast, the default train or"
     " aggregate, and one model for all clients"

@@ -101,7 +101,7 @@ def warn_of_ignored_lightning_hooks(model: object, forward: object, strategy: ob
     if ignored := [name for name in hooks if name not in used]:
         log.warning(
             "the run does not call the model's %s: %s. To train with Lightning, call its Trainer in"
-            " a fedlocal.Method; see docs/training-code.md",
+            " a fedlocal.Method; see docs/methods/training-code.md",
             " and ".join(ignored),
             "; ".join(_LIGHTNING_HOOKS[name] for name in ignored),
         )

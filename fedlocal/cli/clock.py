@@ -26,7 +26,8 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         prog="fedlocal-clock",
         description="Fit a clock to a few short distributed or deployed runs. With clock=fitted or"
-        " fedlocal-report --clock, it predicts the real time of other runs; see docs/real-time.md.",
+        " fedlocal-report --clock, it predicts the real time of other runs; see"
+        " docs/run/real-time.md.",
     )
     parser.add_argument("folders", type=Path, nargs="+", metavar="DIR", help="folders with runs")
     action = parser.add_mutually_exclusive_group()

@@ -148,7 +148,7 @@ def prepare_job(
     if job.simulation.train is None:
         raise ConfigError(
             f"dataset={_read_composed_config(cfg).choices['dataset']} needs SuperNodes that hold"
-            " the data; start it with fedlocal-deploy run, as docs/deployment.md says"
+            " the data; start it with fedlocal-deploy run, as docs/deploy/deployment.md says"
         )
     if get_rank():
         return partial(run_follower_rank, job)

@@ -1,4 +1,4 @@
-"""Make Hydra's argument parser work on Python 3.14 (docs/decisions/0012-private-apis.md)."""
+"""Make Hydra's argument parser work on Python 3.14 (docs/contributing/design/private-apis.md)."""
 
 from argparse import Action, ArgumentParser
 from collections.abc import Iterator

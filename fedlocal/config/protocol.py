@@ -1,7 +1,7 @@
 """Find a run's published results in its recipe, and how it deviates from their protocol.
 
 The block `published` of a recipe lists results by the overrides that select them. The protocol of a
-result is the recipe with these overrides and no others. docs/reproduce.md describes the block.
+result is the recipe with these overrides and no others. docs/reference/recipes.md has the block.
 """
 
 import shlex

@@ -1,6 +1,6 @@
 """The names that Flower, PFLlib and PyTorch give to settings, and fedlocal's keys for them.
 
-The hints for unknown keys come from this table, and so does the one in docs/coming-from.md.
+The hints for unknown keys come from this table, and so does the one in docs/start/coming-from.md.
 """
 
 from typing import NamedTuple

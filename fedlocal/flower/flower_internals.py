@@ -1,4 +1,4 @@
-"""Parts of Flower that are not documented, in one place (docs/decisions/0012-private-apis.md).
+"""Parts of Flower that are not documented, in one place (docs/contributing/design/private-apis.md).
 
 Everything else in this folder uses `flwr.app`, `flwr.clientapp`, `flwr.serverapp` and Flower's
 commands.

@@ -108,7 +108,10 @@ class SimulateResumeRules(ResumeRules):
     def build_difference_error(self, difference: str, saved: Identity) -> ValueError:
         hint = ""
         if saved.version != get_version_with_source_hash():
-            hint = "; loaders of fedlocal.data may need an earlier reading=, see docs/upgrading.md"
+            hint = (
+                "; loaders of fedlocal.data may need an earlier reading=, see"
+                " docs/reference/upgrading.md"
+            )
         elif self.sim.account is not None:
             hint = (
                 "; with a target epsilon the noise depends on the number of rounds: set"

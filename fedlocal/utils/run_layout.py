@@ -1,4 +1,4 @@
-"""The names of the files in the folder of a run or a sweep; `docs/formats.md` has their formats.
+"""The names of the files in the folder of a run or a sweep (`docs/reference/formats.md`).
 
 This module imports nothing, so that every layer and the quick commands can use it.
 """

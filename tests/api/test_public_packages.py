@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.paths import ROOT
 
-DECLARED = runpy.run_path(str(ROOT / "docs/public_api.py"))["declared"]()
+DECLARED = runpy.run_path(str(ROOT / "docs/contributing/site/public_api.py"))["declared"]()
 
 
 @pytest.mark.extended

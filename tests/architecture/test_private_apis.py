@@ -13,7 +13,7 @@ from tests.architecture.sources import parse_file
 from tests.support.paths import ROOT
 from tests.support.undocumented import OURS, uses
 
-DECISION = ROOT / "docs/decisions/0012-private-apis.md"
+DECISION = ROOT / "docs/contributing/design/private-apis.md"
 
 
 def files():

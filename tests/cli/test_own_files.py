@@ -26,7 +26,7 @@ CHOSEN = (
 
 @pytest.fixture
 def mine(here) -> Iterator[Path]:
-    pages = [ROOT / "docs/your-own.md", ROOT / "docs/reference/examples.md"]
+    pages = [ROOT / "docs/data/models.md", ROOT / "docs/reference/examples.md"]
     blocks = [re.search(r"```python\n(.*?)```", page.read_text(), re.S)[1] for page in pages]
     (here / "mine.py").write_text("\n".join(blocks))
     yield here / "mine.py"

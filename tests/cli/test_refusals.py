@@ -161,5 +161,5 @@ def test_data_on_other_machines_are_not_trained_on_here(cli):
     given = ("dataset=on_nodes", "dataset.input_shape=[4]", "dataset.num_classes=3")
     assert cli(*given).refused == (
         "fedlocal: dataset=on_nodes needs SuperNodes that hold the data; start it with"
-        " fedlocal-deploy run, as docs/deployment.md says"
+        " fedlocal-deploy run, as docs/deploy/deployment.md says"
     )

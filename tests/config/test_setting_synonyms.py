@@ -65,7 +65,7 @@ def test_each_name_has_one_meaning_and_is_no_key():
 
 
 def test_the_manual_has_the_same_table():
-    page = (ROOT / "docs/coming-from.md").read_text()
+    page = (ROOT / "docs/start/coming-from.md").read_text()
     rows = [
         f"| {meaning} | {', '.join(f'`{name}`' for name in names.split())} | `{example}` |"
         for meaning, example, names in TERMS

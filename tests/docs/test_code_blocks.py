@@ -17,7 +17,7 @@ BLOCKS = {
     for number, block in enumerate(BLOCK.findall(path.read_text()))
 }
 # This block is a test of the block before it; test_extending.py runs it.
-CONTRIBUTED_TEST = "docs/contributing-a-method.md-1"
+CONTRIBUTED_TEST = "docs/contributing/add-a-method.md-1"
 
 
 @pytest.fixture

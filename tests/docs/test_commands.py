@@ -1,7 +1,7 @@
 """The commands of the manual, shortened to two rounds, with the files that its pages show.
 
-Those of paper.md and study.md run in full in test_paper_pages.py, and those of reproduce.md in
-tests/recipes.
+Those of paper.md and of the cross-validation run in full in test_paper_pages.py, and those of
+reproduce.md in tests/recipes.
 """
 
 import gzip
@@ -17,14 +17,16 @@ from tests.support.real_data import find_real_data
 from tests.support.run_folders import find_warnings
 
 DOCS = Path(__file__).parents[2] / "docs"
-ELSEWHERE = {"paper.md", "study.md", "reproduce.md"}
+GUIDES = ("start", "sweeps", "data", "methods", "run", "deploy")
+REFERENCE = ("settings", "methods", "conventions", "formats", "limits", "reports", "examples")
+ELSEWHERE = {"paper.md", "reproduce.md"}
 COMMAND = re.compile(r"(?:^    |\| `)(fedlocal(?:-report|-runs)?(?: (?:\\\n|[^`\n])*|$))", re.M)
 PAGES = [
     page
     for page in (
         DOCS.parent / "README.md",
-        *sorted(DOCS.glob("*.md")),
-        DOCS / "reference/examples.md",
+        *(page for folder in GUIDES for page in sorted((DOCS / folder).glob("*.md"))),
+        *(DOCS / f"reference/{name}.md" for name in REFERENCE),
     )
     if page.name not in ELSEWHERE and COMMAND.search(page.read_text())
 ]
@@ -47,9 +49,9 @@ def write_files(page, folder):
     (folder / "public.json").write_text("".join(re.findall(r'^    (\{"target".*)', page, re.M)))
 
 
-@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: f"{path.parent.name}-{path.stem}")
 def test_page(path, run_as_user, tmp_path):
-    page = path.read_text()
+    page = path.read_text().partition("## Cross-validation over hospitals")[0]
     write_files(page, tmp_path)
     for line in COMMAND.findall(page):
         words = shlex.split(line.replace("\\\n", " "), comments=True)
@@ -60,11 +62,12 @@ def test_page(path, run_as_user, tmp_path):
         assert find_warnings(tmp_path) == []
 
 
-def test_the_readmes_recipe_gives_no_warning(cli, here):
+def test_the_recipe_of_vrl_sgd_gives_no_warning(cli, here):
     (raw := here / "data/MNIST/raw").mkdir(parents=True)
     for file in find_real_data("MNIST").glob("raw/*.gz"):
         (raw / file.stem).write_bytes(gzip.decompress(file.read_bytes()))
-    lines = re.findall(r"^fedlocal (.*experiment=.*)", PAGES[0].read_text(), re.M)
+    page = (DOCS / "sweeps/reproduce.md").read_text()
+    lines = re.findall(r"^ *fedlocal (.*experiment=vrl_sgd_paper.*)", page, re.M)
     assert len(lines) == 2
     for line in lines:
         assert cli(*line.split(), "rounds=1", "dataset.download=false").code == 0

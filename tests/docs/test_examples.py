@@ -143,9 +143,9 @@ def test_an_example_is_short_listed_and_included(name):
     lines = (FOLDER / name).read_text().splitlines()
     assert read_commands(name) and sum(not line.startswith("#") for line in lines) <= 60
     assert f"]({name})" in (FOLDER / "README.md").read_text()
-    pages = (path.read_text() for path in ROOT.glob("docs/*.md"))
+    pages = (path.read_text() for path in ROOT.glob("docs/*/*.md"))
     (page,) = (page for page in pages if f'--8<-- "examples/{name}"' in page)
-    assert f"](../examples/{name})" in page
+    assert f"](../../examples/{name})" in page
 
 
 def list_modules(requirements):

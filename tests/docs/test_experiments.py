@@ -16,7 +16,7 @@ import strategies
 from fedlocal.data import digits
 from tests.support.real_data import find_real_data
 
-FOLDER = Path(__file__).parents[2] / "docs/experiments"
+FOLDER = Path(__file__).parents[2] / "docs/evidence/findings"
 # Files of the data sets that no package has, by the argument that names them on a page.
 FILES = {
     "dataset.path=w8a": "w8a/w8a.gz",
@@ -47,7 +47,7 @@ def test_pages_are_built_from_the_results(build):
     assert names(build) == sorted({path.stem for path in FOLDER.glob("*.md")} - {"index"})
     for name in (*names(build), "index"):
         assert build.page(name) == (FOLDER / f"{name}.md").read_text(), (
-            "run docs/experiments/build.py"
+            "run docs/evidence/findings/build.py"
         )
 
 

@@ -1,4 +1,4 @@
-"""The method that docs/contributing-a-method.md adds, and two more examples, as they stand."""
+"""The method that docs/contributing/add-a-method.md adds, and two more examples, as they stand."""
 
 import sys
 from importlib.util import module_from_spec, spec_from_file_location
@@ -21,7 +21,7 @@ from tests.support.problems.ragged import ragged_clients, small_model
 
 pytestmark = pytest.mark.extended
 
-STRATEGY, CONF, TEST = BLOCK.findall((DOCS / "contributing-a-method.md").read_text())
+STRATEGY, CONF, TEST = BLOCK.findall((DOCS / "contributing/add-a-method.md").read_text())
 
 
 def loaded(name: str, path: Path, text: str):

@@ -1,7 +1,6 @@
 """The manual as a whole: its lists, its numbers, and the pages that the code names."""
 
 import csv
-import json
 import re
 from pathlib import Path
 
@@ -14,15 +13,9 @@ ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 
 
-def text_of(page):
-    if page != "quickstart.md":
-        return (DOCS / page).read_text()
-    cells = json.loads((DOCS / "quickstart.ipynb").read_text())["cells"]
-    return "\n".join("".join(cell["source"]) for cell in cells)
-
-
 def test_every_strategy_is_named():
-    named = re.findall(r"`(?:strategy=)?(\w+)`", text_of("methods.md") + text_of("personal.md"))
+    text = (DOCS / "reference/methods.md").read_text() + (DOCS / "methods/personal.md").read_text()
+    named = re.findall(r"`(?:strategy=)?(\w+)`", text)
     assert not {*NAMES} - {*named}
 
 
@@ -33,7 +26,7 @@ def test_pages_that_the_code_names_exist():
         f for name in folders for f in (ROOT / name).rglob("*") if f.suffix in (".py", ".yaml")
     ]
     named = {page for f in files for page in re.findall(r"\bdocs/[\w/-]+\.md", f.read_text())}
-    assert "docs/deployment.md" in named
+    assert "docs/deploy/deployment.md" in named
     assert [page for page in named if not (ROOT / page).is_file()] == []
 
 
@@ -45,7 +38,7 @@ def last_row(folder):
 @pytest.mark.integration
 def test_the_columns_are_those_of_the_default_run(cli, here):
     out = cli("hydra.run.dir=run", "device=cpu").out
-    page, row = text_of("results.md"), last_row(here / "run")
+    page, row = (DOCS / "sweeps/results.md").read_text(), last_row(here / "run")
     assert out.splitlines()[0] in page
     assert find_warnings(here) == []
     table = page.partition("## The columns")[2].partition("## More")[0]

@@ -14,7 +14,8 @@ from tests.support.source_results import (
 )
 from tests.support.strategies_in_conf import NAMES, OF_FEDOPT
 
-TABLES = "".join((ROOT / "docs" / page).read_text() for page in ("methods.md", "personal.md"))
+PAGES = ("reference/methods.md", "methods/personal.md")
+TABLES = "".join((ROOT / "docs" / page).read_text() for page in PAGES)
 ROWS = re.findall(r"^\| `(\w+)` \|.*\| (\S*) \|$", TABLES, re.M)
 # A method has the first grade for which there is evidence.
 GRADES = ["differs", "code", "independent", "composed", "transcribed", "paper", "reading"]

@@ -1,4 +1,4 @@
-"""The commands of the pages paper.md and study.md, as they stand there.
+"""The commands of the guides to a paper and to cross-validation, as they stand there.
 
 `WRITE_GOLDEN=1 uv run pytest -m slow tests/docs/test_paper_pages.py`
 renews their tables and figures.
@@ -30,10 +30,10 @@ def shell(lines, folder):
     assert done.returncode == 0, (done.stdout + done.stderr).decode()[-2000:]
 
 
-def run_page(name, folder, tables, *more):
-    """Run a page's commands, also for Markdown and SVG, and compare the tables on it."""
+def run_page(name, folder, tables, *more, heading=""):
+    """Run the commands from a heading on, also for Markdown and SVG, and compare the tables."""
     page = (DOCS / name).read_text()
-    lines = re.findall(r"^    ((?:SWEEP=|fedlocal).*)", page, re.M)
+    lines = re.findall(r"^    ((?:SWEEP=|fedlocal).*)", page[page.index(heading) :], re.M)
     again = [line for line in lines if "results.tex" in line or "hospitals.tex" in line]
     again += [line for line in lines if ".pdf" in line and WRITE]
     others = [line.replace(".tex", ".md").replace(".pdf", ".svg") for line in again]
@@ -54,7 +54,7 @@ def run_page(name, folder, tables, *more):
 
 def test_from_a_sweep_to_a_paper(tmp_path):
     tables = {"results": "results.md", "comparison": "sweep/comparison.md"}
-    page = run_page("paper.md", tmp_path, tables)
+    page = run_page("sweeps/paper.md", tmp_path, tables)
     assert len([*tmp_path.glob("sweep/*/summary.json")]) == 210
     if shutil.which("pdflatex") is None:
         pytest.skip("needs pdflatex")
@@ -66,5 +66,6 @@ def test_from_a_sweep_to_a_paper(tmp_path):
 def test_four_hospitals(tmp_path):
     shutil.copytree(find_real_data("heart_disease"), tmp_path / "heart")
     figure = "fedlocal-report study --figure roc.svg --y roc"
-    run_page("study.md", tmp_path, {"hospitals": "hospitals.md"}, figure)
+    heading = "## Cross-validation over hospitals"
+    run_page("data/tables.md", tmp_path, {"hospitals": "hospitals.md"}, figure, heading=heading)
     assert len([*tmp_path.glob("study/*/coefficients.csv")]) == 20

@@ -8,7 +8,7 @@ import pytest
 
 pytestmark = pytest.mark.extended
 
-SCRIPT = Path(__file__).parents[2] / "docs/pictures/vrl_digits.py"
+SCRIPT = Path(__file__).parents[2] / "docs/figures/vrl_digits.py"
 ROWS = (
     "round,local_steps,train_loss,uplink_bytes,downlink_bytes,sim_seconds\n"
     "1,1,2.0,1000,1000,0.5\n2,2,,2000,2000,1.0\n3,3,1.0,3000,3000,1.5\n"

@@ -1,4 +1,4 @@
-"""The public API of `docs/api.md`: it imports, it is documented, and the manual uses no other."""
+"""The declared public API: it imports, it is documented, and the manual uses no other."""
 
 import inspect
 import json
@@ -17,7 +17,7 @@ from tests.support.strategies_in_conf import NAMES, OF_FEDOPT, SETTINGS
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-API = runpy.run_path(str(DOCS / "public_api.py"))
+API = runpy.run_path(str(DOCS / "contributing/site/public_api.py"))
 DECLARED, PUBLIC = API["declared"](), API["public_names"]()
 # Modules that a Flower app names in its pyproject.toml.
 ENTRY_POINTS = ("fedlocal.flower.server_app", "fedlocal.flower.client_app")
@@ -27,9 +27,9 @@ OURS = "(?:fedlocal|strategies|partitions)"
 FILE = re.compile(r"\.(py|md|bib|yaml|html|git)$")
 MANUAL = [
     ROOT / "README.md",
-    DOCS / "quickstart.ipynb",
+    DOCS / "start/tutorial.ipynb",
     *sorted(ROOT.glob("examples/*.py")),
-    *(page for page in sorted(DOCS.rglob("*.md")) if "decisions" not in page.parts),
+    *(page for page in sorted(DOCS.rglob("*.md")) if "design" not in page.parts),
 ]
 
 
@@ -130,7 +130,7 @@ def test_internal_names_are_found(text, internal):
 
 
 def test_every_public_name_has_one_place_in_the_reference():
-    pages = "\n".join(page.read_text() for page in (DOCS / "reference").glob("*.md"))
+    pages = "\n".join(page.read_text() for page in (DOCS / "api").glob("*.md"))
     # The pages of strategies are generated, and the names of `fedlocal` are spread over topics.
     packages = DECLARED.keys() - {"fedlocal", "strategies"}
     names = (f"fedlocal.{name}" for name in DECLARED["fedlocal"])
@@ -143,7 +143,7 @@ def test_every_strategy_is_in_exactly_one_family():
 
 
 def test_the_reference_names_the_strategies_without_a_function():
-    named = re.findall(r"`(\w+)`", (DOCS / "reference/strategies.md").read_text())
+    named = re.findall(r"`(\w+)`", (DOCS / "api/strategies.md").read_text())
     assert {*SETTINGS, "ri_sgd"} <= {*named}
 
 

@@ -20,7 +20,7 @@ from fedlocal.cli.main import main
 
 pytestmark = pytest.mark.integration
 
-PLACE = Path(__file__).parents[2] / "docs/quickstart.ipynb"
+PLACE = Path(__file__).parents[2] / "docs/start/tutorial.ipynb"
 NUMBER = re.compile(r"\d+(?:\.\d+)?")
 
 

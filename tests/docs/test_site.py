@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 ROOT = Path(__file__).parents[2]
 # What a browser fetches by itself.
 FETCHED = {"script": "src", "link": "href", "img": "src", "iframe": "src", "source": "src"}
-API = runpy.run_path(str(ROOT / "docs/public_api.py"))
+API = runpy.run_path(str(ROOT / "docs/contributing/site/public_api.py"))
 # Standard terms of the field, by the page on which a search must find them.
 TERMS = {
     "settings": ("learning rate", "optimizer", "scheduler", "hyperparameter", "gradient clipping"),

@@ -265,7 +265,7 @@ def test_the_manual_rebuilds_the_delivered_model(lab):
     give_functions(lab, "arrays")
     lab.model = "model=mlp model.hidden=[32]"
     lab.run("rounds=1 evaluate.clients=true")
-    blocks, names = BLOCK.findall((ROOT / "docs/site-data.md").read_text()), {}
+    blocks, names = BLOCK.findall((ROOT / "docs/deploy/site-data.md").read_text()), {}
     exec(next(one for one in blocks if "def classify" in one), names)
     x, y = create_sets("arrays", [0])[1]
     loss = -names["classify"](lab.model_at("north"), x)[range(len(y)), y].log().mean()

@@ -119,7 +119,7 @@ def test_niid_bench_fashion_mnist_has_the_unpadded_network():
 @pytest.mark.extended
 def test_the_manual_has_every_published_result():
     root = ROOT
-    page = (root / "docs/reproduce.md").read_text()
+    page = (root / "docs/sweeps/reproduce.md").read_text()
     readme = (root / "README.md").read_text()
     for path in (root / "conf/experiment").glob("*.yaml"):
         if (block := yaml.safe_load(path.read_text()).get("published")) is None:

@@ -30,7 +30,7 @@ def main(commit: str) -> None:
         write_metadata(Path(folder))
         target.mkdir(exist_ok=True)
         # A commit from before the API was declared keeps the surface that is stored for it.
-        if (Path(folder) / "docs/api.md").is_file():
+        if any(Path(folder).glob("docs/**/public_api.py")):
             (target / "surface.json").write_text(run_with(folder, HERE / "surface.py", folder))
         programs = sorted((target / "programs").glob("*.py"))
         outputs = {each.stem: run_with(folder, each).splitlines() for each in programs}

@@ -1,8 +1,8 @@
 """The surface that a source tree offers to its users.
 
 `tests/released/add.py` writes it for a released state, and `test_surface.py` looks for all of it in
-today's tree. The names are those of the public API that `docs/api.md` declares. States up to 0.4.0
-predate that page, and list every name that their manual showed. NamedTuples are listed whether they
+today's tree. The names are those of the public API that the manual declares. States up to 0.4.0
+predate that, and list every name that their manual showed. NamedTuples are listed whether they
 are public or not, and `frozen_tuples.py` selects those that must keep their fields.
 """
 
@@ -45,8 +45,10 @@ def surface(tree: Path) -> dict[str, Any]:
 
 
 def declared(tree: Path) -> list[str]:
-    """Return the packages and the dotted names that a tree declares public in `docs/api.md`."""
-    api = runpy.run_path(str(tree / "docs/public_api.py"))
+    """Return the packages and the dotted names that a tree declares public in its manual."""
+    # Releases differ in the folder of this script.
+    (script,) = tree.glob("docs/**/public_api.py")
+    api = runpy.run_path(str(script))
     return [*api["declared"](), *api["public_names"]()]
 
 

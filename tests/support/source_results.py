@@ -46,8 +46,8 @@ def get_method(case_name: str) -> str:
 
 
 def read_table(heading: str) -> list[list[str]]:
-    """Return the cells of the table under a heading of docs/differences.md."""
-    page = (ROOT / "docs/differences.md").read_text(encoding="utf-8")
+    """Return the cells of the table under a heading of docs/evidence/differences.md."""
+    page = (ROOT / "docs/evidence/differences.md").read_text(encoding="utf-8")
     section = page.split(f"# {heading}\n")[1].partition("\n#")[0]
     return [row.split(" | ") for row in re.findall(r"^\| (`.*) \|$", section, re.M)]
 

@@ -17,7 +17,7 @@ from tests.support.paths import ROOT
 
 SMALL = ("dataset=quadratic", "K=2", "H=2", "rounds=2")
 QUICK = (*SMALL, "tracking=wandb")
-DOCS = ROOT / "docs/sweep.md"
+DOCS = ROOT / "docs/sweeps/clusters.md"
 # The real W&B; what its own imports warn about is not ours.
 pytestmark = [
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),

@@ -138,8 +138,8 @@ def test_a_strategy_equals_simulate_and_resumes_to_the_bit(tmp_path, part):
 
 def test_the_manual_lists_what_runs():
     running = {name: build_strategy(name, {}) for name in NAMES if name not in REASONS}
-    assert len(running) == 60 and "Sixty of the" in (ROOT / "docs/own-script.md").read_text()
-    reference = (ROOT / "docs/reference/own-script.md").read_text()
+    assert len(running) == 60 and "Sixty of the" in (ROOT / "docs/run/own-script.md").read_text()
+    reference = (ROOT / "docs/reference/synchronize.md").read_text()
     listed = re.findall(r"`(\w+)`", re.search("without a compressor: (.*)", reference)[1])
     assert listed == [name for name, one in running.items() if not find_whole_model_component(one)]
 

@@ -173,7 +173,8 @@ class StreamedInputs(TensorWithoutMemory):
             raise FileRefused(
                 f"{self.stream.name}: {count:,} streamed examples are needed at once and take"
                 f" {needed / 1e9:.3g} GB, more than half of the {free / 1e9:.3g} GB that are free;"
-                " lower batch_size or evaluate.batch_size, or see the limits in docs/streaming.md"
+                " lower batch_size or evaluate.batch_size, or see the limits in"
+                " docs/reference/batch-rules.md"
             )
         return torch.empty(count, *shape, dtype=dtype, device=device)
 

@@ -100,7 +100,7 @@ def huggingface(
         preparation: A public text, or a list of words, whose words are the vocabulary of texts;
             None builds the vocabulary from the texts.
         reading: Loader version. 2 to 5 read as earlier releases did, to resume their runs; see
-            docs/upgrading.md.
+            docs/reference/upgrading.md.
         train_split: Name of the split to train on; None finds it by its name, as for the next two.
         test_split: Name of the split to test on.
         validation_split: Name of the split to validate on.

@@ -88,7 +88,7 @@ def leaf(
             and whose characters are the vocabulary of other texts. None builds the vocabulary from
             the data.
         reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
-            docs/upgrading.md.
+            docs/reference/upgrading.md.
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None
             keeps the numbers of the files, and is "imagenet" for CelebA.

@@ -65,7 +65,7 @@ def npz(
         task: "classification" or "regression"; None treats integer `y` as classes and `y` with
             fractional values as regression targets, and rejects ambiguous targets.
         reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
-            docs/upgrading.md.
+            docs/reference/upgrading.md.
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None
             divides uint8 by 255 and keeps other inputs. Images are uint8, or floats from 0 to 1.

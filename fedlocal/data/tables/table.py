@@ -199,7 +199,7 @@ def csv(
         stored: `preparation.json` of a run that is being resumed; the files are read as it
             specifies.
         reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
-            docs/upgrading.md.
+            docs/reference/upgrading.md.
 
     Raises:
         FileNotFoundError: Nothing at `path` or `test`.

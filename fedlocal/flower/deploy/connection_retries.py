@@ -2,7 +2,7 @@
 
 A forwarder accepts the connection and then closes it, or stays silent. Flower gives up, because the
 error's text contains "ssl". It also gives up on any error of a proxy. This module uses undocumented
-parts of Flower (docs/decisions/0012-private-apis.md).
+parts of Flower (docs/contributing/design/private-apis.md).
 """
 
 import ssl

@@ -1,7 +1,7 @@
 """Ask the SuperLink of this machine about its nodes and runs.
 
 This uses the client of Flower's own commands, which is not documented
-(docs/decisions/0012-private-apis.md).
+(docs/contributing/design/private-apis.md).
 """
 
 import os

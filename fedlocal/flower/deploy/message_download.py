@@ -3,7 +3,8 @@
 Flower creates the task first. If the download then fails, as it does when the run ends or the
 SuperLink restarts, that task remains. It either waits for content that never arrives, or gives a
 reply that the node takes for the reply to its next message, so that all later replies are one
-message late. This module uses undocumented parts of Flower (docs/decisions/0012-private-apis.md).
+message late. This module uses undocumented parts of Flower
+(docs/contributing/design/private-apis.md).
 """
 
 import sys

@@ -2,7 +2,7 @@
 
 Flower's node sleeps for 3 s between two polls for a message, and for 0.5 s between two looks for
 its app's reply. This module uses undocumented parts of Flower
-(docs/decisions/0012-private-apis.md).
+(docs/contributing/design/private-apis.md).
 """
 
 import time

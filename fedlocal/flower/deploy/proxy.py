@@ -32,7 +32,7 @@ _COMPARED_PACKAGES = ("fedlocal", "flwr", "torch")
 # Flower's command line displays this text.
 _REFUSAL = {
     "detail": "Only the SuperLink's own machine may do this. Run it there, or connect through"
-    " ssh -L (docs/deployment.md)."
+    " ssh -L (docs/deploy/deployment.md)."
 }
 
 

@@ -46,7 +46,7 @@ def format_restart_advice(service: RunningServiceInfo | None) -> str:
     running = f"fedlocal {service.version}" if service.version else "an earlier installation"
     return (
         f"the {service.name} still runs {running}, and fedlocal {get_version_with_source_hash()} is"
-        f" installed; restart the {service.name} (docs/upgrading.md)"
+        f" installed; restart the {service.name} (docs/deploy/upgrade.md)"
     )
 
 

@@ -1,7 +1,7 @@
 """Make the SuperLink look for expired tasks at most once a second.
 
 Flower looks during almost every request, with two statements that lock its database for writing.
-This module uses undocumented parts of Flower (docs/decisions/0012-private-apis.md).
+This module uses undocumented parts of Flower (docs/contributing/design/private-apis.md).
 """
 
 from math import inf

@@ -1,7 +1,8 @@
 """Give a SuperNode on a slow link the time to upload a chunk of its reply.
 
 With TLS, Flower's timeout of 30 s covers the whole body of a request, and the node then sends the
-body again. This module uses undocumented parts of Flower (docs/decisions/0012-private-apis.md).
+body again. This module uses undocumented parts of Flower
+(docs/contributing/design/private-apis.md).
 """
 
 import socket

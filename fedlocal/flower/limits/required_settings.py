@@ -156,7 +156,7 @@ def read_pinned_preprocessing(limits: Limits) -> PublicKnowledge:
     if limits.epsilon and pinned.learnt:
         raise ValueError(
             f"{limits.preparation} holds statistics of rows, and a budget needs public knowledge;"
-            " docs/privacy.md shows how to write such a file"
+            " docs/methods/privacy.md shows how to write such a file"
         )
     return pinned
 

@@ -17,7 +17,7 @@ REQUIREMENT = re.compile(rf"(\w+(?:\.\w+)*) *([<>]=(?= *{_NUMBER}$)|=(?![=<>])) 
 
 @dataclass(frozen=True)
 class Limits:
-    """A site's limits on what runs may learn about its data; see `docs/site-rules.md`.
+    """A site's limits on what runs may learn about its data; see `docs/deploy/site-rules.md`.
 
     Attributes:
         folder: The node's folder, which holds its records; "" if there are no limits.

@@ -1,1 +1,1 @@
-"""Secure aggregation by pairwise masks (docs/decisions/0014-secure-aggregation.md)."""
+"""Secure aggregation by pairwise masks (docs/contributing/design/secure-aggregation.md)."""

@@ -39,7 +39,7 @@ def check_supports_secure_aggregation(sim: Simulation) -> None:
     """Raise ConfigError, with the reason, if the run cannot use secure aggregation."""
     for reason in _find_secure_aggregation_conflicts(sim):
         raise build_secure_aggregation_error(
-            f"{reason}. docs/secure-aggregation.md lists the supported methods"
+            f"{reason}. docs/deploy/site-rules.md lists the supported methods"
         )
     _check_server_needs_only_sum(sim)
 

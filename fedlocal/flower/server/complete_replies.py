@@ -3,7 +3,7 @@
 A node announces its reply first, and then uploads the objects that make up its content. Flower's
 `pull_messages` waits for the objects of each announced reply, so one slow site would hold up the
 other replies and the timeout. This module uses undocumented parts of Flower
-(docs/decisions/0012-private-apis.md).
+(docs/contributing/design/private-apis.md).
 """
 
 from dataclasses import dataclass

@@ -234,7 +234,7 @@ def warn_of_deployment_limits(job: Job) -> None:
         log.warning(
             "the differential privacy noise is drawn from seed=%d, and epsilon does not hold"
             " against anybody who knows or guesses it, as the server and all nodes do; give each"
-            " run a secret random seed of 18 digits (docs/privacy.md)",
+            " run a secret random seed of 18 digits (docs/methods/privacy.md)",
             sim.seed,
         )
     if sim.keep_best is not None and has_models_on_nodes(sim):

@@ -162,7 +162,9 @@ def run_job_on_flower(grid: Grid, overrides: str, location: RunLocation) -> bool
         ):
             # The site may never return, and then the run may be unable to continue.
             if run.write_model() and len(registry.sites) - len(registry.lost) > MIN_MASKED_SITES:
-                log.warning("to continue without a lost site, see docs/secure-aggregation.md")
+                log.warning(
+                    "to continue without a lost site, see docs/reference/deployment-failures.md"
+                )
         raise
     run.finish()
     (folder / STOP).unlink(missing_ok=True)

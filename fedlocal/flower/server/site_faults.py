@@ -94,7 +94,11 @@ class SiteFaultPolicy:
         return NodesMissing(
             f"{escape_control_characters(listed)}. The run stops; repair the site and repeat the"
             " command to resume"
-            + ("" if self.needs_all_sites else ", or see runtime.min_nodes in docs/deployment.md")
+            + (
+                ""
+                if self.needs_all_sites
+                else ", or see runtime.min_nodes in docs/deploy/deployment.md"
+            )
         )
 
 

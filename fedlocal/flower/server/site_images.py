@@ -48,7 +48,7 @@ def fix_legacy_site_image_scaling(
     if 0 < len(without_images) < len(registry.greetings):
         log.warning(
             "folders of images get the scaling that the pretrained weights expect, but the scaling"
-            " at %s is unknown; see docs/site-data.md",
+            " at %s is unknown; see docs/deploy/site-data.md",
             format_site_names(without_images),
         )
 

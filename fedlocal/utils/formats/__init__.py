@@ -1,7 +1,7 @@
 """The version of the stored format, and the migrations from earlier formats.
 
 Run folders, sweeps, checkpoints, ledgers, partitions and the states of nodes carry this number. The
-formats and their steps are listed in `docs/upgrading.md`.
+formats and their steps are listed in `docs/reference/upgrading.md`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,8 +15,8 @@ from fedlocal.utils.reading import FileRefused
 
 # Increment this for any change to stored data, and add a migration from the previous format.
 FORMAT = 7
-# Key of the loader version, for files that releases of fedlocal read differently; docs/upgrading.md
-# lists the differences.
+# Key of the loader version, for files that releases of fedlocal read differently;
+# docs/reference/upgrading.md lists the differences.
 LOADER_VERSION_KEY = "dataset.reading"
 # Maps the version that added a setting, then the `_target_` that takes it, to the value that gives
 # the legacy behavior. Runs that an earlier version began keep that value. The name of a config

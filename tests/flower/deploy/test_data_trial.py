@@ -20,7 +20,7 @@ def describe(folder, result):
 
 def test_the_manual_shows_the_line_of_a_frame(tmp_path):
     line = describe(tmp_path, "frame(['age', 'dose', 'pulse'])")
-    assert f"data: {line}\n" in (ROOT / "docs/site-data.md").read_text()
+    assert f"data: {line}\n" in (ROOT / "docs/deploy/site-data.md").read_text()
 
 
 @pytest.mark.extended

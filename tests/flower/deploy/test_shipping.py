@@ -102,5 +102,5 @@ def test_the_image_gets_every_package_and_no_key():
     wheel = PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]
     assert {f"!{name}" for name in (*wheel["packages"], *wheel["extra-metadata"])} <= {*lines}
     assert (lines[0], lines[-1]) == ("*", "**/*.key")
-    docker = (ROOT / "docs/deployment/Dockerfile").read_text()
+    docker = (ROOT / "docs/deploy/files/Dockerfile").read_text()
     assert "--constraint constraints.txt" in docker and "\nUSER 10001\n" in docker

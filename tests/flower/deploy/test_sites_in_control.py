@@ -34,7 +34,7 @@ def typed(hosts, host, line):
 
 
 def set_up_with_own_keys(hosts, requires_masks, limits=""):
-    """Do the steps of docs/site-keys.md and docs/site-rules.md; west joins a running SuperLink."""
+    """Do the steps of the guides to site keys and rules; west joins a running SuperLink."""
     link = hosts.home / LINK
     shutil.rmtree(link / "superlink")
     typed(hosts, LINK, f"init deployment --host {ADDRESS}")

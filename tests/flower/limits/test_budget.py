@@ -324,7 +324,7 @@ def test_doctor_warns_of_absent_limits(lab, monkeypatch):
 
 def test_the_manuals_rules_are_valid_and_its_figures_are_dp_accountings(tmp_path):
     docs = ROOT / "docs"
-    sections = re.findall(r"```toml(.*?)```", (docs / "site-rules.md").read_text(), re.S)
+    sections = re.findall(r"```toml(.*?)```", (docs / "deploy/site-rules.md").read_text(), re.S)
     rows = re.findall(r"\n\| (\d.*) \|", (docs / "reference/allow.md").read_text())
     assert (len(sections), len(rows)) == (3, 6)
     for section in sections:

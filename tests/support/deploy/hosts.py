@@ -77,7 +77,7 @@ class Hosts:
             (self.home / host).mkdir()
 
     def install(self, has_tables: bool) -> None:
-        """Do the steps of docs/deployment.md up to the start of the programs."""
+        """Do the steps of docs/deploy/deployment.md up to the start of the programs."""
         init = [DEPLOY, "init", "keys", "--host", ADDRESS, "--names", *NAMES]
         subprocess.run(init, cwd=self.home, check=True, capture_output=True)
         shutil.copytree(self.home / "keys/superlink", self.home / LINK / "superlink")

@@ -72,7 +72,7 @@ def text(
         vocabulary: All characters in the order of their indices; None uses the characters of the
             text in the order of their code points.
         reading: Loader version, for resuming older runs: 2 is fedlocal 0.4 and 1 is 0.2; see
-            docs/upgrading.md.
+            docs/reference/upgrading.md.
         preparation: A public text, whose characters are the vocabulary where `vocabulary` is None;
             or the vocabulary.json of a run.
 

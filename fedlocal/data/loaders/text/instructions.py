@@ -66,7 +66,7 @@ def instructions(
             or assistant) and a `content`; or `instruction` and `output`, and perhaps `input` and
             `system`. The keys of Dolly, ShareGPT and prompt/completion files are read too. An
             answer that is empty, or has a mark such as `"weight": 0`, is not a target; see
-            docs/adapters.md.
+            docs/data/language.md.
         tokenizer: A name on Hugging Face, or a folder that `save_pretrained` has written.
         context: Sequence length in tokens.
         client: Key that names the client of each example; None for no natural clients.
@@ -80,7 +80,7 @@ def instructions(
         fields: The file's own keys for messages, role, content, system, instruction, input and
             output, such as {"instruction": "question"}; the others keep their usual keys.
         reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
-            docs/upgrading.md.
+            docs/reference/upgrading.md.
         label: Key with the category of each example in `path`, for partitions by label.
 
     Returns:

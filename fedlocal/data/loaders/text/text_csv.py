@@ -89,7 +89,7 @@ def text_csv(
         seed: Seed of the train/test split.
         target: Name of the class column in the header; None detects the column.
         reading: Loader version. Lower numbers read as earlier releases did, to resume their runs;
-            see docs/upgrading.md.
+            see docs/reference/upgrading.md.
         preparation: A public text, or a list of words, whose words are the vocabulary; or the
             vocabulary.json of a run, whose words and classes keep their indices. None takes the
             vocabulary of `word_vectors` or of the texts.

@@ -91,7 +91,7 @@ def tokens(
         test_windows: Maximum number of test windows, and of windows from validation files. The
             windows are evenly spaced; None for all.
         reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
-            docs/upgrading.md.
+            docs/reference/upgrading.md.
         token_dtype: dtype of the tokens in a .bin without a header, such as "uint8" or "uint32".
             None assumes uint16, logs that, and warns if a file does not look like uint16.
 

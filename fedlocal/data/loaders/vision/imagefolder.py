@@ -64,7 +64,7 @@ def imagefolder(
             either clients or classes.
         reading: Loader version. 4, as with `dataset=imagefolder`, reads a folder val, valid or
             validation next to the test folder as the validation set. 1 and 2 read as earlier
-            releases did, to resume their runs; see docs/upgrading.md.
+            releases did, to resume their runs; see docs/reference/upgrading.md.
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None is
             "imagenet".

@@ -176,7 +176,7 @@ def _check_same_class_indices(one: _MachineDataFormat, other: _MachineDataFormat
     if one.schema.is_function or other.schema.is_function:
         raise ValueError(
             f"{conflict}; let each site's function label its examples with the same numbers as the"
-            " other machines, and state them in class_to_idx (docs/site-data.md)"
+            " other machines, and state them in class_to_idx (docs/deploy/site-data.md)"
         )
     raise ValueError(
         f"{one.name} has the classes {format_name_list(one.schema.classes)}, and {other.name} has"
@@ -297,8 +297,8 @@ def _warn_of_mixed_image_scaling(machines: Sequence[_MachineDataFormat]) -> None
     if standardized and others:
         log.warning(
             "fedlocal scales the images of %s with ImageNet's mean and std, but not the inputs of"
-            " %s; make sure that all have one scaling (docs/site-data.md). %s a site's range and"
-            " mean",
+            " %s; make sure that all have one scaling (docs/deploy/site-data.md). %s a site's"
+            " range and mean",
             format_name_list(standardized),
             format_name_list(others),
             _DOCTOR_HINT,

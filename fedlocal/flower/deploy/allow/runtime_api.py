@@ -1,4 +1,4 @@
-"""Calls to a SuperNode's undocumented Runtime API (docs/decisions/0012-private-apis.md)."""
+"""Calls to a SuperNode's undocumented Runtime API (docs/contributing/design/private-apis.md)."""
 
 import os
 import time

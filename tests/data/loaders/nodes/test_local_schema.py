@@ -165,7 +165,7 @@ def test_an_invalid_schema_is_refused(entry):
 
 @pytest.mark.slow
 def test_the_manual_numbers_a_folder_that_lacks_a_class(tmp_path):
-    blocks = (ROOT / "docs/site-data.md").read_text().split("```")
+    blocks = (ROOT / "docs/deploy/site-data.md").read_text().split("```")
     source = next(one for one in blocks if "class Scans" in one).partition("\n")[2]
     folder = write_images(tmp_path / "images", ["benign", "normal"], 1)
     (tmp_path / "own.py").write_text(
@@ -179,7 +179,7 @@ def test_the_manual_numbers_a_folder_that_lacks_a_class(tmp_path):
 
 @pytest.mark.extended
 def test_the_image_folder_of_the_manual_keeps_its_numbers_and_skips_no_folder(tmp_path):
-    blocks = (ROOT / "docs/site-data.md").read_text(encoding="utf-8").split("```")
+    blocks = (ROOT / "docs/deploy/site-data.md").read_text(encoding="utf-8").split("```")
     (block,) = [one for one in blocks if "def find_classes" in one]
     names = {}
     exec(block.partition("\n")[2], names)

@@ -64,7 +64,7 @@ def test_every_key_and_default_of_an_accepted_option_is_in_accepted_toml():
 
 
 def test_the_commands_of_the_manual_pass():
-    manual = (ROOT / "docs/deployment.md").read_text()
+    manual = (ROOT / "docs/deploy/deployment.md").read_text()
     commands = re.findall(r"\$ +fedlocal-deploy run (.*)", manual)
     assert len(commands) >= 3
     for command in commands:

@@ -1,0 +1,194 @@
+"""Builds the pages of the experiments from the results of their runs.
+
+    uv run fedlocal -m experiment=noniid_speedup hydra.sweep.dir=runs/noniid_speedup
+    uv run python docs/evidence/findings/build.py runs/noniid_speedup
+
+The first argument is a folder of finished runs with the name of its experiment; its curves go into
+results/. Without it the pages are built from the results that are there. A page is written by hand
+but for the part between two markers, so no number of a run is typed.
+"""
+
+import re
+import shlex
+import sys
+from pathlib import Path
+
+import pandas as pd
+from claims import tabulate_claims
+from crossed import crossed_table
+from drawing import draw, figures, label_of, split_across
+from experiment import Experiment
+from findings import EXPERIMENTS
+from result_table import (
+    HERE,
+    chosen,
+    collect,
+    has_results,
+    judge_findings,
+    last_points,
+    read,
+    settings_of,
+)
+from seed_values import read_sample
+from tuning import ranks
+from verdicts import describe_criterion, format_value
+
+from fedlocal.report.analysis.series import COSTS
+from fedlocal.report.printing import get_metric_label
+from fedlocal.report.tabular.paper_table import build_table_from_means
+from fedlocal.report.tabular.ranked_tables import UNRANKED_COLUMNS
+
+# The marker names the experiment, unless the page has the same name.
+PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
+PAGES = [name for name, experiment in EXPERIMENTS.items() if not experiment.page]
+EDGE = "§ The best value is at the edge of the grid, so a value outside it may be better.\n"
+
+
+def part(name: str, results: pd.DataFrame) -> str:
+    """Return the generated part of a page from all results of its experiment."""
+    experiment, best = EXPERIMENTS[name], chosen(name, results)
+    tabled = ranking if experiment.ranks else crossed if experiment.across else table
+    *first, last = (shlex.join(command) for command in commands(name))
+    by = " and ".join(experiment.across) or label_of(experiment.x)
+    return "\n".join([
+        *(f"    {command}" for command in first),
+        f"    {last}    # {best.attrs['runs']} runs\n",
+        *(
+            f"![{get_metric_label(metric)} by {by}](figures/{file.name})\n"
+            for metric, file in figures(name).items()
+        ),
+        *(
+            f"![{get_metric_label(experiment.y)} by {COSTS[cost]}](figures/{name}_{cost}.svg)\n"
+            for cost in experiment.against
+        ),
+        experiment.caption.format(results.seeds.max()) + "\n",
+        tabled(experiment, best),
+        *tabulate_findings(name, results),
+        "",
+    ])  # fmt: skip
+
+
+def commands(name: str) -> list[list[str]]:
+    """Return the commands that give the runs of an experiment, the sweeps last."""
+    experiment = EXPERIMENTS[name]
+    chosen, given = f"experiment={name}", experiment.arguments.split()
+    sweeps = [["fedlocal", "-m", chosen, *given, *more.split()] for more in experiment.sweeps]
+    if not experiment.before:
+        return sweeps
+    return [["fedlocal", chosen, *given[:1], *experiment.before.split()], *sweeps]
+
+
+def table(experiment: Experiment, results: pd.DataFrame) -> str:
+    """Return the table of all settings."""
+    if experiment.tabulate:
+        return experiment.tabulate(last_points(results))
+    keys = settings_of(results)
+    ends = list(last_points(results).groupby(keys, sort=False))
+    rows = [end.set_index("metric") for _, end in ends]
+    settings = [
+        dict(zip(keys, values, strict=True)) | _tuned(experiment, row)
+        for (values, _), row in zip(ends, rows, strict=True)
+    ]
+    for one, row in zip(settings, rows, strict=True):
+        if row["mean"].get("at_edge"):
+            one[experiment.tuned] += " §"
+    text = _table(experiment, settings, rows)
+    return f"{text}\n{EDGE}" if "§" in text else text
+
+
+def crossed(experiment: Experiment, results: pd.DataFrame) -> str:
+    """Return the table with a column for each value of some settings."""
+    return crossed_table(*split_across(experiment, results), experiment.y)
+
+
+def ranking(experiment: Experiment, results: pd.DataFrame) -> str:
+    """Return a table for each value of x, the best strategy first."""
+    texts = []
+    for value, these in results.groupby(experiment.x, sort=False):
+        scores = these[these.metric == experiment.y]
+        # The default algorithm orders ties differently on each processor.
+        scores = scores.sort_values("mean", ascending=False, kind="stable")
+        places = ranks(scores["mean"], scores.deviation / scores.seeds**0.5)
+        rows = [these[these.strategy == name].set_index("metric") for name in scores.strategy]
+        settings = [
+            {"rank": place, "strategy": name} | _tuned(experiment, row)
+            for place, name, row in zip(places, scores.strategy, rows, strict=True)
+        ]
+        texts.append(f"\n`{experiment.x}={value}`:\n\n{_table(experiment, settings, rows)}")
+    return "\n".join(texts)
+
+
+def _tuned(experiment: Experiment, row: pd.DataFrame) -> dict[str, str]:
+    """Return the best value of the setting that is tuned, if one is."""
+    key = experiment.tuned
+    return {key: format_value(row["mean"][key])} if key else {}
+
+
+def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd.DataFrame]) -> str:
+    """Return a table in Markdown; each of the rows has its metrics as index."""
+    # A dagger rests on the same interval as the findings on its metric.
+    ratios = {finding.metric for finding in experiment.findings if finding.margin is None}
+    values = {
+        metric: [read_sample(row.loc[metric], metric in ratios) for row in rows]
+        for metric in experiment.columns
+    }
+    unranked = (*experiment.unmeasured, *UNRANKED_COLUMNS)
+    return build_table_from_means(settings, values, unranked, experiment.compared).to_markdown()
+
+
+def tabulate_findings(name: str, results: pd.DataFrame) -> list[str]:
+    """Return the lines of the table of an experiment's findings."""
+    findings = EXPERIMENTS[name].findings
+    rows = []
+    for finding, outcome in zip(findings, judge_findings(findings, name, results), strict=True):
+        row = {"finding": finding.text, "means": f"{outcome.lower} and {outcome.higher}"}
+        if outcome.interval:
+            row |= {"criterion": describe_criterion(finding), "95 % interval": outcome.interval}
+        rows.append(row | {"holds" if outcome.interval else "holds for the means": outcome.verdict})
+    lines = [rows[0], ["---"] * len(rows[0]), *(row.values() for row in rows)]
+    return [f"| {' | '.join(cells)} |" for cells in lines]
+
+
+def describe_protocol(name: str) -> str:
+    """Return the generated part of a page whose experiment has not run."""
+    lines = [f"    {shlex.join(command)}" for command in commands(name)]
+    lines.append("\nThis experiment has not run. It tests these findings:\n")
+    lines += [f"- {one.text} ({describe_criterion(one)})" for one in EXPERIMENTS[name].findings]
+    return "\n".join([*lines, ""])
+
+
+def overview() -> str:
+    """Return the generated part of the index: each page with its figure."""
+    lines = []
+    for name in filter(has_results, PAGES):
+        title = (HERE / f"{name}.md").read_text(encoding="utf-8").splitlines()[0].removeprefix("# ")
+        lines.append(f"## [{title}]({name}.md)\n\n![{title}](figures/{name}.svg)\n")
+    return "\n".join(lines)
+
+
+def page(name: str) -> str:
+    """Return a page with its generated parts renewed."""
+
+    def renew_part(found: re.Match[str]) -> str:
+        key = found[2] or name
+        of_index = {"index": overview, "claims": tabulate_claims}
+        if key in of_index:
+            return found[1] + of_index[key]()
+        return found[1] + (part(key, read(key)) if has_results(key) else describe_protocol(key))
+
+    return PART.sub(renew_part, (HERE / f"{name}.md").read_text(encoding="utf-8"))
+
+
+def main() -> None:
+    """Build all pages, after the results of a folder if one is given."""
+    for given in map(Path, sys.argv[1:]):
+        file = HERE / f"results/{given.resolve().name}.csv"
+        collect(given.resolve()).to_csv(file, index=False, float_format="%.5g")
+    for name in filter(has_results, EXPERIMENTS):
+        draw(name, read(name))
+    for name in (*PAGES, "index"):
+        (HERE / f"{name}.md").write_text(page(name), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()
