@@ -1,11 +1,13 @@
 """Pages of the experiments: built from the results, which the commands give again."""
 
+import re
 import subprocess
 import sys
 from importlib import import_module
 from itertools import product
 from math import nan
 from pathlib import Path
+from types import ModuleType
 
 import pandas as pd
 import pytest
@@ -93,7 +95,7 @@ def judge(lower, higher, metric="", **criterion):
 def test_a_verdict_needs_the_whole_paired_interval(build, margin, verdict):
     # The differences are -1, -2 and -3, and the t quantile is 4.303.
     outcome = judge([10, 50, 90], [11, 52, 93], margin=margin)
-    assert outcome == ("50", "52", "-2 (-4.48 to 0.484)", verdict)
+    assert outcome == (50, 52, pytest.approx(-2), "-2 (-4.48 to 0.484)", verdict)
 
 
 def test_the_interval_of_a_ratio_is_logarithmic(build):
@@ -106,7 +108,8 @@ def test_a_missed_target_or_a_few_ties_decide_nothing(build):
 
 
 def test_a_ratio_of_constant_bytes_is_exact(build):
-    assert judge([1, 1, 1], [8, 8, 8], "megabytes") == ("1", "8", "0.125 (exact)", "yes")
+    outcome = judge([1, 1, 1], [8, 8, 8], "megabytes")
+    assert outcome == (1, 8, pytest.approx(0.125), "0.125 (exact)", "yes")
     assert judge([1, 1, nan], [8, 8, 8], "megabytes").verdict == "undecided"
 
 
@@ -130,11 +133,68 @@ def test_a_dagger_agrees_with_the_finding(build, higher, margin, verdict):
     assert "**50" in lines[2] and ("†" in lines[3]) == (verdict == "undecided")
 
 
-def test_each_claim_has_a_caveat_and_findings_that_its_page_shows(build):
-    for paper in import_module("papers").PAPERS.values():
-        for claim in paper.CLAIMS:
-            shown = paper.EXPERIMENTS[claim.experiment].findings
-            assert claim.caveat and all(finding in shown for finding in claim.findings)
+def read_rows(name: str) -> list[list[str]]:
+    """Return the cells of all rows of a page's tables."""
+    lines = (FOLDER / f"{name}.md").read_text().splitlines()
+    return [line[2:-2].split(" | ") for line in lines if line.startswith("| ")]
+
+
+def test_each_claim_has_a_short_caveat_and_findings_that_its_page_shows(build: ModuleType) -> None:
+    for claim in import_module("claims").CLAIMS:
+        shown = build.EXPERIMENTS[claim.experiment].findings
+        assert all(finding in shown and finding.summary for finding in claim.findings), claim.text
+        assert 0 < len(claim.caveat.split()) <= 15 and ". " not in claim.caveat, claim.text
+
+
+def test_the_index_agrees_with_the_pages(build: ModuleType) -> None:
+    claims = import_module("claims")
+    index = {link: cells for link, *cells in read_rows("index")}
+    for claim in (claim for claim in claims.CLAIMS if build.has_results(claim.experiment)):
+        verdict, comparison, caveat = index[claims.link_claim(claim)]
+        assert not re.search(r"\d to -?\d", comparison), "intervals belong on the page"
+        rows = read_rows(build.EXPERIMENTS[claim.experiment].page or claim.experiment)
+        (place,) = (place for place, row in enumerate(rows) if row[0] == claim.text)
+        assert rows[place][2:] == [verdict, caveat]
+        header = max(above for above in range(place) if rows[above][0] == "finding")
+        # A line of dashes follows the header.
+        cited = [rows[header + 1 + int(number)] for number in re.findall(r"\d+", rows[place][1])]
+        assert {row[0] for row in cited} == {finding.text for finding in claim.findings}
+        verdicts = {row[-1] for row in cited} or {"not testable here"}
+        assert verdict in verdicts and (verdict != "yes" or verdicts == {"yes"}), claim.text
+        assert verdict == "**no**" or "**no**" not in verdicts, claim.text
+
+
+def test_the_index_links_every_page(build: ModuleType) -> None:
+    assert set(build.PAGES) <= set(re.findall(r"\]\((\w+)\.md", (FOLDER / "index.md").read_text()))
+
+
+def test_a_row_shows_the_comparison_that_decides_its_verdict(build: ModuleType) -> None:
+    holds = build.EXPERIMENTS["vrl_noniid"].findings[0]._replace(summary="{estimate:.2f}")
+    fails = holds._replace(lower=holds.higher, higher=holds.lower)
+    uncertain = holds._replace(factor=0.12, summary="{lower:.2f}")
+    untestable = fails._replace(is_testable=False)
+    for findings, expected in (
+        ((holds,), ("yes", "0.12")),
+        ((holds, uncertain), ("undecided", "0.02; too uncertain to decide")),
+        ((holds, uncertain, fails), ("**no**", "8.11")),
+        ((holds, untestable), ("not testable here", "8.11")),
+        ((), ("not testable here", "none")),
+    ):
+        claim = import_module("experiment").Claim("", "vrl_noniid", findings, "")
+        assert import_module("claims").judge_claim(claim) == expected
+
+
+def test_no_claim_holds_against_a_baseline_at_the_edge_of_its_grid(build: ModuleType) -> None:
+    claims = import_module("claims")
+    for claim in claims.CLAIMS:
+        name, tuned = claim.experiment, build.EXPERIMENTS[claim.experiment].tuned
+        if tuned and claims.judge_claim(claim)[0] == "yes":
+            findings = [one for one in claim.findings if tuned not in one.higher]
+            edges = [one._replace(metric="at_edge") for one in findings]
+            outcomes = build.judge_findings(edges, name, build.read(name))
+            for finding, outcome in zip(findings, outcomes, strict=True):
+                is_baseline_lower = "accuracy" in finding.metric
+                assert not (outcome.lower if is_baseline_lower else outcome.higher), claim.text
 
 
 @pytest.mark.extended

@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 import pandas as pd
-from claims import tabulate_claims
+from claims import format_table, tabulate_claims, tabulate_index
 from crossed import crossed_table
 from drawing import draw, figures, label_of, split_across
 from experiment import Experiment
@@ -64,6 +64,7 @@ def part(name: str, results: pd.DataFrame) -> str:
         experiment.caption.format(results.seeds.max()) + "\n",
         tabled(experiment, best),
         *tabulate_findings(name, results),
+        *tabulate_claims(name),
         "",
     ])  # fmt: skip
 
@@ -141,12 +142,12 @@ def tabulate_findings(name: str, results: pd.DataFrame) -> list[str]:
     findings = EXPERIMENTS[name].findings
     rows = []
     for finding, outcome in zip(findings, judge_findings(findings, name, results), strict=True):
-        row = {"finding": finding.text, "means": f"{outcome.lower} and {outcome.higher}"}
+        means = f"{format_value(outcome.lower)} and {format_value(outcome.higher)}"
+        row = {"finding": finding.text, "means": means}
         if outcome.interval:
             row |= {"criterion": describe_criterion(finding), "95 % interval": outcome.interval}
         rows.append(row | {"holds" if outcome.interval else "holds for the means": outcome.verdict})
-    lines = [rows[0], ["---"] * len(rows[0]), *(row.values() for row in rows)]
-    return [f"| {' | '.join(cells)} |" for cells in lines]
+    return format_table([*rows[0]], (row.values() for row in rows))
 
 
 def describe_protocol(name: str) -> str:
@@ -157,23 +158,13 @@ def describe_protocol(name: str) -> str:
     return "\n".join([*lines, ""])
 
 
-def overview() -> str:
-    """Return the generated part of the index: each page with its figure."""
-    lines = []
-    for name in filter(has_results, PAGES):
-        title = (HERE / f"{name}.md").read_text(encoding="utf-8").splitlines()[0].removeprefix("# ")
-        lines.append(f"## [{title}]({name}.md)\n\n![{title}](figures/{name}.svg)\n")
-    return "\n".join(lines)
-
-
 def page(name: str) -> str:
     """Return a page with its generated parts renewed."""
 
     def renew_part(found: re.Match[str]) -> str:
         key = found[2] or name
-        of_index = {"index": overview, "claims": tabulate_claims}
-        if key in of_index:
-            return found[1] + of_index[key]()
+        if key == "index":
+            return found[1] + tabulate_index()
         return found[1] + (part(key, read(key)) if has_results(key) else describe_protocol(key))
 
     return PART.sub(renew_part, (HERE / f"{name}.md").read_text(encoding="utf-8"))

@@ -1,26 +1,71 @@
-"""The table of the papers' claims, which opens the index."""
+"""The verdicts on the papers' claims, for the index and for the page of each experiment."""
 
-from experiment import Claim
+from collections.abc import Iterable, Sequence
+from math import isnan
+
+from experiment import Claim, Finding
 from papers import PAIRED_EXPERIMENTS, PAPERS
 from result_table import has_results, judge_findings, read
-from verdicts import combine_verdicts
+from verdicts import UNDECIDED, Outcome, combine_verdicts
+
+CLAIMS = [claim for paper in PAPERS.values() for claim in paper.CLAIMS]
 
 
-def tabulate_claims() -> str:
-    """Return the table in Markdown."""
-    lines = ["| paper | claim | holds here | our result | main caveat |", "|---|---|---|---|---|"]
+def tabulate_index() -> str:
+    """Return a heading and a table for each paper that has claims."""
+    lines = []
     for title, paper in PAPERS.items():
-        for claim in paper.CLAIMS:
-            page = PAIRED_EXPERIMENTS[claim.experiment].page or claim.experiment
-            cells = [title, f"[{claim.text}]({page}.md)", *judge_claim(claim), claim.caveat]
-            lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join([*lines, ""])
+        rows = [(link_claim(claim), *judge_claim(claim), claim.caveat) for claim in paper.CLAIMS]
+        if rows:
+            table = format_table(("claim", "holds here", "comparison", "main caveat"), rows)
+            lines += [f"## {title}", "", *table, ""]
+    return "\n".join(lines)
+
+
+def tabulate_claims(name: str) -> list[str]:
+    """Return the lines that follow an experiment's findings; none if it tests no claim."""
+    rows = [
+        (claim.text, list_rows(claim), judge_claim(claim)[0], claim.caveat)
+        for claim in CLAIMS
+        if claim.experiment == name
+    ]
+    if not rows:
+        return []
+    return ["", *format_table(("claim", "rows above", "holds here", "main caveat"), rows)]
+
+
+def link_claim(claim: Claim) -> str:
+    """Return the text of a claim as a link to its page."""
+    return f"[{claim.text}]({PAIRED_EXPERIMENTS[claim.experiment].page or claim.experiment}.md)"
+
+
+def list_rows(claim: Claim) -> str:
+    """Return the positions of a claim's findings in the table of its experiment."""
+    findings = PAIRED_EXPERIMENTS[claim.experiment].findings
+    positions = sorted(findings.index(finding) + 1 for finding in claim.findings)
+    return ", ".join(map(str, positions)) or "none"
 
 
 def judge_claim(claim: Claim) -> tuple[str, str]:
-    """Return the verdict on a claim, and the result behind it."""
+    """Return the verdict on a claim, and the comparison that decides it."""
     if not has_results(claim.experiment):
-        return "not run", ""
+        return "not run", "none"
     outcomes = judge_findings(claim.findings, claim.experiment, read(claim.experiment))
-    verdict = combine_verdicts(outcomes) if claim.is_testable else "not testable here"
-    return verdict, claim.result.format(*outcomes)
+    verdict = combine_verdicts(outcomes)
+    for finding, outcome in zip(claim.findings, outcomes, strict=True):
+        if outcome.verdict == verdict:
+            return verdict, summarize_outcome(finding, outcome)
+    return verdict, "none"
+
+
+def summarize_outcome(finding: Finding, outcome: Outcome) -> str:
+    """Return the comparison of a finding as a phrase without an interval."""
+    if isnan(outcome.estimate):
+        return "a run diverged or missed its target"
+    phrase = finding.summary.format(**outcome._asdict())
+    return f"{phrase}; too uncertain to decide" if outcome.verdict == UNDECIDED else phrase
+
+
+def format_table(header: Sequence[str], rows: Iterable[Iterable[str]]) -> list[str]:
+    """Return the lines of a table in Markdown."""
+    return [f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows)]

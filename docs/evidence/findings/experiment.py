@@ -33,6 +33,9 @@ class Finding(NamedTuple):
         factor: The lower value is at most `factor` times the higher one.
         margin: In place of a factor, in a paired experiment: the lower value minus the higher one
             is at most `margin`.
+        summary: Phrase for the index, if a claim rests on the finding. Its fields are `lower`,
+            `higher` and `estimate` of the `Outcome`.
+        is_testable: False if the runs cannot decide the finding, whatever their result.
     """
 
     text: str
@@ -41,6 +44,8 @@ class Finding(NamedTuple):
     higher: dict[str, str]
     factor: float = 1.0
     margin: float | None = None
+    summary: str = ""
+    is_testable: bool = True
 
     @property
     def limit(self) -> float:
@@ -49,23 +54,20 @@ class Finding(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """A row of the index.
+    """A row of the index, which the page of its experiment repeats.
 
     Attributes:
         text: The claim in words.
         experiment: Name of the experiment that tests it.
-        findings: Findings of that experiment, all of which must hold.
-        result: Format of the result, whose arguments are the `Outcome` of each finding.
-        caveat: The main limit of the test.
-        is_testable: False if no result of the experiment could refute the claim.
+        findings: Findings of that experiment, all of which must hold; none if nothing tests the
+            claim. The index shows the first one that has the claim's verdict.
+        caveat: The main limit of the test, in one short sentence.
     """
 
     text: str
     experiment: str
-    findings: tuple[Finding, ...] = ()
-    result: str = ""
-    caveat: str = ""
-    is_testable: bool = True
+    findings: tuple[Finding, ...]
+    caveat: str
 
 
 class Experiment(NamedTuple):

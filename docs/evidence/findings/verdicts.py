@@ -1,7 +1,7 @@
 """Judge findings by paired confidence intervals, or by means if the seeds were not stored."""
 
 from collections.abc import Sequence
-from math import isnan
+from math import isnan, nan
 from typing import NamedTuple
 
 import numpy as np
@@ -15,30 +15,34 @@ from fedlocal.report.runs import Repeat
 YES = "yes"
 NO = "**no**"
 UNDECIDED = "undecided"
+NOT_TESTABLE = "not testable here"
 
 
 class Outcome(NamedTuple):
-    """The verdict on a finding, with the texts of the numbers behind it.
+    """The verdict on a finding, with the numbers behind it.
 
     Attributes:
         lower: Mean of the side that should be lower.
         higher: Mean of the other side.
-        interval: Their paired ratio or difference, with its 95 % interval; "" if it is unknown.
-        verdict: `YES`, `NO` or `UNDECIDED`.
+        estimate: Their paired ratio or difference; NaN if it is unknown.
+        interval: Text of the estimate with its 95 % interval; "" if the seeds were not stored.
+        verdict: `YES`, `NO`, `UNDECIDED` or `NOT_TESTABLE`.
     """
 
-    lower: str
-    higher: str
+    lower: float
+    higher: float
+    estimate: float
     interval: str
     verdict: str
 
 
 def judge_finding(finding: Finding, lower: pd.Series, higher: pd.Series) -> Outcome:
     """Return the outcome of a finding, given the rows of its two sides."""
-    means = format_value(lower["mean"]), format_value(higher["mean"])
+    means = lower["mean"], higher["mean"]
     if "values" not in lower:
         holds = lower["mean"] <= finding.factor * higher["mean"]
-        return Outcome(*means, interval="", verdict=YES if holds else NO)
+        verdict = YES if holds else NO
+        return Outcome(*means, nan, "", verdict if finding.is_testable else NOT_TESTABLE)
     sides = parse_seeds(lower["values"]), parse_seeds(higher["values"])
     if finding.margin is None:
         estimate, low, high = np.exp(compute_interval(*map(np.log, sides)))
@@ -49,14 +53,16 @@ def judge_finding(finding: Finding, lower: pd.Series, higher: pd.Series) -> Outc
     if finding.metric == "megabytes" and all(side.nunique(dropna=False) == 1 for side in sides):
         low = high = estimate
         bounds = "exact"
-    if high <= finding.limit:
+    if not finding.is_testable:
+        verdict = NOT_TESTABLE
+    elif high <= finding.limit:
         verdict = YES
     elif low > finding.limit:
         verdict = NO
     else:
         verdict = UNDECIDED
     interval = f"{format_value(estimate)} ({bounds})"
-    return Outcome(*means, interval=interval, verdict=verdict)
+    return Outcome(*means, estimate, interval, verdict)
 
 
 def compute_interval(first: pd.Series, second: pd.Series) -> tuple[float, float, float]:
@@ -72,7 +78,8 @@ def compute_interval(first: pd.Series, second: pd.Series) -> tuple[float, float,
 def combine_verdicts(outcomes: Sequence[Outcome]) -> str:
     """Return the verdict on a claim that needs all of these findings."""
     verdicts = {outcome.verdict for outcome in outcomes}
-    return next(verdict for verdict in (NO, UNDECIDED, YES) if verdict in verdicts)
+    worst_first = (NO, NOT_TESTABLE, UNDECIDED, YES)
+    return next((verdict for verdict in worst_first if verdict in verdicts), NOT_TESTABLE)
 
 
 def describe_criterion(finding: Finding) -> str:

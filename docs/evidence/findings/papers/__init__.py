@@ -1,4 +1,4 @@
-"""The experiments that test the founding papers, and the claims in the index."""
+"""The experiments with paired intervals, and the claims in the index, by paper."""
 
 from papers import (
     adacomm,

@@ -20,6 +20,7 @@ SOONER = {
         "seconds_to_target",
         select(partition=partition, strategy="adacomm"),
         select(partition=partition, H=1),
+        summary=f"{{estimate:.2f}} times the time, on {data} data",
     )
     for partition, data in DATA.items()
 }
@@ -33,6 +34,7 @@ LOWER_FLOOR = tuple(
         select(partition=partition, strategy="adacomm"),
         select(partition=partition, strategy="local_sgd", H=10),
         margin=0,
+        summary=f"objective {{lower:.3f}} against {{higher:.3f}} with H=10, on {data} data",
     )
     for partition, data in DATA.items()
 )
@@ -60,23 +62,18 @@ CLAIMS = (
         "It reaches the final objective of synchronous SGD sooner",
         "adacomm_time",
         (SOONER["iid"],),
-        result="{0.interval} times the time; limit 1",
-        caveat="One convex problem with IID data, on which a constant H=10 is about as fast. The"
-        " gain is smaller on non-IID data.",
+        "A constant H=10 is about as fast on these data.",
+    ),
+    Claim(
+        "It needs a third of the time of synchronous SGD",
+        "adacomm_time",
+        (THREEFOLD,),
+        "The factor depends on the cost of an exchange, here four steps.",
     ),
     Claim(
         "It ends lower than a long constant period",
         "adacomm_time",
         LOWER_FLOOR,
-        result="its objective differs from that of H=10 by {0.interval} on IID data, and by"
-        " {1.interval} on non-IID data; limit 0",
-        caveat="One learning rate and one first period.",
-    ),
-    Claim(
-        "It needs a third of the time",
-        "adacomm_time",
-        (THREEFOLD,),
-        result="{0.interval} times the time; limit 0.333",
-        caveat="The factor depends on the cost of an exchange, here four steps.",
+        "We tried one learning rate and one first period.",
     ),
 )

@@ -9,6 +9,7 @@ FEWER_BYTES = Finding(
     select(strategy="double_compression", partition="iid"),
     select(strategy="local_sgd", partition="iid"),
     factor=0.1,
+    summary="{lower:.0f} MB against {higher:.0f} MB uncompressed",
 )
 EQUAL_ACCURACY = tuple(
     Finding(
@@ -17,6 +18,7 @@ EQUAL_ACCURACY = tuple(
         select(strategy="local_sgd", partition=partition),
         select(strategy="double_compression", partition=partition),
         margin=0.01,
+        summary=f"accuracy {{higher:.3f}} against {{lower:.3f}} uncompressed, on {data} data",
     )
     for partition, data in (("iid", "IID"), ("dirichlet", "Dirichlet(0.1)"))
 )
@@ -27,6 +29,7 @@ SPEEDUP = tuple(
         select(strategy=strategy, strategy__momentum=momentum, K=clients),
         select(strategy=strategy, strategy__momentum=momentum, K=1),
         factor=2,
+        summary=f"{{estimate:.2f}} times the error of a linear speedup, with {clients} clients",
     )
     for strategy, momentum, name in (
         ("double_compression", 0, "double compression"),
@@ -58,19 +61,15 @@ EXPERIMENTS = {
 }
 CLAIMS = (
     Claim(
-        "It saves bytes at equal accuracy",
+        "It saves bytes, and loses at most one point of accuracy",
         "double_compression",
         (FEWER_BYTES, *EQUAL_ACCURACY),
-        result="{0.lower} MB against {0.higher} MB. It loses {1.interval} of accuracy on IID"
-        " data, and {2.interval} on non-IID data; limit 0.01",
-        caveat="An easy task with 360 test images.",
+        "The task is easy, and has only 360 test images.",
     ),
     Claim(
         "The speedup is linear in K",
         "compressed_speedup",
-        SPEEDUP[:4],
-        result="with 1/16 of the steps, 16 clients have {1.interval} times the error of one, and"
-        " {3.interval} with momentum; limit 2",
-        caveat="One strongly convex problem with IID data. Messages keep a tenth of the values.",
+        SPEEDUP[:4][::-1],
+        "The paper covers nonconvex problems, but this test is strongly convex.",
     ),
 )

@@ -19,6 +19,7 @@ SHORT_PERIOD = Finding(
     "train_loss",
     select(strategy__graph="ring", H=1),
     select(strategy__graph="ring", H=20),
+    summary="{estimate:.2f} times the loss of H=20, with H=1",
 )
 DENSE_GRAPHS = tuple(
     Finding(
@@ -26,6 +27,7 @@ DENSE_GRAPHS = tuple(
         "train_loss",
         select(strategy__graph=graph, H=20),
         select(strategy__graph="ring", H=20),
+        summary=f"{{estimate:.2f}} times the loss of a ring, on the {graph} graph",
     )
     for graph in ("complete", "exponential")
 )
@@ -35,6 +37,7 @@ SAVES_TIME = tuple(
         SECONDS,
         select(H=5, partition=partition),
         select(H=1, partition=partition),
+        summary=f"{{estimate:.2f}} times the time of H=1, with H=5 on {data} data",
     )
     for partition, data in (("iid", "IID"), ("dirichlet", "Dirichlet(0.1)"))
 )
@@ -44,6 +47,7 @@ BEATS_ALPHA = {
         "train_loss",
         select(strategy__alpha=0.2),
         select(strategy__alpha=alpha),
+        summary=f"{{estimate:.2f}} times the loss of alpha = {alpha}",
     )
     for alpha in (0.01, 0.1, 0.1125, 0.22, 0.2222)
 }
@@ -88,38 +92,31 @@ CLAIMS = (
     Claim(
         "Longer periods and sparser graphs raise the loss",
         "cooperative",
-        (SHORT_PERIOD, DENSE_GRAPHS[0]),
-        result="H=1 has {0.interval} times the loss of H=20, and the complete graph {1.interval}"
-        " times that of a ring; limit 1",
-        caveat="Non-IID data, whereas the paper's are IID. One learning rate.",
+        (DENSE_GRAPHS[0], SHORT_PERIOD),
+        "Our data are non-IID, and the paper's are IID.",
     ),
     Claim(
         "Periodic gossip saves time",
         "periodic_gossip",
-        SAVES_TIME,
-        result="H=5 needs {0.interval} times the time of H=1 on IID data, and {1.interval} on"
-        " non-IID data; limit 1",
-        caveat="An exchange takes as long as 22 steps. One learning rate and an easy target.",
+        SAVES_TIME[::-1],
+        "An exchange takes as long as 22 steps.",
     ),
     Claim(
         "Of the paper's four values of alpha, EASGD is best at 2 / (K + 2) = 0.2",
         "easgd_limit",
-        PUBLISHED,
-        result="{0.interval}, {1.interval} and {2.interval} times the loss at 0.01, 0.1125 and"
-        " 0.2222; limit 1",
-        caveat="The last value is at the stability limit. See the next row.",
+        PUBLISHED[::-1],
+        "The only larger value, 0.2222, is at the stability limit.",
     ),
     Claim(
-        "This alpha minimizes the loss",
+        "An alpha of 0.2 minimizes the loss of EASGD",
         "easgd_alpha",
         NEIGHBORS,
-        result="{0.interval} and {1.interval} times the loss at 0.1 and 0.22; limit 1",
-        caveat="Our stricter reading: the paper proves only that it minimizes a bound.",
+        "This is our stricter reading: the paper proves only that it minimizes a bound.",
     ),
     Claim(
         "Overlap halves the time of EASGD",
         "easgd_alpha",
-        caveat="Overlap changes no model, so the simulated clock's settings alone fix the saving.",
-        is_testable=False,
+        (),
+        "The simulated clock's settings alone fix the saving.",
     ),
 )

@@ -34,6 +34,7 @@ SPEEDUP = tuple(
         select(K=clients, curve="measured"),
         select(K=clients, curve="linear"),
         factor=2,
+        summary=f"{{estimate:.2f}} times the error of a linear speedup, with {clients} clients",
     )
     for clients in (4, 16)
 )
@@ -44,6 +45,7 @@ FEW_ROUNDS = tuple(
         select(steps=steps, H=LONG_PERIOD),
         select(steps=steps, H=1),
         factor=2,
+        summary=f"{{estimate:.2f}} times the error of synchronous SGD, at T={steps:,}",
     )
     for steps in (256, 1024, 4096)
 )
@@ -63,6 +65,7 @@ STRAGGLERS = Finding(
     select(strategy="async_local_sgd", clock__spread=1),
     select(strategy="local_sgd", clock__spread=1),
     factor=0.5,
+    summary="{estimate:.2f} times the time to a target loss",
 )
 
 EXPERIMENTS = {
@@ -98,26 +101,19 @@ CLAIMS = (
     Claim(
         "The speedup is linear in K",
         "convex_speedup",
-        SPEEDUP,
-        result="4 and 16 clients have {0.interval} and {1.interval} times the error of a linear"
-        " speedup; limit 2",
-        caveat="One strongly convex problem. The speedup is in steps, not in time.",
+        SPEEDUP[::-1],
+        "The speedup is in steps, not in time.",
     ),
     Claim(
         "On IID data, T steps need only O(T^½) rounds",
         "convex_rounds",
-        FEW_ROUNDS,
-        result="√(TK) rounds have {0.interval}, {1.interval} and {2.interval} times the"
-        " synchronous error at T = 256, 1,024 and 4,096; limit 2",
-        caveat="A weak test on one strongly convex problem: a single round has almost the same"
-        " mean error at the two smaller T.",
+        FEW_ROUNDS[::-1],
+        "The test is weak: even one round has less than twice the mean error.",
     ),
     Claim(
         "With stragglers, the asynchronous form saves half of the time",
         "async_speedup",
         (STRAGGLERS,),
-        result="{0.interval} times the time to a target loss; limit 0.5",
-        caveat="IID data and one learning rate. The half is our criterion; the paper's error"
-        " bound is not tested.",
+        "The half is our criterion; the paper reports no times.",
     ),
 )

@@ -7,21 +7,31 @@ ANCHOR_MOMENTUM = select(strategy="overlap_local_sgd", strategy__momentum=0.7)
 LOCAL = select(strategy="local_sgd", H=10)
 
 
-def compare_times(text: str, faster: dict[str, str], slower: dict[str, str]) -> Finding:
+def compare_times(
+    text: str, faster: dict[str, str], slower: dict[str, str], variant: str = ""
+) -> Finding:
     """Return the finding that a setting needs at most 0.7 of another's time to the target."""
-    return Finding(text, SECONDS, faster, slower, factor=0.7)
+    summary = f"{{estimate:.2f}} times the time to a target loss{variant}"
+    return Finding(text, SECONDS, faster, slower, factor=0.7, summary=summary)
 
 
 BEATS_SYNCHRONOUS = compare_times(
     "With anchor momentum, overlap saves 30 % against synchronous SGD.",
     ANCHOR_MOMENTUM,
     select(H=1),
+    variant=", with anchor momentum",
 )
 BEATS_LOCAL = compare_times(
-    "With anchor momentum, overlap saves 30 % against Local SGD.", ANCHOR_MOMENTUM, LOCAL
+    "With anchor momentum, overlap saves 30 % against Local SGD.",
+    ANCHOR_MOMENTUM,
+    LOCAL,
+    variant=", with anchor momentum",
 )
 WITHOUT_MOMENTUM = compare_times(
-    "Without anchor momentum, overlap saves 30 % against Local SGD.", OVERLAP, LOCAL
+    "Without anchor momentum, overlap saves 30 % against Local SGD.",
+    OVERLAP,
+    LOCAL,
+    variant=", without anchor momentum",
 )
 EQUAL_EFFECTIVE_RATES = compare_times(
     "It does so at equal effective learning rates: 0.25 against 0.1.",
@@ -58,32 +68,24 @@ CLAIMS = (
         "It saves 30 % of the time of synchronous SGD",
         "overlap_time",
         (BEATS_SYNCHRONOUS,),
-        result="{0.interval} times the time to a target loss, both tuned; limit 0.7",
-        caveat="H=10 with anchor momentum, against H=1. Local SGD without overlap has almost the"
-        " same gain.",
+        "Local SGD without overlap has almost the same gain.",
     ),
     Claim(
         "It saves 30 % against Local SGD at an equal effective learning rate",
         "overlap_time",
         (EQUAL_EFFECTIVE_RATES,),
-        result="{0.interval} times the time to a target loss; limit 0.7",
-        caveat="Untuned rates of 0.25 against 0.1, without anchor momentum. Our clock alone"
-        " gives 0.62. The 30 % in these rows are our criterion.",
+        "Neither rate is tuned, and the clock alone explains the saving.",
     ),
     Claim(
         "It saves 30 % against tuned Local SGD",
         "overlap_time",
-        (WITHOUT_MOMENTUM, BEATS_LOCAL),
-        result="{0.interval} times the time, and {1.interval} with anchor momentum; limit 0.7",
-        caveat="All are best at the same learning rate, at which the pull scales the progress by"
-        " 0.4 without anchor momentum. The runs have fewer than 20 rounds.",
+        (BEATS_LOCAL, WITHOUT_MOMENTUM),
+        "The 30 % is our criterion, and the runs have fewer than 20 rounds.",
     ),
     Claim(
         "It saves 30 % against Local SGD with the authors' K, H and momenta",
         "overlap_momentum",
         (AUTHORS,),
-        result="{0.interval} times the time, both tuned; limit 0.7",
-        caveat="Short runs, with our task and clock. Only the overlapping method has server"
-        " momentum.",
+        "The runs are short, and use our task and clock.",
     ),
 )

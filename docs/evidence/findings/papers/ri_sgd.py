@@ -17,6 +17,7 @@ RESIDUAL = Finding(
     select(partition__mu=0.25, faults="none"),
     select(partition__mu=0, faults="none"),
     factor=0.5,
+    summary="{estimate:.2f} times the loss without copies",
 )
 FAILURE_WITHOUT_COPIES = Finding(
     "Without copies, a failed client costs at least 5 points of accuracy.",
@@ -24,6 +25,7 @@ FAILURE_WITHOUT_COPIES = Finding(
     select(partition__mu=0, faults="dead"),
     select(partition__mu=0, faults="none"),
     margin=-0.05,
+    summary="without copies, accuracy {lower:.3f} with the failure and {higher:.3f} without it",
 )
 FAILURE_WITH_COPIES = Finding(
     "With copies of a quarter of the data, it costs at most 2 points.",
@@ -31,6 +33,7 @@ FAILURE_WITH_COPIES = Finding(
     select(partition__mu=0.25, faults="none"),
     select(partition__mu=0.25, faults="dead"),
     margin=0.02,
+    summary="accuracy {higher:.3f} with the failure and {lower:.3f} without it",
 )
 FASTER = tuple(
     Finding(
@@ -38,6 +41,7 @@ FASTER = tuple(
         "train_loss",
         select(partition=partition, strategy="ri_sgd"),
         select(partition=partition, strategy="local_sgd"),
+        summary=f"{{estimate:.2f}} times the loss after equal work, on {data} data",
     )
     for partition, data in DATA.items()
 )
@@ -49,6 +53,7 @@ UNEQUAL = {
             select(partition=partition, batch_size="[8,8,32,64]", strategy__weights="uniform"),
             select(partition=partition, batch_size=size),
             factor=0.9,
+            summary=f"{{estimate:.2f}} times the time of equal batches of {size}, on {data} data",
         )
         for partition, data in DATA.items()
     )
@@ -99,41 +104,33 @@ EXPERIMENTS = {
 }
 CLAIMS = (
     Claim(
-        "Redundancy lowers the residual error",
+        "Redundancy lowers the loss after equal steps",
         "redundancy",
         (RESIDUAL,),
-        result="{0.interval} times the loss without copies; limit 0.5",
-        caveat="Strongly non-IID data, and the loss after 1,000 steps, not at convergence.",
+        "The authors' residual error, at convergence, is not measured.",
     ),
     Claim(
         "Redundancy tolerates a failed client",
         "redundancy",
         (FAILURE_WITH_COPIES, FAILURE_WITHOUT_COPIES),
-        result="the failure costs {0.interval} of accuracy; limit 0.02. Without copies, the"
-        " accuracy falls from {1.higher} to {1.lower}",
-        caveat="One client of eight fails, and each holds three times its share of the data.",
+        "Each client holds three times its share of the data.",
     ),
     Claim(
         "It converges faster than Local SGD",
         "redundancy_progress",
         FASTER,
-        result="after equal work, {0.interval} times the loss on IID data, and {1.interval} on"
-        " non-IID data; limit 1",
-        caveat="The training loss after 200 steps, both tuned. Copying the data is not counted.",
+        "Copying the data is not counted.",
     ),
     Claim(
         "Gradients within a client are more diverse",
         "redundancy",
-        caveat="We lack the authors' measure, and the usual one grows with a client's size alone.",
-        is_testable=False,
+        (),
+        "We lack the authors' measure.",
     ),
     Claim(
-        "Unequal batches suit unequal machines",
+        "On unequal machines, unequal batches save a tenth of the time",
         "unequal_batches",
-        UNEQUAL[28],
-        result="{0.interval} times the time of equal batches with as many examples on IID data,"
-        " and {1.interval} on non-IID data; limit 0.9",
-        caveat="Speeds differ eightfold. Small equal batches give most of this gain too; against"
-        " them, the IID case is undecided.",
+        UNEQUAL[8] + UNEQUAL[28],
+        "The machines' speeds differ eightfold.",
     ),
 )

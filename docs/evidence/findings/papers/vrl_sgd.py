@@ -14,6 +14,7 @@ BEATS_LOCAL = Finding(
     select(strategy="vrl_sgd", H=20, partition="label_blocks"),
     select(strategy="local_sgd", H=20, partition="label_blocks"),
     factor=0.5,
+    summary="{estimate:.2f} times the loss of Local SGD",
 )
 MATCHES_SYNCHRONOUS = Finding(
     "On non-IID data, VRL-SGD with H=20 has at most 1.2 times the loss of synchronous SGD.",
@@ -21,6 +22,7 @@ MATCHES_SYNCHRONOUS = Finding(
     select(strategy="vrl_sgd", H=20, partition="label_blocks"),
     select(strategy="local_sgd", H=1, partition="label_blocks"),
     factor=1.2,
+    summary="{estimate:.2f} times the loss of synchronous SGD",
 )
 EQUAL_ON_IID = Finding(
     "On IID data with H=20, Local SGD has at most 1.2 times the loss of VRL-SGD.",
@@ -37,6 +39,7 @@ SPEEDUP = {
             select(strategy=strategy, K=clients),
             select(strategy=strategy, K=1),
             factor=2,
+            summary=f"{{estimate:.2f}} times the error of a linear speedup, with {clients} clients",
         )
         for clients in (4, 16)
     )
@@ -49,6 +52,7 @@ WITHIN_BOUNDS = tuple(
         select(strategy=strategy),
         select(strategy=strategy, metric="bound"),
         margin=0.1,
+        summary=f"an exponent of {{lower:.2f}} for {name}",
     )
     for strategy, name in METHODS.items()
 )
@@ -58,12 +62,14 @@ SLOWER_GROWTH = Finding(
     select(strategy="vrl_sgd"),
     select(strategy="local_sgd"),
     margin=0,
+    summary="exponents of {lower:.2f} for VRL-SGD and {higher:.2f} for Local SGD",
 )
+# The periods tried allow no exponent by K above the limit.
+WITHIN_BOUND_BY_CLIENTS = WITHIN_BOUNDS[0]._replace(is_testable=False)
 GROWTH = Experiment(
     x="T",
     y="fewest_rounds",
     columns=("fewest_rounds", "bound", *EXPONENTS),
-    findings=WITHIN_BOUNDS,
     kept=("local_steps",),
     sweeps=("", "strategy=vrl_sgd H=32,64,128,256,512,1024"),
     measures=(("error", measure_quadratic_error),),
@@ -98,6 +104,7 @@ EXPERIMENTS = {
     ),
     "rounds_by_clients": GROWTH._replace(
         x="K",
+        findings=(WITHIN_BOUND_BY_CLIENTS, WITHIN_BOUNDS[1]),
         derive=partial(
             derive_growth, root="sqrt_clients", bounds={"local_sgd": 0.75, "vrl_sgd": 1.5}
         ),
@@ -110,37 +117,24 @@ CLAIMS = (
         "It matches synchronous SGD on non-IID data",
         "vrl_noniid",
         (MATCHES_SYNCHRONOUS, BEATS_LOCAL),
-        result="{0.interval} times the synchronous loss; limit 1.2. {1.interval} times that of"
-        " Local SGD; limit 0.5",
-        caveat="The loss after 1,000 steps with H=20; it lags in the first half. At larger"
-        " learning rates it [can"
-        " diverge](vrl_sgd_mnist.md#sensitivity-to-the-learning-rate).",
+        "At larger learning rates, it can diverge.",
     ),
     Claim(
         "The speedup stays linear on non-IID data",
         "noniid_speedup",
         SPEEDUP["vrl_sgd"],
-        result="with 1/K of the steps, 4 and 16 clients have {0.interval} and {1.interval} times"
-        " the error of one; limit 2",
-        caveat="One strongly convex problem. The clients' data differ more as K grows.",
+        "The paper covers nonconvex problems, but this test is strongly convex.",
     ),
     Claim(
-        "On non-IID data, it needs O(T^½) rounds, and Local SGD O(T^¾), with exponents at"
-        " most 0.1 above these",
+        "On non-IID data, it needs O(T^½) rounds, and Local SGD O(T^¾)",
         "rounds_by_steps",
-        (*WITHIN_BOUNDS, SLOWER_GROWTH),
-        result="exponents {0.lower} and {1.lower}, which differ from the bounds by {0.interval}"
-        " and {1.interval}; limit 0.1. Their difference is {2.interval}; limit 0",
-        caveat="A quadratic problem and three values of T. Local SGD's exponent is above ¾,"
-        " within our margin. VRL-SGD's few rounds mostly measure its start.",
+        (SLOWER_GROWTH, *WITHIN_BOUNDS),
+        "Local SGD's exponent is above ¾, but within our margin of 0.1.",
     ),
     Claim(
         "Its rounds grow at most as K^1.5",
         "rounds_by_clients",
-        WITHIN_BOUNDS[:1],
-        result="exponent {0.lower}",
-        caveat="The periods tried allow no exponent above our limit of 1.6, and the rounds"
-        " mostly measure the start.",
-        is_testable=False,
+        (WITHIN_BOUND_BY_CLIENTS,),
+        "With the periods tried, the test could not have failed.",
     ),
 )

@@ -1,4 +1,4 @@
-"""Experiments beyond the founding papers' claims, whose findings compare means."""
+"""The experiments whose findings compare only means, by topic."""
 
 from topics import (
     communication,
