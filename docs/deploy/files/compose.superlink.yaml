@@ -1,7 +1,7 @@
-# On the SuperLink's machine, beside the folder superlink/ of `fedlocal-deploy init`:
+# On the SuperLink's machine, next to the folder superlink/ of `fedlocal-deploy init`:
 #   sudo chown -R 10001 superlink
 #   docker compose -f compose.superlink.yaml up -d
-# A run is started inside, since from outside the port is for nodes only:
+# Start runs inside the container, because the published port admits only nodes:
 #   docker compose -f compose.superlink.yaml exec superlink fedlocal-deploy run /deployment --folder /deployment/runs/1
 services:
   superlink:

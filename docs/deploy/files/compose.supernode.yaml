@@ -1,4 +1,4 @@
-# On a SuperNode's machine, beside its folder 0/ of `fedlocal-deploy init` and its data:
+# On a SuperNode's machine, next to its folder 0/ of `fedlocal-deploy init` and its data:
 #   sudo chown -R 10001 0
 #   docker compose -f compose.supernode.yaml up -d
 services:
