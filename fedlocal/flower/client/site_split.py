@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from fedlocal.config.job import Job
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
-from fedlocal.data.loaders.nodes.on_nodes import local_dataset_cache_scope
 from fedlocal.data.loaders.nodes.resplit import apply_split_assignment
 from fedlocal.data.loaders.nodes.row_keys import compute_row_fingerprints
 from fedlocal.data.loaders.nodes.row_sides import (
@@ -27,6 +26,7 @@ from fedlocal.data.loaders.nodes.row_sides import (
     carry_over_train_test_split,
     create_split_record,
 )
+from fedlocal.data.loaders.nodes.site_part import local_dataset_cache_scope
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.handshake import is_new_site, read_run_token
 from fedlocal.flower.split_status import RECORDED, SPLIT, TOO_FEW, UNPROVEN, UNRECORDED
