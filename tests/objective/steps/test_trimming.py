@@ -12,10 +12,10 @@ from fedlocal import Checkpointing, Evaluate, simulate
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import CausalLM
-from fedlocal.objective import construction
 from fedlocal.objective.checks.trimming_check import BUCKET_LENGTHS, find_safe_padding_trimming
 from fedlocal.objective.gradients import NO_PARTS, Batch
 from fedlocal.objective.losses import CrossEntropy, cross_entropy
+from fedlocal.objective.stages import loss_choice
 from fedlocal.rounds.evaluations import batching
 from fedlocal.rounds.evaluations.scoring import score_model
 from fedlocal.runtime import Loop, Vmapped, execution_plan
@@ -104,7 +104,7 @@ def untrimmed(monkeypatch):
 
     def without(*given, **options):
         with monkeypatch.context() as patch:
-            patch.setattr(construction, "find_safe_padding_trimming", lambda *_: None)
+            patch.setattr(loss_choice, "find_safe_padding_trimming", lambda *_: None)
             return run(*given, **options)
 
     return without
@@ -465,7 +465,7 @@ def test_a_model_that_counts_the_padding_token_of_the_data_keeps_its_bits(counte
         return simulate(model, [padded_with(40_123)], fedavg(0.1, 1), 1, **options)
 
     ours = result()
-    monkeypatch.setattr(construction, "find_safe_padding_trimming", lambda *_: None)
+    monkeypatch.setattr(loss_choice, "find_safe_padding_trimming", lambda *_: None)
     theirs = result()
     assert torch.equal(ours.params, theirs.params)
     assert_close(ours, theirs)

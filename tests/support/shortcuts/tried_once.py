@@ -15,8 +15,8 @@ from torch import nn
 
 from fedlocal import models
 from fedlocal.models import convex
-from fedlocal.objective import construction
 from fedlocal.objective.objective import Objective
+from fedlocal.objective.stages import inspection, verification
 from fedlocal.objective.steps.trimming import TrimmedGradient
 from fedlocal.rounds import cohort_runner
 from fedlocal.rounds.client import Client
@@ -27,14 +27,14 @@ from fedlocal.vectors.trees import leaves
 def try_once() -> None:
     """Keep the outcomes of successful trials of known models."""
     for owner, name, key in (
-        (construction, "detect_training_side_effects", _of_traits),
+        (inspection, "detect_training_side_effects", _of_traits),
         (
-            construction,
+            inspection,
             "is_output_batch_independent",
             lambda model, inputs: (_model(model), inputs.shape[1:]),
         ),
         (
-            construction,
+            verification,
             "check_gradient_matches_backward",
             lambda objective, *_: _objective(objective),
         ),

@@ -1,0 +1,1 @@
+"""The stages of `build_objective`: placement, loss choice, inspection, assembly, verification."""

@@ -1,0 +1,129 @@
+"""Assemble an objective from the model, the loss and the results of their dry runs."""
+
+from functools import partial
+from numbers import Real
+from typing import Any
+
+from torch import nn
+
+from fedlocal.objective.checks.batch_checks import (
+    list_running_statistic_names,
+)
+from fedlocal.objective.checks.rowwise_check import (
+    set_batched_evaluation_flag,
+)
+from fedlocal.objective.checks.trial_memory import (
+    retry_with_smaller_batches,
+)
+from fedlocal.objective.class_means import add_class_means
+from fedlocal.objective.context_argument import (
+    takes_context,
+)
+from fedlocal.objective.dense_targets import detect_per_pixel_targets
+from fedlocal.objective.layout import Layout
+from fedlocal.objective.network.model import (
+    copy_sharing_tensors,
+    set_train_mode,
+    split_shared_and_personal,
+)
+from fedlocal.objective.network.writes import attach_mutation_record
+from fedlocal.objective.objective import Objective
+from fedlocal.objective.options import StepOptions
+from fedlocal.objective.stages.inspection import ModelBehavior
+from fedlocal.objective.stages.loss_choice import ChosenLoss
+from fedlocal.objective.stages.placement import Examples, PlacedModel
+from fedlocal.slots.mixing import ClassMeans
+from fedlocal.utils.run_warnings import warn
+from fedlocal.vectors.trees import BufferSpec
+
+
+def assemble_objective(
+    placed: PlacedModel,
+    chosen: ChosenLoss,
+    behavior: ModelBehavior,
+    steps: StepOptions,
+    exchanged: ClassMeans | None,
+) -> Objective:
+    """Return the objective without gradient accumulation, which is verified against it."""
+    model = placed.model
+    examples = chosen.examples
+    traits = behavior.traits
+    shared, personal = placed.shared, placed.personal
+    in_context = chosen.loss if takes_context(chosen.loss) else None
+    if exchanged is not None:
+        add_means = partial(add_class_means, model, chosen.loss, exchanged)
+        in_context = retry_with_smaller_batches(
+            lambda size: add_means(*examples.read(chosen.sample[:size])),
+            len(chosen.sample),
+            placed.sizes.least,
+        )
+        shared, personal = split_shared_and_personal(model, shared.names + personal.names)
+    can_trim = behavior.is_rowwise and not traits.changed and not traits.unkeyed
+    objective = Objective(
+        model=set_train_mode(model, behavior.eval_modules),
+        evaluated=copy_sharing_tensors(model).eval(),
+        loss=chosen.criterion,
+        x=examples.x,
+        y=examples.y,
+        layout=Layout(shared, personal, BufferSpec.from_names(traits.changed, model)),
+        l2=placed.options.l2 or _read_l2_attribute(model),
+        scale=examples.scale,
+        augment=steps.augment,
+        precision=steps.precision,
+        clip_norm=steps.clip_norm,
+        random=traits.random,
+        unkeyed=traits.unkeyed,
+        rowwise=behavior.is_rowwise,
+        in_context=in_context,
+        trimming=examples.trimming if can_trim else None,
+        dense=detect_per_pixel_targets(
+            steps.augment, examples.x.shape[1:], examples.y, in_context or chosen.loss
+        ),
+        task=placed.task,
+    )
+    attach_mutation_record(model, behavior.writes)
+    set_batched_evaluation_flag(model, behavior.is_separable)
+    return objective
+
+
+def assemble_untried_objective(
+    placed: PlacedModel, examples: Examples, loss: Any, steps: StepOptions
+) -> Objective:
+    """Return the objective of a model that cannot be called, as on a server without examples."""
+    model = placed.model
+    # The sites confirm these buffers.
+    changed = () if placed.options.buffers == "frozen" else list_running_statistic_names(model)
+    objective = Objective(
+        model=model,
+        evaluated=copy_sharing_tensors(model).eval(),
+        loss=loss,
+        x=examples.x,
+        y=examples.y,
+        layout=Layout(placed.shared, placed.personal, BufferSpec.from_names(changed, model)),
+        l2=placed.options.l2 or _read_l2_attribute(model),
+        augment=steps.augment,
+        precision=steps.precision,
+        clip_norm=steps.clip_norm,
+        accumulate=steps.accumulate,
+        task=placed.task,
+    )
+    return objective.with_loss(loss)
+
+
+def _read_l2_attribute(model: nn.Module) -> float:
+    """Return the L2 penalty coefficient from a model's deprecated attribute `l2`, or 0.
+
+    Only a finite, positive number counts, and it gives a `FutureWarning`.
+    """
+    value = getattr(model, "l2", None)
+    number = float(value) if isinstance(value, Real) and not isinstance(value, bool) else 0.0
+    if not 0 < number < float("inf"):
+        return 0.0
+    warn(
+        f"the model's attribute l2={value} adds l2 / 2 |parameters|^2 to the objective; use"
+        f" simulate(l2={value}) instead, or model.l2={value} on the command line, and rename the"
+        " attribute if it means something else",
+        FutureWarning,
+        stacklevel=6,
+    )
+    return number
