@@ -30,8 +30,8 @@ from fedlocal.config.job import Job
 from fedlocal.config.partitions_used import digest, label_histogram, load_npz
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.data_corrections import list_legacy_seeding_bugs
 from fedlocal.runs.checkpoints.fingerprint import Identity, digest_array_contents
+from fedlocal.runs.checkpoints.legacy_data import list_legacy_seeding_bugs
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.utils.formats import check_format_version, parse_major_minor
 from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors

@@ -18,13 +18,9 @@ from fedlocal.rounds.goal import describe_missing_set
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
-from fedlocal.runs.checkpoints.batch_corrections import list_evaluation_fix_warnings
+from fedlocal.runs.checkpoints.corrections import list_correction_warnings
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.identity import compute_run_identity
-from fedlocal.runs.checkpoints.method_corrections import (
-    describe_wrong_best_round,
-    list_method_fix_warnings,
-)
 from fedlocal.runs.results.method_result import build_method_result
 from fedlocal.runs.results.parameter_groups import ParameterGroupRecorder
 from fedlocal.runs.results.result import Result
@@ -79,9 +75,7 @@ class MethodTrainer(Trainer):
             _check_stored_states_complete(state)
         if version is not None and parse_major_minor(version) < (0, 8) and state.round_index:
             self._first_correct_lr_round = state.round_index + 1
-        warnings = list_method_fix_warnings(self.sim, version, state.round_index)
-        warnings += list_evaluation_fix_warnings(self.sim, version, state.round_index)
-        return ActiveRun(self, stored, warnings + describe_wrong_best_round(self.sim, stored))
+        return ActiveRun(self, stored, list_correction_warnings(self.sim, stored, version))
 
     def step(self, progress: Progress, release: bool) -> TrainerRoundOutput:
         retain_freed_memory()

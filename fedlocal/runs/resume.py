@@ -11,8 +11,8 @@ from fedlocal.rounds.privacy.resume_checks import find_dp_resume_obstacle, runs_
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.data_corrections import list_legacy_seeding_bugs
 from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.legacy_data import list_legacy_seeding_bugs
 from fedlocal.runs.checkpoints.private_resume import (
     build_resumed_simulation,
     resume_dp_run_with_new_noise,

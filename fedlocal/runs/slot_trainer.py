@@ -19,13 +19,11 @@ from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import run_next_round
 from fedlocal.rounds.trace_status import get_eager_fallback_reason
-from fedlocal.runs.checkpoints.batch_corrections import list_evaluation_fix_warnings
+from fedlocal.runs.checkpoints.corrections import list_correction_warnings
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.identity import compute_run_identity
+from fedlocal.runs.checkpoints.late_buffers import migrate_progress
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
-from fedlocal.runs.checkpoints.model_corrections import migrate_progress
-from fedlocal.runs.checkpoints.quantized_corrections import list_8_bit_bug_warnings
-from fedlocal.runs.checkpoints.sampling_corrections import list_sampling_bug_warnings
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import build_global_or_mean_model, build_run_result
@@ -121,11 +119,9 @@ class SlotTrainer(Trainer):
             if stored is None
             else backfill_history_columns(sim, stored)
         )
-        progress, corrections = migrate_progress(sim, progress._replace(state=state), version)
-        warnings += list_evaluation_fix_warnings(sim, version, state.round_index)
-        warnings += list_8_bit_bug_warnings(sim, version, state.round_index)
-        warnings += list_sampling_bug_warnings(sim, version, state)
-        return ActiveRun(SlotTrainer(sim), progress, warnings + corrections)
+        progress = migrate_progress(sim, progress._replace(state=state), version)
+        warnings += list_correction_warnings(sim, progress, version)
+        return ActiveRun(SlotTrainer(sim), progress, warnings)
 
     @property
     def runner(self) -> Runner:

@@ -1,7 +1,6 @@
 """Each batch that a hook takes is the next one of its client's sequence."""
 
 from itertools import chain, islice
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -9,7 +8,7 @@ from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import fedlocal
 from fedlocal.methods.errors import MethodError
-from fedlocal.runs.checkpoints.method_corrections import list_method_fix_warnings
+from fedlocal.runs.checkpoints import corrections
 from tests.support.data.batch_order import CLIENTS, X, simulate, take_batches
 
 
@@ -105,12 +104,15 @@ def test_samplers_and_replacement_take_whole_batches_of_the_sequence(order, opti
 
 
 @pytest.mark.parametrize(
-    ("version", "order", "count"),
-    [("0.8.0", "epoch", 1), ("0.8.0", "round", 0), ("0.9.0", "epoch", 0)],
+    ("release", "order", "count"),
+    [((0, 8), "epoch", 1), ((0, 8), "round", 0), ((0, 9), "epoch", 0)],
 )
-def test_a_resume_warns_of_earlier_passes(version, order, count):
+def test_a_resume_warns_of_earlier_passes(release, order, count, tmp_path, monkeypatch, caplog):
     class Own(fedlocal.Method):
-        def train(self, client, message): ...
+        def train(self, client, message):
+            return super().train(client, message)
 
-    sim = SimpleNamespace(method=Own(), batch_order=order, rounds=5)
-    assert str(list_method_fix_warnings(sim, version, 2)).count("batches from round 3") == count
+    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: release)
+    for rounds in (2, 3):
+        simulate(Own(lr=0.05, period=5), order, rounds, resume=tmp_path)
+    assert caplog.text.count("batches from round 3") == count

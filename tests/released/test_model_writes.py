@@ -12,7 +12,8 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.runs.checkpoints.model_corrections import can_trigger_legacy_bugs, migrate_progress
+from fedlocal.runs.checkpoints.corrections import list_correction_warnings
+from fedlocal.runs.checkpoints.fault_conditions import can_trigger_legacy_bugs
 from fedlocal.utils.torch_private import has_forward_hook
 from tests.released.stored_model_writes import MODELS, count_stored_rounds, train
 from tests.support.usercode import plain
@@ -38,9 +39,9 @@ def test_only_the_first_resume_of_a_custom_model_warns(name, folder, caplog):
 @pytest.mark.parametrize("name", ["logistic", "mlp", "mlp model.batch_norm=true"])
 def test_a_built_in_model_warns_only_with_16_bits(name):
     sim = build(compose(f"model={name} K=2 rounds=1 runtime=loop").cfg).strategy_simulation
-    assert migrate_progress(sim, initial_progress(sim), "0.6.0")[1] == []
+    assert list_correction_warnings(sim, initial_progress(sim), "0.6.0") == []
     sim.objective.model.bfloat16()
-    (warning,) = migrate_progress(sim, initial_progress(sim), "0.6.0")[1]
+    (warning,) = list_correction_warnings(sim, initial_progress(sim), "0.6.0")
     assert warning.startswith("may differ from earlier jobs")
 
 

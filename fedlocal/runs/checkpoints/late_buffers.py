@@ -8,12 +8,29 @@ from torch import Tensor
 
 from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.run_state import ClientState, RunState
+from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.run_state import ClientState, RunState, ServerState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.formats import parse_major_minor
 from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 
-def backfill_model_buffers(sim: Simulation, state: RunState) -> RunState:
+def migrate_progress(sim: Simulation, progress: Progress, saved_version: str | None) -> Progress:
+    """Add the model buffers that versions before 0.7 did not store to a run's progress.
+
+    `saved_version` is the version that wrote the checkpoint or began the run's sweep, or None.
+    """
+    if saved_version is None or parse_major_minor(saved_version) >= (0, 7):
+        return progress
+    if sim.objective.task or not isinstance(progress.state.server, ServerState):
+        return progress
+    best = progress.best
+    if best is not None:
+        best = best._replace(state=_backfill_model_buffers(sim, best.state))
+    return progress._replace(state=_backfill_model_buffers(sim, progress.state), best=best)
+
+
+def _backfill_model_buffers(sim: Simulation, state: RunState) -> RunState:
     """Add the model buffers that a run state saved before fedlocal 0.7 lacks, and return the state.
 
     A late buffer keeps its value in the model's first call, but may change afterward. Those

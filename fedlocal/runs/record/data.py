@@ -13,7 +13,6 @@ from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.extensions.server_training import ServerTraining
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.data_corrections import digest_first_examples, is_saved_before_0_7
 from fedlocal.runs.checkpoints.fingerprint import (
     SCANNED_PREFIX,
     Identity,
@@ -21,6 +20,7 @@ from fedlocal.runs.checkpoints.fingerprint import (
     digest_array_contents,
     digest_data_and_partition,
 )
+from fedlocal.runs.checkpoints.legacy_data import digest_first_examples, is_saved_before_0_7
 from fedlocal.utils.arrays import IntArray
 
 _digests = WeakKeyDictionary[AnySimulation, str]()

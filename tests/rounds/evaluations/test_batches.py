@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
 from fedlocal.rounds.evaluations import batch_scores, batching
-from fedlocal.runs.checkpoints import batch_corrections
+from fedlocal.runs.checkpoints import corrections
 from strategies import fedavg
 
 pytestmark = pytest.mark.extended
@@ -224,14 +224,14 @@ def test_a_metric_named_perplexity_stays_a_mean(kind, call):
 
 @PERSONAL
 def test_an_earlier_run_warns_if_its_perplexity_changes(kind, call, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(batch_corrections, "_CORRECTED_IN", (99, 0))
+    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: (0, 7))
     for rounds in (1, 2):
         run_personal(kind, call, rounds=rounds, resume=tmp_path)
     assert ("exp(mean loss)" in caplog.text) == (kind is Personal or call is forward)
 
 
 def test_an_earlier_run_warns_of_other_draws(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(batch_corrections, "_CORRECTED_IN", (99, 0))
+    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: (0, 7))
     data = torch.randn(17, 4).double(), torch.arange(17) % 3
     model = nn.Sequential(nn.Linear(4, 3), Shifted())
     for rounds in (1, 2):
@@ -244,7 +244,7 @@ def test_an_earlier_run_warns_of_other_draws(tmp_path, monkeypatch, caplog):
 def test_an_earlier_run_warns_if_its_sets_are_no_longer_cut(
     kind, call, mixes, is_random, tmp_path, monkeypatch, caplog
 ):
-    monkeypatch.setattr(batch_corrections, "_CORRECTED_IN", (99, 0))
+    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: (0, 7))
     data = torch.randn(17, 4).double(), torch.arange(17) % 3
     norm = nn.BatchNorm1d(3, track_running_stats=not mixes)
     model = nn.Sequential(nn.Linear(4, 3), norm, Shifted() if is_random else nn.Identity())
@@ -305,7 +305,7 @@ def test_an_earlier_run_warns_of_the_correction(kind, tmp_path, monkeypatch, cap
     run_ragged(kind, 5, **options)
     run_ragged(kind, 5, rounds=2, **options)
     assert "other scores" not in caplog.text
-    monkeypatch.setattr(batch_corrections, "_CORRECTED_IN", (99, 0))
+    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: (0, 7))
     run_ragged(kind, 5, rounds=3, **options)
     assert "other scores after round 2" in caplog.text
 

@@ -10,10 +10,9 @@ from torch import Tensor
 
 from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
 from fedlocal.data.lazy.prefetch import Prefetcher
-from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.legacy_digests import describe_reproducibly
-from fedlocal.runs.checkpoints.model_corrections import CORRECTED_IN
 from fedlocal.utils.formats import parse_major_minor
 
 
@@ -22,7 +21,7 @@ def is_saved_before_0_7(saved_identity: Identity | None) -> bool:
 
     The result is False if `saved_identity` is None, which means that there is no checkpoint.
     """
-    return saved_identity is not None and parse_major_minor(saved_identity.version) < CORRECTED_IN
+    return saved_identity is not None and parse_major_minor(saved_identity.version) < (0, 7)
 
 
 def list_legacy_seeding_bugs(
@@ -45,20 +44,6 @@ def list_legacy_seeding_bugs(
     if any(dataset.find_collate_generators().generators for dataset in datasets):
         bugs.append("the generator of a collate_fn was not seeded")
     return bugs
-
-
-def is_batching_changed_by_0_7(sim: MethodSimulation) -> bool:
-    """Return whether bug fixes of version 0.7 change the batches of a `fedlocal.Method`'s run.
-
-    Before 0.7, an epoch ignored `drop_last=True`, and evaluations cut a set into batches even if
-    the model's outputs depend on their batch.
-    """
-    epochs = sim.clients.sizes / sim.data.widths
-    if sim.method.epochs is not None and (sim.clients.epochs(sim.data.batch_size) != epochs).any():
-        return True
-    roles = ["clients", *(role for role in ("test", "validation") if getattr(sim, role))]
-    has_loaders = all(role in sim.origin.lazy and sim.origin.lazy[role].loaders for role in roles)
-    return not (sim.data.task.is_rowwise or has_loaders)
 
 
 def digest_first_examples(examples: LazyExamples) -> str:
