@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.support.run_folders import find_warnings
 from tests.support.strategies_in_conf import NAMES
@@ -56,9 +57,27 @@ def test_the_readmes_sweep(cli, here):
     assert cli(*words, "hydra.sweep.dir=sweep", "device=cpu").code == 0
     assert find_warnings(here) == []
     rows = [last_row(here / f"sweep/{job}") for job in range(6)]
-    losses = [row["train_loss"] for row in rows]
-    table = re.search("<!-- sweep -->(.*?)<!-- end -->", page, re.S)[1]
-    stated = [float(number) for number in re.findall(r"\d+\.\d+", table)]
-    assert stated[:6] == pytest.approx(losses, abs=2e-3)
-    assert stated[6:] == [round(row["uplink_bytes"] / 1e6, 1) for row in rows[3:]]
-    assert losses[4] < losses[3] and f"is {losses[5] / losses[3]:.1f} times as high" in page
+    stated = re.search(r"Local SGD ends with a loss of ([\d.]+), .* with (0\.\d+)", page).groups()
+    losses = [rows[2]["train_loss"], rows[5]["train_loss"]]
+    assert [*map(float, stated)] == pytest.approx(losses, abs=2e-3)
+
+
+def test_the_readme_has_the_losses_of_three_ideas():
+    table = re.findall(
+        r"^\| (.+) \| (0\.\d+) \| (0\.\d+) \|$", (ROOT / "README.md").read_text(), re.M
+    )
+    finding = (DOCS / "evidence/findings/three_ideas.md").read_text()
+    assert len(table) == 4
+    for name, *losses in table:
+        for redundancy, loss in zip(("0", "0.25"), losses, strict=True):
+            row = re.search(rf"^\| +{redundancy} \| +8 \| {name} .*", finding, re.M)[0]
+            mean = re.findall(r"([\d.]+) ±", row)[2]
+            assert float(loss) == pytest.approx(float(mean), abs=5.5e-4)
+
+
+def test_the_menu_follows_the_folders():
+    menu = yaml.safe_load("nav:" + (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[2])["nav"]
+    folders = [{*re.findall(r"(\w+)/[\w/-]+\.md", str(section))} for section in menu[1:]]
+    assert all(len(names) == 1 for names in folders)
+    pages = [page.relative_to(DOCS) for page in DOCS.rglob("*.md")]
+    assert sorted(name for (name,) in folders) == sorted({page.parts[0] for page in pages})

@@ -1,4 +1,4 @@
-"""The grades of the methods agree with their evidence, and the README counts them."""
+"""The grades of the methods agree with their evidence, and the manual counts them."""
 
 import re
 from collections import Counter
@@ -51,10 +51,10 @@ def test_every_grade_follows_from_the_evidence():
     )
 
 
-def test_the_readme_has_the_counts_of_the_tables():
+def test_the_manual_has_the_counts_of_the_tables():
     counts = Counter(checked for _, checked in ROWS)
-    readme = (ROOT / "README.md").read_text()
-    (line,) = (line for line in readme.splitlines() if f"[{len(ROWS)} methods]" in line)
+    assert f"[{len(ROWS)} methods]" in (ROOT / "README.md").read_text()
+    (line,) = (line for line in TABLES.splitlines() if f"{len(ROWS)} methods" in line)
     stated = map(int, re.findall(r"\d+", line))
     assert sorted(stated) == sorted([len(ROWS), *counts.values()])
 
