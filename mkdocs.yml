@@ -107,32 +107,39 @@ nav:
   - Evidence:
       - Findings of the papers:
           - evidence/findings/index.md
-          - evidence/findings/adacomm_time.md
-          - evidence/findings/async_speedup.md
-          - evidence/findings/byzantine.md
-          - evidence/findings/convex_speedup.md
-          - evidence/findings/cooperative.md
-          - evidence/findings/diloco_gpt.md
-          - evidence/findings/double_compression.md
-          - evidence/findings/dp_curve.md
-          - evidence/findings/easgd_alpha.md
-          - evidence/findings/error_feedback.md
-          - evidence/findings/exact_minimum.md
-          - evidence/findings/family_table.md
-          - evidence/findings/family_table_mnist.md
-          - evidence/findings/gossip.md
-          - evidence/findings/overlap_time.md
-          - evidence/findings/periodic_gossip.md
-          - evidence/findings/personal.md
-          - evidence/findings/redundancy.md
-          - evidence/findings/rounds_by_steps.md
-          - evidence/findings/scale_accuracy.md
-          - evidence/findings/stich_speedup.md
-          - evidence/findings/stragglers.md
-          - evidence/findings/three_ideas.md
-          - evidence/findings/vrl_noniid.md
-          - evidence/findings/vrl_sgd_mnist.md
-          - evidence/findings/vrl_text.md
+          - Local SGD and its speedup:
+              - evidence/findings/convex_speedup.md
+              - evidence/findings/stich_speedup.md
+              - evidence/findings/scale_accuracy.md
+              - evidence/findings/adacomm_time.md
+          - Asynchrony and overlap:
+              - evidence/findings/async_speedup.md
+              - evidence/findings/overlap_time.md
+              - evidence/findings/stragglers.md
+          - Drift correction:
+              - evidence/findings/vrl_noniid.md
+              - evidence/findings/rounds_by_steps.md
+              - evidence/findings/vrl_sgd_mnist.md
+              - evidence/findings/vrl_text.md
+              - evidence/findings/exact_minimum.md
+          - Compression and redundancy:
+              - evidence/findings/double_compression.md
+              - evidence/findings/error_feedback.md
+              - evidence/findings/redundancy.md
+              - evidence/findings/three_ideas.md
+          - Gossip and elastic averaging:
+              - evidence/findings/cooperative.md
+              - evidence/findings/periodic_gossip.md
+              - evidence/findings/gossip.md
+              - evidence/findings/easgd_alpha.md
+          - Methods compared:
+              - evidence/findings/family_table.md
+              - evidence/findings/family_table_mnist.md
+              - evidence/findings/personal.md
+              - evidence/findings/diloco_gpt.md
+          - Robustness and privacy:
+              - evidence/findings/byzantine.md
+              - evidence/findings/dp_curve.md
       - evidence/speed.md
       - evidence/reliability.md
       - evidence/differences.md
@@ -149,6 +156,7 @@ nav:
       - reference/changelog.md
       - Rules and special cases:
           - reference/sweep-rules.md
+          - reference/metric-rules.md
           - reference/run-record.md
           - reference/reports.md
           - reference/report-rules.md
@@ -156,16 +164,21 @@ nav:
           - reference/tables.md
           - reference/datasets.md
           - reference/batch-rules.md
+          - reference/networks.md
+          - reference/scoring.md
           - reference/model-checks.md
           - reference/language-data.md
           - reference/client-optimizers.md
           - reference/stability.md
+          - reference/attacks.md
           - reference/privacy-accounting.md
           - reference/round-times.md
           - reference/method-rules.md
+          - reference/gallery.md
           - reference/components.md
           - reference/examples.md
           - reference/execution.md
+          - reference/flower-rules.md
           - reference/distributed-runs.md
           - reference/synchronize.md
           - reference/real-savings.md

@@ -24,21 +24,31 @@ FETCHED = {"script": "src", "link": "href", "img": "src", "iframe": "src", "sour
 API = runpy.run_path(str(ROOT / "docs/contributing/site/public_api.py"))
 # Standard terms of the field, by the page on which a search must find them.
 TERMS = {
-    "settings": ("learning rate", "optimizer", "scheduler", "hyperparameter", "gradient clipping"),
-    "language": ("gradient accumulation", "tokenizer", "perplexity"),
-    "gpu": ("mixed precision", "reproducibility", "CUDA graph"),
-    "privacy": ("DP-SGD", "noise multiplier", "privacy budget"),
-    "availability": ("client selection", "stragglers", "client dropout"),
-    "robust": ("Byzantine", "robust aggregation"),
-    "personal": ("personalized",),
-    "adapters": ("LoRA",),
-    "data": ("non-IID", "preprocessing"),
-    "deployment": ("cross-silo",),
-    "results": ("checkpoint", "resume", "early stopping"),
-    "sweep": ("hyperparameter search", "Slurm"),
-    "reports": ("confidence interval",),
-    "methods": ("quantization",),
-    "conventions": ("global model",),
+    "reference/settings": (
+        "learning rate",
+        "optimizer",
+        "scheduler",
+        "hyperparameter",
+        "gradient clipping",
+    ),
+    "data/language": ("gradient accumulation", "tokenizer", "perplexity", "LoRA"),
+    "run/gpu": ("mixed precision", "reproducibility", "CUDA graph"),
+    "methods/privacy": ("DP-SGD", "noise multiplier", "privacy budget"),
+    "methods/availability": ("client selection", "stragglers", "client dropout"),
+    "methods/robust": ("Byzantine", "robust aggregation"),
+    "methods/personal": ("personalized",),
+    "data/partitions": ("non-IID",),
+    "data/tables": ("preprocessing",),
+    "deploy/deployment": ("cross-silo",),
+    "sweeps/results": ("checkpoint", "resume", "early stopping"),
+    "sweeps/sweep": ("Hydra", "W&amp;B"),
+    "sweeps/clusters": ("hyperparameter search", "Slurm"),
+    "reference/reports": ("confidence interval",),
+    "reference/methods": ("quantization",),
+    "reference/conventions": ("global model",),
+    "evidence/speed": ("memory",),
+    "evidence/reliability": ("reliability",),
+    "evidence/security": ("threat model",),
 }
 
 
@@ -84,36 +94,36 @@ def pages(site) -> dict[Path, Page]:
 @pytest.mark.parametrize(
     ("page", "anchor"),
     [
-        ("index.html", "first-run"),
-        ("quickstart.html", "two-methods"),
-        ("settings.html", "syntax"),
-        ("extending.html", "one-round"),
-        ("slots.html", "the-slots"),
-        ("reference/method.html", "fedlocal.Method.train"),
-        ("conventions.html", "terms"),
-        ("differences.html", "averaging"),
-        ("deployment.html", "security"),
-        ("deployment/compose.supernode.yaml", None),
-        ("decisions/0001-slots.html", "the-round"),
-        ("benchmarks/results.html", "seconds-of-a-round"),
-        ("contributing.html", None),
-        ("changelog.html", "numerics"),
-        ("reference/simulate.html", "fedlocal.simulate"),
-        ("reference/simulate.html", "fedlocal.Result"),
-        ("reference/strategy.html", "fedlocal.Strategy"),
-        ("reference/pieces.html", "fedlocal.slots.Correction.end"),
-        ("reference/pieces.html", "fedlocal.slots.ParamSpec.named"),
-        ("reference/server.html", "fedlocal.slots.outer.OuterSGD"),
-        ("reference/compress.html", "fedlocal.slots.compress.TopK"),
-        ("reference/mixing.html", "fedlocal.slots.mixing.spectral_gap"),
-        ("reference/period.html", "fedlocal.slots.period.AdaComm"),
-        ("reference/steps.html", "fedlocal.slots.inner.CosineRate"),
-        ("reference/clock.html", "fedlocal.Pareto"),
-        ("reference/privacy.html", "fedlocal.ClientPrivacy"),
-        ("reference/losses.html", "fedlocal.LossContext"),
-        ("reference/data.html", "fedlocal.data.digits"),
-        ("reference/models.html", "fedlocal.models.mlp"),
-        ("reference/folders.html", "fedlocal.read_runs"),
+        ("index.html", "three-uses"),
+        ("start/tutorial.html", "two-methods"),
+        ("reference/settings.html", "syntax"),
+        ("methods/extending.html", "one-round"),
+        ("methods/slots.html", "the-slots"),
+        ("api/method.html", "fedlocal.Method.train"),
+        ("reference/conventions.html", "terms"),
+        ("evidence/differences.html", "averaging"),
+        ("deploy/deployment.html", "security"),
+        ("deploy/files/compose.supernode.yaml", None),
+        ("contributing/design/slots.html", "the-round"),
+        ("evidence/speed.html", "seconds-of-a-round"),
+        ("contributing/index.html", None),
+        ("reference/changelog.html", "numerics"),
+        ("api/simulate.html", "fedlocal.simulate"),
+        ("api/simulate.html", "fedlocal.Result"),
+        ("api/strategy.html", "fedlocal.Strategy"),
+        ("api/pieces.html", "fedlocal.slots.Correction.end"),
+        ("api/pieces.html", "fedlocal.slots.ParamSpec.named"),
+        ("api/server.html", "fedlocal.slots.outer.OuterSGD"),
+        ("api/compress.html", "fedlocal.slots.compress.TopK"),
+        ("api/mixing.html", "fedlocal.slots.mixing.spectral_gap"),
+        ("api/period.html", "fedlocal.slots.period.AdaComm"),
+        ("api/steps.html", "fedlocal.slots.inner.CosineRate"),
+        ("api/clock.html", "fedlocal.Pareto"),
+        ("api/privacy.html", "fedlocal.ClientPrivacy"),
+        ("api/losses.html", "fedlocal.LossContext"),
+        ("api/data.html", "fedlocal.data.digits"),
+        ("api/models.html", "fedlocal.models.mlp"),
+        ("api/folders.html", "fedlocal.read_runs"),
     ],
 )
 def test_page(site, pages, page, anchor):
@@ -122,8 +132,8 @@ def test_page(site, pages, page, anchor):
 
 
 def test_every_strategy_is_on_exactly_one_page_of_a_family(site, pages):
-    families = [page for path, page in pages.items() if path.match("reference/strategies/*")]
-    index = pages[site / "reference/strategies.html"].links
+    families = [page for path, page in pages.items() if path.match("api/strategies/*")]
+    index = pages[site / "api/strategies.html"].links
     assert len(families) == len(API["families"]())
     for name in NAMES:
         assert sum(f"strategies.{name}.{name}" in page.ids for page in families) == 1, name
@@ -131,7 +141,7 @@ def test_every_strategy_is_on_exactly_one_page_of_a_family(site, pages):
 
 
 def test_the_reference_shows_the_public_api_and_nothing_else(site, pages):
-    reference = [page for path, page in pages.items() if path.is_relative_to(site / "reference")]
+    reference = [page for path, page in pages.items() if path.is_relative_to(site / "api")]
     ours = ("fedlocal.", "strategies.", "partitions.")
     shown = {one for page in reference for one in page.ids if one.startswith(ours)}
     public = {*API["public_names"]()}
@@ -148,40 +158,40 @@ def test_the_reference_shows_the_public_api_and_nothing_else(site, pages):
 
 
 def test_no_page_of_the_reference_is_large(site):
-    sizes = {path.name: path.stat().st_size for path in (site / "reference").rglob("*.html")}
+    sizes = {path.name: path.stat().st_size for path in (site / "api").rglob("*.html")}
     assert {name: size for name, size in sizes.items() if size > 400_000} == {}
 
 
 def test_arguments_from_an_internal_base_class_are_shown(site):
-    assert "From the base class" in (site / "reference/privacy.html").read_text()
+    assert "From the base class" in (site / "api/privacy.html").read_text()
 
 
 def test_examples_are_included_and_can_be_downloaded(site, searched):
-    assert '<span class="nc">HeteroFL</span>' in (site / "gallery.html").read_text()
+    assert '<span class="nc">HeteroFL</span>' in (site / "reference/gallery.html").read_text()
     assert [page for page, text in searched.items() if "--8&lt;--" in text] == []
     assert (site / "examples/lora.py").read_text() == (ROOT / "examples/lora.py").read_text()
 
 
 def test_every_guarantee_is_explained(site):
-    page = (site / "reference/pieces.html").read_text()
+    page = (site / "api/pieces.html").read_text()
     assert [one.name for one in Guarantee if f">{one.name}<" not in page] == []
 
 
 def test_every_partition_is_in_the_reference(site, pages):
     # These two call code of the user and of flwr-datasets.
     schemes = {path.stem for path in (CONF / "partition").glob("*.yaml")} - {"own", "flwr"}
-    partitions = pages[site / "reference/partitions.html"].ids
+    partitions = pages[site / "api/partitions.html"].ids
     assert schemes and {f"partitions.{name}.{name}" for name in schemes} <= partitions
 
 
 def test_examples_of_docstrings_are_code(site):
-    page, prompt = (site / "reference/partitions.html").read_text(), "&gt;&gt;&gt;"
+    page, prompt = (site / "api/partitions.html").read_text(), "&gt;&gt;&gt;"
     assert page.count(f'class="gp">{prompt}') == page.count(prompt) > 10
     assert not re.search(r"<blockquote>\s*<blockquote>", page)
 
 
 def test_papers_of_strategies_are_links(site, pages):
-    page = pages[site / "reference/strategies/drift-correction.html"]
+    page = pages[site / "api/strategies/drift-correction.html"]
     assert "https://arxiv.org/abs/1912.12844" in page.links
 
 
@@ -206,16 +216,15 @@ def test_a_search_for_a_symbol_finds_the_terms(site):
     # Tags count most; other words begin with these letters, too.
     index = json.loads((site / "search/search_index.json").read_text())
     tagged = [one["location"].partition("#")[0] for one in index["docs"] if "tags" in one]
-    assert {*tagged} == {"conventions.html"}
+    assert {*tagged} == {"reference/conventions.html"}
 
 
-def test_design_and_measurements_are_in_neither_search_nor_menu(site, pages):
-    index = json.loads((site / "search/search_index.json").read_text())
-    found = {one["location"] for one in index["docs"]}
-    menu = pages[site / "availability.html"].links
-    assert "index.html#install-in-your-project" in found and "data.html" in menu
-    ours = ("decisions/", "benchmarks/", "contributing")
-    assert [one for one in (*found, *menu) if one.startswith(ours)] == []
+def test_the_menu_has_the_evidence_and_the_search_omits_pages_for_contributors(
+    site, pages, searched
+):
+    menu = pages[site / "evidence/differences.html"].links
+    assert {"speed.html", "reliability.html", "security.html", "../sweeps/sweep.html"} <= {*menu}
+    assert [page for page in searched if page.startswith("contributing/")] == []
 
 
 def test_links_lead_somewhere(site, pages):
