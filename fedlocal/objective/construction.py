@@ -9,12 +9,8 @@ from torch import Tensor, nn
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.objective.augment import NoAugment
-from fedlocal.objective.checks.batch_checks import (
-    check_evaluation_examples,
-)
-from fedlocal.objective.checks.rowwise_check import (
-    PROBE_BATCH_SIZES,
-)
+from fedlocal.objective.checks.batch_checks import check_evaluation_examples
+from fedlocal.objective.checks.rowwise_check import PROBE_BATCH_SIZES
 from fedlocal.objective.criteria import place_loss
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.forward import Task

@@ -6,19 +6,11 @@ from typing import Any
 
 from torch import nn
 
-from fedlocal.objective.checks.batch_checks import (
-    list_running_statistic_names,
-)
-from fedlocal.objective.checks.rowwise_check import (
-    set_batched_evaluation_flag,
-)
-from fedlocal.objective.checks.trial_memory import (
-    retry_with_smaller_batches,
-)
+from fedlocal.objective.checks.batch_checks import list_running_statistic_names
+from fedlocal.objective.checks.rowwise_check import set_batched_evaluation_flag
+from fedlocal.objective.checks.trial_memory import retry_with_smaller_batches
 from fedlocal.objective.class_means import add_class_means
-from fedlocal.objective.context_argument import (
-    takes_context,
-)
+from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.dense_targets import detect_per_pixel_targets
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.network.model import (

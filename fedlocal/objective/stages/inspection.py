@@ -18,18 +18,10 @@ from fedlocal.objective.checks.rowwise_check import (
     can_evaluate_in_batches,
     is_output_batch_independent,
 )
-from fedlocal.objective.checks.trial_examples import (
-    iterate_probe_batches,
-)
-from fedlocal.objective.checks.trial_memory import (
-    run_check_or_skip_on_oom,
-)
-from fedlocal.objective.network.evaluation_state import (
-    has_only_builtin_layers,
-)
-from fedlocal.objective.network.writes import (
-    Writes,
-)
+from fedlocal.objective.checks.trial_examples import iterate_probe_batches
+from fedlocal.objective.checks.trial_memory import run_check_or_skip_on_oom
+from fedlocal.objective.network.evaluation_state import has_only_builtin_layers
+from fedlocal.objective.network.writes import Writes
 from fedlocal.objective.stages.loss_choice import ChosenLoss
 from fedlocal.objective.stages.placement import PlacedModel
 

@@ -12,17 +12,10 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.objective.checks.default_loss import choose_cross_entropy, choose_default_loss
 from fedlocal.objective.checks.dry_run import DryRun, copy_model_sharing_frozen
 from fedlocal.objective.checks.target_checks import check_all_targets
-from fedlocal.objective.checks.trial_examples import (
-    select_first_examples,
-)
-from fedlocal.objective.checks.trial_memory import (
-    retry_with_smaller_batches,
-)
+from fedlocal.objective.checks.trial_examples import select_first_examples
+from fedlocal.objective.checks.trial_memory import retry_with_smaller_batches
 from fedlocal.objective.checks.trimming_check import find_safe_padding_trimming
-from fedlocal.objective.context_argument import (
-    drop_context_argument,
-    warn_of_unannotated_context,
-)
+from fedlocal.objective.context_argument import drop_context_argument, warn_of_unannotated_context
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.objective import Loss
 from fedlocal.objective.stages.placement import Examples, PlacedModel

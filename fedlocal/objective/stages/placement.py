@@ -16,15 +16,10 @@ from fedlocal.objective.checks.trial_examples import (
     choose_dry_run_batch_sizes,
     trim_trailing_padding,
 )
-from fedlocal.objective.checks.trial_memory import (
-    run_check_or_skip_on_oom,
-)
+from fedlocal.objective.checks.trial_memory import run_check_or_skip_on_oom
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import compute_frozen_checksums
-from fedlocal.objective.network.model import (
-    check_parameter_dtype,
-    split_shared_and_personal,
-)
+from fedlocal.objective.network.model import check_parameter_dtype, split_shared_and_personal
 from fedlocal.objective.objective import Loss
 from fedlocal.objective.options import ModelOptions, StepOptions
 from fedlocal.objective.steps.trimming import Trimming

@@ -9,9 +9,7 @@ from torch import Tensor
 
 from fedlocal.data.clients import Clients
 from fedlocal.objective.checks.accumulation_check import check_gradient_accumulation
-from fedlocal.objective.checks.batch_checks import (
-    inspect_context_loss,
-)
+from fedlocal.objective.checks.batch_checks import inspect_context_loss
 from fedlocal.objective.checks.gradient_check import check_gradient_matches_backward
 from fedlocal.objective.checks.micro_batch_check import ACCUMULATION_CHECK
 from fedlocal.objective.checks.trial_examples import (
@@ -28,13 +26,8 @@ from fedlocal.objective.network.attributes import (
     exclude_torchmetrics_paths,
     restore_attributes_on_exit,
 )
-from fedlocal.objective.network.evaluation_state import (
-    ensure_stateless_evaluation,
-)
-from fedlocal.objective.network.writes import (
-    Writes,
-    warn_of_stateful_attribute,
-)
+from fedlocal.objective.network.evaluation_state import ensure_stateless_evaluation
+from fedlocal.objective.network.writes import Writes, warn_of_stateful_attribute
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.stages.loss_choice import ChosenLoss
 from fedlocal.objective.stages.placement import PlacedModel

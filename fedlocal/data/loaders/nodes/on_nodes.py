@@ -9,9 +9,7 @@ from fedlocal.data.loaders.nodes.local_tables import (
     read_shared_preprocessing,
 )
 from fedlocal.data.loaders.nodes.server_part import build_server_dataset, choose_server_scaling
-from fedlocal.data.loaders.nodes.setup_checks import (
-    SetupError,
-)
+from fedlocal.data.loaders.nodes.setup_checks import SetupError
 from fedlocal.data.loaders.nodes.shared_setup import SharedSetup, infer_shape_and_classes
 from fedlocal.data.loaders.nodes.site_part import build_site_dataset, load_site_data
 from fedlocal.data.tables.notation import Notation

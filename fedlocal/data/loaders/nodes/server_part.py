@@ -8,13 +8,8 @@ import numpy as np
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.nodes.local_schema import infer_schema
-from fedlocal.data.loaders.nodes.local_tables import (
-    build_unscaled_table_metadata,
-)
-from fedlocal.data.loaders.nodes.node_dataset import (
-    NodeDataset,
-    create_placeholder_examples,
-)
+from fedlocal.data.loaders.nodes.local_tables import build_unscaled_table_metadata
+from fedlocal.data.loaders.nodes.node_dataset import NodeDataset, create_placeholder_examples
 from fedlocal.data.loaders.nodes.shared_setup import (
     SharedSetup,
     convert_to_preprocessing,

@@ -5,9 +5,7 @@ from dataclasses import dataclass, replace
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.loaders.nodes.setup_checks import (
-    SetupError,
-)
+from fedlocal.data.loaders.nodes.setup_checks import SetupError
 from fedlocal.data.tables.preparation import COLUMNS_FILE, Preparation
 from fedlocal.data.tables.public import PublicKnowledge
 

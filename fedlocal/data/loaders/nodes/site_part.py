@@ -10,10 +10,7 @@ import numpy as np
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.custom import get_data_origin
 from fedlocal.data.loaders.nodes.local_schema import infer_schema
-from fedlocal.data.loaders.nodes.node_dataset import (
-    NodeDataset,
-    pad_with_placeholders,
-)
+from fedlocal.data.loaders.nodes.node_dataset import NodeDataset, pad_with_placeholders
 from fedlocal.data.loaders.nodes.setup_checks import (
     LOADING_ERROR_NOTE,
     OwnTableError,
