@@ -121,10 +121,18 @@ def train_in_all_ways(cases):
     return results
 
 
+# The default part has all options, and a strategy for each kind of exchange and server step.
+KINDS = "diloco double_compression scaffold slowmo easgd cocod_sgd adacomm sgp power_sgd".split()
+USUAL = [(name, options) for name, options in CASES if options or name in KINDS]
+OTHERS = [case for case in CASES if case not in USUAL]
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize("part", range(3))
-def test_a_strategy_equals_simulate_and_resumes_to_the_bit(tmp_path, part):
-    cases = CASES[part::3]
+@pytest.mark.parametrize(
+    "cases",
+    [USUAL, *(pytest.param(OTHERS[part::2], marks=pytest.mark.slow) for part in range(2))],
+)
+def test_a_strategy_equals_simulate_and_resumes_to_the_bit(tmp_path, cases):
     first, second = launch(2, tmp_path, train_in_all_ways, cases)
     simulate = partial(fedlocal.simulate, rounds=ROUNDS, batch_size=None, runtime="loop")
     for case, (whole, resumed, in_buckets), (other, _, _) in zip(cases, first, second, strict=True):
