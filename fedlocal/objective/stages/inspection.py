@@ -28,7 +28,7 @@ from fedlocal.objective.stages.placement import PlacedModel
 
 @dataclass(frozen=True)
 class ModelBehavior:
-    """What the dry runs have shown about a model.
+    """The results of a model's dry runs.
 
     Attributes:
         traits: Its random draws, and the buffers that it changes.
