@@ -118,14 +118,12 @@ def test_niid_bench_fashion_mnist_has_the_unpadded_network():
 
 @pytest.mark.extended
 def test_the_manual_has_every_published_result():
-    root = ROOT
-    page = (root / "docs/sweeps/reproduce.md").read_text()
-    readme = (root / "README.md").read_text()
-    for path in (root / "conf/experiment").glob("*.yaml"):
+    page = (ROOT / "docs/sweeps/reproduce.md").read_text()
+    for path in (ROOT / "conf/experiment").glob("*.yaml"):
         if (block := yaml.safe_load(path.read_text()).get("published")) is None:
             continue
         (row,) = re.findall(rf"^\| `{path.stem}` .*", page, re.M)
-        text = page if "table above" in row else readme if "README" in row else row
+        text = page if "table above" in row else row
         stated = {*map(float, re.findall(r"\d+\.?\d*", text))}
         values = (one for source in block["sources"] for one in source["results"].values())
         assert {np.ravel(one)[0] for one in values} <= stated, path.stem

@@ -91,15 +91,10 @@ class SiteFaultPolicy:
     def _build_error(self, reasons: Mapping[str, str], problem: str) -> NodesMissing:
         """Return the error that stops the run, with the common problem and each site's reason."""
         listed = ". ".join(f"site {name} {problem}: {reasons[name]}" for name in sorted(reasons))
-        return NodesMissing(
-            f"{escape_control_characters(listed)}. The run stops; repair the site and repeat the"
-            " command to resume"
-            + (
-                ""
-                if self.needs_all_sites
-                else ", or see runtime.min_nodes in docs/deploy/deployment.md"
-            )
-        )
+        remedy = "repair the site and repeat the command to resume"
+        if not self.needs_all_sites:
+            remedy += ", or see runtime.min_nodes in docs/deploy/deployment.md"
+        return NodesMissing(f"{escape_control_characters(listed)}. The run stops; {remedy}")
 
 
 def _read_refusal_reasons(refusals: Mapping[str, RecordDict]) -> dict[str, str]:
