@@ -3,6 +3,7 @@
 Writes what the commit offers and stores, and the output of the programs in
 `tests/released/COMMIT/programs/`, all by its own code. Write short programs there first, for what
 the states before did not offer. The tests beside this file then hold every later tree to it.
+The runs replace `folders/` in `tests/released/COMMIT/stored.tar.xz`.
 """
 
 import json
@@ -14,6 +15,8 @@ import tomllib
 from io import BytesIO
 from pathlib import Path
 from zipfile import ZipFile
+
+from tests.support.released import replace_stored
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -35,7 +38,8 @@ def main(commit: str) -> None:
         programs = sorted((target / "programs").glob("*.py"))
         outputs = {each.stem: run_with(folder, each).splitlines() for each in programs}
         (target / "outputs.json").write_text(json.dumps(outputs, indent=1) + "\n")
-        run_with(folder, HERE / "stored.py", target / "folders", folder)
+        with replace_stored(f"{name}/folders") as runs:
+            run_with(folder, HERE / "stored.py", runs, folder)
     print(f"{target.relative_to(ROOT)} is complete; commit it")
 
 

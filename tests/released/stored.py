@@ -290,7 +290,7 @@ def store(target: Path, tree: Path) -> None:
     """Write the folders of a released state, and the ends of its uninterrupted runs.
 
     Args:
-        target: Folder for them, which is replaced.
+        target: Empty folder for them.
         tree: Source tree of the state.
     """
     with TemporaryDirectory() as place:
@@ -323,8 +323,7 @@ def store(target: Path, tree: Path) -> None:
         for picture in PICTURES:
             for path in here.rglob(picture):
                 path.unlink()
-        shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(here, target)
+        shutil.copytree(here, target, dirs_exist_ok=True)
 
 
 def store_data_runs(tree: Path, here: Path) -> dict[str, dict[str, float]]:

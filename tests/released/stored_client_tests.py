@@ -1,6 +1,8 @@
 """Interrupted runs whose clients version 0.7 did not score on their own parts of the test set.
 
-python -m tests.released.stored_client_tests tests/released/f736fdd/client_tests TREE
+python -m tests.released.stored_client_tests f736fdd TREE
+
+The command replaces `client_tests/` in that release's archive.
 """
 
 import json
@@ -10,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.released.stored import INTERRUPTED_LENGTH, _finish, _interrupt, _start, end_of
+from tests.support.released import replace_stored
 
 RUN = f"dataset=synthetic model=logistic K=3 evaluate.clients=true {INTERRUPTED_LENGTH}".split()
 SWEEP = ("-m", *RUN, "partition=flwr", "partition.name=NaturalIdPartitioner", "seed=0,1,2")
@@ -28,9 +31,9 @@ def store(target: Path, tree: Path) -> None:
         shutil.rmtree(here / "whole")
         _interrupt(_start(tree, here, *SWEEP, "hydra.sweep.dir=sweep"), here / "sweep/1")
         _interrupt(_start(tree, here, *COPIES, "hydra.run.dir=copies"), here / "copies")
-        shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(here, target, ignore=shutil.ignore_patterns("*.png"))
+        shutil.copytree(here, target, ignore=shutil.ignore_patterns("*.png"), dirs_exist_ok=True)
 
 
 if __name__ == "__main__":
-    store(Path(sys.argv[1]), Path(sys.argv[2]))
+    with replace_stored(f"{sys.argv[1]}/client_tests") as folder:
+        store(folder, Path(sys.argv[2]))

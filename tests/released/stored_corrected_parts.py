@@ -1,6 +1,8 @@
 """Unfinished runs of `corrected_parts.py`, and the ends of uninterrupted ones.
 
-python -m tests.released.stored_corrected_parts tests/released/409c62e/corrected_parts TREE
+python -m tests.released.stored_corrected_parts 409c62e TREE
+
+The command replaces `corrected_parts/` in that release's archive.
 """
 
 import json
@@ -10,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.released.stored import ENDS, _finish, _interrupt, _python, _start, end_of
+from tests.support.released import replace_stored
 
 PARTS = Path(__file__).with_name("corrected_parts.py")
 RUN = (
@@ -38,11 +41,10 @@ def store(target: Path, tree: Path) -> None:
         (here / "ends.json").write_text(json.dumps(ends, indent=1) + "\n")
         sweep = _start(tree, here, "-m", *RUN, "seed=0,1", "hydra.sweep.dir=sweep")
         _interrupt(sweep, here / "sweep/0")
-        shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(
-            here, target, ignore=shutil.ignore_patterns("whole", "*.py", "*.png", "__pycache__")
-        )
+        ignored = shutil.ignore_patterns("whole", "*.py", "*.png", "__pycache__")
+        shutil.copytree(here, target, ignore=ignored, dirs_exist_ok=True)
 
 
 if __name__ == "__main__":
-    store(Path(sys.argv[1]), Path(sys.argv[2]))
+    with replace_stored(f"{sys.argv[1]}/corrected_parts") as folder:
+        store(folder, Path(sys.argv[2]))

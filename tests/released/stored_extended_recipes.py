@@ -1,6 +1,8 @@
 """Runs and a sweep of a user's experiment files that extend the recipes of version 0.4.
 
-python -m tests.released.stored_extended_recipes tests/released/5e9bdec/extended_recipes TREE
+python -m tests.released.stored_extended_recipes 5e9bdec TREE
+
+The command replaces `extended_recipes/` in that release's archive.
 """
 
 import json
@@ -12,6 +14,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from tests.released.stored import ENDS, _finish, _python, end_of
+from tests.support.released import replace_stored
 
 SMALL = "K: 4\nparticipation: 1.0\ndtype: float64\ndevice: cpu\n"
 FILES = {
@@ -65,9 +68,10 @@ def store(target: Path, tree: Path) -> None:
         # This run was killed before it wrote its large model.
         for name in ("model.safetensors", "summary.json", "SHA256SUMS"):
             (here / "same_model" / name).unlink()
-        shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(here, target, ignore=shutil.ignore_patterns("*.png", "images.npz"))
+        ignored = shutil.ignore_patterns("*.png", "images.npz")
+        shutil.copytree(here, target, ignore=ignored, dirs_exist_ok=True)
 
 
 if __name__ == "__main__":
-    store(Path(sys.argv[1]), Path(sys.argv[2]))
+    with replace_stored(f"{sys.argv[1]}/extended_recipes") as folder:
+        store(folder, Path(sys.argv[2]))

@@ -1,6 +1,8 @@
 """Checkpoints of version 0.6 for each way in which it read a `Dataset`.
 
-python -m tests.released.stored_lazy_sets tests/released/78d0e80/lazy_sets TREE
+python -m tests.released.stored_lazy_sets 78d0e80 TREE
+
+The command replaces `lazy_sets/` in that release's archive.
 """
 
 import sys
@@ -9,6 +11,8 @@ from pathlib import Path
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate
+
+from tests.support.released import replace_stored
 
 X, Y = torch.arange(30).double().view(10, 3) % 7 / 8, torch.arange(10) % 2
 
@@ -65,5 +69,6 @@ def train(name: str, folder: Path, rounds: int):
 
 if __name__ == "__main__":
     sys.path.insert(0, sys.argv[2])
-    for case in SETS:
-        train(case, Path(sys.argv[1]), 2)
+    with replace_stored(f"{sys.argv[1]}/lazy_sets") as target:
+        for case in SETS:
+            train(case, target, 2)

@@ -1,16 +1,18 @@
 """Runs of a `fedlocal.Method` in format 5.
 
-To store them, run `python stored_method_states.py 78d0e80/method_states` with release 0.6.0.
+PYTHONPATH=TREE python tests/released/stored_method_states.py 78d0e80
+
+The command replaces `method_states/` in that release's archive.
 """
 
 import sys
-from pathlib import Path
 
 import torch
 from torch import nn
 from torch.optim import lr_scheduler
 
 import fedlocal
+from tests.support.released import replace_stored
 
 
 class Scheduled(fedlocal.Method):
@@ -45,5 +47,6 @@ def run(name, rounds, folder=None):
 
 
 if __name__ == "__main__":
-    for case in METHODS:
-        run(case, 2, Path(sys.argv[1]) / case)
+    with replace_stored(f"{sys.argv[1]}/method_states") as target:
+        for case in METHODS:
+            run(case, 2, target / case)

@@ -1,6 +1,8 @@
 """Checkpoints of models that version 0.6 computed wrongly.
 
-python -m tests.released.stored_model_writes tests/released/78d0e80/model_writes TREE
+python -m tests.released.stored_model_writes 78d0e80 TREE
+
+The command replaces `model_writes/` in that release's archive.
 """
 
 import sys
@@ -9,6 +11,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from tests.support.released import replace_stored
 from tests.support.usercode import writers
 from tests.support.usercode.plain import seeded
 from tests.support.usercode.writers import Writer
@@ -68,5 +71,6 @@ def train(name: str, folder: Path, rounds: int):
 
 if __name__ == "__main__":
     sys.path.insert(0, sys.argv[2])
-    for model in MODELS:
-        train(model, Path(sys.argv[1]), count_stored_rounds(model))
+    with replace_stored(f"{sys.argv[1]}/model_writes") as target:
+        for model in MODELS:
+            train(model, target, count_stored_rounds(model))

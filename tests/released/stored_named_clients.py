@@ -1,6 +1,8 @@
 """An interrupted run and sweep on data whose clients version 0.4 did not use.
 
-python -m tests.released.stored_named_clients tests/released/5e9bdec/named_clients TREE
+python -m tests.released.stored_named_clients 5e9bdec TREE
+
+The command replaces `named_clients/` in that release's archive.
 """
 
 import json
@@ -12,6 +14,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from tests.released.stored import ENDS, _finish, _interrupt, _start, end_of
+from tests.support.released import replace_stored
 
 RUN = (
     "dataset=npz dataset.path=sites.npz model=logistic H=2 batch_size=4 rounds=16 dtype=float64"
@@ -41,9 +44,9 @@ def store(target: Path, tree: Path) -> None:
         sweep = _start(tree, here, "-m", *RUN, "seed=0,1", "hydra.sweep.dir=sweep")
         _interrupt(sweep, here / "sweep/0")
         (here / "sites.npz").unlink()
-        shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(here, target, ignore=shutil.ignore_patterns("*.png"))
+        shutil.copytree(here, target, ignore=shutil.ignore_patterns("*.png"), dirs_exist_ok=True)
 
 
 if __name__ == "__main__":
-    store(Path(sys.argv[1]), Path(sys.argv[2]))
+    with replace_stored(f"{sys.argv[1]}/named_clients") as folder:
+        store(folder, Path(sys.argv[2]))

@@ -1,6 +1,8 @@
 """Sweeps of version 0.5 over recipes that have changed since, stopped after their first job.
 
-python -m tests.released.stored_recipe_sweeps tests/released/409c62e/recipe_sweeps TREE
+python -m tests.released.stored_recipe_sweeps 409c62e TREE
+
+The command replaces `recipe_sweeps/` in that release's archive.
 """
 
 import json
@@ -11,6 +13,7 @@ from tempfile import TemporaryDirectory
 
 from tests.released.stored import _finish, _python, end_of
 from tests.released.stored_extended_recipes import COMMANDS
+from tests.support.released import replace_stored
 
 FILES = {
     "speedup": "defaults: [stich_speedup, _self_]",
@@ -43,7 +46,6 @@ def store(target: Path, tree: Path) -> None:
         write_inputs(here := Path(place))
         _finish(_python(tree, here, COMMANDS, json.dumps(commands)))
         ends = {name: end_of(here / name / "1", KEYS) for name in SWEEPS}
-        shutil.rmtree(target, ignore_errors=True)
         for name in SWEEPS:
             shutil.copytree(here / name / "0", target / name / "0")
             shutil.copy(here / name / "multirun.yaml", target / name)
@@ -51,4 +53,5 @@ def store(target: Path, tree: Path) -> None:
 
 
 if __name__ == "__main__":
-    store(Path(sys.argv[1]), Path(sys.argv[2]))
+    with replace_stored(f"{sys.argv[1]}/recipe_sweeps") as folder:
+        store(folder, Path(sys.argv[2]))

@@ -1,10 +1,13 @@
 """Store one round of runs whose scores 0.7 got right or wrong.
 
-Run it with that version's packages: `PYTHONPATH=. python THIS_FILE FOLDER TREE`.
+python -m tests.released.stored_scorings f736fdd TREE
+
+The command replaces `scorings/` in that release's archive.
 """
 
 import sys
-from pathlib import Path
+
+from tests.support.released import replace_stored
 
 # Whether the scores of 0.7 were wrong, by the pair and the kind of method.
 IS_WRONG = {
@@ -26,5 +29,6 @@ def resume(name, kind, folder, rounds):
 
 if __name__ == "__main__":
     sys.path.insert(0, sys.argv[2])
-    for case in IS_WRONG:
-        resume(*case, Path(sys.argv[1]), 1)
+    with replace_stored(f"{sys.argv[1]}/scorings") as target:
+        for case in IS_WRONG:
+            resume(*case, target, 1)

@@ -1,6 +1,8 @@
 """Sweeps whose data function draws its split, with their test losses after three rounds.
 
-python -m tests.released.stored_splits tests/released/78d0e80/splits TREE
+python -m tests.released.stored_splits 78d0e80 TREE
+
+The command replaces `splits/` in that release's archive.
 """
 
 import json
@@ -11,6 +13,7 @@ from tempfile import TemporaryDirectory
 
 from tests.released.stored import _finish, _start
 from tests.support.data.splits import RUN, WAYS, read_losses, write_function
+from tests.support.released import replace_stored
 
 # The way to split, and the overrides of each sweep.
 CASES = {
@@ -43,13 +46,12 @@ def store(target: Path, tree: Path) -> None:
             _finish(_start(tree, here, *command, "rounds=3", f"hydra.sweep.dir=whole/{case}"))
             losses[case] = read_losses(here / "whole" / case)
         for path in [path for name in KEPT for path in here.glob(f"*/*/{name}")]:
-            copy = here / "kept" / path.relative_to(here)
+            copy = target / path.relative_to(here)
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(path, copy)
-        (here / "kept/losses.json").write_text(json.dumps(losses, indent=1) + "\n")
-        # Each origin lists the same thousand source files.
-        shutil.make_archive(str(target), "xztar", here / "kept")
+        (target / "losses.json").write_text(json.dumps(losses, indent=1) + "\n")
 
 
 if __name__ == "__main__":
-    store(Path(sys.argv[1]), Path(sys.argv[2]))
+    with replace_stored(f"{sys.argv[1]}/splits") as folder:
+        store(folder, Path(sys.argv[2]))

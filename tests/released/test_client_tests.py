@@ -2,13 +2,13 @@
 
 import json
 import shutil
-from pathlib import Path
 
 import pytest
 
 from fedlocal.utils.run_warnings import _log_first_occurrence
 from tests.released.stored import end_of
 from tests.released.stored_client_tests import KEYS
+from tests.support.released import find_stored
 
 pytestmark = pytest.mark.extended
 
@@ -18,7 +18,7 @@ WARNING = "began before 0.8, so a client may be scored on other examples"
 @pytest.fixture
 def ends(here):
     _log_first_occurrence.cache_clear()
-    shutil.copytree(Path(__file__).parent / "f736fdd/client_tests", here, dirs_exist_ok=True)
+    shutil.copytree(find_stored("f736fdd/client_tests"), here, dirs_exist_ok=True)
     return json.loads((here / "ends.json").read_text())
 
 

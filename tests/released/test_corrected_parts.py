@@ -12,6 +12,7 @@ from fedlocal.runtime import Vmapped
 from tests.released.corrected_parts import KEPT, train
 from tests.released.stored import ENDS, end_of
 from tests.released.stored_corrected_parts import PARTS
+from tests.support.released import find_stored
 
 pytestmark = pytest.mark.extended
 
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.extended
 @pytest.fixture
 def ends(here):
     """Copy the stored folders, and return the ends of uninterrupted runs of 0.5."""
-    shutil.copytree(PARTS.parent / "409c62e/corrected_parts", here, dirs_exist_ok=True)
+    shutil.copytree(find_stored("409c62e/corrected_parts"), here, dirs_exist_ok=True)
     stored = json.loads((here / "ends.json").read_text())
     return {case: pytest.approx(end, rel=1e-10) for case, end in stored.items()}
 

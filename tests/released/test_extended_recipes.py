@@ -14,6 +14,7 @@ from fedlocal.report.runs import read_run
 from fedlocal.report.selection.groups import group_runs
 from tests.released.stored import ENDS, end_of
 from tests.released.stored_extended_recipes import DATA, KEYS, RUNS, SWEEP, write_inputs
+from tests.support.released import find_stored
 
 pytestmark = pytest.mark.extended
 
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.extended
 @pytest.fixture
 def ends(here):
     """Copy the stored folders, and return the ends of uninterrupted runs by folder."""
-    shutil.copytree(Path(__file__).parent / "5e9bdec/extended_recipes", here, dirs_exist_ok=True)
+    shutil.copytree(find_stored("5e9bdec/extended_recipes"), here, dirs_exist_ok=True)
     write_inputs(here)
     return {
         name: end | {key: pytest.approx(end[key], rel=1e-10) for key in ENDS}

@@ -28,24 +28,25 @@ from tests.released.stored import (
     write_files,
 )
 from tests.support.large_cohorts import as_if_large
+from tests.support.released import find_stored, list_stored
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.run_folders import (
     digests,
 )
 
-RELEASED = Path(__file__).parent
-
 
 def read_version(state: str) -> Version:
-    return Version(load_origin(RELEASED / state / "folders/finished").versions["fedlocal"])
+    return Version(load_origin(find_stored(f"{state}/folders/finished")).versions["fedlocal"])
 
 
 # The oldest is first.
-STATES = sorted(sorted(path.parent.name for path in RELEASED.glob("*/folders")), key=read_version)
+STATES = sorted(
+    (name.removesuffix("/folders") for name in list_stored("folders")), key=read_version
+)
 
 
 def list_states_with(run: str) -> list[str]:
-    return [state for state in STATES if (RELEASED / state / "folders" / run).exists()]
+    return [state for state in STATES if find_stored(f"{state}/folders/{run}").exists()]
 
 
 def make_case(*values, id: str, is_slow: bool):
@@ -78,21 +79,23 @@ LATER_RUNS = {
 
 def list_unfinished_cases():
     """Yield the unfinished runs. The oldest of a kind needs the most migration."""
-    for run in sorted(RELEASED.glob("*/folders/unfinished/*")):
-        state, oldest = run.parts[-4], list_states_with(f"unfinished/{run.name}")[0]
+    for name in list_stored("folders/unfinished/*"):
+        run = find_stored(name)
+        state = name.partition("/")[0]
+        oldest = list_states_with(f"unfinished/{run.name}")[0]
         is_kept = state == oldest or run.name in LATER_RUNS.get(state, "").split()
         yield make_case(run, id=f"{state}-{run.name}", is_slow=not is_kept)
+
+
+def read_reading(state: str, data: str) -> int:
+    origin = load_origin(find_stored(f"{state}/folders/data/{data}"))
+    return origin.config["dataset"]["reading"]
 
 
 def list_data_cases():
     """Yield the runs on files. Each reading of each kind of file is in a case that is not slow."""
     for data in DATA_RUNS:
-        readings = {
-            state: load_origin(RELEASED / state / "folders/data" / data).config["dataset"][
-                "reading"
-            ]
-            for state in list_states_with(f"data/{data}")
-        }
+        readings = {state: read_reading(state, data) for state in list_states_with(f"data/{data}")}
         seen = {readings[STATES[-1]]}
         for state, reading in readings.items():
             is_slow = reading in seen and state != STATES[-1]
@@ -103,7 +106,7 @@ def list_data_cases():
 @pytest.fixture(params=STATES)
 def stored(request, here):
     """A copy of what one of the states stored, in the folder where commands are given."""
-    shutil.copytree(Path(__file__).parent / request.param / "folders", here, dirs_exist_ok=True)
+    shutil.copytree(find_stored(f"{request.param}/folders"), here, dirs_exist_ok=True)
     return here
 
 
@@ -151,7 +154,7 @@ def test_a_run_resumes_with_its_states_and_data(here, cli, run):
 
 @pytest.mark.extended
 def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):
-    run = Path(__file__).parent / "5e9bdec/folders/unfinished/regions"
+    run = find_stored("5e9bdec/folders/unfinished/regions")
     with as_if_large():
         test_a_run_resumes_with_its_states_and_data(here, cli, run)
     saved = load_checkpoint(here / "unfinished/regions/checkpoint", torch.device("cpu"))
@@ -169,7 +172,7 @@ def test_a_sweep_goes_on(stored, cli):
 
 @pytest.mark.extended
 def test_a_sweep_resumes_with_the_baselines_that_it_began_with(here, cli):
-    folders = Path(__file__).parent / "409c62e/folders"
+    folders = find_stored("409c62e/folders")
     shutil.copytree(folders / "baselines", here / "baselines")
     assert cli("resume=baselines").code == 0
     ends = json.loads((folders / "ends.json").read_text())
@@ -228,7 +231,7 @@ def test_a_run_on_a_table_goes_on_and_answers(stored, cli):
 
 @pytest.mark.extended
 def test_a_run_on_a_table_that_was_misread_opens_and_does_not_go_on(here, cli):
-    shutil.copytree(Path(__file__).parent / "05d290d/folders/table/numbered", here / "run")
+    shutil.copytree(find_stored("05d290d/folders/table/numbered"), here / "run")
     write_files(here / "files")
     before = digests(here / "run")
     assert len(fedlocal.predict("run", "files/numbered.csv")) == 60
@@ -275,7 +278,7 @@ def test_a_run_from_python_goes_on(stored):
 @pytest.mark.parametrize("run", ["interrupted", "sweep"])
 def test_a_later_format_is_refused(here, cli, run):
     # Its folders have no number yet.
-    shutil.copytree(Path(__file__).parent / "3f2cf00/folders", here, dirs_exist_ok=True)
+    shutil.copytree(find_stored("3f2cf00/folders"), here, dirs_exist_ok=True)
     file, old, new = {
         "sweep": ("multirun.yaml", "SweepReport", "SweepReport\n      format: 99"),
         "interrupted": ("origin.json", '"overrides"', '"format": 99, "overrides"'),
@@ -287,7 +290,7 @@ def test_a_later_format_is_refused(here, cli, run):
 
 @pytest.mark.parametrize("state", STATES)
 def test_the_version_is_later_than_that_of_a_released_state(state):
-    folder = Path(__file__).parent / state / "folders/finished"
+    folder = find_stored(f"{state}/folders/finished")
     pyproject = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
     now, then = pyproject["project"]["version"], load_origin(folder).versions["fedlocal"]
     # Folders of another version may have been written by other code.

@@ -1,12 +1,12 @@
 """Runs of version 0.6 on `Dataset`s keep their draws, or resume with a warning."""
 
 import shutil
-from pathlib import Path
 
 import pytest
 
 from tests.released import stored_lazy_sets
 from tests.released.stored_lazy_sets import SETS, train
+from tests.support.released import find_stored
 
 pytestmark = pytest.mark.extended
 
@@ -20,7 +20,7 @@ WARNINGS = {
 
 @pytest.fixture
 def folder(tmp_path):
-    return shutil.copytree(Path(__file__).parent / "78d0e80/lazy_sets", tmp_path / "stored")
+    return shutil.copytree(find_stored("78d0e80/lazy_sets"), tmp_path / "stored")
 
 
 @pytest.mark.parametrize("name", SETS)

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-from pathlib import Path
 
 import pytest
 
@@ -18,12 +17,13 @@ from fedlocal.utils.run_layout import BEGAN, RECORD
 from strategies import vrl_sgd
 from tests.released.stored import ENDS, end_of
 from tests.support.ranks import on_ranks
+from tests.support.released import find_stored
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.runtime import rank_runs
 
 pytestmark = pytest.mark.extended
 
-FOLDERS = Path(__file__).parent / "ffc7e1d/folders"
+FOLDERS = find_stored("ffc7e1d/folders")
 RULES = {"compressed_drift": "drift_rate", "unequal_copies": "batch_cap"}
 KEEPS = "keeps a rule of versions before 0.9"
 SPARSE = ErrorFeedback(TopK(0.1))

@@ -1,7 +1,6 @@
 """Runs that version 0.6 computed wrongly resume with the correction, and name its first round."""
 
 import shutil
-from pathlib import Path
 
 import pytest
 import torch
@@ -16,6 +15,7 @@ from fedlocal.runs.checkpoints.corrections import list_correction_warnings
 from fedlocal.runs.checkpoints.fault_conditions import can_trigger_legacy_bugs
 from fedlocal.utils.torch_private import has_forward_hook
 from tests.released.stored_model_writes import MODELS, count_stored_rounds, train
+from tests.support.released import find_stored
 from tests.support.usercode import plain
 from tests.support.usercode.writers import make_clients
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.extended
 
 @pytest.fixture
 def folder(tmp_path):
-    return shutil.copytree(Path(__file__).parent / "78d0e80/model_writes", tmp_path / "runs")
+    return shutil.copytree(find_stored("78d0e80/model_writes"), tmp_path / "runs")
 
 
 @pytest.mark.filterwarnings("ignore:forward changes the attribute")

@@ -10,13 +10,14 @@ from fedlocal.config.compose import compose
 from fedlocal.utils.run_warnings import _log_first_occurrence
 from tests.released.stored import end_of
 from tests.released.stored_recipe_sweeps import KEYS, SWEEPS, write_inputs
+from tests.support.released import find_stored
 
 pytestmark = pytest.mark.extended
 
 
 @pytest.fixture(autouse=True)
 def ends(here):
-    shutil.copytree(Path(__file__).parent / "409c62e/recipe_sweeps", here, dirs_exist_ok=True)
+    shutil.copytree(find_stored("409c62e/recipe_sweeps"), here, dirs_exist_ok=True)
     write_inputs(here)
     return json.loads((here / "ends.json").read_text())
 

@@ -1,17 +1,17 @@
 """Runs of 0.7 resume with the right scores, and warn only if their scores were wrong."""
 
 import shutil
-from pathlib import Path
 
 import pytest
 
 from tests.released.stored_scorings import IS_WRONG, resume
+from tests.support.released import find_stored
 from tests.support.scoring.runs import assert_right
 from tests.support.scoring.usual_pairs import PAIRS
 
 pytestmark = pytest.mark.extended
 
-STORED = Path(__file__).parent / "f736fdd/scorings"
+STORED = find_stored("f736fdd/scorings")
 
 
 @pytest.mark.parametrize(("name", "kind"), IS_WRONG)

@@ -3,8 +3,6 @@
 import json
 import shlex
 import shutil
-import tarfile
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,6 +12,7 @@ from fedlocal.config.compose import compose
 from fedlocal.config.stored_split import restore_data_split
 from tests.released.stored_splits import CASES, prepare_sweep
 from tests.support.data.splits import number_rows, read_losses, read_sets, split_plainly, watch_rows
+from tests.support.released import find_stored
 
 pytestmark = pytest.mark.extended
 
@@ -30,16 +29,14 @@ def resume(cli, here, monkeypatch):
 
     def call(release, case, *more):
         if not (here / case).exists():
-            unpack(release, here)
+            copy_sweeps(release, here)
         return cli(*prepare_sweep(case, here), *more, f"hydra.sweep.dir={case}")
 
     return call
 
 
-def unpack(release, folder):
-    with tarfile.open(Path(__file__).parent / release / "splits.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(folder)
+def copy_sweeps(release, folder):
+    shutil.copytree(find_stored(f"{release}/splits"), folder, dirs_exist_ok=True)
 
 
 def assert_stored_losses(folder, case):
@@ -70,7 +67,7 @@ def test_two_resumes_end_as_the_release_did(release, case, resume, here):
 
 @pytest.mark.parametrize("release", [V0_6, pytest.param(V0_7, marks=pytest.mark.slow)])
 def test_a_new_run_keeps_the_numbers_of_a_function_that_seeds_itself(release, resume, here):
-    unpack(release, here)
+    copy_sweeps(release, here)
     shutil.rmtree(here / "seed_inside/0")
     assert resume(release, "seed_inside", "rounds=3").code == 0
     assert_stored_losses(here, "seed_inside")
@@ -91,7 +88,7 @@ def test_corrected_transforms_keep_the_rows_and_warn_once(case, jobs, resume, he
 
 
 def test_a_node_rebuilds_the_rows_from_the_overrides_of_its_server(here, monkeypatch):
-    unpack(V0_7, here)
+    copy_sweeps(V0_7, here)
     monkeypatch.syspath_prepend(here)
     line = " ".join(prepare_sweep("plain", here)[1:]).replace("seed=0,1", "seed=1")
     [kept] = restore_data_split(compose(line).cfg, here / "plain/1")
@@ -102,7 +99,7 @@ def test_a_node_rebuilds_the_rows_from_the_overrides_of_its_server(here, monkeyp
 
 @pytest.mark.parametrize("has_classes", [True, False])
 def test_a_split_that_no_seed_has_fixed_is_refused(has_classes, resume, here):
-    unpack(V0_6, here)
+    copy_sweeps(V0_6, here)
     if not has_classes:
         with np.load(path := here / "unseeded/0/partition.npz") as stored:
             arrays = {name: stored[name] for name in stored if name != "label_histogram"}
@@ -114,7 +111,7 @@ def test_a_split_that_no_seed_has_fixed_is_refused(has_classes, resume, here):
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"format": 6, "replay": {"release": "1"}}'])
 def test_a_damaged_record_is_refused_with_its_remedy(text, resume, here):
-    unpack(V0_7, here)
+    copy_sweeps(V0_7, here)
     (here / "unseeded/0/split.json").write_text(text)
     outcome = resume(V0_7, "unseeded", "rounds=2")
     assert outcome.code == 2

@@ -19,6 +19,7 @@ from fedlocal._compat.renames import ARGUMENTS, MEMBERS
 from fedlocal.slots import Component
 from tests.released import surface
 from tests.released.frozen_tuples import STORED, select_frozen
+from tests.support.released import find_stored
 
 ROOT = Path(__file__).parents[2]
 STATES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/surface.json"))
@@ -191,9 +192,7 @@ def test_commands_and_files(state):
 
 def test_every_module_path_of_the_last_release_imports():
     # A run's origin lists the source files of its release.
-    origin = json.loads(
-        (Path(__file__).parent / "409c62e/folders/finished/origin.json").read_text()
-    )
+    origin = json.loads(find_stored("409c62e/folders/finished/origin.json").read_text())
     moved = [file for file in origin["code"] if not (ROOT / file).exists()]
     assert "fedlocal/cli/run.py" in moved
     for file in moved:

@@ -16,7 +16,7 @@ from fedlocal.report.tabular.for_paper import build_paper_tables
 from fedlocal.report.webpage.page_charts import build_partition_charts
 from fedlocal.report.webpage.page_curves import build_line_styles
 from partitions import Partition
-from tests.support.paths import ROOT
+from tests.support.released import find_stored
 from tests.support.report.folders import cells, method_folder, run_folder
 
 
@@ -184,5 +184,5 @@ def test_partitions_have_the_names_of_the_classes(tmp_path, classes, shown):
 
 
 def test_partitions_of_a_table_have_the_values_of_its_target():
-    table = ROOT / "tests/released/409c62e/folders/table/finished"
+    table = find_stored("409c62e/folders/table/finished")
     assert build_partition_charts(read_runs([table]))[0].data[0]["x"] == ["ill", "well"]

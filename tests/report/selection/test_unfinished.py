@@ -13,7 +13,7 @@ from fedlocal.report.selection.unfinished import read_all_runs
 from tests.released.stored import write_files
 from tests.support.choices import sample
 from tests.support.large_cohorts import as_if_large
-from tests.support.paths import ROOT
+from tests.support.released import find_stored, list_stored
 from tests.support.report.folders import cells
 from tests.support.report.stopped_runs import (
     PATIENTS,
@@ -23,11 +23,10 @@ from tests.support.report.stopped_runs import (
 
 pytestmark = pytest.mark.extended
 
-RELEASED = ROOT / "tests/released"
 STORED = [
-    path.parent.relative_to(RELEASED).as_posix()
-    for path in sorted(RELEASED.glob("*/folders/**/origin.json"))
-    if not path.with_name("summary.json").exists()
+    name.removesuffix("/origin.json")
+    for name in list_stored("folders/**/origin.json")
+    if not find_stored(name).with_name("summary.json").exists()
 ]
 # The oldest run, and the kinds of run whose reports differ.
 REPORTED = [
@@ -94,7 +93,7 @@ def test_the_cost_of_a_choice_counts_unfinished_private_runs(stop_sweep, here):
 
 @pytest.mark.parametrize("name", sample(STORED, 200, keep=REPORTED))
 def test_an_interrupted_run_of_a_release_is_reported(cli, here, name):
-    run = RELEASED / name
+    run = find_stored(name)
     report([str(run), "--out", "report"])
     (shown,), last = rows(here / "report/summary.csv"), rows(run / "metrics.csv")[-1]
     assert shown["unfinished"] == f"round {last['round']}"
@@ -178,7 +177,7 @@ def test_an_unfinished_run_has_the_metrics_of_its_method(stop_sweep, here):
     ),
 )
 def test_an_interrupted_run_of_a_release_predicts(cli, here, name):
-    run = RELEASED / name
+    run = find_stored(name)
     write_files(here / "files")
     answers = fedlocal.predict(run, ROWS, client="Ost")
     shutil.copytree(run, here / "ended")

@@ -34,6 +34,7 @@ from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoin
 from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.slots.mixing import PrivateMean, private
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS, SIMULATE_PRIVATE
+from tests.support.released import find_stored
 from tests.support.rounds.private_runs import (
     EARLY,
     STORED,
@@ -219,7 +220,7 @@ def test_a_second_interruption_repeats_rounds_exactly_and_costs_nothing(resume, 
 
 @pytest.mark.parametrize("name", [*PRIVATE_RUNS, "python"])
 def test_the_private_runs_of_release_0_5_restart(here, cli, name):
-    shutil.copytree(STORED.parents[2] / "409c62e/folders/private" / name, here / name)
+    shutil.copytree(find_stored("409c62e/folders/private") / name, here / name)
     if name == "python":
         exec(SIMULATE_PRIVATE, space := {})
         report = space["simulate"](name).privacy

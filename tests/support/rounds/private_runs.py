@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS, SIMULATE_PRIVATE
-from tests.support.paths import ROOT
+from tests.support.released import find_stored
 
 dp = pytest.importorskip("dp_accounting")
-STORED = ROOT / "tests/released/5e9bdec/folders/private"
+STORED = find_stored("5e9bdec/folders/private")
 
 
 @pytest.fixture

@@ -1,5 +1,0 @@
-- dataset=npz
-- dataset.path=images.npz
-- experiment=same_model
-- rounds=1
-- checkpoint.keep=true

@@ -1,6 +1,0 @@
-- dataset=npz
-- dataset.path=images.npz
-- experiment=other_model
-- seed=0
-- rounds=1
-- checkpoint.keep=True

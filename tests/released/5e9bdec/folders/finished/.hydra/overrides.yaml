@@ -1,9 +1,0 @@
-- dataset=synthetic
-- model=logistic
-- K=4
-- H=3
-- dtype=float64
-- device=cpu
-- strategy=vrl_sgd
-- rounds=3
-- checkpoint.keep=true
