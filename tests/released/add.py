@@ -3,7 +3,7 @@
 Writes what the commit offers and stores, and the output of the programs in
 `tests/released/COMMIT/programs/`, all by its own code. Write short programs there first, for what
 the states before did not offer. The tests beside this file then hold every later tree to it.
-The runs replace `folders/` in `tests/released/COMMIT/stored.tar.xz`.
+The runs and the states of `synchronize` go into `tests/released/COMMIT/stored.tar.xz`.
 """
 
 import json
@@ -40,6 +40,9 @@ def main(commit: str) -> None:
         (target / "outputs.json").write_text(json.dumps(outputs, indent=1) + "\n")
         with replace_stored(f"{name}/folders") as runs:
             run_with(folder, HERE / "stored.py", runs, folder)
+        if Path(folder, "fedlocal/user_loop").exists():
+            with replace_stored(f"{name}/synchronized_buckets") as states:
+                run_with(folder, HERE / "stored_synchronized_buckets.py", states)
     print(f"{target.relative_to(ROOT)} is complete; commit it")
 
 
@@ -57,9 +60,8 @@ def run_with(tree: str, *command: str | Path) -> str:
     """Return the output of a program that imports the packages of a tree."""
     environment = os.environ | {"PYTHONPATH": tree, "PYTHONWARNINGS": "ignore"}
     line = [sys.executable, *map(str, command)]
-    return subprocess.run(
-        line, env=environment, check=True, stdout=subprocess.PIPE, text=True
-    ).stdout
+    # A fork server imports from its working directory first.
+    return subprocess.check_output(line, cwd=tree, env=environment, text=True)
 
 
 if __name__ == "__main__":

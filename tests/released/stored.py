@@ -162,6 +162,11 @@ INTERRUPTED_RUNS_SINCE_0_8 = {
     "compressed_drift": f"{_SYNTHETIC} strategy=vrl_sgd uplink=topk uplink.compressor.ratio=0.25",
     "unequal_copies": f"{_SYNTHETIC} strategy=ri_sgd partition=dirichlet partition.alpha=0.1",
 }
+INTERRUPTED_RUNS_SINCE_0_9 = {
+    "drift_both_ways": f"{_SYNTHETIC} strategy=vrl_sgd uplink=topk downlink=topk",
+    "redundancy": f"{_SYNTHETIC} strategy=scaffold redundancy=0.25",
+    "unequal_rounds": f"{_SYNTHETIC} strategy=post_local_sgd rate=cosine",
+}
 STUDY = """import torch
 from torch.utils.data import TensorDataset
 
@@ -367,6 +372,8 @@ def store_interrupted_runs(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
         runs = runs | INTERRUPTED_RUNS_SINCE_0_7
     if (tree / "conf/rate/linear.yaml").exists():
         runs = runs | INTERRUPTED_RUNS_SINCE_0_8
+    if (tree / "fedlocal/user_loop").exists():
+        runs = runs | INTERRUPTED_RUNS_SINCE_0_9
     for name, settings in runs.items():
         run, folder = f"{settings} {INTERRUPTED_LENGTH}".split(), f"unfinished/{name}"
         _finish(_start(tree, here, *run, "hydra.run.dir=whole"))

@@ -74,6 +74,7 @@ LATER_RUNS = {
         "byte_tokens characters_start chinese_reviews class_lists client_adam instructions"
         " json_lines_as_text method_states streamed structured_batches tokens tokens_start traced"
     ),
+    "20b5654": "compressed_drift unequal_copies",
 }
 
 

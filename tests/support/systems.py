@@ -33,6 +33,7 @@ NOT_ON_WINDOWS = {
         "tests/flower/test_isolation.py",
     ),
     "torch has no HashStore": (
+        f"{_PROGRAM}[20b5654-own_loop]",
         "tests/user_loop/test_mistakes.py",
         "tests/user_loop/test_strategies.py::test_the_other_strategies_are_refused",
         f"{_PRIVATE_API}[`torch.distributed.rendezvous`",
