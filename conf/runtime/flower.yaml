@@ -15,6 +15,8 @@ secure_aggregation: false
 # Order of an asynchronous method's updates: simulated follows the clock, and real applies each
 # update when it arrives; real needs one SuperNode per client.
 arrivals: simulated
+# Let consecutive jobs of a sweep share a running engine; false starts a new one for each job.
+reuse: true
 inner:
   _target_: fedlocal.runtime.Vmapped
   executor: auto

@@ -87,7 +87,7 @@ PASSED_IF_REQUIRED = {
     "partition/dirichlet": "self_balancing",
     "partition/dirichlet_prior": "per_example",
     "period/epochs": "max_epochs",
-    "runtime/flower": "min_nodes secure_aggregation arrivals",
+    "runtime/flower": "min_nodes secure_aggregation arrivals reuse",
     "strategy/beer": "on_clients",
     "strategy/decoupled_diloco": "merge",
     "strategy/demo": "mean_over",

@@ -8,11 +8,11 @@ subclasses get ordinary inheritance.
 from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, fields, make_dataclass
-from functools import cache
 from inspect import isfunction, unwrap
 from types import CodeType
 from typing import Any
 
+from fedlocal._compat.class_cache import cache_by_class
 from fedlocal._compat.declared_fields import list_declared_fields
 from fedlocal._compat.nested_parts import map_nested
 from fedlocal.utils.run_warnings import get_logger
@@ -148,7 +148,7 @@ class _ProtectedMember:
         pass
 
 
-@cache
+@cache_by_class
 def _find_repurposed_names(later: LaterFields, subclass: type) -> frozenset[str]:
     """Return the names of newer base-class fields that the subclass `subclass` uses for itself.
 

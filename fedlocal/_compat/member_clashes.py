@@ -7,10 +7,10 @@ through `view_as_base`.
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import field, fields, is_dataclass
-from functools import cache
 from inspect import getattr_static, isfunction, signature
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from fedlocal._compat.class_cache import cache_by_class
 from fedlocal._compat.declared_fields import list_declared_fields
 from fedlocal._compat.renames import FIRST_MEMBERS, MEMBERS
 
@@ -74,7 +74,7 @@ def view_as_base(component: T) -> T:
     return cast(T, BaseMemberView(component))
 
 
-@cache
+@cache_by_class
 def find_added_base_members(subclass: type) -> frozenset[str]:
     """Return the public names that fedlocal base classes of `subclass` gained in later releases.
 
@@ -89,7 +89,7 @@ def find_added_base_members(subclass: type) -> frozenset[str]:
     return frozenset(n for base in bases for n in vars(base) if n[0] != "_" and n not in known)
 
 
-@cache
+@cache_by_class
 def resolve_override_or_base_member(subclass: type, name: str) -> Any:
     """Return the definition of the member `name` that fedlocal uses for the subclass `subclass`.
 
@@ -235,7 +235,7 @@ def allow_clashing_fields(cls: type) -> None:
         setattr(cls, name, field())
 
 
-@cache
+@cache_by_class
 def _is_clash_free(cls: type) -> bool:
     """Return whether instances of `cls` cannot hide a base-class member by accident.
 

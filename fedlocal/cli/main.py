@@ -37,6 +37,7 @@ from fedlocal.config.early_warnings import COMMAND_WARNINGS
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.hydra_state import extend_hydra
 from fedlocal.config.search import set_default_optuna_direction
+from fedlocal.jobs.kept_resources import keep_resources_across_jobs
 from fedlocal.jobs.legacy_recipes import substitute_legacy_recipes
 from fedlocal.report.sweep import SweepReport, show_failed_jobs
 from fedlocal.utils.interrupt import Interrupted
@@ -100,7 +101,12 @@ def main() -> None:
                 arguments = reuse_folder_on_restart(command_line, arguments)
         # Hydra's parser accepts a flag only before or after all overrides.
         sys.argv[1:] = sorted(arguments, key=lambda given: given not in ("-m", "--multirun"))
-        with NOTICES.suppress_duplicates(), allow_lazy_help(), shorten_warnings():
+        with (
+            NOTICES.suppress_duplicates(),
+            allow_lazy_help(),
+            shorten_warnings(),
+            keep_resources_across_jobs(),
+        ):
             app()
     except USER_ERRORS as error:
         exit_codes.append(report_user_error(error))

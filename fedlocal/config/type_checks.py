@@ -46,6 +46,8 @@ TYPES = {
 SGD_KEYS = ("momentum", "nesterov", "weight_decay")
 # Settings of the protocol, which the run applies for a `Method` whose class does not take them.
 SHARED_METHOD_KEYS = {"momentum": float, "nesterov": bool, "weight_decay": float, "weights": str}
+# Keys of `runtime` that the class of an engine does not take, with their types.
+ENGINE_KEYS = {"arrivals": Literal["simulated", "real"], "reuse": bool}
 TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
 
 
@@ -100,7 +102,7 @@ def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]
     """Return the type hint of every key allowed in the config node `group`, named `group_key`.
 
     These are the parameters of its `_target_` and all keys that fedlocal handles itself, including
-    optimizer settings for a user's `Method`, `seed` for a user's loader, and `runtime.arrivals`.
+    optimizer settings for a user's `Method`, `seed` for a user's loader, and `ENGINE_KEYS`.
     """
     hints = _collect_setting_types(group_key, group)
     if (
@@ -116,21 +118,26 @@ def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]
         and not can_take_parameter(group_key, group, "seed")
     ):
         hints["seed"] = int | None
-    if group_key == "runtime" and is_arrivals_key_builtin(group):
-        hints["arrivals"] = Literal["simulated", "real"]
+    if group_key == "runtime":
+        hints |= select_builtin_engine_keys(group)
     return hints
 
 
-def is_arrivals_key_builtin(runtime_config: DictConfig) -> bool:
-    """Return whether fedlocal handles the key `runtime.arrivals` for this runtime's config.
+def select_builtin_engine_keys(runtime_config: DictConfig) -> dict[str, Any]:
+    """Return those of `ENGINE_KEYS` that fedlocal handles for this runtime's config.
 
-    The key chooses simulated or real arrival times of client updates. It is handled for runtimes
-    that run a whole job, such as Flower, unless their constructor takes `arrivals` itself.
+    They are handled for runtimes that run a whole job, such as Flower, unless their constructor
+    takes the key itself.
     """
     if "_target_" not in runtime_config:
-        return False
-    is_engine = hasattr(locate_target("runtime", runtime_config._target_), "run_job")
-    return is_engine and not can_take_parameter("runtime", runtime_config, "arrivals")
+        return {}
+    if not hasattr(locate_target("runtime", runtime_config._target_), "run_job"):
+        return {}
+    return {
+        key: hint
+        for key, hint in ENGINE_KEYS.items()
+        if not can_take_parameter("runtime", runtime_config, key)
+    }
 
 
 def is_bins_key_builtin(partition_config: DictConfig) -> bool:

@@ -1,7 +1,7 @@
 """Remember the user's modules that a configuration has imported, and which of them run again."""
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec, module_from_spec
 from pathlib import Path
@@ -18,6 +18,7 @@ from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.user_code import (
     get_module_file,
     get_top_level_package,
+    is_core_library,
     is_fedlocal_module,
     is_user_file,
 )
@@ -109,6 +110,34 @@ def unload_user_modules(target: str) -> dict[str, ModuleType]:
         # The data's own fallback also restores the random generators.
         del _outdated[name]
     return _unload_modules(names)
+
+
+def forget_user_modules(kept_packages: Collection[str]) -> list[str]:
+    """Unload all Python files of the user's, also those that no configuration has imported.
+
+    Args:
+        kept_packages: Top-level packages that stay, since the program itself uses them.
+
+    Returns:
+        The names of the unloaded modules.
+    """
+    names = [
+        name
+        for name in [*sys.modules]
+        if get_top_level_package(name) not in kept_packages and _is_user_source(name)
+    ]
+    _tracked.clear()
+    _import_states.clear()
+    _outdated.clear()
+    return [*_unload_modules(names)]
+
+
+def _is_user_source(name: str) -> bool:
+    """Return whether a loaded module is a Python file of the user's; compiled code is not."""
+    file = _find_external_module_file(name)
+    if file is None or file.suffix != ".py" or is_core_library(name):
+        return False
+    return name in _tracked or is_user_file(file)
 
 
 def restore_independent_modules(

@@ -22,6 +22,8 @@ CLIENT_APP = "fedlocal.flower.client_app:app"
 
 # Environment variable; if set, the end of the ServerApp is printed after its value.
 END_MARKER_VARIABLE = "FEDLOCAL_RUN"
+# Printed after that value by a ServerApp that waits for its launcher.
+PAUSED = "paused"
 
 # Both import lazily: Ray starts meanwhile, and its actors receive the class by reference.
 SERVER_MODULE_TEMPLATE = """\
@@ -127,8 +129,17 @@ def announce_end() -> Iterator[None]:
         raise
     finally:
         if END_MARKER_VARIABLE in os.environ:
-            # A single write, so that other threads cannot interleave.
-            sys.stdout.write(f"{os.environ[END_MARKER_VARIABLE]} {' '.join(outcome.split())}\n")
+            _print_after_marker(" ".join(outcome.split()))
+
+
+def announce_pause() -> None:
+    """Print that the ServerApp waits for its launcher, which ends a step of `run_app_in_stages`."""
+    _print_after_marker(PAUSED)
+
+
+def _print_after_marker(text: str) -> None:
+    """Print a line for the launcher in a single write, so that other threads cannot interleave."""
+    sys.stdout.write(f"{os.environ[END_MARKER_VARIABLE]} {text}\n")
 
 
 def _parse_app_reference(reference: str) -> dict[str, str]:

@@ -9,7 +9,7 @@ import re
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import PIPE, STDOUT, Popen
@@ -17,7 +17,7 @@ from subprocess import PIPE, STDOUT, Popen
 import psutil
 import tomli_w
 
-from fedlocal.flower.app_bundle import END_MARKER_VARIABLE
+from fedlocal.flower.app_bundle import END_MARKER_VARIABLE, PAUSED
 from fedlocal.flower.isolation import build_isolated_env, create_flower_home, find_free_port
 from fedlocal.flower.process_groups import open_subprocess_group
 
@@ -32,6 +32,9 @@ PORT_TAKEN_TEXT = "address already in use"
 # Timeout and poll interval while the SuperLink starts, in seconds.
 START_TIMEOUT_SECONDS = 120.0
 POLL_SECONDS = 0.05
+
+# The ServerApp's grid is in memory, so polls for replies cost little; see `transport.py`.
+FAST_POLLS_ENV = {"FEDLOCAL_POLL_SECONDS": "0.01"}
 
 # Error text of Ray when its start takes more than 30 seconds, which no setting changes.
 RAY_TIMEOUT_TEXT = "The current node timed out during startup"
@@ -147,22 +150,32 @@ def run_app(app: Path, engine: Engine = Engine(), on_line: Callable[[str], None]
         TooBusy: Ray has not started in time, twice.
         ValueError: The system is Windows.
     """
+    for _ in run_app_in_stages(app, engine, on_line):
+        pass
+
+
+def run_app_in_stages(app: Path, engine: Engine, on_line: Callable[[str], None]) -> Generator[None]:
+    """Run a Flower app as `run_app` does, and yield whenever it calls `announce_pause`.
+
+    The engine starts at the first step. Closing the generator ends all of its processes.
+    """
     check_operating_system()
     try:
-        _run_on_free_port(app, engine, on_line)
+        yield from _run_on_free_port(app, engine, on_line)
     except TooBusy:
         on_line("WARNING: Ray has not started in 30 seconds; one more try")
-        _run_on_free_port(app, engine, on_line)
+        yield from _run_on_free_port(app, engine, on_line)
 
 
-def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
+def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None]) -> Generator[None]:
     """Run a Flower app on a local SuperLink; retry if another program takes the chosen port.
 
     `on_line` receives each line of the run's output.
     """
     for _ in range(PORT_ATTEMPTS):
         try:
-            return _run_app_once(app, engine, on_line)
+            yield from _run_app_once(app, engine, on_line)
+            return
         except _PortTaken:
             continue
     raise EngineError(
@@ -170,7 +183,7 @@ def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None])
     )
 
 
-def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
+def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> Generator[None]:
     """Start Flower's local services in a temporary folder, and run the app without retries.
 
     `on_line` receives each line of the run's output. All processes are killed at the end.
@@ -178,7 +191,7 @@ def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> 
     home = create_flower_home()
     port = find_free_port()
     mark = secrets.token_hex(8)
-    env = build_isolated_env(home) | {END_MARKER_VARIABLE: mark}
+    env = build_isolated_env(home) | {END_MARKER_VARIABLE: mark} | FAST_POLLS_ENV
     if isinstance(engine, PlacedEngine):
         env |= engine.environment
     connection = {"address": f"127.0.0.1:{port}", "insecure": True}
@@ -194,7 +207,7 @@ def _run_app_once(app: Path, engine: Engine, on_line: Callable[[str], None]) -> 
         start(_build_superexec_command(port), **options)
         run = start(_build_flwr_run_command(app, engine), **options | {"stdout": PIPE})
         assert run.stdout
-        _follow_run_output(run.stdout, mark, on_line)
+        yield from _follow_run_output(run.stdout, mark, on_line)
 
 
 def _build_superlink_command(port: int) -> list[str]:
@@ -253,10 +266,11 @@ def _is_listening(program: Popen[str], port: int) -> bool:
 
 def _follow_run_output(
     lines: Iterable[str], end_marker: str, on_line: Callable[[str], None]
-) -> None:
+) -> Generator[None]:
     """Pass each output line of `flwr run` to `on_line`, until the ServerApp reports its end.
 
     The ServerApp does so by printing the unique string `end_marker`, followed by its outcome.
+    If `PAUSED` follows instead, the generator yields.
 
     Raises:
         TooBusy: The output says that Ray did not start in time.
@@ -276,7 +290,10 @@ def _follow_run_output(
         if text or not marked:
             tail.append(text)
             on_line(text)
-        if marked:
+        if after_marker == PAUSED:
+            tail.clear()
+            yield
+        elif marked:
             outcome = after_marker
             break
     if outcome != "completed":

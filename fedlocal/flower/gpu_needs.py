@@ -1,5 +1,6 @@
 """Estimate the GPU memory of the processes of Flower's engine, from the job in this process."""
 
+import gc
 from math import ceil
 from typing import NamedTuple
 
@@ -40,6 +41,8 @@ def estimate_gpu_memory(sim: AnySimulation, num_nodes: int) -> GpuMemoryEstimate
     device = get_device(sim)
     if not count_gpus(device):
         return None
+    # The tensors of a sweep's earlier jobs must not count.
+    gc.collect()
     base_bytes = CONTEXT_BYTES + torch.get_device_module(device).memory_allocated(device)
     cohort_size = ceil(sim.participation * len(sim.clients))
     clients_per_node = min(cohort_size, ceil(len(sim.clients) / num_nodes))

@@ -2,7 +2,7 @@
 
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
+from flwr.app import UserConfig
 
 from fedlocal.config.compose import is_inside_hydra_job
 from fedlocal.config.errors import ConfigError
@@ -22,6 +23,8 @@ from fedlocal.flower.gpu_needs import estimate_gpu_memory
 from fedlocal.flower.gpu_shares import assign_gpus
 from fedlocal.flower.secure.maskable import check_site_count, check_supports_secure_aggregation
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
+from fedlocal.flower.shared.engine import SharedEngine
+from fedlocal.jobs.kept_resources import find_kept_resource
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
@@ -91,7 +94,8 @@ class FlowerEngine(Engine, DevicePlanner):
     ) -> list[Row]:
         """Run the job on Flower and return its rows of metrics.
 
-        Every process rebuilds the job from its overrides. The arguments are those of
+        Every process rebuilds the job from its overrides. Consecutive jobs of a sweep share an
+        engine, unless `runtime.reuse` is false. The arguments are those of
         `fedlocal.jobs.run.run_job`.
 
         Raises:
@@ -109,8 +113,9 @@ class FlowerEngine(Engine, DevicePlanner):
             check_site_count(job.strategy_simulation, self.supernodes, self.min_nodes)
         check_nodes_for_real_arrivals(job.simulation, self.supernodes)
         needs = estimate_gpu_memory(job.simulation, self.supernodes)
-        engine = assign_gpus(self, about["config"]["device"], get_device(job.simulation), needs)
-        config = {
+        device = get_device(job.simulation)
+        engine = assign_gpus(self, about["config"]["device"], device, needs)
+        config: UserConfig = {
             "overrides": shlex.join(about["overrides"]),
             "folder": str(folder.absolute()),
             "sweep": sweep or "",
@@ -120,8 +125,10 @@ class FlowerEngine(Engine, DevicePlanner):
         # The first output line of a single run has already listed these devices.
         shown_devices = describe_devices(job.simulation, self) if sweep is None else ""
         is_private = job.simulation.account is not None
+        on_line = partial(_print_log_line_if_relevant, shown_devices)
+        may_share = sweep is not None and about["config"]["runtime"].get("reuse", True)
+        shared = find_kept_resource(SharedEngine) if may_share else None
         with (
-            TemporaryDirectory() as app_folder,
             TemporaryDirectory() as keys,
             _collect_node_warnings(folder, self.supernodes, is_private) as outboxes,
         ):
@@ -129,9 +136,11 @@ class FlowerEngine(Engine, DevicePlanner):
             if self.secure_aggregation:
                 write_throwaway_keys(Path(keys), self.supernodes)
                 config["keys"] = keys
-            app = write_app(Path(app_folder), "fedlocal", SERVER_APP, CLIENT_APP, config)
             try:
-                run_app(app, engine, partial(_print_log_line_if_relevant, shown_devices))
+                if shared is None:
+                    _run_on_own_engine(config, engine, on_line)
+                else:
+                    shared.run_job(config, engine, device, _announce_start, on_line)
             except TooBusy as error:
                 raise ConfigError(str(error)) from error
             except EngineError as error:
@@ -141,6 +150,19 @@ class FlowerEngine(Engine, DevicePlanner):
                     raise ConfigError(explanation[1]) from error
                 raise
         return read_rows(folder)
+
+
+def _run_on_own_engine(config: UserConfig, engine: Engine, on_line: Callable[[str], None]) -> None:
+    """Start an engine for the job with this run config, and end the engine after the job."""
+    _announce_start()
+    with TemporaryDirectory() as folder:
+        app = write_app(Path(folder), "fedlocal", SERVER_APP, CLIENT_APP, config)
+        run_app(app, engine, on_line)
+
+
+def _announce_start() -> None:
+    """Explain the wait before the first round."""
+    print("starting Flower's engine, which takes about half a minute", flush=True)
 
 
 @contextmanager

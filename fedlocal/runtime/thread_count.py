@@ -31,6 +31,11 @@ def divide_threads_among_processes(num_processes: int) -> None:
     _get_default_thread_count.cache_clear()
 
 
+def reset_thread_count() -> None:
+    """Restore the thread count that the process had before a run chose its own."""
+    torch.set_num_threads(_get_default_thread_count())
+
+
 @cache
 def _get_default_thread_count() -> int:
     """Return torch's thread count at the first call: by default the cores, or OMP_NUM_THREADS."""

@@ -3,10 +3,10 @@
 import sys
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
-from functools import cache
 from pathlib import Path
 from typing import Any
 
+from fedlocal._compat.class_cache import cache_by_class
 from fedlocal.slots.component import Component
 
 _STRATEGIES_DIRECTORY = Path(__file__).resolve().parents[2] / "strategies"
@@ -17,7 +17,7 @@ def is_in_fedlocal_package(cls: type) -> bool:
     return cls.__module__.startswith("fedlocal.")
 
 
-@cache
+@cache_by_class
 def is_shipped_with_fedlocal(cls: type) -> bool:
     """Return whether a class ships with fedlocal, in the package `fedlocal` or `strategies`.
 

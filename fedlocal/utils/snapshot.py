@@ -4,7 +4,7 @@ import random
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from functools import cache, cached_property, partial
+from functools import cached_property, partial
 from itertools import count, islice
 from math import ceil, prod
 from types import MemberDescriptorType, MethodType, SimpleNamespace
@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
+
+from fedlocal._compat.class_cache import cache_by_class
 
 _IMMUTABLE_TYPES = (bool, int, float, complex, str, bytes, type(None), np.generic)
 # Items of a container, and levels of nested objects, whose own contents are recorded.
@@ -239,7 +241,7 @@ def _list_changed_keys(before: Mapping[Any, Any], after: Mapping[Any, Any]) -> l
     return changed + [key for key in before if key not in after]
 
 
-@cache
+@cache_by_class
 def _is_trackable_type(kind: type) -> bool:
     """Return whether a snapshot should look for changes in the attributes of this type's instances.
 
@@ -275,7 +277,7 @@ def _restore_attributes(owner: Any, values: dict[str, Any]) -> None:
             base.__delattr__(owner, name)
 
 
-@cache
+@cache_by_class
 def _find_slots_and_ignored_names(kind: type) -> tuple[list[str], set[str]]:
     """Find the attributes of a class's instances that a snapshot must treat specially.
 

@@ -89,6 +89,7 @@ def test_nodes_of_an_earlier_release_draw_new_batches_and_noise(cli, engine_in_p
     check_stored_run(json.loads(Path("run/summary.json").read_text()))
 
 
+@pytest.mark.slow  # the test above has it without Ray
 @pytest.mark.integration
 def test_a_run_of_an_earlier_release_resumes_on_the_engine(cli):
     shutil.copytree(STORED / "nodes", "run")

@@ -107,7 +107,7 @@ def test_nodes_that_report_other_devices_get_a_further_line(
     # Nodes in this process see the GPU although the engine gives them no share.
     monkeypatch.setattr(runtime, "assign_gpus", lambda engine, *_: engine)
     out = cli(*QUICK, "runtime=flower", "runtime.gpus=0", "device=gpu").out
-    first, _scoring, second, *_ = out.splitlines()
+    first, _scoring, _start, second, *_ = out.splitlines()
     assert first.endswith(f"; device {GPU}; nodes: 2 on cpu")
     assert second == f"device {GPU}; nodes: 2 on {GPU}"
 

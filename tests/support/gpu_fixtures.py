@@ -45,5 +45,7 @@ def engine_in_process(monkeypatch, capsys):
             on_line(line)
 
     monkeypatch.setattr(runtime, "run_app", run_here)
+    # `forked_engines` can share an engine among jobs.
+    monkeypatch.setattr(runtime, "find_kept_resource", lambda kind: None)
     yield engines
     clear_node_caches()

@@ -21,8 +21,10 @@ from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.flat_config import is_non_cpu_device_setting
 from fedlocal.utils.formats import LEGACY_CLIENT_TESTS_KEY
 
-# Neither the destination of metrics nor checkpoints change a run's numbers.
-NON_GROUPING_KEYS = ("seed", "tracking", "checkpoint", "baselines", "model.adapter_only")
+# Neither the destination of metrics, nor checkpoints, nor a shared engine change a run's numbers.
+NON_GROUPING_KEYS = (
+    "seed", "tracking", "checkpoint", "baselines", "model.adapter_only", "runtime.reuse",
+)  # fmt: skip
 FOLD = "dataset.fold"
 # Runs that differ in these keys use different examples, so their metrics are not comparable.
 DATASET_KEYS = ("dataset", "dataset._target_", "dataset.path")

@@ -1,0 +1,1 @@
+"""One engine of Flower that runs the jobs of a sweep, one after the other."""

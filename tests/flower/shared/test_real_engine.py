@@ -1,0 +1,113 @@
+"""Sweeps on Flower's real engine. Each start of it takes half a minute."""
+
+import signal
+import time
+
+import psutil
+import pytest
+
+from tests.support.flower.stateful_code import read_facts, read_hashes, write_stateful_code
+from tests.support.host_cuda.build import build_driver
+
+pytestmark = pytest.mark.integration
+
+OWN_MODEL = "model=own", "model._target_=nets.build"
+START = "starting Flower's engine"
+QUICK = "-m", "dataset=synthetic", "K=4", "H=2", "hydra.sweep.dir=there"
+
+# Reports the GPU memory that a process holds when it builds a job's model, and its peak so far.
+GPU_MODEL = """
+import os, torch
+from mine import report
+
+
+def build(input_shape, num_classes, job):
+    held = torch.cuda.memory_reserved()
+    report(process=os.getpid(), job=job, held=held, peak=torch.cuda.max_memory_reserved())
+    return torch.nn.Sequential(
+        torch.nn.Linear(input_shape[0], 50_000), torch.nn.Linear(50_000, num_classes)
+    )
+"""
+
+
+def finish(process, code=0):
+    out, err = process.communicate(timeout=900)
+    assert process.returncode == code, out + err
+    return out
+
+
+def test_a_sweep_starts_one_engine_and_has_the_bits_of_one_process(start, cli, here):
+    jobs = *QUICK, "strategy=vrl_sgd,fedavg", "uplink=topk", "rounds=3", "model.batch_norm=true"
+    out = finish(start(*jobs, "runtime=flower"))
+    assert out.count(START) == 1 and out.index(START) < out.index("round 1/3")
+    assert out.count("round 3/3  loss") == 2
+    # Each node trains two clients in one batch.
+    assert cli(*jobs, "runtime.clients_per_batch=2", "hydra.sweep.dir=here").code == 0
+    assert read_hashes(here / "there") == read_hashes(here / "here")
+    assert len({*read_hashes(here / "there")}) == 2
+    for job in "01":
+        names = [
+            {path.name for path in (here / side / job).iterdir()} for side in ("here", "there")
+        ]
+        assert names[0] == names[1]
+
+
+@pytest.mark.slow
+def test_more_nodes_than_actors_import_the_users_files_anew(start, here):
+    write_stateful_code(here)
+    jobs = *QUICK, "runtime=flower", "runtime.supernodes=4", *OWN_MODEL, "rounds=2"
+    out = finish(start(*jobs, "strategy=vrl_sgd", "+model.tag=a,b,c"))
+    first, *later = read_hashes(here / "there")
+    assert out.count(START) == 1 and later == [first] * 2
+
+
+@pytest.mark.slow
+def test_the_jobs_after_a_timeout_and_a_dead_actor_get_a_new_engine(start, here):
+    write_stateful_code(here)
+    acts = "+strategy.act=first,hang,second,die,third"
+    waits = "runtime.timeout_seconds=40", "runtime.patience_seconds=60"
+    process = start(*QUICK, "runtime=flower", "strategy=mine.Mine", "rounds=1", acts, *waits)
+    out, err = process.communicate(timeout=900)
+    finished = sorted(path.parent.name for path in here.glob("there/*/summary.json"))
+    assert finished == ["0", "1", "2", "4"], out + err
+    first, without_node, *later = read_hashes(here / "there")
+    assert later == [first] * 2 and without_node != first and "has not answered" in out
+    assert out.count(START) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_an_interrupted_sweep_leaves_no_process_and_resumes(start, here, number):
+    jobs = *QUICK, "strategy=vrl_sgd", "seed=0,1,2", "rounds=30", "dtype=float64"
+    process = start(*jobs, "runtime=flower")
+    while not (here / "there/1/checkpoint/state.pt").exists():
+        assert process.poll() is None, process.communicate()
+        time.sleep(0.02)
+    children = psutil.Process(process.pid).children(recursive=True)
+    process.send_signal(number)
+    process.communicate(timeout=60)
+    _, alive = psutil.wait_procs(children, timeout=20)
+    assert len(children) > 5 and not [one for one in alive if one.status() != "zombie"]
+    assert not (here / "there/1/summary.json").exists()
+    assert finish(start("resume=there")).count(START) == 1
+    finish(start(*jobs, "runtime=flower", "hydra.sweep.dir=whole"))
+    assert read_hashes(here / "there") == read_hashes(here / "whole")
+
+
+@pytest.mark.slow
+def test_a_job_releases_its_gpu_memory(start, here, tmp_path):
+    (tmp_path / "driver").mkdir()
+    environment = build_driver(tmp_path / "driver")
+    write_stateful_code(here)
+    (here / "wide.py").write_text(GPU_MODEL)
+    jobs = *QUICK, "runtime=flower", "device=cuda", "model=own", "model._target_=wide.build"
+    process = start(*jobs, "rounds=1", "+model.job=0,1,2", **environment)
+    out = finish(process)
+    assert out.count(START) == 1 and "nodes: 2 on cuda" in out
+    at_start = {}
+    for facts in read_facts(here):
+        if facts["job"] > 0 and facts["process"] != process.pid:
+            at_start.setdefault((facts["process"], facts["job"]), facts)
+    # The server and an actor for each node; a model has 14 MB.
+    assert len(at_start) >= 4
+    assert all(facts["held"] < 14e6 < facts["peak"] for facts in at_start.values())
