@@ -39,6 +39,7 @@ from fedlocal.config.missing_keys import print_dropped_experiment_keys
 from fedlocal.config.named_clients import has_partition_reference, temporary_default_client_count
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX
 from fedlocal.config.unused_settings import warn_of_unread_settings
+from fedlocal.jobs.kept_resources import close_kept_resources
 from fedlocal.utils.interrupt import defer_signals
 from fedlocal.utils.launchers import (
     count_ranks,
@@ -272,6 +273,7 @@ def _run_and_report(
     if job.engine is not None:
         history = job.engine.run_job(job, folder, description, sweep)
     else:
+        close_kept_resources()
         with (
             defer_signals()
             if deferred_signals is None

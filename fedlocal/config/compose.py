@@ -84,11 +84,6 @@ def is_inside_hydra_job() -> bool:
     return HydraConfig.initialized()
 
 
-def get_job_variables() -> dict[str, str]:
-    """Return the environment variables that `hydra.job.env_set` gives the current Hydra job."""
-    return dict(HydraConfig.get().job.env_set)
-
-
 def interpolate_overrides(overrides: Sequence[str], cfg: DictConfig) -> list[str]:
     """Return the overrides with each `${...}` reference replaced by its value in `cfg`.
 

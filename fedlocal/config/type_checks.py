@@ -20,6 +20,7 @@ from fedlocal.config.target_lookup import locate_target
 from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client_batch_size
 from fedlocal.methods.method import Method
 from fedlocal.objective.options import ModelOptions
+from fedlocal.slots.custom import is_shipped_with_fedlocal
 from fedlocal.utils.checks import check_seed
 
 # Integers of the top level: minimum, and an example.
@@ -131,13 +132,15 @@ def select_builtin_engine_keys(runtime_config: DictConfig) -> dict[str, Any]:
     """
     if "_target_" not in runtime_config:
         return {}
-    if not hasattr(locate_target("runtime", runtime_config._target_), "run_job"):
+    target = locate_target("runtime", runtime_config._target_)
+    if not hasattr(target, "run_job"):
         return {}
-    return {
-        key: hint
-        for key, hint in ENGINE_KEYS.items()
-        if not can_take_parameter("runtime", runtime_config, key)
-    }
+    taken = {key for key in ENGINE_KEYS if can_take_parameter("runtime", runtime_config, key)}
+    # The `**kwargs` of a subclass end at the built-in class, which does not take this key.
+    is_subclass = any(is_shipped_with_fedlocal(base) for base in getattr(target, "__mro__", ()))
+    if is_subclass and "reuse" not in _read_parameter_types(target):
+        taken.discard("reuse")
+    return {key: hint for key, hint in ENGINE_KEYS.items() if key not in taken}
 
 
 def is_bins_key_builtin(partition_config: DictConfig) -> bool:

@@ -66,7 +66,7 @@ def track_imports(import_path: str, is_import: bool = True) -> Iterator[None]:
         if (file := _find_external_module_file(name))
     }
     # Compiled code cannot be loaded twice, and a package that was loaded before is the program's.
-    compiled = {get_top_level_package(name) for name, file in files.items() if file.suffix != ".py"}
+    compiled = _list_compiled_packages(files)
     untracked_packages = compiled | (loaded_before - {root_package} - _tracked)
     for name, file in files.items():
         package = get_top_level_package(name)
@@ -117,27 +117,25 @@ def forget_user_modules(kept_packages: Collection[str]) -> list[str]:
 
     Args:
         kept_packages: Top-level packages that stay, since the program itself uses them.
+            Packages with compiled code stay too, since that cannot be loaded twice.
 
     Returns:
         The names of the unloaded modules.
     """
-    names = [
-        name
-        for name in [*sys.modules]
-        if get_top_level_package(name) not in kept_packages and _is_user_source(name)
-    ]
+    files = {name: file for name in [*sys.modules] if (file := _find_external_module_file(name))}
+    kept = {*kept_packages, *_list_compiled_packages(files)}
+    own = {name for name, file in files.items() if is_user_file(file) and not is_core_library(name)}
+    own = {name for name in own if get_top_level_package(name) not in kept}
+    names = [name for name in files if name in own or name in _tracked]
     _tracked.clear()
     _import_states.clear()
     _outdated.clear()
     return [*_unload_modules(names)]
 
 
-def _is_user_source(name: str) -> bool:
-    """Return whether a loaded module is a Python file of the user's; compiled code is not."""
-    file = _find_external_module_file(name)
-    if file is None or file.suffix != ".py" or is_core_library(name):
-        return False
-    return name in _tracked or is_user_file(file)
+def _list_compiled_packages(files: Mapping[str, Path]) -> set[str]:
+    """Return the top-level packages with compiled code, given the files of modules by name."""
+    return {get_top_level_package(name) for name, file in files.items() if file.suffix != ".py"}
 
 
 def restore_independent_modules(

@@ -24,7 +24,7 @@ from fedlocal.flower.gpu_shares import assign_gpus
 from fedlocal.flower.secure.maskable import check_site_count, check_supports_secure_aggregation
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
 from fedlocal.flower.shared.engine import SharedEngine
-from fedlocal.jobs.kept_resources import find_kept_resource
+from fedlocal.jobs.kept_resources import close_kept_resources, find_kept_resource
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
@@ -154,6 +154,7 @@ class FlowerEngine(Engine, DevicePlanner):
 
 def _run_on_own_engine(config: UserConfig, engine: Engine, on_line: Callable[[str], None]) -> None:
     """Start an engine for the job with this run config, and end the engine after the job."""
+    close_kept_resources()
     _announce_start()
     with TemporaryDirectory() as folder:
         app = write_app(Path(folder), "fedlocal", SERVER_APP, CLIENT_APP, config)

@@ -2,9 +2,9 @@
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 
 class Resource(Protocol):
@@ -15,24 +15,19 @@ class Resource(Protocol):
 
 R = TypeVar("R", bound=Resource)
 
-
-class _Scope(NamedTuple):
-    """The resources of a command by their class, and the process and stack that close them."""
-
-    resources: dict[type, Any]
-    process_id: int
-    exits: ExitStack
-
-
-_scope = ContextVar[_Scope | None]("kept_resources", default=None)
+# The id of the command's process, and its resources by their class.
+_scope = ContextVar[tuple[int, dict[type, Any]] | None]("kept_resources", default=None)
 
 
 @contextmanager
 def keep_resources_across_jobs() -> Iterator[None]:
     """Let the jobs within the context share resources, and close these at its end."""
-    with ExitStack() as exits:
-        exits.callback(_scope.reset, _scope.set(_Scope({}, os.getpid(), exits)))
+    token = _scope.set((os.getpid(), {}))
+    try:
         yield
+    finally:
+        close_kept_resources()
+        _scope.reset(token)
 
 
 def find_kept_resource(kind: type[R]) -> R | None:
@@ -41,10 +36,21 @@ def find_kept_resource(kind: type[R]) -> R | None:
     The result is None where nothing would close the instance: outside of
     `keep_resources_across_jobs`, and in a forked process.
     """
-    scope = _scope.get()
-    if scope is None or scope.process_id != os.getpid():
+    resources = _find_resources()
+    if resources is None:
         return None
-    if kind not in scope.resources:
-        scope.resources[kind] = kind()
-        scope.exits.callback(scope.resources[kind].close)
-    return scope.resources[kind]
+    if kind not in resources:
+        resources[kind] = kind()
+    return resources[kind]
+
+
+def close_kept_resources() -> None:
+    """Close the command's resources, which frees their memory for a job that uses none."""
+    resources = _find_resources()
+    while resources:
+        resources.popitem()[1].close()
+
+
+def _find_resources() -> dict[type, Any] | None:
+    owner, resources = _scope.get() or (None, None)
+    return resources if owner == os.getpid() else None

@@ -27,13 +27,13 @@ def auto_set_thread_count(sim: AnySimulation) -> None:
 
 def divide_threads_among_processes(num_processes: int) -> None:
     """Divide this process's thread count by the number of concurrent processes."""
-    torch.set_num_threads(max(1, _get_default_thread_count() // num_processes))
+    set_default_thread_count(max(1, _get_default_thread_count() // num_processes))
+
+
+def set_default_thread_count(count: int) -> None:
+    """Set torch's thread count, and forget the default that earlier runs have read."""
+    torch.set_num_threads(count)
     _get_default_thread_count.cache_clear()
-
-
-def reset_thread_count() -> None:
-    """Restore the thread count that the process had before a run chose its own."""
-    torch.set_num_threads(_get_default_thread_count())
 
 
 @cache

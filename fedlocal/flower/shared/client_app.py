@@ -1,22 +1,24 @@
 """The ClientApp of a shared engine, which calls fedlocal's ClientApp with the current job."""
 
+from functools import cache
 from time import sleep
 
-from flwr.app import ConfigRecord, Context, Message, RecordDict
+from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-# Before the snapshot below, which tells the libraries from the user's modules.
+# Before `ProcessState` takes the snapshot that tells the libraries from the user's modules.
 import fedlocal.flower.client.handlers  # noqa: F401
 from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as job_app
-from fedlocal.flower.shared.job_folder import OBSTACLE, RELEASE_ACTION, JobFolder
+from fedlocal.flower.shared.job_folder import RELEASE_ACTION, JobFolder
 from fedlocal.flower.shared.process_state import ProcessState
 
 # Seconds between two checks for the other actors.
 _POLL_SECONDS = 0.01
 
 app = ClientApp()
-_process = ProcessState()
+# One state per process, created at its first message.
+_get_process = cache(ProcessState)
 
 
 @app.query()
@@ -24,12 +26,12 @@ _process = ProcessState()
 @app.evaluate()
 def answer(message: Message, context: Context) -> Message:
     """Answer a message of the current job."""
-    if _process.job is None:
-        folder = JobFolder.from_context(context)
-        _process.enter_job(folder.read_job())
+    folder = JobFolder.from_context(context)
+    process = _get_process(folder)
+    if (job := process.job) is None:
+        job = process.enter_job()
         folder.add_actor()
-    assert _process.job is not None
-    job_context = _process.job.create_context(context, context.state)
+    job_context = job.create_context(context, context.state)
     reply = job_app(message, job_context)
     context.state = job_context.state
     return reply
@@ -37,19 +39,13 @@ def answer(message: Message, context: Context) -> Message:
 
 @app.query(RELEASE_ACTION)
 def release(message: Message, context: Context) -> Message:
-    """Discard the state of the node, and that of the actor which happens to serve it.
-
-    The reply names an obstacle if the actor cannot take another job.
-    """
+    """Discard the state of the node, and that of the actor which happens to serve it."""
     context.state = RecordDict()
     folder = JobFolder.from_context(context)
-    if _process.job is not None:
+    process = _get_process(folder)
+    if process.job is not None:
         clear_node_caches()
-        try:
-            _process.leave_job()
-        except ImportError as error:
-            obstacle = ConfigRecord({OBSTACLE: str(error)})
-            return Message(RecordDict({OBSTACLE: obstacle}), reply_to=message)
+        process.leave_job()
         folder.remove_actor()
     # Any actor may serve any node. While this one waits, the other messages reach the others.
     while folder.has_actors():

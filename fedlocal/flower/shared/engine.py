@@ -1,7 +1,7 @@
 """The command's side of a shared engine: start it, hand it jobs, and replace it if need be."""
 
 import os
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
@@ -11,17 +11,15 @@ from typing import NamedTuple
 import torch
 from flwr.app import UserConfig
 
-from fedlocal.config.compose import get_job_variables
 from fedlocal.flower.app_bundle import write_app
 from fedlocal.flower.engine import EngineError, PlacedEngine, run_app_in_stages
-from fedlocal.flower.shared.job_folder import JOB_FOLDER_KEY, EngineJob, JobFolder
-from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
-from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
+from fedlocal.flower.shared.job_folder import JOB_FOLDER_KEY, SHARE_VARIABLES, EngineJob, JobFolder
+from fedlocal.utils.escaping import escape_control_characters
 
 SHARED_SERVER_APP = "fedlocal.flower.shared.server_app:app"
 SHARED_CLIENT_APP = "fedlocal.flower.shared.client_app:app"
-# The variables with a job's share of GPU memory, which can change in a running process.
-_SHARE_VARIABLES = (MEMORY_SHARE_VARIABLE, ASSIGNED_GPU)
+# Variables that torch and scikit-learn set when they are imported, also in the engine.
+_LIBRARY_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK")
 
 
 class _StartSettings(NamedTuple):
@@ -30,7 +28,7 @@ class _StartSettings(NamedTuple):
     Attributes:
         engine: The nodes, cores and GPUs, without the job's share of GPU memory.
         device: The server's device.
-        variables: The setting `hydra.job.env_set`. Libraries read some variables only at startup.
+        variables: The command's environment. Libraries read some variables only at startup.
     """
 
     engine: PlacedEngine
@@ -39,17 +37,9 @@ class _StartSettings(NamedTuple):
 
 
 class _RunningEngine(NamedTuple):
-    """An engine that has started, or starts at its first job.
-
-    Attributes:
-        settings: Its settings.
-        environment: The command's environment at its start.
-        folder: The folder from which it takes its jobs.
-        stages: The generator that runs one job per step.
-    """
+    """An engine's settings, its folder, and the generator that runs one job per step."""
 
     settings: _StartSettings
-    environment: dict[str, str]
     folder: JobFolder
     stages: Generator[None]
 
@@ -76,37 +66,48 @@ class SharedEngine:
             engine: The nodes, cores and GPUs that the job needs.
             device: The server's device.
             on_start: Called before a new engine starts.
-            on_line: Called with every line that a new engine prints, also in later jobs.
+            on_line: Called with every line that the engine prints. An engine keeps its first one.
 
         Raises:
             EngineError: The job has failed. Its engine has ended.
         """
-        fixed = dict(engine.environment)
-        share = {name: fixed.pop(name) for name in _SHARE_VARIABLES if name in fixed}
-        settings = _StartSettings(replace(engine, environment=fixed), device, get_job_variables())
-        if self._running is None or self._running.settings != settings:
-            self.close()
-            on_start()
-            self._running = self._prepare_engine(settings, on_line)
-        folder = self._running.folder
-        changed = dict(os.environ.items() - self._running.environment.items())
-        folder.submit_job(EngineJob(config, os.getcwd(), changed | share))
-        try:
-            next(self._running.stages)
-        except (StopIteration, EngineError) as end:
-            # An engine that cannot clean up after a completed job ends, and only that is lost.
-            has_failed = isinstance(end, EngineError) and folder.has_job()
-            self.close()
-            if has_failed:
-                raise
-        except BaseException:
-            self.close()
-            raise
+        variables = {**os.environ, **engine.environment}
+        share = {name: variables[name] for name in SHARE_VARIABLES if name in variables}
+        job = EngineJob(config, os.getcwd(), share)
+        engine = replace(engine, environment=_select_fixed_variables(engine.environment))
+        settings = _StartSettings(engine, device, _select_fixed_variables(os.environ))
+        if self._running is not None and self._running.settings == settings:
+            # The server withdraws this when it takes the job.
+            self._running.folder.set_obstacle("the engine has ended since the last job")
+            if not (obstacle := self._run_stage(self._running, job)):
+                return
+            on_line(escape_control_characters(f"WARNING: the job gets a new engine: {obstacle}"))
+        self.close()
+        on_start()
+        self._running = self._prepare_engine(settings, on_line)
+        self._run_stage(self._running, job)
 
     def close(self) -> None:
         """End the engine's processes, if it runs, and remove its folder."""
         self._running = None
         self._exits.close()
+
+    def _run_stage(self, running: _RunningEngine, job: EngineJob) -> str:
+        """Let an engine run a job; return why the job needs a new engine instead, or else ""."""
+        running.folder.submit_job(job)
+        is_reusable = False
+        try:
+            next(running.stages)
+            is_reusable = not running.folder.has_job()
+        except (StopIteration, EngineError):
+            # An engine that cannot release a completed job ends, and only the engine is lost.
+            if running.folder.has_job() and not running.folder.read_obstacle():
+                raise
+        finally:
+            obstacle = running.folder.read_obstacle()
+            if not is_reusable:
+                self.close()
+        return obstacle
 
     def _prepare_engine(
         self, settings: _StartSettings, on_line: Callable[[str], None]
@@ -118,4 +119,10 @@ class SharedEngine:
         app = write_app(path / "app", "fedlocal", SHARED_SERVER_APP, SHARED_CLIENT_APP, config)
         stages = run_app_in_stages(app, settings.engine, on_line)
         self._exits.enter_context(closing(stages))
-        return _RunningEngine(settings, dict(os.environ), JobFolder(path), stages)
+        return _RunningEngine(settings, JobFolder(path), stages)
+
+
+def _select_fixed_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment variables on which the jobs of one engine must agree."""
+    ignored = (*SHARE_VARIABLES, *_LIBRARY_VARIABLES)
+    return {name: value for name, value in variables.items() if name not in ignored}

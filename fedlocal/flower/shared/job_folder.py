@@ -8,13 +8,15 @@ from pathlib import Path
 from flwr.app import Context, RecordDict, UserConfig
 
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
+from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
 
 # Key of the folder's path in the run config of the shared engine.
 JOB_FOLDER_KEY = "jobs"
 # Action of the query with which the server ends a job on the nodes.
 RELEASE_ACTION = "release"
-# Record and key in a reply to that query, with the reason why the actor can take no further job.
-OBSTACLE = "obstacle"
+# The variables with a job's share of GPU memory, which can change in a running process.
+SHARE_VARIABLES = (MEMORY_SHARE_VARIABLE, ASSIGNED_GPU)
 
 
 @dataclass(frozen=True)
@@ -24,7 +26,7 @@ class EngineJob:
     Attributes:
         config: The run config of fedlocal's ServerApp and ClientApp.
         directory: The working directory.
-        environment: The variables that differ from the engine's, such as the share of GPU memory.
+        environment: The variables with the job's share of GPU memory.
     """
 
     config: UserConfig
@@ -63,6 +65,15 @@ class JobFolder:
         """Record that the current job has ended without an error."""
         self._job_file.unlink()
 
+    def set_obstacle(self, reason: str) -> None:
+        """Record why the current job needs a new engine; "" says that it needs none."""
+        write_atomically(self._obstacle_file, reason)
+
+    def read_obstacle(self) -> str:
+        """Return why the current job needs a new engine, or ""."""
+        file = self._obstacle_file
+        return file.read_text(encoding="utf-8") if file.exists() else ""
+
     def add_actor(self) -> None:
         """Record that this process holds the state of a job."""
         self._actor_file.touch()
@@ -78,6 +89,10 @@ class JobFolder:
     @property
     def _job_file(self) -> Path:
         return self.path / "job.json"
+
+    @property
+    def _obstacle_file(self) -> Path:
+        return self.path / "obstacle.txt"
 
     @property
     def _actor_file(self) -> Path:

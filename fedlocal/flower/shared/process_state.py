@@ -4,17 +4,17 @@ import gc
 import os
 import random
 import sys
-from collections.abc import Iterable
-from importlib import import_module
-from importlib.util import find_spec
+from threading import Event
 
 import numpy as np
 import torch
 
 from fedlocal._compat.class_cache import clear_class_caches
 from fedlocal.config.user_modules import forget_user_modules
-from fedlocal.flower.shared.job_folder import EngineJob
-from fedlocal.runtime.thread_count import reset_thread_count
+from fedlocal.flower.app_bundle import announce_pause
+from fedlocal.flower.shared.job_folder import SHARE_VARIABLES, EngineJob, JobFolder
+from fedlocal.flower.shared.repeated_imports import ImportWatcher
+from fedlocal.runtime.thread_count import set_default_thread_count
 from fedlocal.tracking.open_runs import finish_open_tracker_runs
 from fedlocal.utils.memory import release_freed_memory
 from fedlocal.utils.run_warnings import pop_pre_run_warnings
@@ -30,55 +30,45 @@ class ProcessState:
         job: The job that the process works on; None between jobs.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, folder: JobFolder) -> None:
         self.job: EngineJob | None = None
+        self._folder = folder
         self._directory = os.getcwd()
-        self._environment = dict(os.environ)
+        self._threads = torch.get_num_threads()
         self._packages = {*map(get_top_level_package, [*sys.modules])}
-        self._repeatable_modules = set[str]()
+        self._watcher = ImportWatcher(self._await_replacement)
+        sys.meta_path.insert(0, self._watcher)
         # The collections between jobs need not visit the libraries.
         gc.freeze()
 
-    def enter_job(self, job: EngineJob) -> None:
-        """Take on a job's working directory and environment variables."""
-        self.job = job
-        os.chdir(job.directory)
-        os.environ.update(job.environment)
+    def enter_job(self) -> EngineJob:
+        """Take on the current job's working directory and variables, and return that job."""
+        self.job = self._folder.read_job()
+        os.chdir(self.job.directory)
+        for name in SHARE_VARIABLES:
+            os.environ.pop(name, None)
+        os.environ.update(self.job.environment)
+        return self.job
 
     def leave_job(self) -> None:
-        """Discard what the job has left in the process, and free its memory.
-
-        Raises:
-            ImportError: A file of the user's cannot run a second time in this process.
-        """
-        assert self.job is not None
+        """Discard what the job has left in the process, and free its memory."""
         finish_open_tracker_runs()
-        self._check_repeated_import(forget_user_modules(self._packages))
+        self._watcher.names.update(forget_user_modules(self._packages))
         pop_pre_run_warnings()
-        reset_thread_count()
+        set_default_thread_count(self._threads)
         _reseed_generators()
         _free_memory()
-        for name in self.job.environment:
-            os.environ.pop(name, None)
-            if name in self._environment:
-                os.environ[name] = self._environment[name]
         os.chdir(self._directory)
         self.job = None
 
-    def _check_repeated_import(self, modules: Iterable[str]) -> None:
-        """Import unloaded modules on trial, so that no later job fails for running them again.
+    def _await_replacement(self, reason: str) -> None:
+        """Ask the command for a new engine, and wait until it ends this one.
 
-        A job may import a module in any round, when it is too late to start a new engine.
+        The job must not see the error, which it would not meet in a process of its own.
         """
-        for name in modules:
-            if name in self._repeatable_modules or not find_spec(get_top_level_package(name)):
-                continue
-            try:
-                import_module(name)
-            except Exception as error:
-                raise ImportError(f"{name} cannot be imported again: {error}") from error
-            self._repeatable_modules.add(name)
-        forget_user_modules(self._packages)
+        self._folder.set_obstacle(reason)
+        announce_pause()
+        Event().wait()
 
 
 def _reseed_generators() -> None:

@@ -6,6 +6,7 @@ import stat
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
 from fedlocal.flower import runtime
@@ -14,6 +15,7 @@ from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
 from fedlocal.utils.warnings_file import read_warnings
 from tests.support.flower.forked_engine import forked_engines  # noqa: F401 - fixture
 from tests.support.flower.stateful_code import (
+    SINGLE_USE,
     read_facts,
     read_hashes,
     read_summaries,
@@ -25,7 +27,7 @@ pytestmark = pytest.mark.extended
 QUICK = "runtime=flower", "dataset=synthetic", "K=4", "H=2", "rounds=1"
 MINE = "strategy=mine.Mine", "model=logistic"
 START = "starting Flower's engine, which takes about half a minute\n"
-NEW_ENGINE = "WARNING: the next job gets a new engine, because "
+NEW_ENGINE = "WARNING: the job gets a new engine: "
 
 
 @pytest.fixture
@@ -119,6 +121,7 @@ def test_a_job_brings_its_folder_and_share_of_memory_and_frees_its_modules(
     assert [one["share"] for one in facts] == ["0.5", "0.25", None]
     assert [one["directory"] for one in facts] == [str(here / f"sweep/{job}") for job in range(3)]
     # The forked engine also has the table of the command.
+    assert [one["threads"] for one in facts] == [facts[0]["threads"]] * 3
     assert [one["tables"] for one in facts] == [facts[0]["tables"]] * 3
 
 
@@ -130,12 +133,73 @@ def test_warnings_and_tracker_runs_stay_in_their_job(sweep, engines, here):
 
 
 def test_a_file_that_cannot_run_twice_gives_each_job_a_new_engine(sweep, engines, here):
-    (here / "late.py").write_text(
-        "import json\nassert not hasattr(json, 'taken'), 'the name is taken'\njson.taken = True\n"
-    )
+    (here / "late.py").write_text(SINGLE_USE)
     out = sweep(*MINE, "+strategy.act=import", "seed=0,1").out
     assert f"{NEW_ENGINE}late cannot be imported again: the name is taken\n" in out
     assert len(engines) == 2 == len(read_hashes(Path("sweep")))
+
+
+def test_a_finished_jobs_files_are_not_run_again(sweep, here):
+    (here / "late.py").write_text("open('imports.txt', 'a').write('.')\n")
+    sweep(*MINE, "+strategy.act=import,other", "hydra.job.chdir=true")
+    assert [path.read_text() for path in here.glob("sweep/*/imports.txt")] == ["."]
+
+
+def test_an_engine_that_has_died_between_jobs_is_replaced(sweep, engines, monkeypatch):
+    submit = JobFolder.submit_job
+    others = {*psutil.Process().children()}
+
+    def kill_and_submit(self, job):
+        for child in {*psutil.Process().children()} - others:
+            child.kill()
+        submit(self, job)
+
+    monkeypatch.setattr(JobFolder, "submit_job", kill_and_submit)
+    out = sweep("model=logistic", "seed=0,1").out
+    assert f"{NEW_ENGINE}the engine has ended since the last job" in out
+    assert len(engines) == 2 == len(read_hashes(Path("sweep")))
+
+
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [
+        (("seed=0,1", "hydra/launcher=stacked"), "start job job end"),
+        (("seed=0,1", "runtime=flower,vmapped"), "start job end start job end"),
+        (("seed=0", "runtime.reuse=true,false"), "start job end start end"),
+        (("seed=0,1", "runtime._target_=own.Engine", "runtime.reuse=false"), "start end start end"),
+        (
+            ("dataset=synthetic,digits", "strategy=fedavg,fedlocal.Method"),
+            "start job job job job end",
+        ),
+    ],
+)
+def test_an_engine_runs_only_while_jobs_need_it(cli, here, monkeypatch, overrides, expected):
+    events = []
+
+    def record(app, engine, on_line):
+        events.append("start")
+        folder = JobFolder(app.parent)
+        try:
+            while folder.has_job():
+                events.append("job")
+                folder.set_obstacle("")
+                folder.complete_job()
+                yield
+        finally:
+            events.append("end")
+
+    monkeypatch.setattr("fedlocal.flower.engine._run_app_once", record)
+    monkeypatch.setattr(runtime, "find_spec", lambda name: True)
+    (here / "own.py").write_text(
+        "from fedlocal.flower import FlowerEngine\n"
+        "class Engine(FlowerEngine):\n"
+        "    def __init__(self, **settings): super().__init__(**settings)\n"
+    )
+    # The jobs then fail, since this engine writes no results.
+    keys = [one.partition("=")[0] for one in overrides]
+    common = [one for one in QUICK if one.partition("=")[0] not in keys]
+    cli("-m", *common, "model=logistic", *overrides)
+    assert " ".join(events) == expected
 
 
 def test_a_failure_stays_in_its_job(sweep, engines):

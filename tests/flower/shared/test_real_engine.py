@@ -6,7 +6,12 @@ import time
 import psutil
 import pytest
 
-from tests.support.flower.stateful_code import read_facts, read_hashes, write_stateful_code
+from tests.support.flower.stateful_code import (
+    SINGLE_USE,
+    read_facts,
+    read_hashes,
+    write_stateful_code,
+)
 from tests.support.host_cuda.build import build_driver
 
 pytestmark = pytest.mark.integration
@@ -59,6 +64,17 @@ def test_more_nodes_than_actors_import_the_users_files_anew(start, here):
     out = finish(start(*jobs, "strategy=vrl_sgd", "+model.tag=a,b,c"))
     first, *later = read_hashes(here / "there")
     assert out.count(START) == 1 and later == [first] * 2
+
+
+@pytest.mark.slow
+def test_a_file_that_an_actor_cannot_import_again_gets_a_new_engine(start, here):
+    write_stateful_code(here)
+    (here / "late.py").write_text(SINGLE_USE)
+    jobs = *QUICK, "runtime=flower", "strategy=mine.Mine", "+strategy.act=import", "rounds=2"
+    out = finish(start(*jobs, "name=a,b"))
+    assert out.count(START) == 2 and "late cannot be imported again: the name is taken" in out
+    first, second = read_hashes(here / "there")
+    assert first == second
 
 
 @pytest.mark.slow

@@ -13,16 +13,16 @@ import torch._dynamo  # noqa: F401
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
 
-# Each fork would otherwise import these again.
-import fedlocal.flower.client.handlers
+# Each fork would otherwise import it again.
 import fedlocal.flower.server_app  # noqa: F401
 from fedlocal.config import data
 from fedlocal.flower import engine as engine_module
 from fedlocal.flower import runtime
 from fedlocal.flower.app_bundle import CLIENT_APP, END_MARKER_VARIABLE, SERVER_APP, announce_end
 from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.shared import client_app as shared_client
 from fedlocal.flower.shared import engine as shared
-from fedlocal.flower.shared.job_folder import JOB_FOLDER_KEY
+from fedlocal.flower.shared.job_folder import JOB_FOLDER_KEY, JobFolder
 
 MARKER = "end-of-the-forked-engine"
 
@@ -74,5 +74,8 @@ def _serve(app: Path, engine) -> None:
     is_shared = JOB_FOLDER_KEY in config
     server = resolve_name(shared.SHARED_SERVER_APP if is_shared else SERVER_APP)
     client = resolve_name(shared.SHARED_CLIENT_APP if is_shared else CLIENT_APP)
+    if is_shared:
+        # A real actor takes its snapshot in a process in which the server has imported nothing.
+        shared_client._get_process(JobFolder(Path(config[JOB_FOLDER_KEY])))
     with announce_end():
         run_in_process(server, client, engine.supernodes, config)

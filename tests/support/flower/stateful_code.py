@@ -28,6 +28,7 @@ import torch
 import fedlocal
 from fedlocal.utils.run_warnings import warn
 
+THREADS = torch.get_num_threads()
 TABLE = torch.zeros(3)
 # Another package keeps a weak reference to the table of every import.
 vars(json).setdefault("tables", []).append(weakref.ref(TABLE))
@@ -63,13 +64,22 @@ class Mine(fedlocal.Method):
                 directory=os.getcwd(),
                 share=os.environ.get("FEDLOCAL_MEMORY_SHARE"),
                 tables=sum(table() is not None for table in json.tables),
+                threads=THREADS,
             )
+            torch.set_num_threads(THREADS + 1)
         super().aggregate(server, replies)
 
 
 def report(**facts):
     with open(os.path.join(os.path.dirname(__file__), "facts.jsonl"), "a") as file:
         print(json.dumps(facts), file=file)
+"""
+
+SINGLE_USE = """
+import json
+
+assert not hasattr(json, "taken"), "the name is taken"
+json.taken = True
 """
 
 
