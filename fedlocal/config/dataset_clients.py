@@ -1,13 +1,16 @@
 """Build the clients of a run from its dataset and its partition."""
 
 import numpy as np
+from omegaconf import DictConfig
 
 from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.data.clients import Clients
 from fedlocal.data.dataset import Dataset, list_distinct_client_ids
+from fedlocal.data.held_out import keep_copies_in_tests
+from fedlocal.utils.formats import COPIED_TESTS_KEY
 
 
-def build_clients(dataset: Dataset, partition: Partition) -> Clients:
+def build_clients(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Clients:
     """Return the `Clients` that hold the dataset's training examples according to the partition.
 
     Raises:
@@ -18,7 +21,7 @@ def build_clients(dataset: Dataset, partition: Partition) -> Clients:
         _check_examples_stay_local(dataset, partition)
         local_ids = tuple(local_ids)
     names = _list_client_names(dataset, partition)
-    return Clients(
+    clients = Clients(
         x=dataset.x_train,
         y=dataset.y_train,
         chunks=partition.chunks,
@@ -28,6 +31,7 @@ def build_clients(dataset: Dataset, partition: Partition) -> Clients:
         names=names,
         ties=dataset.ties,
     )
+    return keep_copies_in_tests(clients) if cfg.partition.get(COPIED_TESTS_KEY) else clients
 
 
 def _list_client_names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:

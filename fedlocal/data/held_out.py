@@ -11,10 +11,18 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_cap import inherit_batch_rule
+from fedlocal.data.clients.batch_cap import get_stated_mu, inherit_batch_rule
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import make_row_indices
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 from fedlocal.vectors.rng import Purpose, create_generator
+
+log = get_logger(__name__)
+
+# Attributes of chunks with a stated mu. The first asks for the split of fedlocal 0.9. The second
+# says that the clients have held out only their own examples.
+_TESTS_COPIES = "tests_copies"
+_TESTS_OWN = "tests_own"
 
 
 class HeldOut(NamedTuple):
@@ -67,6 +75,9 @@ def hold_out_client_examples(
     have groups (`ties`), whole groups are held out; if they have times, the latest ones are held
     out first.
 
+    With the copies of `partitions.redundant`, a client holds out only from its own chunk. The test
+    sets are therefore those of the partition without copies.
+
     Args:
         clients: The clients with all of their examples.
         fraction: Share of a client's examples that it holds out, in (0, 1), rounded up.
@@ -76,19 +87,51 @@ def hold_out_client_examples(
         The clients with only their training examples, and the held-out test examples.
     """
     client_rows = [*map(_merge_row_indices, clients.chunks)]
-    is_held_out = _draw_held_out_mask(clients, client_rows, fraction, seed)
+    skips_copies = _should_skip_copies(clients)
+    candidates = client_rows
+    if skips_copies:
+        candidates = [_merge_row_indices(chunks[:1]) for chunks in clients.chunks]
+    is_held_out = _draw_held_out_mask(clients, candidates, fraction, seed)
     num_holders = np.zeros(len(clients.x), np.min_scalar_type(len(clients)))
     for rows in client_rows:
         num_holders[rows] += 1
-    test_rows = tuple(rows[is_held_out[rows]] for rows in client_rows)
-    test_counts = [float(np.divide(1, num_holders[rows], dtype=float).sum()) for rows in test_rows]
+    lost_rows = (rows[is_held_out[rows]] for rows in client_rows)
+    lost_counts = [float(np.divide(1, num_holders[rows], dtype=float).sum()) for rows in lost_rows]
     kept = tuple(_drop_held_out_rows(chunks, is_held_out) for chunks in clients.chunks)
-    trained = replace(
-        clients,
-        chunks=inherit_batch_rule(kept, clients),
-        counts=clients.counts - test_counts,
-    )
+    kept = inherit_batch_rule(kept, clients)
+    if skips_copies:
+        setattr(kept, _TESTS_OWN, True)
+    trained = replace(clients, chunks=kept, counts=clients.counts - lost_counts)
+    test_rows = tuple(rows[is_held_out[rows]] for rows in candidates)
     return trained, HeldOut(clients.x, clients.y, test_rows)
+
+
+def keep_copies_in_tests(clients: Clients) -> Clients:
+    """Return the same clients, which hold out copies too, as in fedlocal 0.9."""
+    if not get_stated_mu(clients):
+        return clients
+    chunks = inherit_batch_rule(clients.chunks, clients)
+    setattr(chunks, _TESTS_COPIES, True)
+    return replace(clients, chunks=chunks)
+
+
+def has_own_tests_despite_copies(clients: Clients) -> bool:
+    """Return whether these clients hold copies, and have held out only their own examples."""
+    return hasattr(clients.chunks, _TESTS_OWN)
+
+
+def _should_skip_copies(clients: Clients) -> bool:
+    """Return whether each client's first chunk is its own, and the others are no test examples."""
+    if not get_stated_mu(clients) or all(len(chunks) == 1 for chunks in clients.chunks):
+        return False
+    if hasattr(clients.chunks, _TESTS_COPIES):
+        log_warning_once(
+            log,
+            "this run or its sweep began before 0.10, so a client is also scored on its copies of"
+            " other clients' examples; run again in a new folder to score it on its own examples",
+        )
+        return False
+    return True
 
 
 def _merge_row_indices(chunks: tuple[IntArray, ...]) -> IntArray:

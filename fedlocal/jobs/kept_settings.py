@@ -37,14 +37,13 @@ from fedlocal.jobs.start_version import (
 )
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import (
-    LEGACY_CLIENT_TESTS_KEY,
     LEGACY_SETTING_NAMES,
     LIBRARY_TARGET_PREFIXES,
     LOADER_VERSION_KEY,
     apply_legacy_settings,
     find_missing_legacy_settings,
+    list_legacy_partition_keys,
     parse_major_minor,
-    uses_legacy_client_test_sets,
 )
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, ORIGIN, PREPARATION, SWEEP
 from fedlocal.utils.run_warnings import get_logger
@@ -216,9 +215,9 @@ def _restore_data_defaults(
             restored.append(line)
             record_changes_from_paper(cfg, {key: line})
             log.warning("%s uses %s, as fedlocal %s did", folder, line, version)
-    if uses_legacy_client_test_sets(OmegaConf.to_container(cfg), version):
-        OmegaConf.update(cfg, f"partition.{LEGACY_CLIENT_TESTS_KEY}", True, force_add=True)
-        restored.append(f"partition.{LEGACY_CLIENT_TESTS_KEY}=true")
+    for key in list_legacy_partition_keys(OmegaConf.to_container(cfg), version):
+        OmegaConf.update(cfg, f"partition.{key}", True, force_add=True)
+        restored.append(f"partition.{key}=true")
     reading = None
     if LOADER_VERSION_KEY not in map(override_key, overrides):
         reading = _find_inherited_loader_revision(cfg, first_job_origin, version)

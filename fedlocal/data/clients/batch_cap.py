@@ -49,7 +49,7 @@ def remove_batch_cap(clients: "Clients") -> "Clients":
 
 def inherit_batch_rule(chunks: _AllChunks, clients: "Clients") -> _AllChunks:
     """Return `chunks` as a replacement for those of `clients`, with the same cap."""
-    mu = _get_stated_mu(clients)
+    mu = get_stated_mu(clients)
     return chunks if mu is None else _mark_chunks(chunks, mu)
 
 
@@ -71,7 +71,8 @@ def _mark_chunks(chunks: _AllChunks, mu: float) -> _AllChunks:
     return marked
 
 
-def _get_stated_mu(clients: "Clients") -> float | None:
+def get_stated_mu(clients: "Clients") -> float | None:
+    """Return the mu with which `partitions.redundant` built the chunks; None for other chunks."""
     return getattr(clients.chunks, "mu", None)
 
 
@@ -84,7 +85,7 @@ def get_replication(clients: "Clients") -> float | None:
 
 
 def _compute_replication(clients: "Clients") -> float | None:
-    mu = _get_stated_mu(clients)
+    mu = get_stated_mu(clients)
     if mu is None:
         return _infer_replication(clients)
     has_copies = any(len(chunks) > 1 for chunks in clients.chunks)

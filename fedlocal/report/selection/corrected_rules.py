@@ -14,6 +14,7 @@ _DECIDING_KEYS = (
     "batch_size",
     "dataset",
     "downlink",
+    "evaluate.clients",
     "experiment",
     "model",
     "name",

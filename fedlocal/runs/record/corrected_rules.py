@@ -1,4 +1,4 @@
-"""The default rules that version 0.9 corrected, and their legacy forms.
+"""The default rules that versions 0.9 and 0.10 corrected, and their legacy forms.
 
 A run's record and summary list the corrected rules that are in force. A stored run whose record
 lacks one began without it, and resumes with the legacy rule.
@@ -14,11 +14,15 @@ from fedlocal.data.clients.batch_cap import (
     remove_batch_cap,
 )
 from fedlocal.data.clients.batch_sizes import BatchSize
+from fedlocal.data.held_out import has_own_tests_despite_copies
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.slots.correction.damping import find_damped_form, replace_default_rate
 from fedlocal.slots.correction.mean_drift import tracks_mean_drift
 
 Run = TypeVar("Run", bound=AnySimulation)
+
+# The rule by which a client with copies holds out only its own examples.
+OWN_TESTS = "own_tests"
 
 
 class _Rule(NamedTuple):
@@ -76,6 +80,13 @@ _RULES = {
         changes_results=_has_default_damping,
         restore=_remove_damping,
         fault="drift_rate=1 with any uplink",
+    ),
+    # A built run cannot change its split, so a stored run is built with `keep_copies_in_tests`.
+    OWN_TESTS: _Rule(
+        is_in_force=lambda sim: has_own_tests_despite_copies(sim.clients),
+        changes_results=lambda sim: False,
+        restore=lambda sim: sim,
+        fault="",
     ),
 }
 

@@ -80,13 +80,16 @@ LATER_DEFAULTS: Mapping[str, Any] = {
 LIBRARY_TARGET_PREFIXES = ("fedlocal.", "strategies.", "partitions.", "torch.")
 # Key of `partition` that keeps the clients' test examples of a run that began before 0.8.
 LEGACY_CLIENT_TESTS_KEY = "_former_client_tests_"
+# Key of `partition` with which the clients of a run that began before 0.10 hold out copies too.
+COPIED_TESTS_KEY = "_copied_client_tests_"
+LEGACY_PARTITION_KEYS = (LEGACY_CLIENT_TESTS_KEY, COPIED_TESTS_KEY)
 # The release that added the key `redundancy`, and the marker of a user's variable of that name.
 REDUNDANCY_ADDED_IN = (0, 9)
 OWN_REDUNDANCY_KEY = "_own_redundancy_"
 # Names of all settings that select legacy behavior.
 LEGACY_SETTING_NAMES = frozenset(
     name for parts in LEGACY_SETTINGS.values() for settings in parts.values() for name in settings
-) | {LEGACY_CLIENT_TESTS_KEY, OWN_REDUNDANCY_KEY}
+) | {*LEGACY_PARTITION_KEYS, OWN_REDUNDANCY_KEY}
 
 
 def check_format_version(path: Path, format_version: int) -> None:
@@ -160,35 +163,59 @@ def apply_legacy_settings(config: Any, version: str) -> Any:
     """
     run_release = parse_major_minor(version)
     later = [settings for release, settings in LEGACY_SETTINGS.items() if run_release < release]
-    if uses_legacy_client_test_sets(config, version):
-        config = config | {"partition": config["partition"] | {LEGACY_CLIENT_TESTS_KEY: True}}
+    for key in list_legacy_partition_keys(config, version):
+        config = config | {"partition": config["partition"] | {key: True}}
     has_redundancy = isinstance(config, dict) and repr(config.get("redundancy", 0)) != "0"
     if has_redundancy and run_release < REDUNDANCY_ADDED_IN:
         config = config | {OWN_REDUNDANCY_KEY: True}
     return _add_legacy_settings(config, later) if later else config
 
 
-def uses_legacy_client_test_sets(config: Any, version: str) -> bool:
-    """Return whether an old run may have given its clients other test sets than current code would.
-
-    This concerns runs before 0.8 that evaluate each client on a dataset with client ids. There,
-    only `partition=natural` gave a client the test examples with its id, and the strategy `ri_sgd`
-    added the test examples for the data that a client had copied from others.
+def list_legacy_partition_keys(config: Any, version: str) -> list[str]:
+    """Return the keys of `partition` with which an old run keeps its clients' test sets.
 
     Args:
         config: The run's saved configuration.
         version: The fedlocal version that began the run.
     """
-    if parse_major_minor(version) >= (0, 8) or not isinstance(config, dict):
-        return False
-    settings = flatten(config)
+    settings = flatten(config) if isinstance(config, dict) else {}
     scheme = settings.get("partition._target_")
     if scheme is None or settings.get("evaluate.clients", False) is False:
-        return False
-    if scheme.endswith(".natural"):
-        return str(settings.get("strategy._target_")).endswith(".ri_sgd")
+        return []
+    release = parse_major_minor(version)
+    keys = list[str]()
+    if release < (0, 8) and _may_have_other_named_tests(config):
+        keys.append(LEGACY_CLIENT_TESTS_KEY)
+    if release < (0, 10) and _may_have_copies(config):
+        keys.append(COPIED_TESTS_KEY)
+    return keys
+
+
+def _may_have_other_named_tests(config: dict[str, Any]) -> bool:
+    """Return whether versions before 0.8 may have divided a test set with client ids otherwise.
+
+    There, only `partition=natural` gave a client the test examples with its id, and the strategy
+    `ri_sgd` added the test examples for the data that a client had copied from others.
+    """
+    if config["partition"]["_target_"].endswith(".natural"):
+        return _is_ri_sgd(config)
+    return _may_use_scheme(config, (".natural", "NaturalIdPartitioner"))
+
+
+def _may_have_copies(config: dict[str, Any]) -> bool:
+    """Return whether a run's partition may be one of `partitions.redundant`."""
+    is_wrapped = bool(config.get("redundancy")) or _is_ri_sgd(config)
+    return is_wrapped or _may_use_scheme(config, (".redundant",))
+
+
+def _is_ri_sgd(config: dict[str, Any]) -> bool:
+    return str(flatten(config).get("strategy._target_")).endswith(".ri_sgd")
+
+
+def _may_use_scheme(config: dict[str, Any], endings: tuple[str, ...]) -> bool:
+    """Return whether a run's partition names such a scheme, or a function of the user's."""
     return any(
-        str(value).endswith((".natural", "NaturalIdPartitioner"))
+        str(value).endswith(endings)
         or (key.endswith("_target_") and not str(value).startswith(LIBRARY_TARGET_PREFIXES))
         for key, value in flatten(config["partition"]).items()
     )
