@@ -78,8 +78,10 @@ def main() -> None:
     # Otherwise Hydra prints an abridged traceback and exits with 1.
     os.environ["HYDRA_FULL_ERROR"] = "1"
     ranks = ExitStack()
+    started_in = ""
     try:
-        add_import_path(os.getcwd())
+        started_in = os.getcwd()
+        add_import_path(started_in)
         check_argument_syntax(sys.argv[1:])
         given = [
             quote_numeric_names(one)
@@ -112,6 +114,8 @@ def main() -> None:
         exit_codes.append(report_user_error(error))
     except Interrupted as stop:
         folder = SweepReport.folder or stop.folder
+        if folder is not None and os.getcwd() != started_in:
+            folder = folder.absolute()
         if not get_rank():
             print_notice(
                 f"interrupted {stop}; resume with fedlocal {shlex.quote(f'resume={folder}')}"

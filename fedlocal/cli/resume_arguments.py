@@ -137,7 +137,11 @@ def _read_run_arguments_and_chdir(folder: Path) -> list[str]:
 def _read_sweep_arguments_and_chdir(folder: Path) -> list[str]:
     """Return the arguments that started a sweep, and change to its working directory."""
     task, hydra_overrides = _read_saved_overrides_and_chdir(folder / SWEEP)
-    return ["-m", *task, *hydra_overrides, f"hydra.sweep.dir={quote_for_hydra(folder)}"]
+    # Trackers group the jobs by the last two parts of the path, as it was given.
+    saved: Any = OmegaConf.to_container(OmegaConf.load(folder / SWEEP))
+    given = Path(str(saved["hydra"]["sweep"]["dir"]))
+    place = given if len(given.parts) == 1 and given.resolve() == folder.resolve() else folder
+    return ["-m", *task, *hydra_overrides, f"hydra.sweep.dir={quote_for_hydra(place)}"]
 
 
 def _read_saved_overrides_and_chdir(path: Path) -> tuple[list[str], list[str]]:

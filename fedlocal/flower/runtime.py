@@ -163,7 +163,7 @@ def _run_on_own_engine(config: UserConfig, engine: Engine, on_line: Callable[[st
 
 def _announce_start() -> None:
     """Explain the wait before the first round."""
-    print("starting Flower's engine, which takes about half a minute", flush=True)
+    print("starting Flower's engine, which takes half a minute or more", flush=True)
 
 
 @contextmanager

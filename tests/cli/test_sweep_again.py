@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from fedlocal.report.listing import read_run_entry
+from fedlocal.tracking import Tracking
 
 pytestmark = pytest.mark.extended
 
@@ -116,3 +117,19 @@ def test_a_killed_run_is_interrupted_and_one_with_an_error_has_failed(cli, here)
     (here / "bad/summary.json").unlink()
     shutil.rmtree(here / "bad/checkpoint")
     assert read_run_entry(here / "bad").state == "interrupted"
+
+
+@pytest.mark.parametrize("folder", ["sweep", "some/sweep"])
+def test_a_resumed_sweep_keeps_its_trackers_group(cli, here, monkeypatch, folder):
+    groups = []
+
+    def record_group(*arguments):
+        groups.append(arguments[-1])
+        return Tracking(*arguments)
+
+    monkeypatch.setattr("fedlocal.jobs.run.Tracking", record_group)
+    assert cli(*SWEEP[:-1], "rounds=1", f"hydra.sweep.dir={folder}").code == 0
+    for rounds in (2, 3):
+        monkeypatch.chdir(here.parent)
+        assert cli(f"resume={here / folder}", f"rounds={rounds}").code == 0
+    assert groups == [folder] * 3

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.extended
 
 QUICK = "runtime=flower", "dataset=synthetic", "K=4", "H=2", "rounds=1"
 MINE = "strategy=mine.Mine", "model=logistic"
-START = "starting Flower's engine, which takes about half a minute\n"
+START = "starting Flower's engine, which takes half a minute or more\n"
 NEW_ENGINE = "WARNING: the job gets a new engine: "
 
 
