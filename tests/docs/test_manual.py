@@ -64,11 +64,13 @@ def test_the_readmes_sweep(cli, here):
 
 def test_the_readme_has_the_losses_of_three_ideas():
     table = re.findall(
-        r"^\| (.+) \| (0\.\d+) \| (0\.\d+) \|$", (ROOT / "README.md").read_text(), re.M
+        r"^\| (.+) \| ([\d.]+) \| (0\.\d+) \| (0\.\d+) \|$", (ROOT / "README.md").read_text(), re.M
     )
     finding = (DOCS / "evidence/findings/three_ideas.md").read_text()
     assert len(table) == 4
-    for name, *losses in table:
+    sent = re.search(r"VRL-SGD's MB\. \| ([\d.]+) and ([\d.]+)", finding).groups()
+    for name, megabytes, *losses in table:
+        assert float(megabytes) == round(float(sent["Two-bit" not in name]), 1)
         for redundancy, loss in zip(("0", "0.25"), losses, strict=True):
             row = re.search(rf"^\| +{redundancy} \| +8 \| {name} .*", finding, re.M)[0]
             mean = re.findall(r"([\d.]+) ±", row)[2]

@@ -40,7 +40,7 @@ from fedlocal.report.tabular.ranked_tables import UNRANKED_COLUMNS
 
 # The marker names the experiment, unless the page has the same name.
 PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
-PAGES = [name for name, experiment in EXPERIMENTS.items() if not experiment.page]
+PAGES = [*dict.fromkeys(experiment.page or name for name, experiment in EXPERIMENTS.items())]
 EDGE = "§ The best value is at the edge of the grid, so a value outside it may be better.\n"
 
 

@@ -92,7 +92,7 @@ class Experiment(NamedTuple):
         sweeps: Further settings of each sweep, where one command cannot have all.
         unmeasured: Columns of the table that have no best row, such as those from theory.
         compared: Settings whose values compete in the table, as with `fedlocal-report --compare`.
-        page: Name of the page that it shares with another experiment; empty for its own page.
+        page: Name of its page, which other experiments may share; empty for a page of its own name.
         measures: Further metrics, each with the function that computes it.
         caption: Line above the table, with a field for the number of seeds.
         draw: Function that draws the figure from the results, in place of the usual curves.

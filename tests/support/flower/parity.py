@@ -29,6 +29,7 @@ STRATEGIES = (
     "strategy=double_compression",
     # The server tracks the mean drift.
     "strategy=vrl_sgd uplink=topk downlink=topk redundancy=0.25",
+    "strategy=vrl_sgd uplink=two_bit downlink=two_bit clip_norm=0.3",
     # Nobody waits.
     "strategy=async_local_sgd",
     # Messages between neighbours, some of them a byte; and a round of two exchanges.

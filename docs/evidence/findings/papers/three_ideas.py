@@ -13,7 +13,7 @@ from fedlocal.report.figures.panels import Curve, Plot, draw_panels
 from fedlocal.report.printing import get_metric_label
 from fedlocal.report.tabular.paper_table import build_table_from_means
 
-COMBINED = "Compressed VRL-SGD"
+COMBINED = "Two-bit VRL-SGD"
 HARDEST = select(K=8, H=20, partition__alpha=0.1)
 ROW_KEYS = ["redundancy", "K", "name"]
 
@@ -34,7 +34,7 @@ def list_findings(setting: dict[str, str]) -> tuple[Finding, ...]:
         for copies, redundancy in (("Without", 0), ("With", 0.25))
         for name, label in (
             ("FedAvg", "FedAvg"),
-            ("Double compression", "double compression"),
+            ("Two-bit FedAvg", "two-bit FedAvg"),
             ("VRL-SGD", "VRL-SGD"),
         )
     )
@@ -44,7 +44,7 @@ def list_findings(setting: dict[str, str]) -> tuple[Finding, ...]:
     return (
         *losses,
         Finding("Copies lower the combination's loss.", "train_loss", copied, combined),
-        Finding("It sends at most a fifth of VRL-SGD's MB.", "megabytes", combined, dense, 0.2),
+        Finding("It sends at most a tenth of VRL-SGD's MB.", "megabytes", combined, dense, 0.1),
     )
 
 
@@ -77,7 +77,7 @@ def draw_hardest(results: pd.DataFrame, path: Path) -> None:
 
 
 EXPERIMENTS = {
-    "three_ideas": Experiment(
+    "three_ideas_two_bit": Experiment(
         x="bytes",
         y="train_loss",
         columns=("train_loss", "test_accuracy"),
@@ -85,8 +85,9 @@ EXPERIMENTS = {
         measures=(("megabytes", measure_megabytes),),
         draw=draw_hardest,
         tabulate=tabulate_grid,
+        page="three_ideas",
     ),
-    "three_ideas_mnist": Experiment(
+    "three_ideas_two_bit_mnist": Experiment(
         x="bytes",
         y="test_accuracy",
         columns=("train_loss", "test_accuracy", "megabytes", "sim_seconds"),
@@ -95,6 +96,7 @@ EXPERIMENTS = {
         kept=("validation_accuracy",),
         tuned="lr",
         arguments="dataset.root=DIR",
+        sweeps=("", "experiment/method=combined redundancy=0"),
         page="three_ideas",
         measures=(("megabytes", measure_megabytes),),
     ),
