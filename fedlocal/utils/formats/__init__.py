@@ -67,6 +67,8 @@ LEGACY_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
     (0, 7): {"fedlocal.data.huggingface": {"reading": 5}},
     # A validation folder next to the test folder was not read.
     (0, 9): {"fedlocal.data.imagefolder": {"reading": 3}},
+    # The key changes no result. A sweep's copy of conf/ needs it, so that a resume can set it.
+    (0, 10): {"fedlocal.flower.runtime.FlowerEngine": {"reuse": True}},
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.
 # `deterministic` only chooses among kernels that cuDNN was free to take before.

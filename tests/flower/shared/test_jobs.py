@@ -226,6 +226,12 @@ def test_resumes_and_reports_ignore_reuse(sweep, cli, engines):
     sweep("model=logistic", "seed=0,1")
     hashes = read_hashes(Path("sweep"))
     Path("sweep/1/summary.json").unlink()
+    # The copy of conf/ in a sweep of 0.9 lacks the key.
+    stored = json.loads(Path("sweep/stored_conf.json").read_text())
+    option = stored["files"]["runtime/flower.yaml"]
+    assert "reuse: true\n" in option
+    stored["files"]["runtime/flower.yaml"] = option.replace("reuse: true\n", "")
+    Path("sweep/stored_conf.json").write_text(json.dumps(stored | {"fedlocal": "0.9.0"}))
     engines.clear()
     outcome = cli("resume=sweep", "runtime.reuse=false")
     assert outcome.code == 0, outcome.err
