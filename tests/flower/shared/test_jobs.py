@@ -1,4 +1,4 @@
-"""Which jobs of a sweep share an engine, and that nothing passes from one job to the next."""
+"""Jobs of a sweep share an engine, and nothing passes from one job to the next."""
 
 import csv
 import json
@@ -121,7 +121,6 @@ def test_a_job_brings_its_folder_and_share_of_memory_and_frees_its_modules(
     assert [one["share"] for one in facts] == ["0.5", "0.25", None]
     assert [one["directory"] for one in facts] == [str(here / f"sweep/{job}") for job in range(3)]
     # The forked engine also has the table of the command.
-    assert [one["threads"] for one in facts] == [facts[0]["threads"]] * 3
     assert [one["tables"] for one in facts] == [facts[0]["tables"]] * 3
 
 

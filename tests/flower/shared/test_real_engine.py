@@ -67,6 +67,14 @@ def test_more_nodes_than_actors_import_the_users_files_anew(start, here):
 
 
 @pytest.mark.slow
+def test_a_job_starts_with_the_threads_of_a_new_process(start, here):
+    write_stateful_code(here)
+    jobs = *QUICK, "runtime=flower", "strategy=mine.Mine", "+strategy.act=threads", "rounds=1"
+    assert finish(start(*jobs, "seed=0,1")).count(START) == 1
+    assert read_facts(here) == [{"threads": 1}] * 2
+
+
+@pytest.mark.slow
 def test_a_file_that_an_actor_cannot_import_again_gets_a_new_engine(start, here):
     write_stateful_code(here)
     (here / "late.py").write_text(SINGLE_USE)

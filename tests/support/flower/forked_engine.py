@@ -23,8 +23,10 @@ from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.shared import client_app as shared_client
 from fedlocal.flower.shared import engine as shared
 from fedlocal.flower.shared.job_folder import JOB_FOLDER_KEY, JobFolder
+from fedlocal.runtime.thread_count import set_default_thread_count
 
 MARKER = "end-of-the-forked-engine"
+TIMEOUT_SECONDS = 300
 
 
 @pytest.fixture
@@ -39,6 +41,8 @@ def forked_engines(here, monkeypatch):
             pid = os.fork()
         if pid == 0:
             try:
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(TIMEOUT_SECONDS)
                 sys.stdout = sys.stderr = open(writer, "w", buffering=1)
                 _forget_command(here)
                 _serve(app, engine)
@@ -59,6 +63,8 @@ def forked_engines(here, monkeypatch):
 
 def _forget_command(here: Path) -> None:
     """Drop what a real engine would not inherit from the command."""
+    # OpenMP hangs in a fork that uses several threads.
+    set_default_thread_count(1)
     warnings.resetwarnings()
     HydraConfig.instance().cfg = None
     GlobalHydra.instance().clear()

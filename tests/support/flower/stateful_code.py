@@ -64,8 +64,9 @@ class Mine(fedlocal.Method):
                 directory=os.getcwd(),
                 share=os.environ.get("FEDLOCAL_MEMORY_SHARE"),
                 tables=sum(table() is not None for table in json.tables),
-                threads=THREADS,
             )
+        if self.act == "threads":
+            report(threads=THREADS)
             torch.set_num_threads(THREADS + 1)
         super().aggregate(server, replies)
 
