@@ -7,6 +7,7 @@ use_directory_urls: false   # pages can be read from a disk, too
 exclude_docs: |
   contributing/site/*.py
   evidence/findings/*.py
+  evidence/findings/drift_study
   evidence/findings/papers
   evidence/findings/topics
   evidence/findings/results
