@@ -9,7 +9,7 @@ seconds_per_step: 0.01
 # proportionally longer.
 seconds_per_example: null
 latency_seconds: 0.05       # latency in each direction between a client and its region's server
-bandwidth_bytes: 1.25e+6    # bytes per second of a client's link (10 Mbit/s)
+bandwidth_bytes: 1.25e+6    # bytes per second of a client's link, or with a unit, as in 10Mbit
 # Each client's step time is multiplied by exp(spread * z), with a standard normal z drawn once per
 # run.
 spread: 0.0

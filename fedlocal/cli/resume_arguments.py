@@ -1,6 +1,7 @@
 """`fedlocal resume=DIR`: repeat the command line of a run or a sweep in its folder."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ from omegaconf import OmegaConf
 from fedlocal.config.aliases import SpellingTranslator
 from fedlocal.config.arguments import build_searchpath_override, quote_for_hydra
 from fedlocal.config.baselines import override_key
+from fedlocal.config.clock_units import convert_clock_units
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX
 from fedlocal.config.users_names import find_user_keys_named_like_groups, namespace_user_keys
@@ -108,9 +110,7 @@ def _check_added_argument(argument: str, folder: Path) -> None:
     config = load_origin(folder).config if (folder / ORIGIN).is_file() else {}
     default = SCHEDULE_BY_ROUNDS.get(key) if config.get("rate") else None
     stored_value = OmegaConf.select(OmegaConf.create(config), key, default=default)
-    if stored_value is not None and stored_value == OmegaConf.select(
-        OmegaConf.from_dotlist([argument]), key
-    ):
+    if stored_value is not None and stored_value == _parse_added_value(argument, config):
         # Settings that follow from the length, such as switch_round, keep their value this way.
         return
     detail = "" if stored_value is None else f" (it has {key}={stored_value})"
@@ -118,6 +118,15 @@ def _check_added_argument(argument: str, folder: Path) -> None:
         f"{argument} would change the resumed run{detail}; besides resume= only"
         f" {', '.join(CHANGEABLE_KEYS)} and the device of another GPU may be given"
     )
+
+
+def _parse_added_value(argument: str, config: dict[str, Any]) -> Any:
+    """Return the value that an override gives to a key of a run with this configuration."""
+    target = OmegaConf.select(OmegaConf.create(config), "clock._target_")
+    given = OmegaConf.from_dotlist([f"clock._target_={target}", argument])
+    with suppress(ValueError):
+        convert_clock_units(given)
+    return OmegaConf.select(given, override_key(argument))
 
 
 def _read_run_arguments_and_chdir(folder: Path) -> list[str]:

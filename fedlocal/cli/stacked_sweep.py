@@ -13,6 +13,7 @@ from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 from fedlocal.runtime.stacked.batcher import SweepBatcher
 from fedlocal.runtime.stacked.scheduling import T, run_in_lockstep
+from fedlocal.tracking.wandb_sharing import activate_current_run
 from fedlocal.utils.interrupt import Interrupted
 
 # A batch computes the local steps of all its runs with the objective of the first one. Every
@@ -74,7 +75,8 @@ def train_jobs_in_lockstep(jobs: Sequence[Callable[[], T]]) -> list[T]:
         except Interrupted as stop:
             return stop
 
-    results = run_in_lockstep([partial(catch_interrupt, job) for job in jobs], SweepBatcher().train)
+    runs = [partial(catch_interrupt, job) for job in jobs]
+    results = run_in_lockstep(runs, SweepBatcher().train, before_turn=activate_current_run)
     for result in results:
         if isinstance(result, Interrupted):
             raise result

@@ -304,9 +304,10 @@ def _serialize_settings(cfg: DictConfig) -> str:
     keys = [key for key in map(str, cfg) if key not in ignored]
     try:
         values: Any = {key: OmegaConf.select(cfg, key) for key in keys}
-        return json.dumps(
-            values, sort_keys=True, default=partial(OmegaConf.to_container, resolve=True)
-        )
+        serialize = partial(json.dumps, default=partial(OmegaConf.to_container, resolve=True))
+        # 20Mbit is a float, and equals 2500000.
+        values["clock"] = json.loads(serialize(values.get("clock")), parse_int=float)
+        return serialize(values, sort_keys=True)
     except Exception:
         # A reference may need the job's own folder, or what its data say.
         values = OmegaConf.to_container(cfg, resolve=False)

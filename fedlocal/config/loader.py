@@ -7,6 +7,7 @@ the run's published results.
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from fedlocal._compat.recipes_v4 import LEGACY_KEY, LEGACY_RECIPES_OVERRIDE
 from fedlocal._compat.recipes_v5 import CHANGED_IN
 from fedlocal.config.aliases import SpellingTranslator, respell_config_keys_in_place
 from fedlocal.config.arguments import MULTI_OPTION_GROUPS, SHARED_RATE_KEYS
+from fedlocal.config.clock_units import convert_clock_units
 from fedlocal.config.dotted_strategy import force_add_custom_strategy_keys
 from fedlocal.config.early_warnings import attach_config_warnings
 from fedlocal.config.experiment_keys import drop_inapplicable_experiment_keys
@@ -164,6 +166,9 @@ class Loader(ConfigLoaderImpl):
         predates_key = stored is not None and stored.began < REDUNDANCY_ADDED_IN
         mark_redundancy_variable(cfg, applied, read_applied, predates_key)
         warn_of_default_base(cfg, partial(self._list_chosen_groups, config_name, applied))
+        # The job reports an unknown unit, and the other jobs of its sweep run.
+        with suppress(ValueError):
+            convert_clock_units(cfg)
         return cfg
 
     def _list_chosen_groups(self, config_name: str | None, overrides: list[str]) -> list[str]:

@@ -14,6 +14,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.arguments import SHARED_DATASET_KEYS, SHARED_MODEL_KEYS, SHARED_RATE_KEYS
+from fedlocal.config.clock_units import convert_clock_units
 from fedlocal.config.data_function import has_custom_dataset_loader
 from fedlocal.config.errors import suggest_key
 from fedlocal.config.target_lookup import locate_target
@@ -71,6 +72,7 @@ def check_config_keys_and_types(cfg: DictConfig) -> None:
                 f" {key}={example}"
             )
     check_seed(cfg.seed)
+    convert_clock_units(cfg)
     for key, kind in TYPES.items():
         _check_type(key, cfg[key], kind)
     for key in sorted(OmegaConf.missing_keys(cfg)):

@@ -11,6 +11,7 @@ from fedlocal._compat.added_keys import is_key_added_after_release
 from fedlocal._compat.recipes_v5 import CHANGED_IN, CHANGED_SETTINGS
 from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
+from fedlocal.config.clock_units import restore_clock_numbers
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.named_clients import (
     NATURAL_TARGET,
@@ -76,6 +77,8 @@ def restore_original_defaults(cfg: DictConfig, overrides: Sequence[str], folder:
         ConfigError: The folder's origin.json, which has the stored settings, cannot be read.
     """
     stored = _load_provenance_or_raise(folder) if (folder / ORIGIN).is_file() else None
+    if stored is not None:
+        restore_clock_numbers(cfg, flatten(stored.config))
     is_in_sweep = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
     first_version = record_sweep_start_version(folder.parent) if is_in_sweep else None
     if stored is None or not has_equivalent_overrides(stored, cfg, overrides):

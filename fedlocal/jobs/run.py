@@ -10,13 +10,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.compose import build_config_for_trackers
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.config.run_banner import print_run_banner, print_sweep_banner
 from fedlocal.config.unused_settings import fill_step_counts
 from fedlocal.data.lazy.prefetch import prefetch_worker_scope
-from fedlocal.jobs.job_names import format_job_log_label
+from fedlocal.jobs.job_names import describe_job_for_trackers, format_job_log_label
 from fedlocal.jobs.provenance import Origin, create_origin, save_origin
 from fedlocal.jobs.resume import start_or_resume_job
 from fedlocal.jobs.run_files import write_data_description, write_run_results
@@ -176,9 +175,9 @@ def _run_locked_job(
     scoring = update_scoring_record(
         folder, get_scoring_settings(job.simulation), len(run.progress.history)
     )
-    tracking = Tracking(
-        job.trackers, folder, build_config_for_trackers(metadata), metadata["name"], sweep_name
-    )
+    is_resumed = bool(run.progress.history)
+    config, name = describe_job_for_trackers(folder, metadata, sweep_name, is_resumed)
+    tracking = Tracking(job.trackers, folder, config, name, sweep_name)
 
     def save_result(result: Result) -> None:
         attach_scoring_record(result, scoring)

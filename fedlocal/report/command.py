@@ -84,7 +84,12 @@ def main(arguments: list[str] | None = None) -> None:
     from fedlocal.report.report import ReportOptions, build_report
     from fedlocal.report.selection.groups import filter_runs
     from fedlocal.report.selection.unfinished import read_all_runs
-    from fedlocal.report.show import show_published_comparisons, show_report, show_table
+    from fedlocal.report.show import (
+        show_published_comparisons,
+        show_report,
+        show_table,
+        show_winner_command,
+    )
     from fedlocal.report.tabular.for_paper import build_paper_tables
     from fedlocal.report.write import (
         list_outdated_comparison_notes,
@@ -165,6 +170,7 @@ def main(arguments: list[str] | None = None) -> None:
         print(escape_control_characters(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {out_dir}"))
     else:
         show_report(report, out_dir)
+        show_winner_command(report)
 
 
 def _respell_config_names(options: argparse.Namespace, runs: list[FinishedRun]) -> None:
@@ -241,8 +247,8 @@ def _build_parser() -> argparse.ArgumentParser:
         "--target",
         type=float,
         metavar="ACCURACY",
-        help="target test accuracy for time-to-accuracy, for example 0.9 (default: the"
-        " best accuracy that half of the configurations reach)",
+        help="rank the configurations by their time to this test accuracy, for example 0.9"
+        " (default: the runs' goal.target)",
     )
     parser.add_argument(
         "--compare", type=_parse_comma_list, default=[], metavar="KEY",

@@ -231,11 +231,11 @@ def get_metric_label(metric: str) -> str:
     return METRIC_LABELS.get(metric, words + unit)
 
 
-def format_mean_column(values: Sequence[tuple[float, float]]) -> list[str]:
+def format_mean_column(values: Sequence[tuple[float, float]], min_digits: int = 0) -> list[str]:
     """Format (mean, deviation) pairs with a common number of decimals; "-" for a nan mean.
 
     A deviation of nan means a single run. The smallest deviation gets one significant digit, and
-    the smallest mean at most four.
+    the smallest mean at most four, and at least `min_digits`.
 
     >>> format_mean_column([(0.9044, 0.0073), (0.8963, 0.0112), (0.5, 0.0), (0.5, float("nan"))])
     ['0.904 ± 0.007', '0.896 ± 0.011', '0.500 ± 0.000', '0.500']
@@ -248,6 +248,8 @@ def format_mean_column(values: Sequence[tuple[float, float]]) -> list[str]:
     finite = [(mean, deviation) for mean, deviation in clean if isfinite(mean)]
     sizes = [abs(mean) for mean, _ in finite if mean] or [1.0]
     decimals = _choose_decimal_places(finite, min(sizes))
+    if min_digits:
+        decimals = max(decimals, min_digits - 1 - floor(log10(min(sizes))))
     is_fixed_point = decimals <= MAX_DECIMALS and (
         max(sizes) < MAX_RATIO * min(sizes) or not decimals
     )

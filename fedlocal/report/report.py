@@ -86,6 +86,11 @@ from fedlocal.report.tabular.tables import tabulate_groups, tabulate_runs
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.utils.run_layout import LEDGER
 
+AUTOMATIC_TARGET = (
+    "the best accuracy that at least half of the configurations reach with all their seeds, rounded"
+    " down to a whole percent"
+)
+
 
 class ReportOptions(NamedTuple):
     """The options of `fedlocal-report` that determine a report's contents.
@@ -144,6 +149,11 @@ class Report:
     figure_options: FigureOptions = DEFAULT_FIGURE_OPTIONS
     tuning: TuningResult | None = None
 
+    @property
+    def has_stated_target(self) -> bool:
+        """Whether the user has set the target, so that the configurations are ranked by it."""
+        return self.target is not None and self.target_reason != AUTOMATIC_TARGET
+
     @cached_property
     def displayed_groups(self) -> list[Group]:
         """The groups to display, repeated for each value of a key that does not affect them."""
@@ -162,6 +172,15 @@ class Report:
     @cached_property
     def comparability_notes(self) -> list[str]:
         """Notes under every table, on ineffective keys and on unequal code, data or protocols."""
+        return self._list_comparability_notes(with_length=True)
+
+    @cached_property
+    def ranking_notes(self) -> list[str]:
+        """Notes under the ranking, in which the lengths of the runs are a result."""
+        notes = self._list_comparability_notes(with_length=False)
+        return notes + list_tuning_privacy_cost_notes(self.runs)
+
+    def _list_comparability_notes(self, with_length: bool) -> list[str]:
         rows = [group.settings for group in self.displayed_groups]
         names = self.figure_options.names
         comparison_keys = split_comparison_keys(
@@ -176,7 +195,7 @@ class Report:
             *list_budget_notes(self.runs),
             *list_provenance_mismatch_notes(select_finished_groups(self.groups)),
             *list_unequal_condition_notes(self.displayed_groups, comparison_keys, names),
-            *list_unequal_training_notes(finished, comparison_keys, names),
+            *list_unequal_training_notes(finished, comparison_keys, names, with_length),
             *list_dense_broadcast_notes(self.runs, names),
             *list_site_update_share_notes(self.runs),
         ]
@@ -392,12 +411,10 @@ def _choose_metric_target(groups: list[Group], requested: float | None) -> tuple
     if requested is None:
         # A run that ended at its goal might have reached more.
         goal = find_common_metric_target(groups)
-        if isinstance(goal, MetricTarget) or (goal and automatic is not None):
+        has_diverged = any(run.diverged for group in groups for run in group.runs)
+        if isinstance(goal, MetricTarget) or (goal and (automatic is not None or has_diverged)):
             return goal, "goal.target of the runs"
-        return automatic, (
-            "the best accuracy that at least half of the configurations reach with all their"
-            " seeds, rounded down to a whole percent"
-        )
+        return automatic, AUTOMATIC_TARGET
     if automatic is None:
         raise ValueError("--target needs a test accuracy, and no run has one in all of its seeds")
     return validate_target_accuracy(requested), "given with --target"

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from itertools import accumulate
+from itertools import accumulate, chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,11 +19,12 @@ from fedlocal.report.analysis.series import is_evaluation_metric
 from fedlocal.report.overrides import (
     build_labels_from_settings,
     describe_prevailing_settings,
+    get_run_setting_text,
     list_varied_keys,
     shorten_keys,
 )
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames
-from fedlocal.report.tabular.ranking import split_mark
+from fedlocal.report.tabular.ranking import drop_unused_notes, split_mark
 from fedlocal.utils.escaping import escape_control_characters, escape_rich
 from fedlocal.utils.plurals import format_count
 
@@ -68,13 +69,16 @@ FALLBACK_COLUMNS = {
 RUN_COLUMNS = ("run", "round", "local_steps")
 # Settings of up to this many characters are never wrapped.
 MAX_UNWRAPPED_CHARS = 20
+# With more conditions, a ranking is printed as one line for each.
+MAX_RANKED_CONDITIONS = 4
 
 
 def show_report(report: "Report", folder: Path) -> None:
     """Print a report: the shared settings, a table of results, and notes.
 
     Runs that differ only in seed and fold are averaged into one row. `folder` is printed as the
-    location of the report's files.
+    location of the report's files. With a stated target, a ranking replaces the final values,
+    unless the runs continue past their goal.
     """
     from fedlocal.report.tabular.tables import apply_display_names
 
@@ -87,24 +91,53 @@ def show_report(report: "Report", folder: Path) -> None:
     ]
     shared = _describe_shared_settings({key: table[0][key] for key in shared_keys}, len(table))
     shows_means = len(report.groups) < len(table) and any(group.size > 1 for group in report.groups)
+    continues = any(get_run_setting_text(run, "goal.stop") == "false" for run in report.runs)
+    shows_final_values = continues or not report.has_stated_target
+    shows_runs = shows_final_values and not shows_means
     majority_note = (
-        "" if shows_means else describe_prevailing_settings(_drop_non_setting_columns(texts))
+        describe_prevailing_settings(_drop_non_setting_columns(texts)) if shows_runs else ""
     )
     if head := "; ".join(filter(None, (shared, majority_note))):
         print(escape_control_characters(head))
-    if shows_means:
-        from fedlocal.report.tabular.for_paper import build_paper_tables
-
-        show_table(build_paper_tables(report).results)
-    else:
+    if shows_runs:
         for row, run in zip(table, report.runs, strict=True):
             row["run"] += choose_growth_mark([run])
         print_metrics_table(table, list_varied_keys(texts), names)
+    elif shows_final_values:
+        from fedlocal.report.tabular.for_paper import build_paper_tables
+
+        show_table(build_paper_tables(report).results)
     show_published_comparisons(report.published_comparisons, names)
+    if report.has_stated_target:
+        _show_ranking(report, folder, [] if shows_final_values else report.ranking_notes)
     print(escape_control_characters(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
-    if not shows_means:
+    if shows_runs:
         for remark in report.run_table_notes:
             print(escape_control_characters(remark))
+
+
+def _show_ranking(report: "Report", folder: Path, notes: list[str]) -> None:
+    """Print the configurations by their time to the target, with the notes and the conclusions."""
+    from fedlocal.report.answer.table import build_answer
+
+    answer = build_answer(report)
+    if len(answer.outcomes) > MAX_RANKED_CONDITIONS:
+        title = f"{answer.title}, is in {folder / 'target.md'}. The winners:"
+        lines = [*drop_unused_notes(notes, answer.table.texts[:0]), title, *answer.conclusions]
+    else:
+        print(escape_control_characters(f"{answer.title}:"))
+        show_table(answer.table.add_notes(notes))
+        lines = [*chain.from_iterable(answer.outcomes), answer.clock]
+    for line in lines:
+        print(escape_control_characters(line))
+
+
+def show_winner_command(report: "Report") -> None:
+    """Print the command of the fastest configuration, if the report has a single one."""
+    from fedlocal.report.answer.winner_command import format_winner_command
+
+    if report.has_stated_target and (command := format_winner_command(report)):
+        print(f"To run the fastest:\n{escape_control_characters(command)}")
 
 
 def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:

@@ -46,7 +46,7 @@ class SweepReport(Callback):
         # Every command imports this file, and few end a sweep.
         from fedlocal.report.report import ReportOptions, build_report
         from fedlocal.report.runs import read_runs
-        from fedlocal.report.show import show_report
+        from fedlocal.report.show import show_report, show_winner_command
         from fedlocal.report.write import (
             list_outdated_comparison_notes,
             use_owner_only_files_if_private,
@@ -63,6 +63,7 @@ class SweepReport(Callback):
             show_report(report, folder)
             show_failed_jobs(folder / FAILED)
             SweepReport.needs_failure_list = False
+            show_winner_command(report)
             with use_owner_only_files_if_private(report, folder):
                 write_report(report, folder)
 

@@ -1,5 +1,6 @@
 """Parse times and bandwidths with units, such as 50ms and 100Mbit."""
 
+from decimal import Decimal
 from re import fullmatch
 
 SECONDS_PER_UNIT = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
@@ -77,4 +78,5 @@ def _parse_quantity(
         raise ValueError(
             f"{text!r} is not {kind}: write a number and one of {', '.join(units)}, as in {example}"
         )
-    return float(match[1] + (match[2] or "")) * units[match[3]]
+    # A product of floats would make 9ms differ from 0.009.
+    return float(Decimal(str(float(match[1] + (match[2] or "")))) * Decimal(str(units[match[3]])))

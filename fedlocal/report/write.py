@@ -5,6 +5,8 @@ from pathlib import Path
 
 from fedlocal.report.analysis.by_client import list_prediction_metrics, split_groups_by_test_client
 from fedlocal.report.analysis.final_metrics import get_metric_direction
+from fedlocal.report.answer.figure import TARGET_FIGURE, render_target_figure
+from fedlocal.report.answer.table import build_answer
 from fedlocal.report.figures.client_curves import draw_client_metric_cdf, has_client_scores
 from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.figures.heat_maps import build_heat_maps, draw_heat_maps
@@ -40,6 +42,7 @@ OPTIONAL_FILES = {
     WARNING_LIST,
     "clients.png",
     "heat.png",
+    TARGET_FIGURE,
     *(f"{name}.png" for name in CLASSIFIER_CURVES),
     *(f"{name}.{kind}" for name in ("target", "published", "by_client") for kind in TABLE_FORMATS),
 }
@@ -68,7 +71,8 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
     curves.png. Where the runs have the data, it also has the tables `target` (cost of reaching the
     target accuracy) and `published`, clients.png (per-client results), heat.png (two swept keys)
     and warnings.md. Stored predictions add the table `by_client`, roc.png and calibration.png.
-    Optional files of an earlier report are deleted first. With `html`, report.html is written too.
+    A stated target makes target.md a ranking, and adds target.png. Optional files of an earlier
+    report are deleted first. With `html`, report.html is written too.
     """
     output_folder.mkdir(parents=True, exist_ok=True)
     for name in OPTIONAL_FILES:
@@ -96,6 +100,8 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
                 report.comparability_notes,
                 add_units_to_headings(is_bold, names),
             )
+    if report.has_stated_target:
+        _write_ranking(report, output_folder)
     if report.warnings:
         items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)
         (output_folder / WARNING_LIST).write_text(items, encoding="utf-8")
@@ -127,6 +133,16 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
         write_html_report(report, output_folder / "report.html")
     # The folder of a run has checksums, also of the curves that the run drew.
     update_checksums(output_folder, FILES)
+
+
+def _write_ranking(report: Report, output_folder: Path) -> None:
+    """Write target.md as a ranking, and target.png."""
+    answer = build_answer(report)
+    table = answer.table.add_notes([*answer.conclusions, *report.ranking_notes])
+    text = f"{escape_markdown(answer.title)}:\n\n{table.to_markdown()}"
+    (output_folder / "target.md").write_text(text, encoding="utf-8")
+    if figure := render_target_figure(report):
+        save_png(figure, output_folder / TARGET_FIGURE)
 
 
 def list_outdated_comparison_notes(report: Report, output_folder: Path) -> list[str]:

@@ -44,7 +44,7 @@ class MlflowTracker:
         experiment: Name of the experiment, which is created if it does not exist.
         uri: Address of a tracking server or store. None uses `MLFLOW_TRACKING_URI` or, if that
             variable is not set, `mlflow.db` in the working directory.
-        name: Name of the run. None uses the job's overrides, except the `tracking` overrides.
+        name: Name of the run. None uses the job's overrides: in a sweep, those that vary.
         artifacts: Whether to send the summary, the partition and the final model.
     """
 

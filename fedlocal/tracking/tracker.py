@@ -1,12 +1,18 @@
 """The tracker interface, and the ids by which a resumed run continues its log at a service."""
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.run_layout import TRACKING_IDS
+
+# Keys that the configuration of a sweep's job gains: its label without the seed, by which runs can
+# be grouped, and the name that lists all of its overrides.
+CONFIG_LABEL = "config_label"
+FULL_NAME = "full_name"
 
 
 class Tracker(Protocol):
@@ -71,6 +77,22 @@ def save_tracker_run_id(folder: Path, service: str, run_id: str) -> None:
 def load_tracker_run_id(folder: Path, service: str) -> str | None:
     """Read from a run's folder the id that a tracking service uses for the run; None if unsaved."""
     return _load_run_ids(folder).get(service)
+
+
+def save_tracker_labels(folder: Path, name: str, config: dict[str, Any]) -> None:
+    """Record the labels of a sweep's job beside its ids; a run without ids needs none."""
+    if FULL_NAME in config and CONFIG_LABEL in config and (run_ids := _load_run_ids(folder)):
+        labels = {"name": name, CONFIG_LABEL: config[CONFIG_LABEL]}
+        write_atomically(folder / TRACKING_IDS, json.dumps(run_ids | labels, indent=2) + "\n")
+
+
+def load_tracker_labels(folder: Path) -> list[str]:
+    """Return the name and the `CONFIG_LABEL` that a run began with; [] if it stored none."""
+    # The trackers report a damaged file.
+    with suppress(ValueError, KeyError, TypeError):
+        stored = _load_run_ids(folder)
+        return [stored["name"], stored[CONFIG_LABEL]]
+    return []
 
 
 def delete_tracker_run_ids(folder: Path) -> None:

@@ -6,7 +6,7 @@ from typing import Any, TypeGuard
 
 from fedlocal.runs.callbacks import Callback, Snapshot
 from fedlocal.runs.callbacks.base import ResourceOwningCallback
-from fedlocal.tracking.tracker import Service, Tracker, delete_tracker_run_ids
+from fedlocal.tracking.tracker import Service, Tracker, delete_tracker_run_ids, save_tracker_labels
 from fedlocal.tracking.wandb import (
     WandbTracker,
     allow_finish,
@@ -36,6 +36,8 @@ class TrackerGroup(Tracker):
         if not resumed:
             delete_tracker_run_ids(folder)
         self._call_each_service(lambda one: one.start(folder, config, name, group, resumed))
+        if not resumed:
+            save_tracker_labels(folder, name, config)
 
     def log(self, row: dict[str, Any]) -> None:
         self._call_each_service(lambda one: one.log(row))

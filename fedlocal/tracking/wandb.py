@@ -33,7 +33,7 @@ class WandbTracker:
             If `WANDB_MODE` is set, it replaces "online".
         entity: User or team. None uses the default entity of the API key.
         name: Name of the run. None uses the key `name`, or else `WANDB_NAME`, or else the job's
-            overrides, except the `tracking` overrides.
+            overrides: in a sweep, those that vary.
         tags: Tags of the run; without any, those of `WANDB_TAGS`. A tag that W&B does not accept
             is skipped with a warning.
         artifacts: Whether to send the partition and the final model.

@@ -1,6 +1,7 @@
 """The checkpoints that `simulate` saves, and the changes that `strict=False` accepts."""
 
-from dataclasses import replace
+from copy import deepcopy
+from dataclasses import asdict, replace
 
 import pytest
 import torch
@@ -52,6 +53,7 @@ def crash_in(number):
     [
         (Checkpointing(best="test_loss"), 7),
         (replace(LENIENT, keep=True), 7),
+        (deepcopy(LENIENT), 7),
         (Checkpointing(every=4, best="test_loss"), 5),
         (Checkpointing(every=0), 1),
     ],
@@ -62,6 +64,11 @@ def test_the_usual_interval_applies_unless_one_is_given(train, schedule, first):
     rows = []
     train(12, checkpoint=schedule, on_round=rows.append)
     assert rows[0]["round"] == first
+
+
+def test_the_fields_of_the_default_schedule_are_plain_values():
+    stored = asdict(Checkpointing())
+    assert type(stored["every"]) is int and stored["every"] == Checkpointing().every == 0
 
 
 def test_a_private_call_without_an_interval_may_have_saved_nothing(train, clone):  # noqa: F811

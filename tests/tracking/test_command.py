@@ -409,6 +409,78 @@ def test_the_users_calls_reach_their_job_and_keep_its_curves(cli, here, home, ca
         assert [one.exit.exit_code for one in written if one.HasField("exit")] == [0]
 
 
+OWN_RUN = """
+import fedlocal
+import wandb
+
+class Evaluation(fedlocal.Callback):
+    def __init__(self, seed, folder):
+        self.seed, self.folder = seed, folder
+
+    def on_evaluate(self, run):
+        wandb.summary[f"evaluated{run.round}"] = self.seed
+
+    def on_round(self, run):
+        if run.round == 1:
+            wandb.finish()
+            wandb.init(mode="offline", dir=f"{self.folder}/first")
+        wandb.log({"copy": 10 * self.seed + run.round})
+        if run.round == 2:
+            assert wandb.init(mode="offline") is wandb.run
+            wandb.finish()
+
+    def on_end(self, run):
+        with wandb.init(project="evaluation", mode="offline", dir=f"{self.folder}/last"):
+            wandb.log({"copy": self.seed})
+"""
+
+
+@pytest.mark.parametrize(
+    "launcher", [["hydra/launcher=stacked"], pytest.param([], marks=pytest.mark.slow)]
+)
+def test_after_a_finish_a_callback_gets_a_run_of_its_own(cli, here, home, launcher):
+    (here / "evaluating.py").write_text(OWN_RUN)
+    sweep = "-m dataset=quadratic K=2 H=2 seed=1,2 rounds=3 hydra.sweep.dir=sweep"
+    callback = "+callbacks.a={_target_:evaluating.Evaluation,seed:'${seed}',folder:'own${seed}'}"
+    outcome = cli(*sweep.split(), "tracking=wandb", "tracking.mode=offline", callback, *launcher)
+    assert outcome.code == 0 and "W&B" not in outcome.err
+
+    def read_logged(folder, key):
+        (written,) = written_in(here / folder)
+        summary = values(item for one in written for item in one.summary.update)
+        evaluated = {name: int(text) for name, text in summary.items() if "evaluated" in name}
+        return [int(row[key]) for row in history_in(written) if key in row], evaluated
+
+    for job, seed in enumerate((1, 2)):
+        in_job = {"evaluated1": seed, "evaluated3": seed}
+        assert read_logged(f"sweep/{job}", "local_steps") == ([2, 4, 6], in_job)
+        assert read_logged(f"sweep/{job}", "copy")[0] == [10 * seed + 3]
+        first = [10 * seed + 1, 10 * seed + 2], {"evaluated2": seed}
+        assert read_logged(f"own{seed}/first", "copy") == first
+        assert read_logged(f"own{seed}/last", "copy") == ([seed], {})
+
+
+def test_a_sweep_has_short_names_and_a_key_that_groups_its_seeds(cli, here, home):
+    sweep = "-m dataset=quadratic K=2 H=1,2 seed=0,1 rounds=2 hydra.sweep.dir=sweep"
+    assert cli(*sweep.split(), "tracking=wandb", "tracking.mode=offline").code == 0
+    # Job 0 stands for a run of 0.9, which stored no labels.
+    ids = json.loads((here / "sweep/0/tracking.json").read_text())
+    (here / "sweep/0/tracking.json").write_text(json.dumps({"wandb": ids["wandb"]}))
+    for job in (0, 3):
+        assert cli(f"resume=sweep/{job}", "rounds=3").code == 0
+
+    def list_labels(job):
+        runs = map(run_in, written_in(here / f"sweep/{job}"))
+        return [(x.display_name, values(x.config.update).get("config_label")) for x in runs]
+
+    assert list_labels(0)[1] == ("dataset=quadratic,K=2,H=1,seed=0,rounds=3", None)
+    assert list_labels(1) == [("H=1 seed=1", '"H=1"')]
+    assert list_labels(2) == [("H=2 seed=0", '"H=2"')]
+    assert list_labels(3) == [("H=2 seed=1", '"H=2"')] * 2
+    config = values(run_in(*written_in(here / "sweep/1")).config.update)
+    assert config["full_name"] == '"dataset=quadratic,K=2,H=1,seed=1,rounds=2"'
+
+
 def test_offline_by_the_switch_of_wandb(cli, here, home, monkeypatch):
     monkeypatch.setenv("WANDB_MODE", "offline")
     outcome = cli(*QUICK, "hydra.run.dir=run")

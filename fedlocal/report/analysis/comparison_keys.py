@@ -285,6 +285,11 @@ def is_always_condition_key(key: str) -> bool:
     return _get_root_key(key) in FIXED_CONDITIONS or key in ("sampling.bound", "sampling.clients")
 
 
+def is_given_condition_key(key: str) -> bool:
+    """Return whether a user is given a setting, and cannot choose it to reach a target sooner."""
+    return key != "H" and (_get_root_key(key) in CONDITIONS or is_always_condition_key(key))
+
+
 def repeat_groups_over_ignored_keys(groups: list[Group]) -> list[Group]:
     """Return the groups of runs, with each repeated for every swept value that cannot affect it.
 

@@ -22,6 +22,7 @@ from fedlocal.utils.escaping import is_number
 
 # Most conditions, values of an aspect, and methods for each value that a note lists.
 _MAX_LISTED = 4
+_LENGTH_ASPECTS = ("local steps", TOTAL_STEPS, "tokens")
 
 
 def list_unequal_condition_notes(
@@ -49,12 +50,16 @@ def list_unequal_condition_notes(
 
 
 def list_unequal_training_notes(
-    groups: list[Group], comparison_keys: ComparisonKeys, names: DisplayNames
+    groups: list[Group],
+    comparison_keys: ComparisonKeys,
+    names: DisplayNames,
+    with_length: bool = True,
 ) -> list[str]:
     """Return table notes on training settings that differ between methods but are in no column.
 
     Examples are the optimizer, the weight decay and the number of local steps, which can make a
     comparison unfair. Only methods that ran under the same experimental condition are checked.
+    The length of the runs counts only `with_length`; it does not matter for the time to a target.
     """
     rows = [group.settings for group in groups]
     blocks = [block for block in comparison_keys.group_by_condition(rows) if len(block) > 1]
@@ -67,6 +72,8 @@ def list_unequal_training_notes(
     }
     parts: dict[str, list[str]] = {"also differ": [], "may differ": []}
     for aspect in _list_training_setup_keys(protocols.values()):
+        if aspect in _LENGTH_ASPECTS and not with_length:
+            continue
         keys = get_config_keys_for_aspect(aspect)
         values = {index: protocol.get(aspect, "") for index, protocol in protocols.items()}
         if aspect == EXAMPLES_PER_STEP and all(
@@ -141,8 +148,7 @@ def _merge_training_setups(group: Group) -> dict[str, str]:
     """
     # A diverged run ends early, which the table shows.
     protocols = [
-        describe_training_setup(run)
-        | dict.fromkeys(["local steps", TOTAL_STEPS, "tokens"] * run.diverged, "")
+        describe_training_setup(run) | dict.fromkeys(_LENGTH_ASPECTS * run.diverged, "")
         for run in group.runs
     ]
     return {

@@ -1,13 +1,16 @@
 """Select the runs of a report, and group those that differ only in seed or fold."""
 
 from collections import Counter
+from contextlib import suppress
 
 import pandas as pd
 
+from fedlocal.config.clock_units import PARSERS, convert_clock_value
 from fedlocal.config.rounding import remove_float_noise_from_override
 from fedlocal.report.overrides import (
     build_labels_from_settings,
     flatten_config_to_strings,
+    format_setting_value,
     get_run_setting_text,
     is_unfinished,
     list_override_keys,
@@ -47,6 +50,10 @@ def filter_runs(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun
             raise ValueError(f"--only must be KEY=VALUE, got {setting!r}")
         if (rounded := remove_float_noise_from_override(setting)) != setting:
             value = rounded.partition("=")[2].removesuffix(".0")
+        if key in PARSERS:
+            # Runs store a link as numbers, which need no conversion.
+            with suppress(ValueError):
+                value = format_setting_value(convert_clock_value(key, value.strip("[]")))
         values.setdefault(key, []).append("" if value == "null" else value)
     for key, accepted in values.items():
         listed = list_baselines_under_their_jobs(runs)

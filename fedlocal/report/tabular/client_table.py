@@ -60,7 +60,7 @@ def write_client_table(report: Report, groups: list[Group], output_folder: Path)
     table = assemble_table(columns, breaks)
     notes = [*NOTES, *explain_daggers(table.texts), *report.comparability_notes]
     for kind in ("md", "tex"):
-        table._replace(notes=notes).write(output_folder / f"by_client.{kind}")
+        table.add_notes(notes).write(output_folder / f"by_client.{kind}")
 
 
 def _format_score(scores: dict[str, float], metric: str, factor: int) -> str:

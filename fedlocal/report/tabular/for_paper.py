@@ -113,14 +113,13 @@ def build_paper_tables(
         notes += [biased] * is_test_metric(tuned.metric)
     # The privacy cost of a choice counts the runs that `--best` has left out, too.
     notes += report.run_table_notes
-    paper = PaperTables(results._replace(notes=[*results.notes, *notes]), comparison_keys)
+    paper = PaperTables(results.add_notes(notes), comparison_keys)
     if not design.compared:
         return paper
     finals = finals._replace(groups=select_finished_groups(groups))
     differences = compare_methods(finals, columns or scores[:1], comparison_keys, baseline_name)
     table = build_comparison_table(differences, finals, comparison_keys, design.names)
-    table = table._replace(notes=[*table.notes, *notes])
-    return paper._replace(differences=differences, comparison=table)
+    return paper._replace(differences=differences, comparison=table.add_notes(notes))
 
 
 def _split_results_by_client(groups: list[Group], columns: Sequence[str]) -> list[Group]:

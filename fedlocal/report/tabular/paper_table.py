@@ -20,7 +20,7 @@ from fedlocal.report.analysis.target import MetricTarget, get_target_metric
 from fedlocal.report.analysis.uncertainty import MetricSample
 from fedlocal.report.printing import DEFAULT_NAMES, DisplayNames, format_mean_column
 from fedlocal.report.tabular.grouped_headers import HeadingPath
-from fedlocal.report.tabular.ranking import explain_daggers, mark_means
+from fedlocal.report.tabular.ranking import drop_unused_notes, explain_daggers, mark_means
 from fedlocal.report.tabular.tables import to_latex, to_latex_comments, to_markdown
 
 # (unit, size, minimum): a column uses the first unit in which its largest value is >= minimum.
@@ -60,6 +60,10 @@ class PaperTable(NamedTuple):
     breaks: Sequence[int] = ()
     result_column_count: int = 1
     heading_paths: Sequence[HeadingPath] = ()
+
+    def add_notes(self, notes: Sequence[str]) -> "PaperTable":
+        """Return the table with further notes, except those on a mark that it does not have."""
+        return self._replace(notes=[*self.notes, *drop_unused_notes(notes, self.texts)])
 
     def to_markdown(self) -> str:
         """Return the table in Markdown."""
@@ -119,7 +123,7 @@ def build_table_from_means(
     samples = {key: [MetricSample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
     signs = {key: 0 if key in unranked else get_metric_direction(key) for key in samples}
     columns = [
-        _build_result_column(
+        build_result_column(
             choose_heading_and_unit(key, some, DEFAULT_NAMES),
             signs[key],
             some,
@@ -182,7 +186,7 @@ def build_sweep_table(
         sign = get_metric_direction(metric, final_results.groups)
         unit = choose_column_heading_and_divisor(final_results, metric, metrics, names)
         is_cost = metric in UNITS or final_results.is_cost_to_target(metric)
-        full_column = _build_result_column(
+        full_column = build_result_column(
             unit, sign, final_results.summarize_metric(metric), blocks, is_cost
         )
         for values in column_values:
@@ -290,12 +294,13 @@ def choose_heading_and_unit(
     return heading + (f" to {target_text}" if target_text else ""), divisor
 
 
-def _build_result_column(
+def build_result_column(
     heading_and_divisor: tuple[str, float],
     metric_direction: int,
     samples: Sequence[MetricSample],
     rows_by_condition: Sequence[Sequence[int]],
     is_cost: bool,
+    min_digits: int = 0,
 ) -> Column:
     """Format a column of means and deviations, with the best of each condition in bold.
 
@@ -305,16 +310,25 @@ def _build_result_column(
         samples: Statistics of each row.
         rows_by_condition: Row indices of each condition.
         is_cost: Whether the column is a cost, in which a value of 0 is not ranked.
+        min_digits: Fewest significant digits of a mean.
     """
     heading, size = heading_and_divisor
     deviations = [one.deviation or (0.0 if one.size > 1 else nan) for one in samples]
     numbers = format_mean_column(
-        [(one.mean / size, x / size) for one, x in zip(samples, deviations, strict=True)]
+        [(one.mean / size, x / size) for one, x in zip(samples, deviations, strict=True)],
+        min_digits,
     )
     texts = [one.text or number for one, number in zip(samples, numbers, strict=True)]
     return Column(
         heading, *mark_means(texts, samples, rows_by_condition, metric_direction, is_cost)
     )
+
+
+def explain_deviations(texts: pd.DataFrame, repeats: str) -> list[str]:
+    """Return the note on a table's means over `repeats`, such as "3 seeds"; [] for single runs."""
+    if any(" ± " in text for text in texts.to_numpy().flat):
+        return [f"± is the standard deviation over {repeats}."] * bool(repeats)
+    return [f"Results are means over {repeats}."] * bool(repeats)
 
 
 def _list_table_notes(
@@ -326,9 +340,8 @@ def _list_table_notes(
 ) -> list[str]:
     """Return footnotes that explain ±, bold type, daggers, missed targets and repeated rows."""
     groups = finals.groups
-    notes = list[str]()
-    if repeats := describe_seeds_and_folds(groups):
-        notes.append(f"± is the standard deviation over {repeats}.")
+    repeats = describe_seeds_and_folds(groups)
+    notes = explain_deviations(table.texts, repeats)
     if table.is_bold.any(axis=None):
         labels = [*names.format_keys(keys.conditions).values()]
         conditions = " and ".join(filter(None, [", ".join(labels[:-1]), *labels[-1:]]))

@@ -65,6 +65,12 @@ def explain_daggers(texts: "pd.DataFrame") -> list[str]:
     return [DAGGER_NOTE] if has_dagger else []
 
 
+def drop_unused_notes(notes: Sequence[str], texts: "pd.DataFrame") -> list[str]:
+    """Return the notes of a table, without that on grown losses if no cell has its mark."""
+    has_mark = any(text.endswith(GROWTH_MARK) for text in texts.to_numpy().flat)
+    return [note for note in notes if has_mark or not note.startswith(f"{GROWTH_MARK.strip()}:")]
+
+
 def find_best_index(samples: Sequence[MetricSample], metric_direction: int) -> int | None:
     """Return the index of the sample with the largest mean (smallest if `metric_direction` is -1).
 

@@ -30,7 +30,7 @@ from fedlocal.report.tabular.grouped_headers import (
     format_group_headers,
     split_wide_table,
 )
-from fedlocal.report.tabular.ranking import explain_daggers, split_mark
+from fedlocal.report.tabular.ranking import drop_unused_notes, explain_daggers, split_mark
 from fedlocal.utils.escaping import (
     escape_control_characters,
     escape_csv_cell,
@@ -230,7 +230,7 @@ def write_table(
     which cells of `formatted` are bold.
     """
     write_csv(table, stem.with_suffix(".csv"))
-    notes = [*explain_daggers(formatted), *notes]
+    notes = [*explain_daggers(formatted), *drop_unused_notes(notes, formatted)]
     stem.with_suffix(".md").write_text(to_markdown(formatted, bold, notes), encoding="utf-8")
     values = formatted.map(lambda text: split_mark(text)[0])
     constant = [

@@ -1,10 +1,17 @@
 """The self-contained page report.html, which works offline."""
 
+from base64 import b64encode
+from io import BytesIO
 from pathlib import Path
+from typing import Any
 
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.analysis.comparison_keys import describe_repeated_groups
+from fedlocal.report.analysis.loss_growth import list_loss_growth_notes
+from fedlocal.report.answer.figure import render_target_figure
+from fedlocal.report.answer.table import build_answer
 from fedlocal.report.figures.graphs import rebuild_communication_graphs
+from fedlocal.report.figures.lines import DPI
 from fedlocal.report.report import Report
 from fedlocal.report.selection.conditions import EXPERIMENT_METHOD
 from fedlocal.report.tabular.published import build_published_table
@@ -25,6 +32,7 @@ from fedlocal.report.webpage.page_tables import (
     render_cost_to_target_tables,
     render_group_table,
     render_heat_map_tables,
+    render_paper_table,
     render_run_table,
     render_text_table,
 )
@@ -79,6 +87,8 @@ def write_html_report(report: Report, path: Path) -> None:
         if report.published_comparisons
         else None
     )
+    growth_notes = list_loss_growth_notes(report.runs)
+    table_notes = [note for note in report.run_table_notes if note not in growth_notes]
     page = templates.get_template("page.html").render(
         plotly=get_plotlyjs,
         runs=len(report.runs),
@@ -86,7 +96,9 @@ def write_html_report(report: Report, path: Path) -> None:
         alike=[f"{key}={value}" for key, value in shared.items() if value],
         notes=report.notes + graph_notes,
         warnings=report.warnings,
-        below=describe_repeated_groups(report.displayed_groups, names) + report.run_table_notes,
+        below=describe_repeated_groups(report.displayed_groups, names) + table_notes,
+        growth_notes=growth_notes,
+        ranking=_render_ranking(report) if report.has_stated_target else None,
         published=published and render_text_table(published.texts, "published"),
         published_notes=published and published.notes,
         target=render_cost_to_target_tables(report),
@@ -104,3 +116,16 @@ def write_html_report(report: Report, path: Path) -> None:
         dagger=DAGGER_NOTE,
     )
     path.write_text(page, encoding="utf-8")
+
+
+def _render_ranking(report: Report) -> dict[str, Any]:
+    """Return the texts, the table and the figure of the section with the ranking."""
+    answer = build_answer(report)
+    image = BytesIO()
+    if figure := render_target_figure(report):
+        figure.savefig(image, format="png", dpi=DPI)
+    return {
+        "answer": answer,
+        "table": render_paper_table(answer.table, "ranking"),
+        "image": b64encode(image.getvalue()).decode(),
+    }

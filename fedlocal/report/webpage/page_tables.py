@@ -22,6 +22,7 @@ from fedlocal.report.printing import (
     get_metric_label,
 )
 from fedlocal.report.report import Report
+from fedlocal.report.tabular.paper_table import PaperTable
 from fedlocal.report.tabular.ranked_tables import (
     mark_target_costs,
     rank_final_metrics,
@@ -141,6 +142,12 @@ def _list_result_headings(formatted: pd.DataFrame, names: DisplayNames) -> list[
 def render_text_table(texts: pd.DataFrame, table_id: str) -> str:
     """Render a table of texts as HTML; `table_id` must be unique within the page."""
     return _style_table(texts, [*map(str, texts)], table_id).to_html()
+
+
+def render_paper_table(table: PaperTable, table_id: str) -> str:
+    """Render a table with its bold cells as HTML, without its notes."""
+    style = _style_table(table.texts, [*map(str, table.texts)], table_id)
+    return _render_with_bold(style, table.is_bold)
 
 
 def render_cost_to_target_tables(report: Report) -> TargetCostTables | None:

@@ -9,12 +9,12 @@ class.
 import json
 import sys
 from collections.abc import Callable
-from copy import copy
+from copy import copy, deepcopy
 from dataclasses import dataclass, fields, replace
 from io import BufferedWriter, FileIO
 from math import ceil
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 from zipfile import ZipFile
 
 import numpy as np
@@ -47,6 +47,10 @@ PLAIN_TYPES = (bool, int, float, str, Tensor)
 
 class _DefaultInterval(int):
     """The default of `Checkpointing.every`, which reads as 0 but differs from a given 0."""
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> int:
+        """Return a plain 0, so that the result of `asdict` can be stored."""
+        return 0
 
 
 _DEFAULT_INTERVAL = _DefaultInterval()
@@ -81,6 +85,12 @@ class Checkpointing:
         check_min_max_mode("checkpoint.mode", self.mode)
         if self.every < 0:
             raise ValueError(f"checkpoint.every must be >= 0 rounds, got {self.every}")
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        """Return a copy in which the default interval stays the default."""
+        copied = memo[id(self)] = copy(self)
+        vars(copied).update(deepcopy(vars(self), memo), every=self.every)
+        return copied
 
     def due(self, round_index: int) -> bool:
         """Return whether a checkpoint is due after `round_index` completed rounds."""

@@ -5,8 +5,8 @@ runs at a time, in a fixed order, and a signal or a setting of the thread reache
 """
 
 from collections.abc import Callable, Sequence
-from contextvars import copy_context
-from typing import Any, TypeVar
+from contextvars import Context, copy_context
+from typing import Any, TypeVar, cast
 
 from greenlet import getcurrent, greenlet
 
@@ -14,7 +14,9 @@ T = TypeVar("T")
 
 
 def run_in_lockstep(
-    runs: Sequence[Callable[[], T]], answer_requests: Callable[[list[Any]], list[Any]]
+    runs: Sequence[Callable[[], T]],
+    answer_requests: Callable[[list[Any]], list[Any]],
+    before_turn: Callable[[], None] = lambda: None,
 ) -> list[T]:
     """Run functions as coroutines whose requests are served together, and return their results.
 
@@ -25,6 +27,7 @@ def run_in_lockstep(
         runs: The functions to run.
         answer_requests: Maps the list of pending requests to their answers. An answer that is an
             exception is raised in the waiting function.
+        before_turn: Called with a function's context variables, before that function continues.
 
     Raises:
         BaseException: Any exception of a function; the other functions are then aborted.
@@ -36,6 +39,7 @@ def run_in_lockstep(
         while answers:
             requests: dict[int, Any] = {}
             for index, response in answers.items():
+                cast("Context", stacks[index].gr_context).run(before_turn)
                 outcome = stacks[index].switch(response)
                 if stacks[index].dead:
                     results[index] = outcome

@@ -44,3 +44,19 @@ def test_tables_mark_a_grown_loss_and_never_call_it_a_tie(tmp_path):
     assert "‡" not in (tmp_path / "groups.csv").read_text()
     assert "46.7 ‡" in render_group_table(report(tmp_path), [])
     assert "67 ‡" in render_run_table(report(tmp_path), [])
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("no_drawing")
+def test_the_note_stands_only_under_tables_that_have_the_mark(tmp_path, capsys):
+    for method in "ab":
+        for lr, last in ((0.1, 0.5), (9, 67.0)):
+            method_folder(tmp_path, method, f"lr={lr}", columns={"train_loss": (2, 1, last)})
+    options = "--best lr --by train_loss --compare strategy --target 0.8 --html --table"
+    main([str(tmp_path), *options.split(), str(tmp_path / "t.md")])
+    assert "‡" not in capsys.readouterr().out
+    assert [path.name for path in tmp_path.glob("*.md") if "‡" in path.read_text()] == [
+        "summary.md"
+    ]
+    before, runs = (tmp_path / "report.html").read_text().split('<section id="runs">')
+    assert "‡" not in before and "‡: the loss ended" in runs

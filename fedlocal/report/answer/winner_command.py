@@ -1,0 +1,58 @@
+"""The command that runs the fastest configuration again, on the reported link."""
+
+import shlex
+from contextlib import suppress
+
+from fedlocal.config.arguments import build_searchpath_override
+from fedlocal.config.baselines import MATCHED_JOBS, override_key
+from fedlocal.config.per_strategy import drop_per_strategy_overrides
+from fedlocal.report.answer.ranking import rank_configurations
+from fedlocal.report.report import Report
+from fedlocal.report.runs import FinishedRun
+from fedlocal.report.selection.hydra_records import read_hydra_yaml
+from fedlocal.utils.reading import read_json
+from fedlocal.utils.run_layout import ORIGIN
+
+# Keys that belong to one job of a sweep.
+_JOB_KEYS = ("seed", "hydra", MATCHED_JOBS)
+_REGION_CLOCK = "clock._target_=fedlocal.rounds.clock.RegionClock"
+
+
+def format_winner_command(report: Report) -> str:
+    """Return the command; "" without a single condition and a winner from the command line."""
+    (winner, *_), *other_conditions = rank_configurations(report).conditions
+    runs = winner.group.runs
+    has_commands = all((run.folder / ORIGIN).exists() for run in runs)
+    if other_conditions or not winner.can_win or not has_commands:
+        return ""
+    first, *others = map(_list_overrides, runs)
+    # A fold, or a value that follows the seed, differs between the runs.
+    shared = [one for one in first if all(one in overrides for overrides in others)]
+    return shlex.join(["fedlocal", *shared, *_list_search_path(runs[0])])
+
+
+def _list_overrides(run: FinishedRun) -> list[str]:
+    """Return the overrides that started a run, with the clock of the report in place of its own."""
+    # The run's summary also has overrides that the report has added.
+    given = drop_per_strategy_overrides(read_json(run.folder / ORIGIN)["overrides"])
+    kept = [one for one in given if _get_root_key(one) not in (*_JOB_KEYS, "clock")]
+    clock = [one for one in run.summary["overrides"] if _get_root_key(one) == "clock"]
+    option = run.summary.get("choices", {}).get("clock")
+    if option == "fitted":
+        clock = [*dict.fromkeys(["clock=fitted", *clock])]
+    added = [one for one in clock if one.startswith("clock.region_") and one not in given]
+    if added and option != "regions":
+        clock = [_REGION_CLOCK, *("+" * (one in added) + one for one in clock)]
+    return kept + clock
+
+
+def _list_search_path(run: FinishedRun) -> list[str]:
+    """Return the override for the user's config folders, such as that of `--config-dir`."""
+    with suppress(KeyError, TypeError):
+        record = read_hydra_yaml(run.folder, "hydra")
+        return build_searchpath_override(record["hydra"]["runtime"]["config_sources"])
+    return []
+
+
+def _get_root_key(override: str) -> str:
+    return override_key(override).partition(".")[0]
