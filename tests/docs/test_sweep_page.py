@@ -1,4 +1,4 @@
-"""The first two commands of the guide to sweeps give the table that it shows."""
+"""The commands of the guide to sweeps give the tables that it shows."""
 
 import re
 
@@ -31,3 +31,11 @@ def test_the_table_is_the_output_of_the_commands(run_as_user, tmp_path):
     assert stated_words == words and len(stated) == 16
     assert stated == pytest.approx(measured, abs=TOLERANCE_PERCENT)
     assert find_warnings(tmp_path) == []
+
+
+def test_the_ranking_is_the_output_of_its_command(cli, here):
+    task = (ROOT / "docs/sweeps/sweep.md").read_text().partition("## Find the fastest")[2]
+    command = re.search(r"^    fedlocal((?:\\\n|.)*)", task, re.M)[1].replace("\\", "")
+    printed = cli(*command.split(), "device=cpu").out
+    stated = re.search("```text\n(.*?)```", task, re.S)[1].splitlines()
+    assert len(stated) == 7 and all(line in printed for line in stated)

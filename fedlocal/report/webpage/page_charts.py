@@ -77,7 +77,9 @@ def charts_to_json(charts: Sequence[Chart]) -> Any:
 
 def encode_plotly_array(values: ArrayLike) -> dict[str, str]:
     """Encode numbers as a base64 float32 array for plotly, which keeps about seven digits."""
-    return {"dtype": "f4", "bdata": b64encode(np.asarray(values, "<f4").tobytes()).decode()}
+    # The loss of a diverging run becomes infinite, and is not drawn.
+    with np.errstate(over="ignore"):
+        return {"dtype": "f4", "bdata": b64encode(np.asarray(values, "<f4").tobytes()).decode()}
 
 
 def build_partition_charts(runs: list[FinishedRun]) -> list[Chart]:
