@@ -48,7 +48,7 @@ def read_plainly(sweep, target):
         config = json.loads((folder / "origin.json").read_text())["config"]
         rows = [*csv.DictReader((folder / "metrics.csv").read_text().splitlines())]
         is_finished = (folder / "summary.json").exists()
-        key = str(config["H"]), f"{config['lr']:g}", "" if is_finished else f"round {len(rows)}"
+        key = f"{config['lr']:g}", str(config["H"]), "" if is_finished else f"round {len(rows)}"
         counts[key] += 1
         good = [row for row in rows if float(row["test_accuracy"] or nan) >= target]
         if good and rows[-1]["train_loss"] != "nan":
@@ -62,24 +62,25 @@ def test_the_ranking_equals_a_plain_reading_of_the_metrics(stopped, here, show):
     stopped(*sweep.split(), "partition=iid")
     printed = show("--target", "0.8", "--html", folder=here / "sweep")
     header, *rows = cells(here / "sweep/target.md")
-    assert header == ["H", "lr", "unfinished", "simulated seconds", "rounds", "kB", "reached"]
+    assert header == ["lr", "H", "unfinished", "simulated seconds", "rounds", "kB", "reached"]
     hits, counts = read_plainly(here / "sweep", 0.8)
     assert sorted(tuple(row[:3]) for row in rows) == sorted(counts)
     order = []
     for *key, seconds, rounds, sent, reached in rows:
         found, count = hits[tuple(key)], counts[tuple(key)]
         assert reached.startswith(f"{len(found)} of {count}")
-        assert ("diverged" in reached) == (key[1] == "1e+39")
+        assert ("diverged" in reached) == (key[0] == "1e+39")
         if len(found) < count:
             assert (seconds, rounds, sent) == ("-", "-", "-")
             order.append((2, 0))
             continue
         expected = [*map(mean, zip(*found, strict=True))]
-        shown = [float(text.strip("*").split()[0]) for text in (seconds, rounds, sent)]
-        assert shown == pytest.approx(expected, rel=0.02)
+        for cell, value in zip((seconds, rounds, sent), expected, strict=True):
+            shown = cell.strip("*").split()[0]
+            assert shown == f"{value:.{len(shown.partition('.')[2])}f}"
         order.append((bool(key[2]), expected[0]))
     assert order == sorted(order) and {kind for kind, _ in order} == {0, 1, 2}
-    assert f"Fastest: H = {rows[0][0]} (lr = {rows[0][1]})" in printed
+    assert f"Fastest: lr = {rows[0][0]} (H = {rows[0][1]})" in printed
     page = (here / "sweep/report.html").read_text().split('<section id="ranking">')[1]
     on_page = html_tables.cells(page.split("</section>")[0])
     assert on_page == [[text.strip("*") for text in row] for row in (header, *rows)]

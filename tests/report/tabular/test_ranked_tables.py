@@ -45,7 +45,8 @@ def test_groups_and_clients_are_ranked_by_paired_intervals(tmp_path):
 def test_the_costs_of_a_target_compete_across_periods(tmp_path):
     for period, accuracies in ((1, (0.5, 0.9)), (5, (0.9, 0.9)), (9, (0.5, 0.5))):
         method_folder(tmp_path, "a", f"H={period}", accuracies=accuracies)
-    main([str(tmp_path), "--target", "0.9"])
+    # The automatic target is 0.9; a stated one would make target.md a ranking.
+    main([str(tmp_path)])
     assert read_column(tmp_path / "target.md", "rounds") == ["2", "**1**", ""]
     assert read_column(tmp_path / "target.md", "local_steps") == ["**2**", "5", ""]
     assert "†" not in (tmp_path / "target.md").read_text()
