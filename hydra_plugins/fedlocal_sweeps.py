@@ -284,11 +284,23 @@ class LocalLauncher(BasicLauncher):
             raise ValueError(
                 f"hydra.launcher.n_jobs must be >= 1, or -1 for all cores, got {n_jobs}"
             )
-        if n_jobs != 1 and sys.platform != "linux":
-            # Elsewhere libraries do not work in a forked process.
-            raise ValueError("hydra.launcher.n_jobs needs Linux; use hydra/launcher=joblib here")
+        # Elsewhere libraries do not work in a forked process.
+        self._lacks_processes = n_jobs != 1 and sys.platform != "linux"
+        if self._lacks_processes:
+            n_jobs = 1
         self.jobs_at_once = jobs_at_once
         self.n_jobs = n_jobs if n_jobs > 0 else len(os.sched_getaffinity(0))
+
+    def setup(self, *, config: DictConfig, **others: Any) -> None:
+        """Refuse a typed `n_jobs` outside Linux; the jobs of a recipe run one after the other."""
+        from fedlocal.config.errors import ConfigError
+
+        super().setup(config=config, **others)
+        is_typed = any("launcher.n_jobs=" in one for one in config.hydra.overrides.hydra)
+        if self._lacks_processes and is_typed:
+            raise ConfigError(
+                "hydra.launcher.n_jobs needs Linux; use hydra/launcher=joblib, or WSL 2 on Windows"
+            )
 
     def launch(
         self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int

@@ -1,7 +1,6 @@
 """Report errors that end a command or a sweep job, with one line and an exit code each."""
 
 import logging
-import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,6 +12,7 @@ from hydra.types import RunMode
 from fedlocal.cli.tracebacks import print_traceback
 from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.jobs.job_names import format_varying_settings
+from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.hook_error import HookError
@@ -119,7 +119,9 @@ def _write_error_file(folder: Path, reason: str) -> None:
         with suppress(OSError):
             records = folder / ORIGIN, folder / HYDRA_RECORDS / "config.yaml"
             (folder / ERROR).touch(choose_inherited_file_mode(*records) or 0o666)
-            (folder / ERROR).write_text(f"{escape_control_characters(reason)}\n", encoding="utf-8")
+            (folder / ERROR).write_text(
+                f"{escape_control_characters(reason)}\n", encoding="utf-8", newline=""
+            )
 
 
 def record_failed_job(
@@ -142,7 +144,7 @@ def record_failed_job(
     (Path(sweep_folder) / FAILED).touch(
         choose_inherited_file_mode(Path(sweep_folder) / SWEEP) or 0o666
     )
-    with (Path(sweep_folder) / FAILED).open("a", encoding="utf-8") as file:
+    with (Path(sweep_folder) / FAILED).open("a", encoding="utf-8", newline="") as file:
         file.write(f"{exit_code} in {line}\n")
 
 
@@ -168,7 +170,7 @@ def collect_failed_job_exit_codes(sweep_folder: Path) -> list[int]:
     lines = [line.split(maxsplit=4) for line in file.read_text(encoding="utf-8").splitlines()]
     if all((sweep_folder / job.rstrip(":") / SUMMARY).exists() for _, _, _, job, *_ in lines):
         # These jobs had finished before, and only their extension failed.
-        file.unlink()
+        delete_file(file)
     return [int(code) for code, *_ in lines]
 
 
@@ -180,9 +182,9 @@ def remove_unused_folder(folder: Path, stop_at: Path | None = None) -> None:
         return
     for record in folder.iterdir():
         if record.is_dir():
-            shutil.rmtree(record)
+            delete_folder(record)
         else:
-            record.unlink()
+            delete_file(record)
     # Never the working directory, nor a folder outside it that the user may have made.
     for path in (folder, *(path for path in folder.parents if cwd in path.parents)):
         if path == cwd or (stop_at and path.resolve() == stop_at.resolve()) or any(path.iterdir()):

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import shlex
 import sys
 from contextlib import ExitStack
 
@@ -45,6 +44,7 @@ from fedlocal.utils.launchers import count_ranks, get_rank
 from fedlocal.utils.outputs import NOTICES, ignore_stdio_errors
 from fedlocal.utils.run_layout import FAILED
 from fedlocal.utils.run_warnings import collect_warnings
+from fedlocal.utils.systems import quote_argument
 
 # Errors before a job starts, which the user can fix.
 USER_ERRORS = (HydraException, OmegaConfBaseException, YAMLError, ConfigError, ValueError, OSError)
@@ -118,7 +118,7 @@ def main() -> None:
             folder = folder.absolute()
         if not get_rank():
             print_notice(
-                f"interrupted {stop}; resume with fedlocal {shlex.quote(f'resume={folder}')}"
+                f"interrupted {stop}; resume with fedlocal {quote_argument(f'resume={folder}')}"
             )
         sys.exit(stop.code)
     except KeyboardInterrupt:

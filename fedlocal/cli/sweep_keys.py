@@ -1,5 +1,6 @@
 """Give each key of a grid sweep to the swept options that have it."""
 
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -97,7 +98,8 @@ class SweepOverrideRouter:
         self._command_line_keys = typed
         self._applies_per_strategy = not has_per_strategy_reference(OmegaConf.to_container(sweep))
         launcher = sweep.hydra.launcher
-        self._forks = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1
+        is_parallel = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1
+        self._forks = is_parallel and sys.platform == "linux"
         self._inspected: dict[tuple[str, ...], _JobKeys] = {}
 
     def route(self, jobs: Sequence[list[str]]) -> tuple[list[list[str]], list[str]]:

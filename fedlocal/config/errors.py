@@ -30,6 +30,7 @@ from fedlocal.utils import spelling
 from fedlocal.utils.checks import did_you_mean, format_suggestions
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.systems import quote_argument
 from fedlocal.utils.user_code import FEDLOCAL_FOLDERS, is_user_file
 
 # Packages of the options of fedlocal.
@@ -95,10 +96,8 @@ def _explain_unknown_option(config_path: str, options: list[str]) -> str:
     ):
         return f"there is no {group}={option}; the name of {other} must end in .yaml"
     if (folder := next(Path().glob(f"*/{config_path}.yaml"), None)) is not None:
-        return (
-            f"there is no {group}={option}; for {folder} add"
-            f" 'hydra.searchpath=[file://{folder.parts[0]}]'"
-        )
+        setting = quote_argument(f"hydra.searchpath=[file://{folder.parts[0]}]")
+        return f"there is no {group}={option}; for {folder} add {setting}"
     if usage := _suggest_custom_module_syntax(group, option.removesuffix(".py"), options):
         return f"there is no {group}={option}; {usage}"
     suggestion = _suggest_option(option, options)
@@ -172,9 +171,10 @@ def _explain_missing_multirun(override: str, is_list: bool) -> str:
 
 def _explain_malformed_override(error: OverrideParseException) -> str:
     """Return the error message for a command-line override that Hydra cannot parse."""
+    example = quote_argument('key="a, b"')
     return (
         f"cannot read the override {error.override!r}; it must be key=value without spaces, and"
-        " quotes protect special characters: 'key=\"a, b\"'"
+        f" quotes protect special characters: {example}"
     )
 
 

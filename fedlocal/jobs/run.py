@@ -2,8 +2,6 @@
 
 import errno
 import os
-import shlex
-import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -43,6 +41,7 @@ from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.runtime.thread_count import auto_set_thread_count
 from fedlocal.tracking import Tracking
 from fedlocal.utils.atomic import remove_interrupted_writes, write_atomically
+from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.determinism import use_cudnn_determinism
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import lock_folder
@@ -58,6 +57,7 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     UPDATE_PREFIX,
 )
+from fedlocal.utils.systems import quote_argument
 
 # A finished run keeps a checkpoint below this many bytes by default.
 MAX_KEPT_CHECKPOINT_BYTES = 50_000_000
@@ -131,7 +131,7 @@ def _lock_run_folder(folder: Path) -> Iterator[None]:
             raise
         raise FolderUnwritable(
             f"{problem}. Fix this, then continue from the last checkpoint with fedlocal"
-            f" {shlex.quote(f'resume={folder}')}"
+            f" {quote_argument(f'resume={folder}')}"
         ) from error
 
 
@@ -211,7 +211,7 @@ def _write_initial_files(
     """
     # A run that is extended must not look finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
-        (folder / name).unlink(missing_ok=True)
+        delete_file(folder / name)
     record_and_compare_user_data(job, origin.config.get("dataset", {}), folder, is_single_run)
     save_origin(folder, origin)
     save_record(folder, record)
@@ -277,4 +277,4 @@ def remove_checkpoint_unless_kept(job: Job, folder: Path) -> None:
         sizes = [path.stat().st_size for path in paths if not path.name.startswith(UPDATE_PREFIX)]
         keep = sum(sizes) < MAX_KEPT_CHECKPOINT_BYTES
     if not keep:
-        shutil.rmtree(folder / CHECKPOINT, ignore_errors=True)
+        delete_folder(folder / CHECKPOINT)

@@ -34,6 +34,7 @@ from fedlocal.runs.results.sites import summarize_sites
 from fedlocal.runs.results.training_protocol import get_optimization_settings
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_layout import (
@@ -91,7 +92,7 @@ def write_run_results(
     sim = job.simulation
     result.save_files(folder)
     # Remove stale predictions: an extended run may diverge, and then writes no new ones.
-    (folder / PREDICTIONS).unlink(missing_ok=True)
+    delete_file(folder / PREDICTIONS)
     site = str(job.test_part.client) if isinstance(job.test_part, Site) else ""
     if isinstance(sim, Simulation):
         predictions = compute_test_predictions(sim, result, site)

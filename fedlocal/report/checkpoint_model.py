@@ -103,7 +103,9 @@ def export_checkpoint_for_prediction(
     result = create_trainer(sim).build_result(expand_deduplicated_tensors(progress))
     result.save_files(output_folder)
     if job.preparation is not None:
-        (output_folder / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
+        (output_folder / PREPARATION).write_text(
+            job.preparation.to_json(), encoding="utf-8", newline=""
+        )
     if (folder / IMAGE_FORMAT).exists():
         (output_folder / IMAGE_FORMAT).write_bytes((folder / IMAGE_FORMAT).read_bytes())
     rounds = len((result.best or result).history)

@@ -9,6 +9,7 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.search import tolerate_failed_last_grid_trial
+from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.run_layout import FAILED, SUMMARY, SWEEP
 from fedlocal.utils.secret_files import SUBMITIT, protect_seed_files, uses_differential_privacy
@@ -36,7 +37,7 @@ class SweepReport(Callback):
         """Remember the folder, and delete the list of failures of an earlier start."""
         SweepReport.folder = Path(config.hydra.sweep.dir)
         SweepReport.needs_failure_list = "submitit_folder" in config.hydra.launcher
-        (SweepReport.folder / FAILED).unlink(missing_ok=True)
+        delete_file(SweepReport.folder / FAILED)
         tolerate_failed_last_grid_trial(config.hydra.sweeper)
         if _has_private_jobs(config):
             _create_owner_only_sweep_files(SweepReport.folder, SweepReport.needs_failure_list)

@@ -114,7 +114,7 @@ def predict(
         return _predict_from_files(
             folder, folder, read_runs([folder])[0].summary, rows, client, best, scoring
         )
-    with TemporaryDirectory() as export_dir:
+    with TemporaryDirectory(ignore_cleanup_errors=True) as export_dir:
         summary = export_checkpoint_for_prediction(folder, Path(export_dir), bool(best))
         return _predict_from_files(folder, Path(export_dir), summary, rows, client, best, scoring)
 

@@ -30,6 +30,7 @@ from fedlocal.report.tabular.tables import (
     mark_grown_losses,
     write_table,
 )
+from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.checksums import update_checksums
 from fedlocal.utils.escaping import escape_markdown
 from fedlocal.utils.run_layout import CURVES, SUMMARY
@@ -77,7 +78,7 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
     output_folder.mkdir(parents=True, exist_ok=True)
     for name in OPTIONAL_FILES:
         # Remove the optional files of an earlier report in this folder.
-        (output_folder / name).unlink(missing_ok=True)
+        delete_file(output_folder / name)
     names = report.figure_options.names
     runs = apply_display_names(report.run_table, names).map(format_cell)
     runs = mark_grown_losses(runs, report.runs)
@@ -104,7 +105,7 @@ def write_report(report: Report, output_folder: Path, html: bool = False) -> Non
         _write_ranking(report, output_folder)
     if report.warnings:
         items = "".join(f"- {escape_markdown(line)}\n" for line in report.warnings)
-        (output_folder / WARNING_LIST).write_text(items, encoding="utf-8")
+        (output_folder / WARNING_LIST).write_text(items, encoding="utf-8", newline="")
     if report.published_comparisons:
         write_published_comparison(report.published_comparisons, names, output_folder)
     draw_training_curves(report.displayed_groups, output_folder / CURVES, report.figure_options)
@@ -140,7 +141,7 @@ def _write_ranking(report: Report, output_folder: Path) -> None:
     answer = build_answer(report)
     table = answer.table.add_notes([*answer.conclusions, *report.ranking_notes])
     text = f"{escape_markdown(answer.title)}:\n\n{table.to_markdown()}"
-    (output_folder / "target.md").write_text(text, encoding="utf-8")
+    (output_folder / "target.md").write_text(text, encoding="utf-8", newline="")
     if figure := render_target_figure(report):
         save_png(figure, output_folder / TARGET_FIGURE)
 

@@ -4,6 +4,7 @@ from fedlocal.tracking.mlflow import MlflowTracker
 from fedlocal.tracking.tensorboard import TensorBoardTracker
 from fedlocal.tracking.tracker import Service
 from fedlocal.tracking.wandb import WandbTracker
+from fedlocal.utils.systems import quote_argument
 
 
 def several(
@@ -25,6 +26,6 @@ def several(
     if unknown:
         raise ValueError(
             f"tracking.use names {unknown[0]!r}; it must be a list of {', '.join(known)}, for"
-            " example 'tracking.use=[wandb,tensorboard]'"
+            f" example {quote_argument('tracking.use=[wandb,tensorboard]')}"
         )
     return [known[name] for name in dict.fromkeys(use)]

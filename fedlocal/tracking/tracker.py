@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.run_layout import TRACKING_IDS
 
 # Keys that the configuration of a sweep's job gains: its label without the seed, by which runs can
@@ -97,7 +98,7 @@ def load_tracker_labels(folder: Path) -> list[str]:
 
 def delete_tracker_run_ids(folder: Path) -> None:
     """Delete the W&B and MLflow run ids saved in a folder, so that a new run cannot reuse them."""
-    (folder / TRACKING_IDS).unlink(missing_ok=True)
+    delete_file(folder / TRACKING_IDS)
 
 
 def _load_run_ids(folder: Path) -> dict[str, str]:

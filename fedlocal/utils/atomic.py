@@ -10,6 +10,8 @@ from stat import S_IMODE
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from fedlocal.utils.busy_files import delete_file, replace_file
+
 # Free bytes below which a disk is full.
 DISK_FULL_BYTES = 1 << 16
 # Name prefix of unfinished files.
@@ -32,8 +34,8 @@ def write_atomically(
 
     Args:
         path: The file; its folder exists.
-        content: Bytes, text (written as UTF-8), or a function that writes to a path of the same
-            suffix.
+        content: Bytes, text (written as UTF-8, with its own line ends), or a function that writes
+            to a path of the same suffix.
         mode: Permissions of the file; None for those of any new file. The content is never
             readable by others before they are set.
 
@@ -43,12 +45,14 @@ def write_atomically(
     [('a.txt', 'one')]
     """
     # The folder is private to this user and on the same file system, so the rename is atomic.
-    with TemporaryDirectory(dir=path.parent, prefix=DRAFT_PREFIX) as folder:
+    with TemporaryDirectory(
+        dir=path.parent, prefix=DRAFT_PREFIX, ignore_cleanup_errors=True
+    ) as folder:
         draft = Path(folder, "draft").with_suffix(path.suffix)
         if isinstance(content, bytes):
             draft.write_bytes(content)
         elif isinstance(content, str):
-            draft.write_text(content, encoding="utf-8")
+            draft.write_text(content, encoding="utf-8", newline="")
         else:
             _write_detecting_full_disk(content, draft)
             reset_file_permissions(Path(folder))
@@ -57,7 +61,7 @@ def write_atomically(
         # Without fsync, a system crash could persist the rename but not the content.
         with draft.open("rb+") as file:
             os.fsync(file.fileno())
-        draft.replace(path)
+        replace_file(draft, path)
 
 
 def fsync_folder(folder: Path) -> None:
@@ -80,7 +84,7 @@ def reset_file_permissions(folder: Path) -> None:
     probe = folder / f"{DRAFT_PREFIX}mode"
     probe.touch()
     mode = probe.stat().st_mode
-    probe.unlink()
+    delete_file(probe)
     for path in folder.rglob("*"):
         # File systems without permissions show one mode for all files, and may refuse chmod.
         if path.is_file() and not path.is_symlink() and path.stat().st_mode != mode:

@@ -62,11 +62,21 @@ def verify_checksum(path: Path) -> None:
         line[66:]: line[:64]
         for line in sums.read_text(encoding="utf-8", errors="replace").splitlines()
     }
-    if not path.is_file() or known.get(path.name, "") != _hash_file(path):
+    if not path.is_file() or not _has_digest(path, known.get(path.name, "")):
         raise FileRefused(
             f"{path} has changed since its run wrote it (see `sha256sum -c {CHECKSUMS}`); restore"
             f" it, or remove {CHECKSUMS} to use it anyway"
         )
+
+
+def _has_digest(path: Path, digest: str) -> bool:
+    if _hash_file(path) == digest:
+        return True
+    # On Windows, 0.9 and earlier hashed a summary with LF, and wrote it with CR LF.
+    return (
+        path.suffix == ".json"
+        and hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest() == digest
+    )
 
 
 def _hash_file(path: Path) -> str:

@@ -62,7 +62,20 @@ def _resolve_auto_device() -> str:
             log_warning_once(
                 log, f"device=auto uses the CPU although this machine has a GPU: {reason}"
             )
-    return "mps" if torch.backends.mps.is_available() else "cpu"
+    return "mps" if _can_use_mps() else "cpu"
+
+
+def _can_use_mps() -> bool:
+    """Return whether MPS holds a tensor; a virtual Mac may list it without memory."""
+    if not torch.backends.mps.is_available():
+        return False
+    try:
+        torch.zeros(1, device="mps").item()
+    except RuntimeError as error:
+        reason = str(error).partition("\n")[0]
+        log_warning_once(log, f"device=auto uses the CPU, because MPS holds no tensor: {reason}")
+        return False
+    return True
 
 
 def _explain_cuda_unavailable() -> str:

@@ -2,21 +2,20 @@
 
 import os
 import socket
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.run_layout import LOCK
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.source_code import get_version_with_source_hash
 
-try:
-    import fcntl
-except ImportError:
-    # Windows.
-    fcntl = None
-
 log = get_logger(__name__)
+
+# Windows lets nobody else read a locked byte, so the lock lies beyond the file's text.
+_LOCKED_BYTE = 1 << 20
 
 
 @contextmanager
@@ -48,8 +47,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
         os.write(file, owner.encode())
         yield
     finally:
-        path.unlink(missing_ok=True)
-        os.close(file)
+        _unlock_and_delete(file, path)
 
 
 def has_lock_of_other_version(folder: Path) -> bool:
@@ -87,14 +85,12 @@ def _format_version_suffix() -> str:
 
 def is_folder_locked(folder: Path) -> bool:
     """Return whether a process holds the lock of a folder."""
-    if fcntl is None:
-        return False
     try:
         file = os.open(folder / LOCK, os.O_RDONLY)
     except FileNotFoundError:
         return False
     try:
-        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        _lock_file(file, is_shared=True)
     except BlockingIOError:
         return True
     except OSError:
@@ -111,10 +107,10 @@ def _open_and_lock(path: Path) -> int | None:
     Raises:
         BlockingIOError: Another process holds the lock.
     """
-    while fcntl is not None:
+    while True:
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock_file(file, is_shared=False)
         except BlockingIOError:
             owner = os.read(file, 200).decode(errors="replace") or "another process"
             os.close(file)
@@ -128,4 +124,38 @@ def _open_and_lock(path: Path) -> int | None:
         if path.exists() and os.stat(path).st_ino == os.fstat(file).st_ino:
             return file
         os.close(file)
-    return None
+
+
+def _lock_file(file: int, is_shared: bool) -> None:
+    """Lock an open file until it is closed. Windows has only exclusive locks.
+
+    Raises:
+        BlockingIOError: Another process holds the lock.
+        OSError: Locks are unsupported.
+    """
+    if sys.platform == "win32":
+        import msvcrt
+
+        os.lseek(file, _LOCKED_BYTE, os.SEEK_SET)
+        try:
+            msvcrt.locking(file, msvcrt.LK_NBLCK, 1)
+        except PermissionError:
+            raise BlockingIOError from None
+        finally:
+            os.lseek(file, 0, os.SEEK_SET)
+    else:
+        import fcntl
+
+        fcntl.flock(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+
+
+def _unlock_and_delete(file: int, path: Path) -> None:
+    if sys.platform == "win32":
+        # An open file cannot be deleted, and so stays if the next owner has already opened it.
+        os.truncate(file, 0)
+        os.close(file)
+        with suppress(PermissionError):
+            delete_file(path)
+    else:
+        delete_file(path)
+        os.close(file)

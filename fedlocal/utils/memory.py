@@ -1,7 +1,9 @@
 """Query the free memory, and control how the allocator reuses and releases memory."""
 
 import ctypes
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from platform import libc_ver
@@ -20,6 +22,8 @@ _ARENA_MAX = -8
 _ONE_HEAP = {_TRIM_THRESHOLD: 2**31 - 1, _ARENA_MAX: 1}
 # Containers and schedulers limit memory with cgroups. These are the process's cgroup list, the
 # mount point, and the names of the limit, usage and cache entries in cgroup v2 and v1.
+# psutil raises RuntimeError on Windows if the performance counters are off.
+_PROBE_ERRORS = (OSError, RuntimeError, psutil.Error)
 _PROCESS_CGROUPS = Path("/proc/self/cgroup")
 _CGROUP_ROOT = Path("/sys/fs/cgroup")
 _CGROUP_FILES = {
@@ -98,17 +102,30 @@ def read_available_memory() -> int:
     """Return the bytes of RAM that this process can still allocate.
 
     This is the minimum of the machine's available memory and what is left under the container's
-    (cgroup) limits and under `ulimit`.
+    (cgroup) limits and under `ulimit`. A limit that cannot be read is left out.
     """
-    free = [psutil.virtual_memory().available, *_read_ulimit_headroom(), *_read_cgroup_headroom()]
-    return max(min(free), 0)
+    return _find_smallest(_read_free_ram(), _read_ulimit_headroom(), _read_cgroup_headroom())
 
 
 def read_available_memory_with_swap() -> int:
     """Return the bytes that this process can still allocate in RAM and swap, within `ulimit`."""
-    return max(
-        min([read_available_memory() + psutil.swap_memory().free, *_read_ulimit_headroom()]), 0
-    )
+    swap = 0
+    with suppress(*_PROBE_ERRORS):
+        swap = psutil.swap_memory().free
+    return _find_smallest([read_available_memory() + swap], _read_ulimit_headroom())
+
+
+def _find_smallest(*probes: Iterable[int]) -> int:
+    """Return the fewest bytes that the probes yield, skipping those that fail."""
+    free = [sys.maxsize]
+    for probe in probes:
+        with suppress(*_PROBE_ERRORS):
+            free += probe
+    return max(min(free), 0)
+
+
+def _read_free_ram() -> Iterator[int]:
+    yield psutil.virtual_memory().available
 
 
 def _read_ulimit_headroom() -> Iterator[int]:

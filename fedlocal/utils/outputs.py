@@ -10,6 +10,7 @@ from tempfile import TemporaryFile
 from typing import IO, Any
 
 from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.systems import is_windows
 
 
 class ErrorIgnoringFile(io.FileIO):
@@ -78,6 +79,9 @@ def ignore_stdio_errors() -> None:
         stream = getattr(sys, name)
         # Other programs, such as notebooks, put streams of their own in these places.
         if stream is not None and stream is getattr(sys, f"__{name}__"):
+            # Only Python's own stream can write Unicode to a console of Windows.
+            if is_windows() and stream.isatty():
+                continue
             stream.flush()
             file = ErrorIgnoringFile(stream.fileno(), "w", closefd=False)
             tolerant_stream = io.TextIOWrapper(

@@ -1,8 +1,30 @@
 """Differences between operating systems."""
 
+import re
+import shlex
+from collections.abc import Iterable
 from platform import system
 
 
 def is_windows() -> bool:
     """Return whether the system is Windows, which cannot replace or delete a file that is open."""
     return system() == "Windows"
+
+
+def quote_argument(text: str) -> str:
+    """Quote an argument of a printed command for the system's shell, if it needs quotes."""
+    if not is_windows():
+        return shlex.quote(text)
+    if re.fullmatch(r"[\w+=:./\\-]+", text):
+        return text
+    # cmd.exe and PowerShell escape a double quote differently, and Hydra takes single ones too.
+    if "'" not in text:
+        text = text.replace('"', "'")
+    # Backslashes are special only before a quote.
+    escaped = re.sub(r'(\\+)(?="|$)', r"\1\1", text).replace('"', '\\"')
+    return f'"{escaped}"'
+
+
+def format_command(arguments: Iterable[str]) -> str:
+    """Return a command line that a user can paste into the system's shell."""
+    return " ".join(map(quote_argument, arguments))

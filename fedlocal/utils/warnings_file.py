@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import WARNINGS
@@ -69,7 +70,7 @@ def write_warnings(folder: Path, messages: Mapping[str, str], owner_only: bool) 
         content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
         write_atomically(path, f"{content}\n", OWNER_ONLY_MODE if owner_only else None)
     elif path.exists():
-        path.unlink()
+        delete_file(path)
 
 
 def _replace_run_path_prefix(message: str, folder: Path) -> str:

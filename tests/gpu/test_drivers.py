@@ -1,6 +1,7 @@
 """Messages for a GPU that torch's build cannot use."""
 
 import warnings
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -78,3 +79,13 @@ def test_a_gpu_without_kernels_is_refused(machine, name):
 def test_a_machine_without_a_gpu_gets_no_warning(machine, caplog):
     machine("Found no NVIDIA driver on your system.", counted=0)
     assert pick_device("auto").type == "cpu" and not caplog.text
+
+
+def test_auto_uses_the_cpu_if_mps_holds_no_tensor(monkeypatch, caplog):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.version, "cuda", None)
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)
+    monkeypatch.setattr(torch, "zeros", Mock(side_effect=RuntimeError("MPS is out of memory")))
+    _log_first_occurrence.cache_clear()
+    assert pick_device("auto") == torch.device("cpu")
+    assert "uses the CPU, because MPS holds no tensor: MPS is out of memory" in caplog.text

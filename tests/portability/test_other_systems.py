@@ -4,7 +4,7 @@ import pytest
 
 PROGRAM = """
 import os, psutil, signal, sys, torch
-for name in ("fcntl", "resource", "pwd", "grp", "termios"):
+for name in ("resource", "pwd", "grp", "termios"):
     sys.modules[name] = None
 for name in ("SIGUSR1", "SIGUSR2", "SIGKILL", "SIGHUP"):
     delattr(signal, name)

@@ -1,18 +1,26 @@
-"""Calls that only Unix has are guarded, or are in code that Windows never reaches."""
+"""Windows as Linux can imitate it: calls that it lacks, busy files, and its quotes."""
 
 import ctypes
+import os
 import re
+import sys
+from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
+import psutil
 import pytest
 import torch
+from hydra.core.override_parser.overrides_parser import OverridesParser
 
 import fedlocal
 from fedlocal.cli.check.peak_memory import track_peak_memory
+from fedlocal.config.arguments import quote_for_hydra
 from fedlocal.flower.deploy.command import main as deploy
 from fedlocal.runs import loop
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.utils import memory, systems
+from fedlocal.utils import busy_files, memory, systems
+from fedlocal.utils.atomic import write_atomically
 from strategies import fedavg
 from tests.support.paths import ROOT
 
@@ -45,7 +53,7 @@ GUARDED = {
     "fedlocal/data/windows/token_stream.py": "hasattr",
     "fedlocal/rounds/ranks/state_file.py": "hasattr",
     "fedlocal/tracking/mlflow.py": "hasattr",
-    "fedlocal/utils/folder_lock.py": "ImportError",
+    "fedlocal/utils/folder_lock.py": "Windows locks with msvcrt",
     "fedlocal/utils/memory.py": "ImportError, and the test for glibc",
     "fedlocal/utils/run_warnings.py": "registers its fork hooks only outside Windows",
 }
@@ -128,3 +136,71 @@ def test_a_deployment_is_refused(windows, capsys, tmp_path, command):
         deploy([command, str(tmp_path)])
     line = f"fedlocal-deploy: {command} needs Linux; on Windows run it in WSL 2\n"
     assert (stop.value.code, capsys.readouterr().err) == (2, line)
+
+
+@pytest.mark.parametrize("function", ["replace", "unlink", "rmdir"])
+def test_a_run_waits_for_files_that_are_busy_for_a_moment(windows, monkeypatch, cli, function):
+    original, calls = getattr(os, function), count(1)
+
+    def refuse_twice(*arguments, **options):
+        # Python's temporary folders have their own way with such errors.
+        if next(calls) % 3 and ".draft" not in str(arguments[-1]):
+            raise PermissionError(13, "Access is denied")
+        return original(*arguments, **options)
+
+    given = "dataset=quadratic", "K=2", "H=1", "rounds=2", "hydra.run.dir=run"
+    assert cli(*given).code == 0
+    with monkeypatch.context() as patched:
+        patched.setattr(busy_files, "sleep", lambda seconds: None)
+        patched.setattr(os, function, refuse_twice)
+        assert cli("resume=run", "rounds=3", "checkpoint.keep=false").code == 0
+    assert next(calls) > 3 and not Path("run/checkpoint").exists()
+
+
+def test_a_file_that_stays_busy_keeps_its_content(windows, monkeypatch, tmp_path):
+    write_atomically(tmp_path / "a", "old")
+    monkeypatch.setattr(busy_files, "sleep", lambda seconds: None)
+    monkeypatch.setattr(os, "replace", Mock(side_effect=PermissionError))
+    with pytest.raises(PermissionError):
+        write_atomically(tmp_path / "a", "new")
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["old"]
+
+
+@pytest.mark.parametrize("probe", ["swap_memory", "virtual_memory"])
+@pytest.mark.parametrize("error", [RuntimeError, OSError])
+def test_a_failing_probe_of_memory_stops_no_run(monkeypatch, probe, error):
+    monkeypatch.setattr(psutil, probe, Mock(side_effect=error))
+    assert memory.read_available_memory_with_swap() > 0 and train(1).is_finished
+
+
+@pytest.mark.parametrize(
+    ("argument", "printed"),
+    [
+        (r"resume=out\t2", r"resume=out\t2"),
+        ("resume=my runs\\", r'"resume=my runs\\"'),
+        ("dataset.drop=[a,b]", '"dataset.drop=[a,b]"'),
+        ('dataset.decimal=","', "\"dataset.decimal=','\""),
+        ('name="it\'s"', r'''"name=\"it's\""'''),
+    ],
+)
+def test_printed_commands_have_double_quotes(windows, argument, printed):
+    assert systems.format_command(["fedlocal", argument]) == f"fedlocal {printed}"
+
+
+@pytest.mark.parametrize("path", [r"C:\runs\new", "\\\\server\\share\\", "it\\'s"])
+def test_a_path_keeps_its_backslashes_in_an_override(path):
+    (override,) = OverridesParser.create().parse_overrides([f"a={quote_for_hydra(path)}"])
+    assert override.value() == path
+
+
+def test_only_a_typed_n_jobs_is_refused(cli, here, monkeypatch):
+    (here / "mine/experiment").mkdir(parents=True)
+    recipe = "# @package _global_\nhydra: {launcher: {n_jobs: 2}}\n"
+    (here / "mine/experiment/parallel.yaml").write_text(recipe)
+    for module in ("hydra_plugins.fedlocal_sweeps", "fedlocal.cli.sweep_keys"):
+        monkeypatch.setattr(f"{module}.sys", Mock(wraps=sys, platform="win32", argv=sys.argv))
+    monkeypatch.delattr(os, "fork", raising=False)
+    sweep = "-m", "dataset=quadratic", "K=2", "rounds=2", "H=1,2", "hydra.sweep.dir=sweep"
+    assert "WSL 2" in cli(*sweep, "hydra.launcher.n_jobs=2").refused
+    assert cli("--config-dir", "mine", *sweep, "experiment=parallel").code == 0
+    assert len([*here.glob("sweep/*/summary.json")]) == 2

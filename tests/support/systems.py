@@ -12,10 +12,6 @@ _PRIVATE_API = "tests/architecture/test_private_apis.py::test_it_has_not_moved"
 _PROGRAM = "tests/released/test_programs.py::test_program"
 # Beginnings of test ids, by the reason for skipping them.
 NOT_ON_WINDOWS = {
-    "folders are not locked": (
-        "fedlocal/utils/folder_lock.py::",
-        "tests/report/test_listing.py::test_every_state_newest_first",
-    ),
     "files have no Unix modes": (
         "tests/flower/deploy/test_command.py::test_init_then_doctor_then_renew",
     ),

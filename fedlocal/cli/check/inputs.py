@@ -38,7 +38,7 @@ def write_synthetic_data_files(folder: Path) -> None:
         "availability.csv": ["client,start,end", *(f"{k},{0.05 * k:.2f},100" for k in range(8))],
     }
     for name, rows in tables.items():
-        (folder / name).write_text("\n".join(rows) + "\n", encoding="utf-8")
+        (folder / name).write_text("\n".join(rows) + "\n", encoding="utf-8", newline="")
     x = rng.standard_normal((200, 1, 8, 8), np.float32)
     y = rng.integers(3, size=(200, 8, 8))
     _write_npz_dataset(folder / "masks.npz", x, y)

@@ -17,6 +17,7 @@ from fedlocal.data.hf_columns import (
 from fedlocal.data.tables.columns import filter_column_names_by_dtype
 from fedlocal.data.tables.identifiers import MIN_IDENTIFIER_ROWS, find_identifier_columns
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.systems import quote_argument
 
 log = get_logger(__name__)
 
@@ -59,7 +60,10 @@ def choose_identifier_columns(
     ).items():
         if key in ids:
             log.warning(
-                _UNUSED_COLUMN_WARNING, f"{dataset_name}: {key}", reason, f"'dataset.keep=[{key}]'"
+                _UNUSED_COLUMN_WARNING,
+                f"{dataset_name}: {key}",
+                reason,
+                quote_argument(f"dataset.keep=[{key}]"),
             )
     return ids
 

@@ -11,6 +11,7 @@ from fedlocal.data.tables.columns import BadCell, Column, column_to_floats, colu
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.systems import quote_argument
 
 _ISO_DATE_ADVICE = "write dates as 2024-01-31"
 # Date formats that pandas does not guess.
@@ -87,7 +88,8 @@ def _parse_timestamps(cells: Column) -> FloatArray:
         for date_format in _guess_date_formats(distinct.head(20).tolist())
     ]
     times = max(attempts, key=lambda each: each.count())
-    advice = f"if it means a missing value, set 'dataset.missing=[{cells.name}:VALUE]'"
+    setting = quote_argument(f"dataset.missing=[{cells.name}:VALUE]")
+    advice = f"if it means a missing value, set {setting}"
     if (is_invalid := ~times.dt.year.between(*PLAUSIBLE_YEARS)).any():
         raise BadCell(
             distinct[is_invalid],

@@ -18,6 +18,7 @@ from fedlocal.data.tables.differences import sample_evenly
 from fedlocal.data.tables.files.cells import parse_cell, parse_text_column
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.systems import quote_argument
 
 # Numbers that forms and programs write for "unknown", "refused" and "not asked".
 _LONG_CODES = [n for k in range(3, 10) for n in (10**k - 1, 10**k - 2, 10**k - 3, 10**k // 9 * 8)]
@@ -137,9 +138,10 @@ def describe_possible_missing_codes(frame: Frame, columns: Collection[str]) -> l
         [f"{name} has {value:.10g} in {count} rows" for name, value, count in suspects]
     )
     name, value, _ = suspects[0]
+    setting = quote_argument(f"dataset.missing=[{name}:{value:.10g}]")
     return [
         f"far from all other values: {cases}; if it means a missing value, set"
-        f" 'dataset.missing=[{name}:{value:.10g}]', or [{value:.10g}] for all columns"
+        f" {setting}, or [{value:.10g}] for all columns"
     ]
 
 

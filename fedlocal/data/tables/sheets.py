@@ -24,6 +24,7 @@ from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.systems import quote_argument
 
 log = get_logger(__name__)
 
@@ -116,7 +117,7 @@ def check_required_columns(
             holder = next((each.path.name for each in sheets if name in each.frame), "")
             why = needed_by or (
                 f"{holder} has; all files need the same names, and cells may be empty; or leave it"
-                f" out: 'dataset.drop=[{name}]'"
+                f" out: {quote_argument(f'dataset.drop=[{name}]')}"
             )
             suggestion = did_you_mean(name, present)
             raise ValueError(f"{sheet.path}: there is no column {name}{suggestion}, which {why}")

@@ -17,6 +17,7 @@ from fedlocal.data.tables.columns import (
 from fedlocal.data.tables.differences import ValueRange, describe_range_gap
 from fedlocal.data.tables.files.cells import parse_text_column
 from fedlocal.data.tables.files.frames import Sheet
+from fedlocal.utils.systems import quote_argument
 
 # A number as a table writes it, with a currency sign before it or a unit after it.
 _NUMBER_WITH_UNIT = re.compile(
@@ -235,4 +236,5 @@ def _suggest_conversion(column: str, from_unit: str, to_unit: str) -> str:
     if not to_unit:
         from_unit, to_unit = to_unit, from_unit
     equation = " ".join(f"1 {from_unit} = FACTOR {to_unit}".split())
-    return f"to convert, set 'dataset.units=[\"{column}: {equation}\"]'"
+    setting = quote_argument(f'dataset.units=["{column}: {equation}"]')
+    return f"to convert, set {setting}"

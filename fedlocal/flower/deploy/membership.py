@@ -61,7 +61,7 @@ def create_site_with_join_request(folder: Path, name: str) -> str:
     private, public = certificates.generate_node_key_pair()
     if folder.is_dir():
         # The folder may hold a project whose other files belong in git.
-        with (folder / folders.GITIGNORE).open("a", encoding="utf-8") as ignored:
+        with (folder / folders.GITIGNORE).open("a", encoding="utf-8", newline="") as ignored:
             ignored.write(f"\n/{NODE_KEY}\n")
     else:
         folders.create_private_folder(folder)

@@ -47,7 +47,7 @@ def _create_app(options: argparse.Namespace) -> None:
         destination = folder if file == "pyproject.toml" else folder / name
         text = (TEMPLATE / f"{file}.txt").read_text(encoding="utf-8").replace("NAME", name)
         text = text.replace("DASHED", name.replace("_", "-"))
-        (destination / file).write_text(text, encoding="utf-8")
+        (destination / file).write_text(text, encoding="utf-8", newline="")
     shown = escape_control_characters(str(folder))
     print(
         f"{shown}: task.py has the method, the model and the training loop. Run it with\n"

@@ -1,6 +1,5 @@
 """The command that runs the fastest configuration again, on the reported link."""
 
-import shlex
 from contextlib import suppress
 
 from fedlocal.config.arguments import build_searchpath_override
@@ -12,6 +11,7 @@ from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.hydra_records import read_hydra_yaml
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import ORIGIN
+from fedlocal.utils.systems import format_command
 
 # Keys that belong to one job of a sweep.
 _JOB_KEYS = ("seed", "hydra", MATCHED_JOBS)
@@ -28,7 +28,7 @@ def format_winner_command(report: Report) -> str:
     first, *others = map(_list_overrides, runs)
     # A fold, or a value that follows the seed, differs between the runs.
     shared = [one for one in first if all(one in overrides for overrides in others)]
-    return shlex.join(["fedlocal", *shared, *_list_search_path(runs[0])])
+    return format_command(["fedlocal", *shared, *_list_search_path(runs[0])])
 
 
 def _list_overrides(run: FinishedRun) -> list[str]:

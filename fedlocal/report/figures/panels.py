@@ -1,6 +1,7 @@
 """Draw curves, with lines and panels for the settings that vary."""
 
 from collections.abc import Sequence
+from io import BytesIO
 from math import ceil, inf, isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -93,7 +94,10 @@ def draw_panels(
     # Make the file reproducible, and avoid Type 3 fonts, which publishers reject.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none", "pdf.fonttype": 42}):
         metadata = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(path.suffix[1:])
-        figure.savefig(path, dpi=200, metadata=metadata)
+        # Given a path, matplotlib writes an SVG file with the system's line ends.
+        content = BytesIO()
+        figure.savefig(content, format=path.suffix[1:], dpi=200, metadata=metadata)
+    path.write_bytes(content.getvalue())
     return notes
 
 

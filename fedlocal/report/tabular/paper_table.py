@@ -78,9 +78,8 @@ class PaperTable(NamedTuple):
 
     def write(self, file: Path) -> None:
         """Write the table in the format given by the file's suffix; see `check_table_suffix`."""
-        file.write_text(
-            self.to_markdown() if file.suffix == ".md" else self.to_latex(), encoding="utf-8"
-        )
+        text = self.to_markdown() if file.suffix == ".md" else self.to_latex()
+        file.write_text(text, encoding="utf-8", newline="")
 
 
 class Column(NamedTuple):

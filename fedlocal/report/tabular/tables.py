@@ -214,7 +214,7 @@ def write_csv(table: pd.DataFrame, path: Path) -> None:
         lambda value: format_setting_value(value) if isinstance(value, int | float) else value
     )
     exact = exact.map(lambda value: escape_csv_cell(value) if isinstance(value, str) else value)
-    exact.rename(columns=escape_csv_cell).to_csv(path, index=False)
+    exact.rename(columns=escape_csv_cell).to_csv(path, index=False, lineterminator="\n")
 
 
 def write_table(
@@ -231,7 +231,9 @@ def write_table(
     """
     write_csv(table, stem.with_suffix(".csv"))
     notes = [*explain_daggers(formatted), *drop_unused_notes(notes, formatted)]
-    stem.with_suffix(".md").write_text(to_markdown(formatted, bold, notes), encoding="utf-8")
+    stem.with_suffix(".md").write_text(
+        to_markdown(formatted, bold, notes), encoding="utf-8", newline=""
+    )
     values = formatted.map(lambda text: split_mark(text)[0])
     constant = [
         str(key) for key, texts in values.items() if len(values) > 1 and texts.nunique() == 1
@@ -239,7 +241,7 @@ def write_table(
     left_out = [f"The same in all rows, and left out: {', '.join(constant)}"] * bool(constant)
     bold = None if bold is None else bold.drop(columns=constant)
     text = to_latex_comments([*left_out, *notes]) + to_latex(formatted.drop(columns=constant), bold)
-    stem.with_suffix(".tex").write_text(text, encoding="utf-8")
+    stem.with_suffix(".tex").write_text(text, encoding="utf-8", newline="")
 
 
 def to_latex_comments(notes: Sequence[str]) -> str:

@@ -115,7 +115,7 @@ def write_html_report(report: Report, path: Path) -> None:
         single=render_run_table(report, shared_keys),
         dagger=DAGGER_NOTE,
     )
-    path.write_text(page, encoding="utf-8")
+    path.write_text(page, encoding="utf-8", newline="")
 
 
 def _render_ranking(report: Report) -> dict[str, Any]:

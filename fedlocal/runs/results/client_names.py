@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, wrap_parse_errors
@@ -15,7 +16,7 @@ def write_client_names(folder: Path, names: Sequence[str] | None) -> None:
     """Write the clients' names to a JSON file in the run folder; delete the file for None."""
     path = folder / CLIENT_NAMES
     if names is None:
-        path.unlink(missing_ok=True)
+        delete_file(path)
     else:
         write_atomically(path, json.dumps({"format": FORMAT, "names": [*names]}) + "\n")
 

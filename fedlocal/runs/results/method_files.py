@@ -1,6 +1,5 @@
 """Write the global model and the clients' models of a `fedlocal.Method`'s run."""
 
-import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -9,6 +8,7 @@ from torch import Tensor, nn
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.pretrained import CLIENTS_FOLDER, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
+from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.run_layout import ADAPTER, CLIENT_MODELS, MODEL, insert_before_extension
 
 
@@ -25,11 +25,11 @@ def save_method_models(
     `adapter_only` asks for only the peft adapters of each model.
     """
     model_file = folder / insert_before_extension(MODEL, suffix)
-    model_file.unlink(missing_ok=True)
+    delete_file(model_file)
     if model is not None:
         _save_weights_or_adapters(model, model_file, folder / f"{ADAPTER}{suffix}", adapter_only)
     clients_folder = folder / insert_before_extension(CLIENT_MODELS, suffix)
-    shutil.rmtree(clients_folder, ignore_errors=True)
+    delete_folder(clients_folder)
     for client, client_model in enumerate(client_models):
         clients_folder.mkdir(exist_ok=True)
         client_file = get_client_model_path(folder, client, suffix)

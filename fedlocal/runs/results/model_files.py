@@ -1,6 +1,5 @@
 """Write a run's global model and its clients' personalized models."""
 
-import shutil
 from pathlib import Path
 
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
@@ -11,6 +10,7 @@ from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.runs.results.row_files import save_tensors_in_row_blocks
 from fedlocal.runs.results.save_warnings import warn_of_unsaved_buffers
 from fedlocal.runs.results.trained_models import TrainedModels
+from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PERSONAL, insert_before_extension
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.running_sums import split_row_indices
@@ -38,7 +38,7 @@ def save_models(
         export_pretrained(
             models, folder / f"{ADAPTER}{suffix}", guarantee, omit_frozen_embeddings=True
         )
-        (folder / insert_before_extension(MODEL, suffix)).unlink(missing_ok=True)
+        delete_file(folder / insert_before_extension(MODEL, suffix))
     else:
         path = folder / insert_before_extension(MODEL, suffix)
         tensors = models.model.state_dict()
@@ -81,7 +81,7 @@ def export_pretrained(
         omits_base=omit_frozen_embeddings,
     )
     if has_adapters(models.model):
-        shutil.rmtree(folder / CLIENTS_FOLDER, ignore_errors=True)
+        delete_folder(folder / CLIENTS_FOLDER)
         for client, model in enumerate(models.iter_client_models()):
             save_pretrained(
                 model,

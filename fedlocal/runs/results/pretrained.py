@@ -1,7 +1,6 @@
 """Save a trained model in the formats of peft and Transformers."""
 
 import re
-import shutil
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,6 +13,7 @@ from fedlocal.models.causal import CausalLM
 from fedlocal.objective.network.model import copy_sharing_tensors
 from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
 from fedlocal.utils.atomic import DRAFT_PREFIX, reset_file_permissions
+from fedlocal.utils.busy_files import delete_folder, replace_file
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import ParamSpec
 
@@ -80,15 +80,15 @@ def save_pretrained(
     # peft's default, "auto", asks the Hugging Face Hub whether the vocabulary has grown.
     options = {"save_embedding_layers": False} if is_peft and omits_base else {}
     folder.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=folder, prefix=DRAFT_PREFIX) as draft:
+    with TemporaryDirectory(dir=folder, prefix=DRAFT_PREFIX, ignore_cleanup_errors=True) as draft:
         inner.save_pretrained(draft, **options)
         for path in sorted(Path(draft).rglob("*.safetensors")):
             write_dp_guarantee(path, guarantee)
         reset_file_permissions(Path(draft))
         for path in Path(draft).iterdir():
             if path.is_dir():
-                shutil.rmtree(folder / path.name, ignore_errors=True)
-            path.replace(folder / path.name)
+                delete_folder(folder / path.name)
+            replace_file(path, folder / path.name)
     _warn_of_unsaved_tensors(model, trained, folder)
     if changes:
         size = sum(path.stat().st_size for path in folder.rglob("adapter_model.safetensors"))

@@ -16,6 +16,7 @@ from torch import Tensor
 from fedlocal.rounds.metrics import EPSILON, Row
 from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.checksums import verify_checksum, write_checksums
 from fedlocal.utils.escaping import escape_csv_cell
 from fedlocal.utils.reading import read_json, wrap_parse_errors
@@ -75,7 +76,7 @@ def write_checksums_and_summary(folder: Path, summary: Mapping[str, Any]) -> Non
 def replace_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Overwrite a finished run's summary file and update the checksums, in a crash-safe order."""
     # Reports accept a folder without checksums, but not one with outdated checksums.
-    (folder / CHECKSUMS).unlink(missing_ok=True)
+    delete_file(folder / CHECKSUMS)
     write_atomically(
         folder / SUMMARY, _format_summary(summary), choose_inherited_file_mode(folder / SUMMARY)
     )

@@ -1,6 +1,5 @@
 """Write a result to a run folder; `result_files.py` has the file formats."""
 
-import shutil
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -19,6 +18,7 @@ from fedlocal.runs.results.result_files import (
     write_checksums_and_summary,
 )
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.busy_files import delete_file, delete_folder
 from fedlocal.utils.run_layout import (
     ADAPTER,
     CLIENT_MODELS,
@@ -46,13 +46,13 @@ def prepare_result_folder(folder: Path, model: nn.Module) -> None:
     had_model = (folder / MODEL).exists() or (folder / CLIENT_MODELS).exists()
     had_adapter_only = (folder / SUMMARY).exists() and not had_model
     for name in OPTIONAL_FILES:
-        (folder / name).unlink(missing_ok=True)
+        delete_file(folder / name)
     for suffix in ("", ".best"):
-        shutil.rmtree(folder / insert_before_extension(CLIENT_MODELS, suffix), ignore_errors=True)
+        delete_folder(folder / insert_before_extension(CLIENT_MODELS, suffix))
         if had_adapter_only:
-            shutil.rmtree(folder / f"{ADAPTER}{suffix}", ignore_errors=True)
+            delete_folder(folder / f"{ADAPTER}{suffix}")
     if has_reloadable_base_model(model):
-        shutil.rmtree(folder / f"{ADAPTER}.best", ignore_errors=True)
+        delete_folder(folder / f"{ADAPTER}.best")
 
 
 def save_ledger_and_client_scores(

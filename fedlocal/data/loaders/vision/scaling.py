@@ -14,6 +14,7 @@ from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary
 from fedlocal.data.pixels import IMAGENET, Pixels, standardize_in_place
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.systems import quote_argument
 
 log = get_logger(__name__)
 
@@ -27,7 +28,7 @@ _SCALING_PRESETS = {
     "standard": None,
     "imagenet": IMAGENET,
 }
-_EXAMPLE_SETTING = "'dataset.normalize={mean:[0.5],std:[0.25]}'"
+_EXAMPLE_SETTING = quote_argument("dataset.normalize={mean:[0.5],std:[0.25]}")
 # Taken from training examples; see `Dataset.learnt`.
 FITTED_STATISTICS = "means and deviations of the images' channels"
 

@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from itertools import filterfalse
 from typing import Any
 
+from fedlocal.utils.systems import quote_argument
+
 # Missing values in any column, in addition to empty cells: a question mark, and pandas' NA words.
 MISSING_WORDS = (
     "?",
@@ -255,9 +257,10 @@ def _parse_numbers_or_booleans(cells: list[str], decimal_sign: str | None) -> li
         return None
     cell = next((cell for cell in present if "." in cell or "," in cell), "")
     if len(signs) > 1 and decimal_sign is None and cell:
+        with_comma = quote_argument('dataset.decimal=","')
         raise ValueError(
             f"the decimal separator in {cell} is ambiguous; set decimal='.' or decimal=',' (on the"
-            " command line dataset.decimal=. or 'dataset.decimal=\",\"')"
+            f" command line dataset.decimal=. or {with_comma})"
         )
     sign = decimal_sign if decimal_sign in signs else signs[0]
     numbers = [_parse_number(cell, sign) for cell in plain]

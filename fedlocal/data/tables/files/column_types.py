@@ -12,6 +12,7 @@ from fedlocal.data.tables.files.cells import (
     to_clean_text_column,
 )
 from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.systems import quote_argument
 
 Units = dict[str, str]
 # Cells that stand for numbers, and what to write in their place.
@@ -162,6 +163,6 @@ def _describe_non_numeric_cells(cells: Any, line: int) -> str:
     advice = "correct it or leave it empty"
     if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
         word = cell if cell.isalpha() and cell.isascii() else f'"{cell}"'
-        advice = f"if it means a missing value, set 'dataset.missing=[{word}]'"
+        advice = f"if it means a missing value, set {quote_argument(f'dataset.missing=[{word}]')}"
     more = f" and {len(cells) - 1} more" * (len(cells) > 1)
     return f"{cell[:40]!r} in line {line}{more} ({_suggest_number_fix(cell) or advice})"

@@ -44,7 +44,7 @@ def convert_sheet_to_csv(path: Path, sheet_name: str | None) -> tuple[bytes, lis
         text = (
             filled[sheet_name]
             .map(_pad_three_decimal_float)
-            .to_csv(None, index=False, header=False)
+            .to_csv(None, index=False, header=False, lineterminator="\n")
             .encode()
         )
     rows = (" ".join(map(str, [*row, ""])).encode() for row in filled[sheet_name].to_numpy())

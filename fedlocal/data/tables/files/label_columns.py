@@ -5,6 +5,7 @@ from typing import Any
 
 from fedlocal.data.tables.files.cells import MAX_EXACT_INTEGER, MISSING_WORDS
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.systems import quote_argument
 
 log = get_logger(__name__)
 
@@ -28,13 +29,13 @@ def replace_na_words_with_missing(
         return column
     log.warning(
         "%s, column %s: %s in %d rows counts as missing; if it is a name, set keep=%s (on the"
-        " command line 'dataset.keep=[%s]')",
+        " command line %s)",
         path,
         column_name,
         " and ".join(sorted(column[is_missing_word].unique())),
         is_missing_word.sum(),
         column_name,
-        column_name,
+        quote_argument(f"dataset.keep=[{column_name}]"),
     )
     return column.mask(is_missing_word)
 
