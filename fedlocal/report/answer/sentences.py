@@ -7,17 +7,18 @@ from fedlocal.report.analysis.series import describe_seeds_and_folds
 from fedlocal.report.analysis.target import Row
 from fedlocal.report.analysis.uncertainty import compare_paired, is_indistinguishable
 from fedlocal.report.answer.ranking import Entry
-from fedlocal.report.overrides import is_unfinished
+from fedlocal.report.overrides import get_run_setting_text, is_unfinished
 from fedlocal.report.printing import DisplayNames
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.tabular.tables import format_cell
+from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.utils.plurals import format_count
 
 
 def describe_outcome(
     entries: list[Entry], keys: list[str], metric: str, names: DisplayNames
 ) -> list[str]:
-    """Return a sentence on the winner of a condition, and then any warnings.
+    """Return the sentences on the winner of a condition, and then any warnings.
 
     Args:
         entries: The configurations of the condition, fastest first.
@@ -27,8 +28,9 @@ def describe_outcome(
     """
     keys = [key for key in keys if len({one.group.settings[key] for one in entries}) > 1]
     leaders = [one for one in entries if one.can_win]
+    stopped = _warn_of_earlier_goals(entries)
     if not leaders:
-        return [_explain_missing_winner(entries)]
+        return [_explain_missing_winner(entries), *stopped]
     winner, *rivals = leaders
     name, seconds = _format_name(winner, keys, names), f"{format_cell(winner.seconds.mean)} s"
     if len(entries) == 1:
@@ -37,7 +39,7 @@ def describe_outcome(
         lead = _describe_lead(winner, rivals[0], _format_name(rivals[0], keys, names))
     else:
         lead = "No other configuration has a time to the target in all of its runs."
-    sentences = [f"Fastest: {name}, in {seconds}. {lead}"]
+    sentences = [f"Fastest: {name}, in {seconds}.", lead, *stopped]
     if any(_may_be_misordered(winner, rival, metric) for rival in rivals):
         sentences.append("Evaluations were too rare to order the leaders; set evaluate.every=1.")
     if count := sum(_has_ended_sooner(one, winner) for one in entries):
@@ -53,6 +55,22 @@ def _explain_missing_winner(entries: list[Entry]) -> str:
         return "No finished configuration has a time to the target."
     has_hit = any(row is not None for one in entries for row in one.rows)
     return f"No configuration reached the target{' in all of its runs' * has_hit}."
+
+
+def _warn_of_earlier_goals(entries: list[Entry]) -> list[str]:
+    """Return a warning if runs missed the report's target after they had stopped at their own."""
+    count = sum(map(_has_stopped_at_goal, (run for one in entries for run in one.missed_runs)))
+    warning = (
+        f"{format_count(count, 'run')} stopped at another goal.target before reaching this one; run"
+        " the sweep with this target."
+    )
+    return [warning] * bool(count)
+
+
+def _has_stopped_at_goal(run: FinishedRun) -> bool:
+    has_reached_goal = run.summary.get("rounds_to_target") is not None
+    is_budget = get_run_setting_text(run, "goal.metric") in COST_FIELDS
+    return has_reached_goal and not is_budget and get_run_setting_text(run, "goal.stop") == "true"
 
 
 def _format_name(entry: Entry, keys: list[str], names: DisplayNames) -> str:
@@ -104,6 +122,8 @@ def _has_ended_sooner(entry: Entry, winner: Entry) -> bool:
     """Return whether a configuration missed the target in less time than the winner took."""
     missed = entry.missed_runs
     if not missed or any(run.diverged or is_unfinished(run) for run in missed):
+        return False
+    if any(map(_has_stopped_at_goal, missed)):
         return False
     rows = zip(entry.group.runs, entry.rows, strict=True)
     seconds = [(row or run.history[-1])["sim_seconds"] for run, row in rows]

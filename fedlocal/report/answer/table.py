@@ -20,6 +20,7 @@ from fedlocal.report.tabular.paper_table import (
     explain_deviations,
 )
 from fedlocal.report.tabular.ranking import explain_daggers
+from fedlocal.report.tabular.tables import format_cell
 
 # Significant digits of the seconds, which show the order also where the deviations are large.
 SECONDS_DIGITS = 3
@@ -31,7 +32,7 @@ class Answer(NamedTuple):
     Attributes:
         title: A line that names the target.
         table: A row for each configuration, with the notes on its marks.
-        outcomes: For each condition, the sentence on its winner, and then its warnings.
+        outcomes: For each condition, the sentences on its winner, and then its warnings.
         clock: The line on the clock.
     """
 
@@ -70,11 +71,17 @@ def _tabulate_ranking(report: Report, ranking: Ranking) -> PaperTable:
     keys = [*ranking.keys.conditions, *ranking.keys.method_keys]
     settings = build_setting_columns([entry.group.settings for entry in entries], keys, names)
     settings = [column for column in settings if len({*column.texts}) > 1]
-    results = [_build_seconds_column(entries, blocks, names), *_build_cost_columns(report, entries)]
+    has_times = not all(entry.missed_runs for entry in entries)
+    if has_times:
+        seconds = _build_seconds_column(entries, blocks, names)
+        results = [seconds, *_build_cost_columns(report, entries)]
+    else:
+        results = [_build_best_score_column(report, entries)]
     if any(entry.missed_runs for entry in entries):
         results.append(Column("reached", [*map(_count_hits, entries)], [False] * len(entries)))
     table = assemble_table([*settings, *results], [block[0] for block in blocks[1:]])
-    notes = explain_deviations(table.texts, describe_seeds_and_folds(report.groups))
+    repeats = describe_seeds_and_folds(report.groups)
+    notes = explain_deviations(table.texts, repeats) if has_times else []
     if table.is_bold.any(axis=None):
         notes.append(f"Bold: the fastest{' of each condition' * (len(blocks) > 1)}.")
     notes += explain_daggers(table.texts)
@@ -100,6 +107,22 @@ def _build_cost_columns(report: Report, entries: list[Entry]) -> list[Column]:
         unit = heading.removesuffix(" to target"), size
         columns.append(build_result_column(unit, 0, samples, [], is_cost=True))
     return columns
+
+
+def _build_best_score_column(report: Report, entries: list[Entry]) -> Column:
+    """Build a column of the best score of any run and round, which suggests another target."""
+    assert report.target is not None
+    metric = get_target_metric(report.target, report.groups)
+    choose_best = min if getattr(report.target, "sign", 1) < 0 else max
+    names = report.figure_options.names
+    factor = names.get_display_factor(metric)
+    texts = list[str]()
+    for entry in entries:
+        rows = [row for run in entry.group.runs if not run.diverged for row in run.history]
+        scores = [row[metric] for row in rows if row.get(metric) is not None]
+        texts.append(format_cell(factor * choose_best(scores)) if scores else "-")
+    heading = f"best {names.add_unit(metric, names.format_metric(metric))} of a run"
+    return Column(heading, texts, [False] * len(texts))
 
 
 def _count_hits(entry: Entry) -> str:

@@ -1,11 +1,14 @@
-"""The command that runs the fastest configuration again, on the reported link."""
+"""The command that runs the fastest configuration again, with the reported link and target."""
 
 from contextlib import suppress
+from math import isclose
 
 from fedlocal.config.arguments import build_searchpath_override
 from fedlocal.config.baselines import MATCHED_JOBS, override_key
 from fedlocal.config.per_strategy import drop_per_strategy_overrides
+from fedlocal.report.analysis.target import get_target_metric
 from fedlocal.report.answer.ranking import rank_configurations
+from fedlocal.report.overrides import get_run_setting_text
 from fedlocal.report.report import Report
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.hydra_records import read_hydra_yaml
@@ -28,7 +31,20 @@ def format_winner_command(report: Report) -> str:
     first, *others = map(_list_overrides, runs)
     # A fold, or a value that follows the seed, differs between the runs.
     shared = [one for one in first if all(one in overrides for overrides in others)]
-    return format_command(["fedlocal", *shared, *_list_search_path(runs[0])])
+    goal = _list_goal_overrides(report, runs[0])
+    shared = [one for one in shared if override_key(one) not in map(override_key, goal)]
+    return format_command(["fedlocal", *shared, *goal, *_list_search_path(runs[0])])
+
+
+def _list_goal_overrides(report: Report, run: FinishedRun) -> list[str]:
+    """Return the overrides that give a run the report's target, if it had another goal."""
+    assert report.target is not None
+    metric = get_target_metric(report.target, report.groups)
+    target = f"goal.target={float(report.target)}"
+    if get_run_setting_text(run, "goal.metric") != metric:
+        return [f"goal.metric={metric}", "goal.mode=auto", target]
+    own_target = get_run_setting_text(run, "goal.target")
+    return [] if own_target and isclose(float(own_target), report.target) else [target]
 
 
 def _list_overrides(run: FinishedRun) -> list[str]:

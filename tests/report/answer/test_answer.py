@@ -108,7 +108,7 @@ def test_the_last_line_runs_the_winner_on_the_reported_link(cli, here, show):
 @pytest.mark.parametrize(
     ("fast", "slow", "sentence"),
     [
-        ([2], [4], "Fastest: b, in 0.4032 s. It leads a by 0.4032 s (50%); one seed cannot tell"),
+        ([2], [4], "b, in 0.4032 s. It leads a by 0.4032 s (50%); one seed cannot tell"),
         ([2, 3, 2], [8, 8, 9], "; 3 seeds tell them apart"),
         ([2, 8, 2], [8, 3, 4], "; 3 seeds cannot tell them apart"),
         ([2, 2, 2], [4, 4, 4], "; all 3 seeds give this lead, but are too few"),
@@ -121,7 +121,7 @@ def test_the_last_line_runs_the_winner_on_the_reported_link(cli, here, show):
 def test_a_sentence_names_the_winner_and_its_lead(tmp_path, show, fast, slow, sentence):
     add_runs(tmp_path, "a", slow)
     add_runs(tmp_path, "b", fast)
-    printed = show()
+    printed = show().replace("\n", " ")
     assert sentence in printed and "too rare" not in printed
     assert sentence in (tmp_path / "target.md").read_text()
 
@@ -138,6 +138,27 @@ def test_a_short_run_that_missed_is_last_and_might_still_win(tmp_path, show):
     add_runs(tmp_path, "b", [5, 6, 7])
     assert "1 configuration ended sooner without reaching the target" in show()
     assert [row[-1] for row in cells(tmp_path / "target.md")] == ["reached", "3 of 3", "2 of 3"]
+
+
+@pytest.mark.parametrize("goal", ["goal.target=0.5", "goal.metric=train_loss goal.target=2"])
+def test_another_target_warns_of_stopped_runs_and_enters_the_command(cli, here, show, goal):
+    cli(*f"-m model=logistic K=2 partition=iid H=2,10 steps=40 {goal} hydra.sweep.dir=s".split())
+    assert "2 runs stopped at another goal.target" in show("--target", "0.99", folder=here / "s")
+    _, *arguments = shlex.split(show("--target", "0.2", folder=here / "s").splitlines()[-1])
+    assert cli(*arguments, "hydra.run.dir=again").code == 0
+    goal = json.loads((here / "again/summary.json").read_text())["config"]["goal"]
+    assert (goal["metric"], goal["target"]) == ("test_accuracy", 0.2)
+
+
+def test_without_any_time_the_table_has_the_best_scores(tmp_path, show):
+    add_runs(tmp_path, "a", [99, 99])
+    add_runs(tmp_path, "b", [99, 3])
+    assert "means" not in show()
+    assert cells(tmp_path / "target.md") == [
+        ["method", "best test accuracy of a run", "reached"],
+        ["b", "0.95", "1 of 2"],
+        ["a", "0.5", "0 of 2"],
+    ]
 
 
 def test_a_sweep_that_diverged_says_so(tmp_path, show):
