@@ -123,7 +123,7 @@ def _show_ranking(report: "Report", folder: Path, notes: list[str]) -> None:
     answer = build_answer(report)
     if len(answer.outcomes) > MAX_RANKED_CONDITIONS:
         title = f"{answer.title}, is in {folder / 'target.md'}. The winners:"
-        lines = [*drop_unused_notes(notes, answer.table.texts[:0]), title, *answer.conclusions]
+        lines = [*drop_unused_notes(notes, answer.table.texts.head(0)), title, *answer.conclusions]
     else:
         print(escape_control_characters(f"{answer.title}:"))
         show_table(answer.table.add_notes(notes))

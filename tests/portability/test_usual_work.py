@@ -84,9 +84,8 @@ def test_an_image_folder_with_loader_workers(run, here):
         Image.fromarray(image).save(folder / f"{number}.png")
     given = "dataset=imagefolder dataset.path=images dataset.size=8 K=2 H=2 rounds=2 partition=iid"
     for workers in (0, 2):
-        run(
-            f"fedlocal {given} dataset.stream=true dataset.workers={workers} hydra.run.dir=run{workers}"
-        )
+        loading = f"dataset.stream=true dataset.workers={workers}"
+        run(f"fedlocal {given} {loading} hydra.run.dir=run{workers}")
     assert read_summary("run0")["params_sha256"] == read_summary("run2")["params_sha256"]
     assert find_warnings(here) == []
 
