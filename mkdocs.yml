@@ -123,6 +123,7 @@ nav:
               - evidence/findings/vrl_sgd_mnist.md
               - evidence/findings/vrl_text.md
               - evidence/findings/exact_minimum.md
+              - evidence/findings/drift_by_depth.md
           - Compression and redundancy:
               - evidence/findings/double_compression.md
               - evidence/findings/error_feedback.md

@@ -66,6 +66,19 @@ def test_a_best_value_at_the_edge_of_its_own_grid_is_marked(build):
     assert best.query("metric == 'at_edge'")["mean"].tolist() == [0, 1]
 
 
+@pytest.mark.parametrize(
+    ("peak", "best", "edges"), [(0.2, 0.2, set()), (0.8, 0.8, set()), (9, 1.6, {"lr"})]
+)
+def test_the_study_extends_a_grid_once_and_marks_its_edge(build, peak, best, edges):
+    protocol = import_module("drift_study.protocol")
+
+    def validate(setting, seed):
+        assert seed not in protocol.REPORTED_SEEDS
+        return -abs(setting.lr - peak) - abs(setting.clip_norm - 3)
+
+    assert protocol.tune_method(protocol.METHODS["leak"], validate) == ((best, 3), edges)
+
+
 def test_a_finding_that_is_not_seen(build):
     results = build.read("vrl_noniid")
     finding = build.EXPERIMENTS["vrl_noniid"].findings[0]

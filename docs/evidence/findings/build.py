@@ -17,6 +17,7 @@ import pandas as pd
 from claims import format_table, tabulate_claims, tabulate_index
 from crossed import crossed_table
 from drawing import draw, figures, label_of, split_across
+from drift_study.tables import PARTS as STUDY_PARTS
 from experiment import Experiment
 from findings import EXPERIMENTS
 from result_table import (
@@ -40,7 +41,7 @@ from fedlocal.report.tabular.ranked_tables import UNRANKED_COLUMNS
 
 # The marker names the experiment, unless the page has the same name.
 PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
-PAGES = [*dict.fromkeys(experiment.page or name for name, experiment in EXPERIMENTS.items())]
+PAGES = [*dict.fromkeys(one.page or name for name, one in EXPERIMENTS.items()), "drift_by_depth"]
 EDGE = "§ The best value is at the edge of the grid, so a value outside it may be better.\n"
 
 
@@ -165,6 +166,8 @@ def page(name: str) -> str:
         key = found[2] or name
         if key == "index":
             return found[1] + tabulate_index()
+        if key in STUDY_PARTS:
+            return f"{found[1]}{STUDY_PARTS[key]()}\n"
         return found[1] + (part(key, read(key)) if has_results(key) else describe_protocol(key))
 
     return PART.sub(renew_part, (HERE / f"{name}.md").read_text(encoding="utf-8"))
