@@ -1,5 +1,5 @@
-# This workflow passes actionlint, but has not run on GitHub. Its commands have never run on macOS
-# or Windows. Tests that need real datasets are skipped.
+# This workflow passes actionlint, but has not run on GitHub. Its commands have never run on macOS,
+# and for Windows only under Wine. Tests that need real datasets are skipped.
 name: CI
 
 on:

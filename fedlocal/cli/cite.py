@@ -18,6 +18,7 @@ from fedlocal._compat.package_shadowing import INSTALL_ROOT, PACKAGES
 from fedlocal.cli.own_citation import build_fedlocal_citation
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.outputs import escape_unencodable_output
 from fedlocal.utils.reading import read_text
 
 # Groups whose options have papers.
@@ -31,6 +32,7 @@ UNCITED_OPTIONS = (
 
 def main(arguments: list[str] | None = None) -> None:
     """Run `fedlocal-cite`, which prints BibTeX entries; exit with code 2 for an unknown name."""
+    escape_unencodable_output()
     parser = argparse.ArgumentParser(
         prog="fedlocal-cite",
         description="Print BibTeX for options of strategy=, mixing=, attack= and loss=, or"

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, cast
 from fedlocal.report.runs import note_unfinished_runs, read_runs
 from fedlocal.report.units import parse_bandwidth
 from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.outputs import escape_unencodable_output
 
 if TYPE_CHECKING:
     from fedlocal.rounds.clock.fitted import FittedClock
@@ -23,6 +24,7 @@ def main(arguments: list[str] | None = None) -> None:
 
     The exit code is 2 if the runs or the model's file cannot be used.
     """
+    escape_unencodable_output()
     parser = argparse.ArgumentParser(
         prog="fedlocal-clock",
         description="Fit a clock to a few short distributed or deployed runs. With clock=fitted or"

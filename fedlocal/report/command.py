@@ -13,6 +13,7 @@ from fedlocal.report.runs import FinishedRun
 from fedlocal.report.units import parse_bandwidth, parse_seconds
 from fedlocal.utils.escaping import escape_control_characters, is_number
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.outputs import escape_unencodable_output
 from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
 
 # Option, key of the clock, parser, help.
@@ -72,6 +73,7 @@ def main(arguments: list[str] | None = None) -> None:
 
     It exits with status 2 if there is no run or an option is invalid.
     """
+    escape_unencodable_output()
     options = _build_parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
     from fedlocal.report.analysis.final_metrics import (

@@ -15,6 +15,7 @@ import yaml
 
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked
+from fedlocal.utils.outputs import escape_unencodable_output
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, METRICS_CSV, ORIGIN, SUMMARY
 from fedlocal.utils.used_settings import read_effective_setting_changes, to_effective_overrides
@@ -59,6 +60,7 @@ class RunEntry(NamedTuple):
 
 def main(arguments: list[str] | None = None) -> None:
     """Run `fedlocal-runs`: print a line per run, newest first; exit with status 2 if none."""
+    escape_unencodable_output()
     parser = argparse.ArgumentParser(
         prog="fedlocal-runs",
         description="List the runs in or below the given folders, newest first, with their"

@@ -69,6 +69,14 @@ class DuplicateLogFilter:
 NOTICES = DuplicateLogFilter()
 
 
+def escape_unencodable_output() -> None:
+    """Let `sys.stdout` escape what its encoding lacks, as in a file or a pipe on Windows."""
+    stream = sys.stdout
+    is_own = stream is sys.__stdout__ and isinstance(stream, io.TextIOWrapper)
+    if is_own and not stream.encoding.lower().startswith("utf"):
+        stream.reconfigure(errors="backslashreplace")
+
+
 def ignore_stdio_errors() -> None:
     """Replace `sys.stdout` and `sys.stderr` with streams that ignore write errors.
 

@@ -1,11 +1,14 @@
 """Windows as Linux can imitate it: calls that it lacks, busy files, and its quotes."""
 
 import ctypes
+import io
 import os
 import re
 import sys
+import tomllib
 from itertools import count
 from pathlib import Path
+from pkgutil import resolve_name
 from unittest.mock import Mock
 
 import psutil
@@ -204,3 +207,18 @@ def test_only_a_typed_n_jobs_is_refused(cli, here, monkeypatch):
     assert "WSL 2" in cli(*sweep, "hydra.launcher.n_jobs=2").refused
     assert cli("--config-dir", "mine", *sweep, "experiment=parallel").code == 0
     assert len([*here.glob("sweep/*/summary.json")]) == 2
+
+
+SCRIPTS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["scripts"]
+
+
+@pytest.mark.parametrize("name", sorted({*SCRIPTS} - {"fedlocal"}))
+def test_redirected_output_escapes_what_its_code_page_lacks(monkeypatch, name):
+    with io.TextIOWrapper(io.BytesIO(), "cp1252") as stream, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", stream)
+        patch.setattr(sys, "__stdout__", stream)
+        patch.setattr(sys, "argv", [name, "--help"])
+        with pytest.raises(SystemExit):
+            resolve_name(SCRIPTS[name])()
+        print("Łódź", flush=True)
+        assert stream.buffer.getvalue().endswith(b"\\u0141\xf3d\\u017a\n")

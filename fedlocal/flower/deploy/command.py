@@ -29,6 +29,7 @@ from fedlocal.flower.deploy.submissions import load_submissions
 from fedlocal.flower.isolation import find_free_port
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.outputs import escape_unencodable_output
 from fedlocal.utils.systems import is_windows
 
 # A SuperLink that exits within this time has failed to start, and is not restarted.
@@ -43,6 +44,7 @@ _UNEXPECTED_EXIT_MESSAGE = (
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command; exit with code 2 for user errors, 1 if a check or a program failed."""
+    escape_unencodable_output()
     options = parse_arguments(arguments)
     commands = {
         "demo": run_demo,

@@ -11,6 +11,7 @@ from typing import Any
 
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.outputs import escape_unencodable_output
 from fedlocal.utils.reading import read_toml
 
 TEMPLATE = Path(__file__).parent / "template"
@@ -23,6 +24,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
     A user error prints a one-line message and exits with code 2.
     """
+    escape_unencodable_output()
     options = _build_parser().parse_args(arguments)
     try:
         options.run(options)
