@@ -224,6 +224,7 @@ MODULES = {
     "fedlocal.report.tuning": "fedlocal.report.analysis.tuning",
     "fedlocal.report.uncertainty": "fedlocal.report.analysis.uncertainty",
     "fedlocal.report.unfinished": "fedlocal.report.selection.unfinished",
+    "fedlocal.report.units": "fedlocal.utils.units",
     "fedlocal.rng": "fedlocal.vectors.rng",
     "fedlocal.rounds.advance": "fedlocal.rounds.single_round",
     "fedlocal.rounds.attacks.alie": "fedlocal.rounds.attacks.updates",

@@ -7,8 +7,6 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from hydra.core.override_parser.types import Quote, QuotedString
-
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.setting_synonyms import find_setting_hint
@@ -113,7 +111,9 @@ def build_searchpath_override(sources: Iterable[Any]) -> list[str]:
 
 def quote_for_hydra(path: Path | str) -> str:
     """Return a path quoted for Hydra's grammar, in which many characters are special."""
-    return QuotedString(str(path), Quote.single).with_quotes()
+    # A backslash is special only before a quote, which includes the closing one.
+    escaped = re.sub(r"\\+(?='|$)", r"\g<0>\g<0>", str(path)).replace("'", "\\'")
+    return f"'{escaped}'"
 
 
 def format_override_value(value: Any) -> str:

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.units import parse_bandwidth, parse_seconds
 from fedlocal.utils.escaping import escape_control_characters, is_number
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.outputs import escape_unencodable_output
 from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
+from fedlocal.utils.units import parse_bandwidth, parse_seconds
 
 # Option, key of the clock, parser, help.
 CLOCK_OPTIONS: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
