@@ -1,7 +1,6 @@
 """Compose a configuration from a list of overrides, without running the command."""
 
 import re
-import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -29,6 +28,7 @@ from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_warnings import record_warnings
+from fedlocal.utils.systems import split_arguments
 from fedlocal.utils.used_settings import read_effective_setting_changes, to_effective_overrides
 
 
@@ -58,7 +58,7 @@ def compose(line: str) -> ComposedConfig:
         ConfigError: The overrides are invalid.
     """
     try:
-        overrides = force_add_generic_keys([*map(quote_numeric_names, shlex.split(line))])
+        overrides = force_add_generic_keys([*map(quote_numeric_names, split_arguments(line))])
         with initialize_hydra_temporarily():
             cfg = hydra_compose("config", overrides, return_hydra_config=True)
     except (HydraException, OmegaConfBaseException, YAMLError, ValueError) as error:

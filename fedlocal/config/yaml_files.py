@@ -7,6 +7,7 @@ composes the configuration of each job twice, from thirty files.
 import io
 import pickle
 import re
+from functools import cache
 from importlib.resources import as_file, files
 from pathlib import Path
 from typing import Any, ClassVar
@@ -42,6 +43,14 @@ class CachedPackageSource(ImportlibResourcesConfigSource):
 
     _results: ClassVar[dict[tuple[str, str], bytes]] = {}
 
+    def is_config(self, config_path: str) -> bool:
+        """Return whether the file exists in this spelling, also on Windows and macOS.
+
+        Otherwise `strategy=FedAVG` would run, but without the settings of `per_strategy.fedavg`.
+        """
+        folder, _, name = self._normalize_file_name(config_path).rpartition("/")
+        return super().is_config(config_path) and name in _list_package_folder(self.path, folder)
+
     def load_config(self, config_path: str) -> Any:
         """Return a fresh copy of a cached config file."""
         key = self.path, config_path
@@ -53,6 +62,11 @@ class CachedPackageSource(ImportlibResourcesConfigSource):
                     result = parse_config(self, read_text(path), path)
             self._results[key] = pickle.dumps(result)
         return pickle.loads(self._results[key])
+
+
+@cache
+def _list_package_folder(package: str, folder: str) -> frozenset[str]:
+    return frozenset(entry.name for entry in files(package).joinpath(folder).iterdir())
 
 
 def to_fedlocal_config_source(source: Any) -> Any:

@@ -203,7 +203,7 @@ def array_to_tensor(values: Any, display_name: str) -> Tensor:
         raise ValueError(f"{display_name} is not an array of one shape ({error})") from error
     if isinstance(values, float):
         return torch.tensor(values)
-    if array.dtype.kind not in "fiub" or array.dtype.itemsize > 8:
+    if array.dtype.kind not in "fiub" or array.dtype.char == "g":
         raise ValueError(f"{display_name} is an array of {_explain_non_numeric(array)}")
     if array.dtype.kind == "u" and array.dtype != np.uint8:
         if array.size and array.max() > np.iinfo(np.int64).max:

@@ -24,6 +24,7 @@ from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.run_layout import IMAGE_FORMAT, MODEL, PREPARATION
+from fedlocal.utils.systems import sort_paths
 
 # Rows and images in one batch.
 _ROWS_PER_BATCH = 10_000
@@ -122,7 +123,9 @@ def _list_images(source: Any) -> list[Path]:
             "this run trained on images; give an image file, a folder or a list of them"
         )
     for path in (Path(one).expanduser() for one in paths):
-        images = (one for one in sorted(path.rglob("*")) if one.suffix.lower() in IMG_EXTENSIONS)
+        images = (
+            one for one in sort_paths(path.rglob("*")) if one.suffix.lower() in IMG_EXTENSIONS
+        )
         visible = [
             one
             for one in images

@@ -73,7 +73,7 @@ def _configure_malloc(settings: dict[int, int]) -> None:
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an error, or one of its causes, is a failed CPU or GPU allocation."""
     # PyTorch raises a plain RuntimeError on the CPU.
-    words = "out of memory", "can't allocate memory", "STATUS_ALLOC_FAILED"
+    words = "out of memory", "can't allocate memory", "not enough memory", "STATUS_ALLOC_FAILED"
     # A ValueError is a refusal, whose text may mention memory.
     has_words = not isinstance(error, ValueError) and any(word in str(error) for word in words)
     if isinstance(error, MemoryError) or has_words:

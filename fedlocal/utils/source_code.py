@@ -10,6 +10,7 @@ from pathlib import Path
 from time import time_ns
 
 from fedlocal._compat.package_shadowing import IMPORTED_AT, INSTALL_ROOT
+from fedlocal.utils.systems import sort_paths
 from fedlocal.utils.version import __version__
 
 FEDLOCAL_PACKAGES = ("fedlocal", "strategies", "partitions")
@@ -20,7 +21,7 @@ def hash_sources(root: Path) -> Iterator[tuple[str, str]]:
 
     The paths are relative to the parent of `root`.
     """
-    for path in sorted(root.rglob("*.py")) if root.is_dir() else [root]:
+    for path in sort_paths(root.rglob("*.py")) if root.is_dir() else [root]:
         name = path.relative_to(root.parent).as_posix()
         yield name, hashlib.sha256(path.read_bytes()).hexdigest()
 

@@ -3,12 +3,27 @@
 import re
 import shlex
 from collections.abc import Iterable
+from pathlib import Path
 from platform import system
 
 
 def is_windows() -> bool:
     """Return whether the system is Windows, which cannot replace or delete a file that is open."""
     return system() == "Windows"
+
+
+def sort_paths(paths: Iterable[Path]) -> list[Path]:
+    """Return paths in the same order on every system; `sorted` ignores their case on Windows."""
+    return sorted(paths, key=lambda path: path.parts)
+
+
+def split_arguments(line: str) -> list[str]:
+    """Split a line as a Unix shell does, but keep the backslashes of Windows' paths there."""
+    lexer = shlex.shlex(line, posix=True)
+    lexer.whitespace_split = True
+    lexer.commenters = ""
+    lexer.escape = "" if is_windows() else "\\"
+    return [*lexer]
 
 
 def quote_argument(text: str) -> str:

@@ -167,7 +167,9 @@ def test_an_option_in_a_yml_file(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "conf/strategy").mkdir(parents=True)
     (tmp_path / "conf/strategy/ours.yml").touch()
-    with pytest.raises(ConfigError, match=r"no strategy=ours; the name of conf/.*yml must end in"):
+    with pytest.raises(
+        ConfigError, match=r"no strategy=ours; the name of conf[/\\].*yml must end in"
+    ):
         compose("strategy=ours")
 
 

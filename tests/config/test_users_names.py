@@ -165,7 +165,7 @@ def test_where_the_users_options_are(own, here):
         {"schema": "file", "provider": "command-line", "path": "conf"},
         {"schema": "pkg", "provider": "hydra.searchpath in command-line", "path": "mine.conf"},
     ]
-    given = f"hydra.searchpath=['file://{here}/conf','pkg://mine.conf']"
+    given = f"hydra.searchpath=['file://{here / 'conf'}','pkg://mine.conf']"
     assert build_searchpath_override(sources) == [given]
 
 

@@ -16,6 +16,7 @@ from fedlocal.runs.local_run import run_to_result
 from fedlocal.runs.results.model_privacy import Guarantee, read_dp_guarantee
 from fedlocal.runs.results.pretrained import save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
+from fedlocal.utils.systems import is_windows
 
 SEED = "918273645546372819"
 PLAIN = ("strategy=fedavg", "model=logistic", "K=4", "H=1", "rounds=3", f"seed={SEED}")
@@ -26,7 +27,7 @@ PRIVATE = (*PLAIN, "privacy=client", "privacy.noise=2")
 def usual_umask():
     before = os.umask(0o022)
     yield
-    assert os.umask(before) == 0o022
+    assert os.umask(before) == 0o022 or is_windows()
 
 
 def collect_modes(folder: Path, text: str = "") -> set[int]:

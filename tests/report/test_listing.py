@@ -43,7 +43,7 @@ def test_every_state_newest_first(tmp_path, monkeypatch, capsys):
     (root / "sweep/0/error.txt").touch()
     with lock_folder(root / "d"):
         found = [[cell for cell in row if cell.strip()] for row in listed(capsys)]
-    assert [[cell.strip() for cell in row] for row in found] == [
+    assert [[cell.strip().replace("\\", "/") for cell in row] for row in found] == [
         ["FedBN", "acc 0.5000", "finished", "5 rounds", "outputs/a", "K=4"],
         ["diverged", "2 rounds", "outputs/b", "lr=1e30"],
         ["Mine", "loss 0.25", "interrupted", "2 rounds", "outputs/c", "x=1"],

@@ -15,6 +15,10 @@ NOT_ON_WINDOWS = {
     "files have no Unix modes": (
         "tests/flower/deploy/test_command.py::test_init_then_doctor_then_renew",
     ),
+    "files are not sparse, so a large empty one fills the disk": (
+        "tests/data/tables/files/test_frames.py::test_a_file_larger_than_the_free_memory",
+        "tests/data/test_hostile_files.py::test_a_file_larger_than_the_memory",
+    ),
     "spill is refused": (
         "tests/strategies/test_fedvarp.py::test_updates_in_files_give_the_same_bits",
     ),
@@ -26,6 +30,7 @@ NOT_ON_WINDOWS = {
     ),
     "Flower's engine does not run, and Ray may be missing": (
         f"{_PRIVATE_API}[`ray_bootstrap_config.yaml`",
+        "tests/flower/deploy/allow/test_overrides.py::test_a_target_is_the_apps_own_definition[ray",
         "tests/flower/test_isolation.py",
     ),
     "torch has no HashStore": (
@@ -38,7 +43,15 @@ NOT_ON_WINDOWS = {
     ),
     "there is no SIGKILL": (
         "tests/flower/client/test_worker.py",
+        "tests/flower/shared/test_real_engine.py",
         "tests/flower/test_process_groups.py",
+    ),
+    "there is no fork": (
+        "tests/flower/deploy/allow/test_launcher_memory.py::test_a_fork_leaves_young_garbage",
+    ),
+    "file names ignore case, and cannot end in a space": (
+        "tests/data/loaders/test_names.py::test_imagefolder",
+        "tests/data/loaders/vision/test_imagefolder.py::test_ambiguous_folders",
     ),
     "there are no pseudo-terminals": ("tests/runs/callbacks/test_progress_bar.py",),
 }

@@ -23,6 +23,7 @@ from fedlocal.utils.reading import (
     wrap_parse_errors,
 )
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.systems import sort_paths
 
 log = get_logger(__name__)
 
@@ -113,7 +114,7 @@ def load_folder_splits(
 
 def list_parquet_files(folder: Path) -> list[Path]:
     """Return the Parquet files in a folder and its subfolders."""
-    return [file for file in sorted(folder.rglob("*.parquet")) if not is_macos_metadata(file)]
+    return [file for file in sort_paths(folder.rglob("*.parquet")) if not is_macos_metadata(file)]
 
 
 def list_json_and_csv_files(folder: Path) -> list[list[Path]]:
@@ -124,7 +125,7 @@ def list_json_and_csv_files(folder: Path) -> list[list[Path]]:
     """
     files = [
         file
-        for file in sorted(folder.rglob("*"))
+        for file in sort_paths(folder.rglob("*"))
         if not any(part.startswith((".", "__")) for part in file.relative_to(folder).parts)
         and file.name.partition(".")[0] not in _METADATA_FILE_STEMS
     ]

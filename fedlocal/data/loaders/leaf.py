@@ -37,6 +37,7 @@ from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.reading import is_macos_metadata, read_json, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.systems import sort_paths
 
 log = get_logger(__name__)
 
@@ -176,7 +177,7 @@ def _warn_of_unread_validation(path: Path) -> None:
 
 def _read_users(folder: Path) -> Iterator[_LeafUserData]:
     """Yield each user who has examples in the JSON files of a folder."""
-    for file in sorted(folder.glob("*.json")):
+    for file in sort_paths(folder.glob("*.json")):
         if is_macos_metadata(file):
             continue
         content = read_json(file)

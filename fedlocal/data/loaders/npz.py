@@ -21,6 +21,7 @@ from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.target_check import count_classes, detect_label_offset, squeeze_targets
 from fedlocal.utils.reading import is_macos_metadata
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.systems import sort_paths
 
 log = get_logger(__name__)
 
@@ -299,7 +300,7 @@ def read_dataset_arrays(path: Path) -> dict[str, NDArray[Any]]:
             array.
     """
     if path.is_dir():
-        files = (file for file in sorted(path.glob("*.npy")) if not is_macos_metadata(file))
+        files = (file for file in sort_paths(path.glob("*.npy")) if not is_macos_metadata(file))
         arrays = {file.stem: read_npy_array(file) for file in files}
     else:
         arrays = read_npz_arrays(path)

@@ -24,7 +24,7 @@ from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.systems import quote_argument
+from fedlocal.utils.systems import quote_argument, sort_paths
 
 log = get_logger(__name__)
 
@@ -37,7 +37,7 @@ def list_table_files(path: Path) -> list[Path]:
     """Return the table files in a folder, sorted by name; or [path] if it is not a folder."""
     if not path.is_dir():
         return [path]
-    visible = sorted(each for each in path.iterdir() if not each.name.startswith((".", "~$")))
+    visible = sort_paths(each for each in path.iterdir() if not each.name.startswith((".", "~$")))
     files = [each for each in visible if each.suffix.lower() in SUFFIXES]
     if not files:
         raise ValueError(

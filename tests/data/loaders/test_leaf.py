@@ -96,7 +96,9 @@ def test_other_sets_are_refused(tmp_path, x, y, message):
 
 
 def test_folders_and_counts(femnist):
-    with pytest.raises(FileNotFoundError, match=r"no json files in .*train/train; LEAF's preproc"):
+    with pytest.raises(
+        FileNotFoundError, match=r"no json files in .*train[/\\]train; LEAF's preproc"
+    ):
         leaf(femnist / "train")
     file = femnist / "train/a9.json"
     file.write_text(file.read_text().replace("[1]", "[2]"))

@@ -136,7 +136,7 @@ def test_libsvm_damaged_gzip(tmp_path):
 
 
 def test_libsvm_missing(tmp_path):
-    with pytest.raises(FileNotFoundError, match=f"libsvm: no file {tmp_path}/no; LIBSVM text"):
+    with pytest.raises(FileNotFoundError, match=r"libsvm: no file .*[/\\]no; LIBSVM text"):
         libsvm(tmp_path / "no")
 
 
@@ -371,8 +371,8 @@ def test_libsvm_of_another_encoding_and_of_a_wrong_index(tmp_path):
     with pytest.raises(ValueError) as error:
         libsvm(path)
     assert str(error.value) == (
-        f"{path}: 31 bytes that take 8e+06 GB or more of memory, over 1000 times as much; if the"
-        f" largest index is right, set dataset.num_features={10**15}"
+        f"{path}: {path.stat().st_size} bytes that take 8e+06 GB or more of memory, over 1000 times"
+        f" as much; if the largest index is right, set dataset.num_features={10**15}"
     )
     with pytest.raises(ValueError, match="features do not fit into memory as a matrix; is the"):
         libsvm(path, num_features=10**15)

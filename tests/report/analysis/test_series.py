@@ -161,7 +161,7 @@ def test_a_run_that_ended_early_keeps_its_last_value(tmp_path, monkeypatch, caps
     assert sent == pytest.approx([0.008, 0.024, 0.032, 0.04])
     drawn, note = [], "a run that ended early keeps its last value"
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
-    main([str(tmp_path), "--figure", "curve.pdf", "--y", "test_accuracy"])
+    main([str(tmp_path), "--figure", str(tmp_path / "curve.pdf"), "--y", "test_accuracy"])
     overview, for_paper = sorted(drawn, key=lambda one: not one.legends)
     assert note in overview.legends[0].get_title().get_text().replace("\n", " ")
     assert not for_paper.legends and note in capsys.readouterr().err and note in BAND_CAPTION

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.binary_tokens import TOKEN_FILE_SUFFIXES
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.systems import sort_paths
 
 log = get_logger(__name__)
 
@@ -179,7 +180,7 @@ def _list_same_type_files(path: Path) -> list[Path]:
 
 def _list_files(folder: Path, suffixes: tuple[str, ...]) -> list[Path]:
     """List the non-hidden files directly in a folder that have one of the suffixes, sorted."""
-    named = (one for one in sorted(folder.glob("[!.]*")) if one.name.endswith(suffixes))
+    named = (one for one in sort_paths(folder.glob("[!.]*")) if one.name.endswith(suffixes))
     return [one for one in named if not one.is_dir()]
 
 
@@ -200,7 +201,7 @@ def _group_by_split(files: Sequence[Path]) -> SplitFiles:
 
 def _list_subfolders(folder: Path) -> list[Path]:
     """List the direct, non-hidden subfolders of a folder, sorted."""
-    return [one for one in sorted(folder.glob("[!.]*")) if one.is_dir()]
+    return [one for one in sort_paths(folder.glob("[!.]*")) if one.is_dir()]
 
 
 def _list_split_folders(folder: Path, *splits: str) -> list[Path]:

@@ -1,7 +1,7 @@
 """Decode image files into one byte array, which is cached for later runs."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
@@ -28,6 +28,8 @@ log = get_logger(__name__)
 
 # Allowed formats, detected by content. For PostScript, Pillow would run an external program.
 _ALLOWED_FORMATS = ("BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
+# Images that are decoded together: a bad image ends the work soon, and a block takes little memory.
+_BLOCK_SIZE = 256
 
 # Red, green and blue, 0..255. An empty tuple discards the alpha channel.
 Color = tuple[int, int, int] | tuple[()]
@@ -149,7 +151,9 @@ def read_images(
             f"dataset {dataset_name} at size={height}", len(files), 3 * height * width
         )
         images = np.empty(shape, dtype=np.uint8)
-        _decode_images_into(dataset_name, files, size, resize, images, background)
+        blocks = _decode_blocks(dataset_name, files, size, resize, shape, background)
+        for first, block in zip(range(0, len(files), _BLOCK_SIZE), blocks, strict=True):
+            images[first : first + len(block)] = block
         return torch.from_numpy(images)
     folder = Path(cache_folder).expanduser()
     cache_file = folder / f"{dataset_name}-{size}-{_compute_cache_key(files, resize)}.npy"
@@ -157,9 +161,12 @@ def read_images(
         folder.mkdir(parents=True, exist_ok=True)
 
         def write(draft: Path) -> None:
-            images = np.lib.format.open_memmap(draft, "w+", np.uint8, shape)
-            _decode_images_into(dataset_name, files, size, resize, images)
-            images.flush()
+            # Not mapped: after an error, Windows could not delete the file.
+            with draft.open("wb") as file:
+                header = {"descr": "|u1", "fortran_order": False, "shape": shape}
+                np.lib.format.write_array_header_1_0(file, header)
+                for block in _decode_blocks(dataset_name, files, size, resize, shape):
+                    file.write(block.data)
 
         write_atomically(cache_file, write)
     # Copy on write: torch has no tensors that cannot be written to.
@@ -167,46 +174,48 @@ def read_images(
         return torch.from_numpy(np.load(require_regular_file(cache_file), mmap_mode="c"))
 
 
-def _decode_images_into(
+def _decode_blocks(
     dataset_name: str,
     files: Sequence[Path],
     size: int | None,
     resize: "Fit",
-    images: NDArray[np.uint8],
+    shape: tuple[int, ...],
     background: Color | None = None,
-) -> None:
-    """Decode and resize image files in parallel threads, writing them into `images`.
+) -> Iterator[NDArray[np.uint8]]:
+    """Decode and resize image files in parallel threads; yield them in blocks of `_BLOCK_SIZE`.
 
     Args:
         dataset_name: Name of the dataset, for messages.
         files: Paths of the images.
         size: Height and width in pixels; None keeps the size of the files, which must be equal.
         resize: The function that resizes an image to a square.
-        images: The preallocated output, [n, 3, height, width].
+        shape: The shape of all images, [n, 3, height, width].
         background: RGB color behind transparent pixels; None rejects images that have any.
     """
 
-    def decode_file(row: int) -> str:
-        """Decode one file into `images`, and return its Pillow mode."""
+    def decode_file(row: int, pixels: NDArray[np.uint8]) -> str:
+        """Decode one file into `pixels`, and return its Pillow mode."""
         try:
             image, mode = read_rgb(files[row], background)
         except ValueError as error:
             raise ValueError(f"dataset {dataset_name}: {error}") from error
         image = image if size is None else resize(image, size)
-        if (image.height, image.width) != images.shape[2:]:
+        if (image.height, image.width) != shape[2:]:
             raise UnequalSizes(
                 f"{files[row]} is {image.width} x {image.height} but {files[0]} is"
-                f" {images.shape[3]} x {images.shape[2]}; all images must have one size, or the run"
+                f" {shape[3]} x {shape[2]}; all images must have one size, or the run"
                 " needs dataset.size"
             )
-        images[row] = np.asarray(image).transpose(2, 0, 1)
+        pixels[:] = np.asarray(image).transpose(2, 0, 1)
         return mode
 
     modes: list[str] = []
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        # A block at a time: a bad image ends the work soon, and a million tasks take memory.
-        for first in range(0, len(files), 4096):
-            modes += pool.map(decode_file, range(first, min(first + 4096, len(files))))
+        for first in range(0, len(files), _BLOCK_SIZE):
+            rows = range(first, min(first + _BLOCK_SIZE, len(files)))
+            block = np.empty((len(rows), *shape[1:]), dtype=np.uint8)
+            modes += pool.map(decode_file, rows, block)
+            yield block
     if "CMYK" in modes:
         log.warning(
             "dataset %s: %d images are CMYK, the first is %s; they became RGB without a color"

@@ -433,7 +433,7 @@ def is_hidden(path: Path) -> bool:
 
 def _walk_visible_files(folder: Path) -> Iterator[Path]:
     """Yield the files at any depth in a folder, sorted, skipping hidden files and folders."""
-    for root, names in sorted(_walk_folders(folder)):
+    for root, names in sorted(_walk_folders(folder), key=lambda one: Path(one[0]).as_posix()):
         parts = Path(root).relative_to(folder).parts
         if not any(is_hidden(Path(part)) for part in parts):
             yield from (Path(root, name) for name in sorted(names) if not is_hidden(Path(name)))

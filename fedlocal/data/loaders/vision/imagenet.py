@@ -19,6 +19,7 @@ from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.loaders.vision.scaling import Normalize, resolve_mean_std
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.utils.reading import read_text
+from fedlocal.utils.systems import sort_paths
 
 _IMAGE_SUFFIXES = {".jpeg", ".jpg", ".png"}
 _ANNOTATIONS_FILE = "val_annotations.txt"
@@ -158,7 +159,7 @@ def _list_class_images(dataset_name: str, folder: Path) -> list[tuple[Path, str]
     images = [
         (file, wnid)
         for wnid in wnids
-        for file in sorted((folder / wnid).rglob("*"))
+        for file in sort_paths((folder / wnid).rglob("*"))
         if file.suffix.lower() in _IMAGE_SUFFIXES and not _has_hidden_part(file, folder)
     ]
     if not images:

@@ -181,7 +181,7 @@ def test_damaged_files_are_named(tmp_path):
     for path in (tmp_path / "a.npz", tmp_path / "b.npz"):
         with pytest.raises(ValueError, match=r"cannot read .* as a \.npz"):
             load_local_tensors(path)
-    with pytest.raises(ValueError, match=r"cannot read .*cat/a\.png"):
+    with pytest.raises(ValueError, match=r"cannot read .*cat[/\\]a\.png"):
         load_local_tensors(tmp_path)
 
 

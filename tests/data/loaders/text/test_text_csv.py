@@ -230,7 +230,9 @@ def test_refusals(tmp_path, content, options, message):
 
 
 def test_missing(tmp_path):
-    with pytest.raises(FileNotFoundError, match=r"text_csv: no file .*/no; rows of a class and"):
+    with pytest.raises(
+        FileNotFoundError, match=r"text_csv: no file .*[/\\]no; rows of a class and"
+    ):
         text_csv(tmp_path / "no")
     with pytest.raises(FileNotFoundError, match=r"text_csv: no file .*train\.csv"):
         text_csv(tmp_path)

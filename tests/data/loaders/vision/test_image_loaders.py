@@ -96,7 +96,7 @@ def test_mnist_missing_says_where_and_what(tmp_path):
     with pytest.raises(FileNotFoundError) as error:
         mnist(tmp_path)
     assert str(error.value) == (
-        f"dataset mnist: no train-images-idx3-ubyte (or .gz) in {tmp_path}/MNIST/raw; put the "
+        f"dataset mnist: no train-images-idx3-ubyte (or .gz) in {tmp_path / 'MNIST/raw'}; put the "
         "four idx files there (gz or not), or set dataset.download=true"
     )
 
@@ -295,7 +295,9 @@ def test_imagefolder_with_its_own_test_set(tmp_path):
 
 
 def test_imagefolder_refusals(tmp_path):
-    with pytest.raises(FileNotFoundError, match=r"no folder .*/none; it should hold one subfolder"):
+    with pytest.raises(
+        FileNotFoundError, match=r"no folder .*[/\\]none; it should hold one subfolder"
+    ):
         imagefolder(tmp_path / "none")
     write_pictures(tmp_path / "train", 2)
     with pytest.raises(ValueError, match=r"has only one of train/ and test/"):
@@ -308,5 +310,5 @@ def test_imagefolder_refusals(tmp_path):
     with pytest.raises(ValueError, match=r"classes \['blue', 'red'\] in .* but \['green'\] in"):
         imagefolder(tmp_path)
     (tmp_path / "train/red/0.png").write_bytes(b"not a picture")
-    with pytest.raises(ValueError, match=r"cannot read .*red/0\.png"):
+    with pytest.raises(ValueError, match=r"cannot read .*red[/\\]0\.png"):
         imagefolder(tmp_path / "train")

@@ -1,6 +1,7 @@
 """Pictures that RGB cannot hold, folders that are not classes, and what is said of the rest."""
 
 import unicodedata
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -159,7 +160,9 @@ def test_cmyk_is_said(folder, caplog):
 def test_several_frames_are_refused(folder):
     frame = Image.new("RGB", (4, 4))
     file = save(folder / "bee/2.tif", frame, save_all=True, append_images=[frame, frame])
-    with pytest.raises(ValueError, match=f"{file} has 3 frames; an image of one frame is needed"):
+    with pytest.raises(
+        ValueError, match=f"{file.name} has 3 frames; an image of one frame is needed"
+    ):
         load_local_tensors(folder)
 
 
@@ -216,8 +219,8 @@ def test_files_that_are_not_read_are_said(folder, caplog):
     imagefolder(folder, size=4)
     load_local_tensors(folder)
     assert caplog.messages == 2 * [
-        f"{folder}: 4 files are left out (.dcm, .gif, without ending), the first is bee/0.DCM;"
-        " convert images to PNG"
+        f"{folder}: 4 files are left out (.dcm, .gif, without ending), the first is"
+        f" {Path('bee/0.DCM')}; convert images to PNG"
     ]
 
 

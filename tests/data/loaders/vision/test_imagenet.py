@@ -143,7 +143,7 @@ def test_a_run_on_bytes_is_the_run_on_numbers(tiny):
 def test_refusals(tiny, tmp_path, monkeypatch):
     root, *_ = tiny
     with pytest.raises(
-        FileNotFoundError, match=r"imagenet: no folder .*/none/train; it should hold"
+        FileNotFoundError, match=r"imagenet: no folder .*[/\\]none[/\\]train; it should hold"
     ):
         imagenet(tmp_path / "none")
     with pytest.raises(ConfigError, match=r"tiny_imagenet: size must be >= 1, got 0"):
@@ -152,7 +152,7 @@ def test_refusals(tiny, tmp_path, monkeypatch):
     for text, message in (
         ("val_0.JPEG n01443537\n", r"must have a file and a WordNet id, got \['val_0"),
         ("", r"must have a file and a WordNet id, got None"),
-        ("val_9.JPEG\tn01443537\t0\n", r"no file .*/val/images/val_9.JPEG"),
+        ("val_9.JPEG\tn01443537\t0\n", r"no file .*[/\\]val[/\\]images[/\\]val_9.JPEG"),
         ("val_0.JPEG\tn00000001\t0\n", r"val_0.JPEG belongs to the class n00000001, which train/"),
     ):
         annotations.write_text(text)
