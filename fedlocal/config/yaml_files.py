@@ -48,8 +48,10 @@ class CachedPackageSource(ImportlibResourcesConfigSource):
 
         Otherwise `strategy=FedAVG` would run, but without the settings of `per_strategy.fedavg`.
         """
-        folder, _, name = self._normalize_file_name(config_path).rpartition("/")
-        return super().is_config(config_path) and name in _list_package_folder(self.path, folder)
+        if not super().is_config(config_path):
+            return False
+        file = Path(self._normalize_file_name(config_path))
+        return file.name in _list_package_folder(self.path, file.parent.parts)
 
     def load_config(self, config_path: str) -> Any:
         """Return a fresh copy of a cached config file."""
@@ -65,8 +67,8 @@ class CachedPackageSource(ImportlibResourcesConfigSource):
 
 
 @cache
-def _list_package_folder(package: str, folder: str) -> frozenset[str]:
-    return frozenset(entry.name for entry in files(package).joinpath(folder).iterdir())
+def _list_package_folder(package: str, folder: tuple[str, ...]) -> frozenset[str]:
+    return frozenset(entry.name for entry in files(package).joinpath(*folder).iterdir())
 
 
 def to_fedlocal_config_source(source: Any) -> Any:

@@ -46,7 +46,7 @@ def test_every_kind_of_input(kind, tmp_path):
     ],
 )
 def test_other_files(name, read, tmp_path):
-    with pytest.raises(ValueError, match=f"{name} {ADVICE}"):
+    with pytest.raises(ValueError, match=f"{(tmp_path / name).name} {ADVICE}"):
         read(write_pointer(tmp_path / name))
 
 
@@ -64,13 +64,13 @@ def test_other_files(name, read, tmp_path):
 def test_clones_of_hub_datasets(name, read, tmp_path):
     pytest.importorskip("datasets")
     write_pointer(tmp_path / name)
-    with pytest.raises(ValueError, match=f"{name} {ADVICE}"):
+    with pytest.raises(ValueError, match=f"{(tmp_path / name).name} {ADVICE}"):
         read(tmp_path)
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "model.pt"])
 def test_initial_weights(name, tmp_path):
-    with pytest.raises(ConfigError, match=f"{name} {ADVICE}"):
+    with pytest.raises(ConfigError, match=f"{(tmp_path / name).name} {ADVICE}"):
         build(compose(f"model.initial_weights={write_pointer(tmp_path / name)}").cfg)
 
 

@@ -10,10 +10,39 @@ from fedlocal.utils.systems import is_windows
 
 _PRIVATE_API = "tests/architecture/test_private_apis.py::test_it_has_not_moved"
 _PROGRAM = "tests/released/test_programs.py::test_program"
+
+
+def _list_ids(file, *names):
+    return tuple(f"tests/{file}.py::test_{name}" for name in names)
+
+
 # Beginnings of test ids, by the reason for skipping them.
 NOT_ON_WINDOWS = {
-    "files have no Unix modes": (
-        "tests/flower/deploy/test_command.py::test_init_then_doctor_then_renew",
+    "a deployment is refused, since it needs Unix modes, sockets and process groups": (
+        *_list_ids("flower/deploy/test_command", "init_then_doctor", "sites_have_names"),
+        *_list_ids("flower/deploy/test_command", "a_deployment_on_one", "superlink_prints"),
+        *_list_ids("flower/deploy/test_command", "flags_go_before", "what_is_supervised"),
+        *_list_ids("flower/deploy/test_command", "a_superlink_without_nodes"),
+        *_list_ids("flower/deploy/allow/test_rules", "the_launcher_gets", "the_default_app_keeps"),
+        "tests/flower/deploy/test_doctor.py",
+        "tests/flower/deploy/test_superlink_and_supernode.py",
+    ),
+    "a mapped file cannot change, and a file has no time of its last change of status": _list_ids(
+        "data/windows/test_lazy_windows",
+        "a_file_is_scanned_again",
+        "a_file_that_is_overwritten_in_use",
+        "a_file_that_is_replaced_or_deleted",
+    ),
+    "there are no named pipes in folders, and a symbolic link needs a privilege": _list_ids(
+        "data/test_hostile_files",
+        "what_would_hang_or_fill_the_memory_is_named[pipe",
+        "what_would_hang_or_fill_the_memory_is_named[links",
+    ),
+    "NumPy has no float with more than 64 bits": _list_ids(
+        "data/loaders/test_libsvm_and_npz", "npz_ambiguous_or_lossy[changes8-"
+    ),
+    "the C++ library gives an unsorted top-k another order, and so QSGD other draws": _list_ids(
+        "golden/test_golden", "golden[qsparse_local_sgd]"
     ),
     "files are not sparse, so a large empty one fills the disk": (
         "tests/data/tables/files/test_frames.py::test_a_file_larger_than_the_free_memory",
@@ -31,6 +60,7 @@ NOT_ON_WINDOWS = {
     "Flower's engine does not run, and Ray may be missing": (
         f"{_PRIVATE_API}[`ray_bootstrap_config.yaml`",
         "tests/flower/deploy/allow/test_overrides.py::test_a_target_is_the_apps_own_definition[ray",
+        "tests/flower/test_engine.py::test_a_superlink_that_does_not_start",
         "tests/flower/test_isolation.py",
     ),
     "torch has no HashStore": (

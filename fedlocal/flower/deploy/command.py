@@ -34,7 +34,8 @@ from fedlocal.utils.systems import is_windows
 
 # A SuperLink that exits within this time has failed to start, and is not restarted.
 _STARTING_SECONDS = 30.0
-_LINUX_COMMANDS = ("demo", "superlink", "supernode", "run")
+# On Windows, an app has another hash, and `doctor` finds no modes of files.
+_LINUX_COMMANDS = ("demo", "superlink", "supernode", "run", "hash", "doctor")
 _UNEXPECTED_EXIT_MESSAGE = (
     "The program exited unexpectedly. `fedlocal-deploy doctor {folder}` looks for the reason."
     " Code 2004 means that the node's key was revoked or never admitted, or that another running"

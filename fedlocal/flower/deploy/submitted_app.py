@@ -44,7 +44,7 @@ def store_app(source: Path | None, destination: Path) -> None:
         assert source is not None
         (destination / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(source / file, destination / file)
-    (destination / PYPROJECT).write_text(tomli_w.dumps(project), encoding="utf-8")
+    (destination / PYPROJECT).write_text(tomli_w.dumps(project), encoding="utf-8", newline="")
 
 
 def _fill_pyproject_defaults(pyproject: dict[str, Any]) -> dict[str, Any]:

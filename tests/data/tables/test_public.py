@@ -72,12 +72,12 @@ def test_what_columns_become(tmp_path, known, caplog):
         "categories encoded: sex (2), grade (4), dose (2)",
         "ranges: age (0 to 100), smokes (0 to 1)",
     ]
+    table_file = tmp_path / "t.csv"
     assert caplog.messages == [
-        f"{tmp_path}/t.csv: age is outside 0 to 100 in 1 rows, and is clipped, according to"
+        f"{table_file}: age is outside 0 to 100 in 1 rows, and is clipped, according to {known}",
+        f"{table_file}: the column sex has the unknown categories x in 1 rows, according to"
         f" {known}",
-        f"{tmp_path}/t.csv: the column sex has the unknown categories x in 1 rows, according to"
-        f" {known}",
-        f'{tmp_path}/t.csv: missing values filled: age by 50 (1), smokes by 0.5 (1); "fill" in'
+        f'{table_file}: missing values filled: age by 50 (1), smokes by 0.5 (1); "fill" in'
         f" {known} sets the fill value",
     ]
 

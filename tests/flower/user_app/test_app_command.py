@@ -75,5 +75,9 @@ def test_mistakes_are_one_line(here, capsys, arguments, words):
     with pytest.raises(SystemExit) as ended:
         main(arguments)
     line = capsys.readouterr().err
-    assert ended.value.code == 2 and line.count("\n") == 1 and words in line
+    assert (
+        ended.value.code == 2
+        and line.count("\n") == 1
+        and words in line.replace("nowhere\\", "nowhere/")
+    )
     assert {path.name for path in here.iterdir()} == {"pyproject.toml"}

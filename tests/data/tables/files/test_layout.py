@@ -11,7 +11,7 @@ DOSES = {"dose": [20, 40, 5] * 10, "sex": ["m", "f", "f"] * 10, "outcome": ["ill
 
 
 def check(path, lines, columns, read_as=None):
-    path.write_text("\n".join(lines) + "\n")
+    path.write_text("\n".join(lines) + "\n", newline="")
     frame = read_frame(path)
     pd.testing.assert_frame_equal(frame, pd.DataFrame(columns))
     assert read_as is None or frame.attrs["read_as"] == read_as
