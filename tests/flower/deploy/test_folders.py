@@ -115,7 +115,7 @@ def test_paths_of_a_node_are_absolute(deployment):
         file.write('data = "d/x.csv"\nstate = "/var/s"\nclasses = "../c"\nother = "d/x"\n')
     config = load_node_settings(node).node_config
     assert config["data"] == str(node / "d/x.csv")
-    assert config["state"] == abspath("/var/s")
+    assert config["state"] == abspath(node / "/var/s")
     assert config["classes"] == str(deployment / "nodes/c")
     assert config["other"] == "d/x"
 
