@@ -25,6 +25,7 @@ from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_ta
 from fedlocal.config.arguments import MULTI_OPTION_GROUPS, SHARED_DATASET_KEYS, SHARED_RATE_KEYS
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.setting_synonyms import NAMES_IN_GROUPS, find_setting_hint
+from fedlocal.config.typed_files import find_file_advice
 from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.utils import spelling
 from fedlocal.utils.checks import did_you_mean, format_suggestions
@@ -80,6 +81,8 @@ def _format_message(error: BaseException) -> str:
             return _explain_unknown_key(one)
     if isinstance(error, InstantiationException) and cause is not None:
         return prefix_error_with_config_group(error, format_error_line(cause))
+    if advice := find_file_advice(str(error)):
+        return f"{_split_message_lines(error)[0].rstrip('.:')}; {advice}"
     is_library_error = isinstance(error, HydraException | OmegaConfBaseException)
     if isinstance(error, ConfigError | ValueError | OSError) and not is_library_error:
         # It has one line: a break is part of what the user typed.

@@ -8,6 +8,7 @@ from fedlocal.config.errors import ROOT, suggest_key
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.protocol import PUBLISHED_RECORD_KEY
 from fedlocal.config.scoring import has_scoring_settings
+from fedlocal.config.typed_files import HEADER_ADVICE, explain_unread_key
 from fedlocal.config.users_names import USER_NAMESPACE
 from fedlocal.utils.formats import OWN_REDUNDANCY_KEY
 from fedlocal.utils.run_warnings import get_logger
@@ -72,6 +73,9 @@ def check_top_level_keys(cfg: DictConfig, *other_configs: DictConfig) -> None:
             continue
         if key == "scoring" and has_scoring_settings(cfg):
             continue
+        if problem := explain_unread_key(cfg, key):
+            log.warning("%s", problem)
+            continue
         if key not in (*keys, *groups) and not _is_referenced(key, text):
             near = suggest_key(cfg, "", key, [*keys, *groups])
             log.warning("nothing reads the key %s%s", key, near)
@@ -94,6 +98,8 @@ def _explain_missing_option(group: str, settings: DictConfig) -> str:
     This happens, for example, if `~rate` removes the option while an experiment sets `rate.*` keys.
     """
     given = "".join(f"{group}.{key} is set, but " for key in [*settings][:1])
+    if group == "experiment":
+        return f"{given}nothing reads it; {HEADER_ADVICE}"
     line = f"{given}no option of {group} is chosen; choose one with {group}=..."
     for neutral in ("none", "constant", "identity"):
         if (ROOT / "conf" / group / f"{neutral}.yaml").is_file():

@@ -46,6 +46,7 @@ from fedlocal.config.replaced_options import (
     hide_new_keys_from_custom_targets,
 )
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX, StoredConf
+from fedlocal.config.typed_files import check_group_values
 from fedlocal.config.users_names import (
     CONF,
     USER_NAMESPACE,
@@ -208,6 +209,7 @@ class Loader(ConfigLoaderImpl):
 
         def load_with(*added: str) -> DictConfig:
             cfg = load(config_name, [*overrides, *added], run_mode, *more, **named)
+            check_group_values(cfg)
             record_dropped_experiment_keys(cfg, self._files.dropped_choices)
             return cfg
 

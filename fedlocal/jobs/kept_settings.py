@@ -21,6 +21,7 @@ from fedlocal.config.named_clients import (
 from fedlocal.config.natural_partition import CSV_TARGET
 from fedlocal.config.protocol import record_changes_from_paper
 from fedlocal.config.schedule_horizon import BY_STEPS_KEY, DEFAULT_HORIZONS
+from fedlocal.config.typed_files import check_dotted_keys
 from fedlocal.jobs.provenance import (
     SITE_REPORTED_KEYS,
     TARGET,
@@ -74,15 +75,20 @@ def restore_original_defaults(cfg: DictConfig, overrides: Sequence[str], folder:
             restored.
 
     Raises:
-        ConfigError: The folder's origin.json, which has the stored settings, cannot be read.
+        ConfigError: The folder's origin.json, which has the stored settings, cannot be read; or a
+            file has a dotted key that would be ignored, and the run did not begin with it.
     """
     stored = _load_provenance_or_raise(folder) if (folder / ORIGIN).is_file() else None
     if stored is not None:
         restore_clock_numbers(cfg, flatten(stored.config))
     is_in_sweep = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
     first_version = record_sweep_start_version(folder.parent) if is_in_sweep else None
+    first = stored or (load_first_job_provenance(folder.parent) if is_in_sweep else None)
+    try:
+        check_dotted_keys(cfg, {*map(override_key, overrides), *(first.config if first else ())})
+    except ValueError as error:
+        raise ConfigError(str(error)) from error
     if stored is None or not has_equivalent_overrides(stored, cfg, overrides):
-        first = stored or (load_first_job_provenance(folder.parent) if is_in_sweep else None)
         return (
             []
             if first is None
@@ -357,9 +363,11 @@ def _select_stored_defaults(stored_origin: Origin, overrides: Sequence[str]) -> 
     if stored_origin.config.get("dataset", {}).get(TARGET) == ON_NODES:
         excluded |= {*SITE_REPORTED_KEYS}
     same_length = _has_same_length(stored_origin, overrides)
+    # A file's dotted key had no effect.
+    settings = {key: value for key, value in stored_origin.config.items() if "." not in key}
     return {
         key: value
-        for key, value in flatten(stored_origin.config).items()
+        for key, value in flatten(settings).items()
         # A group that may change, such as tracking, may have another option now.
         if key not in excluded
         and (is_fixed_on_resume(key) or (same_length and key.split(".")[0] not in excluded))

@@ -22,8 +22,8 @@ EXACT = {
     "+loss.delta=2": "loss.delta is set, but no option of loss is chosen; choose one with loss=...",
     "+period.at=2": "period.at is set, but no option of period is chosen; choose one with"
     " period=...; to turn off a recipe's period, write period=constant, not ~period",
-    "+experiment.x=2": "experiment.x is set, but no option of experiment is chosen; choose"
-    " one with experiment=...",
+    "+experiment.x=2": "experiment.x is set, but nothing reads it; an experiment file must begin"
+    ' with the line "# @package _global_"',
     "+evaluate.foo=1": (
         "evaluate has no setting foo; it takes every, train_examples, batch_size, clients,"
         " client_fraction, client_limit, fine_tune_steps, strict"

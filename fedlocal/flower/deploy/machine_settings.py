@@ -1,12 +1,16 @@
 """Settings of a machine: superlink.toml and node.toml in its folder."""
 
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from os import fsencode
 from os.path import abspath
 from pathlib import Path
+from typing import Any
 
 from fedlocal.flower.roster import ROSTER, Roster, load_private_key, load_roster
+from fedlocal.utils.escaping import escape_control_characters
+from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
 SUPERLINK_SETTINGS = "superlink.toml"
@@ -78,7 +82,19 @@ def load_node_settings(node: Path) -> NodeSettings:
             f"{file}: node-config takes text, numbers, true and false; {bad[0]} is none of these"
             + ("; rules follow a line [allow]" if bad[0] in ("apps", "settings") else "")
         )
+    _warn_of_misplaced_settings(file, table)
     return NodeSettings(superlink, make_paths_absolute(config, node))
+
+
+def _warn_of_misplaced_settings(file: Path, table: Mapping[str, Any]) -> None:
+    """Print the keys of node.toml that are on the wrong side of the line [node-config]."""
+    others = {key: table[key] for key in table if key not in ("superlink", "node-config", "allow")}
+    places = dict.fromkeys(flatten(others), "below")
+    if "superlink" in table["node-config"] and "superlink" not in table:
+        places["superlink"] = "above"
+    for key, place in places.items():
+        text = f"{file}: {key} has no effect; it belongs {place} the line [node-config]"
+        print(escape_control_characters(text), file=sys.stderr)
 
 
 def _derive_site_name_and_partition(roster: Roster, node_folder: Path) -> dict[str, ConfigValue]:

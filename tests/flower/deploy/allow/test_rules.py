@@ -227,3 +227,11 @@ serve_allowed_tasks(None, "127.0.0.1:1", parent_pid=-1)
 assert "torch" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
+
+
+def test_a_node_setting_outside_its_table_is_named(tmp_path, capsys):
+    text = 'superlink = "a:1"\ndata = "x.csv"\n[node-config]\nstate = "s"\n[node_config]\nmine = 1'
+    (tmp_path / "node.toml").write_text(text)
+    assert [*load_node_settings(tmp_path).node_config] == ["state"]
+    first, second = capsys.readouterr().err.splitlines()
+    assert "data has no effect" in first and "node_config.mine has no effect" in second
