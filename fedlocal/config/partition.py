@@ -60,6 +60,9 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
             f"partition._target_={cfg.partition._target_} is called with (labels, num_clients,"
             f" seed=...), which fails: {error}"
         ) from error
+    # These may explain why the split fails.
+    warn_of_missing_skew(cfg, dataset, _is_client_id_scheme(scheme))
+    warn_of_ignored_client_ids(cfg, dataset, _is_client_id_scheme(scheme))
     split = add_copies(cfg, scheme)
     try:
         partition = Partition.of(split(column, cfg.K, seed=seed), cfg.K, len(column))
@@ -68,8 +71,6 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
     check_no_copies_across_machines(cfg, dataset)
     check_mixed_loaders(dataset, partition)
-    warn_of_missing_skew(cfg, dataset, _is_client_id_scheme(scheme))
-    warn_of_ignored_client_ids(cfg, dataset, _is_client_id_scheme(scheme))
     return partition if ties is None else _expand_groups_to_examples(partition, ties)
 
 

@@ -216,10 +216,6 @@ def _fit_text_or_bool_encoding(column: Column, always_keep: bool) -> RuleOrReaso
         return "one value"
     if column.dtype.kind == "b":
         return Number(name, fill=0.0)
-    try:
-        check_spelling_variants(name, values)
-    except ValueError as error:
-        log.warning("%s", error)
     if {value.lower() for value in values} <= BOOLEAN_VALUES.keys():
         return Number(
             name, fill=float(column_to_floats(column.dropna()).mean() >= 0.5), missing=missing
@@ -231,4 +227,8 @@ def _fit_text_or_bool_encoding(column: Column, always_keep: bool) -> RuleOrReaso
         and not always_keep
     ):
         return f"{len(values)} different texts"
+    try:
+        check_spelling_variants(name, values)
+    except ValueError as error:
+        log.warning("%s", error)
     return Category(name, (*values, *([None] if missing else [])))

@@ -45,6 +45,9 @@ COMMON_CODES = np.array(
 MIN_DISTINCT_VALUES = 8
 # Share of zeros from which a column is a sparse amount, such as a capital loss.
 _SPARSE_ZERO_SHARE = 0.8
+# A zero is suspect if its distance from the other values exceeds their range divided by this, and
+# any other number that is no usual code if the distance exceeds their range times this.
+_GAP_FACTOR = 10
 
 
 def parse_missing_codes(codes: Any) -> tuple[str, ...]:
@@ -182,6 +185,7 @@ def _find_suspected_missing_codes(
         extremes, COMMON_CODES[(extremes[0] <= COMMON_CODES) & (extremes[1] >= COMMON_CODES)]
     )
     sample = sample_evenly(values)
+    is_rate = extremes[0] >= 0 and extremes[1] <= 1
     for extreme in extremes:
         is_common_code = extreme in COMMON_CODES
         # Codes come in families: -9, -8, -7.
@@ -201,14 +205,13 @@ def _find_suspected_missing_codes(
         if is_common_code:
             negative = extreme < 0 <= rest[0] and rest[-1] > 1
             is_outlier = (gap > width or negative) and (count > 1 or abs(extreme) > 100)
-        elif extreme == 0 and count >= _SPARSE_ZERO_SHARE * np.count_nonzero(~np.isnan(values)):
+        elif count < 2 or num_distinct < MIN_DISTINCT_VALUES or is_rate:
             is_outlier = False
-        else:
+        elif extreme == 0:
             # Zero is no measurement where all others lie together far from it.
-            is_outlier = (
-                count > 1
-                and num_distinct >= MIN_DISTINCT_VALUES
-                and gap > (iqr or width if extreme == 0 else width)
-            )
+            is_sparse = count >= _SPARSE_ZERO_SHARE * np.count_nonzero(~np.isnan(values))
+            is_outlier = not is_sparse and gap > max(iqr or width, width / _GAP_FACTOR)
+        else:
+            is_outlier = gap > _GAP_FACTOR * width
         if is_outlier:
             yield float(extreme), count

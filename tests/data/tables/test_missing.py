@@ -169,3 +169,19 @@ def test_a_code_in_a_test_file_is_named_if_new_and_isolated(
     csv(saved(patients(np.r_[CHOL[:100] / 6, trained])), test=str(test))
     assert len(caplog.messages) == bool(warning)
     assert all(warning in line for line in caplog.messages)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        np.r_[[0] * 140, [1] * 40, np.linspace(0.3, 0.98, 20)],
+        np.r_[[1] * 20, np.linspace(0, 0.05, 180)],
+        np.r_[[0] * 40, np.linspace(0.33, 4.5, 10), np.linspace(3.4, 3.6, 150)],
+        np.r_[[7300] * 18, np.linspace(1, 3500, 182)],
+        ["C1CCCCC1", "c1ccccc1"] * 10 + ["C" * k + "O" for k in range(180)],
+    ],
+    ids=["zero rate", "full rate", "none of an amount", "largest city", "unused texts"],
+)
+def test_a_sound_column_gets_no_warning(saved, caplog, values):
+    csv(saved(patients(CHOL, other=values)))
+    assert not caplog.messages
