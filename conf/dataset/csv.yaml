@@ -6,6 +6,7 @@ K: null
 dataset:
   _target_: fedlocal.data.csv
   # A table (.csv .tsv .txt .data .gz .xlsx .parquet), or a folder with one table per client.
+  # A folder may also have SITE_train.csv and SITE_test.csv, or SITE/train.csv and SITE/test.csv.
   path: ???
   # Name or number of the column to predict; null takes the column named target, label, class or y,
   # or else the last column.
@@ -31,4 +32,4 @@ dataset:
   # Preprocessing file with publicly known ranges, categories and classes; null fits them on the
   # data.
   preparation: null
-  reading: 2            # parser version; runs of earlier versions keep 1 (docs/reference/upgrading.md)
+  reading: 3            # parser version; runs of earlier versions keep 1 or 2 (docs/reference/upgrading.md)

@@ -1,7 +1,9 @@
 _target_: fedlocal.data.imagefolder
 path: ???
 size: 32
-test_fraction: 0.2 # unused if path/train and path/test exist
+channels: 3 # 1 reads the images as gray
+test: null # folder of test images, in the layout CLASS/image; null takes path/test, if it exists
+test_fraction: 0.2 # unused with a test folder
 seed: 0 # seed of the train/test split
 # Background color of transparent pixels, [red,green,blue] from 0 to 255; null rejects images with
 # transparency.
@@ -9,6 +11,6 @@ background: null
 # true reads the layout CLIENT/CLASS/image and selects partition=natural; null acts like false, but
 # warns if the folder could have either layout.
 clients: null
-reading: 4 # parser version; runs of earlier versions keep 1 to 3 (docs/reference/upgrading.md)
+reading: 5 # parser version; runs of earlier versions keep 1 to 4 (docs/reference/upgrading.md)
 # Scaling of images: unit, symmetric, standard, imagenet or {mean: [...], std: [...]}.
 normalize: null # null: imagenet

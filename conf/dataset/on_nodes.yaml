@@ -10,6 +10,7 @@ preparation: null   # the server's preprocessing file of public knowledge; repla
 input_shape: null   # shape of one input, such as [8,8]; null takes it from columns.json
 num_classes: null   # null for regression, or to take the number from columns.json
 size: null          # height and width to which folders of images are resized; null keeps them
+channels: 3         # 1 reads folders of images as gray
 structured: false   # true if the sites' functions return examples of any form (docs/deploy/site-data.md)
 test: null          # the server's test data: a table, an .npz file or a folder of images
 # These keys work as in dataset=csv, and add to the preprocessing file. With columns.json, pass
@@ -19,7 +20,7 @@ missing: []
 units: []
 positive: null
 indicators: false
-reading: 2          # loader version; runs of earlier versions keep 1 (docs/reference/upgrading.md)
+reading: 3          # loader version; runs of earlier versions keep 1 or 2 (docs/reference/upgrading.md)
 # Internal keys. The server sets them once the SuperNodes are connected, as does each SuperNode.
 sizes: null
 tested: null

@@ -210,10 +210,10 @@ def _drop_unwanted_validation_files(
         return dataset
     if fraction:
         log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
-    elif isinstance(test_part, Site) and is_image_folder:
+    elif isinstance(test_part, Site) and (is_image_folder or isinstance(dataset, RawTableDataset)):
         log.warning(
-            "the validation folder is not used, since it may have images of dataset.held_out=%s;"
-            " dataset.validation_fraction=0.1 validates on the other clients",
+            "the validation files are not used, since they may have examples of"
+            " dataset.held_out=%s; dataset.validation_fraction=0.1 validates on the other clients",
             test_part.client,
         )
     else:

@@ -81,3 +81,11 @@ class Pixels:
 
 # The usual choice for photographs of unknown origin.
 IMAGENET = Pixels((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
+# Gray images get the means of its constants.
+IMAGENET_BY_CHANNELS = {3: IMAGENET, 1: Pixels((0.449,), (0.226,))}
+
+
+def check_channels(channels: int) -> None:
+    """Raise ValueError unless image files can be read with this number of channels."""
+    if channels not in IMAGENET_BY_CHANNELS or isinstance(channels, bool):
+        raise ValueError(f"dataset.channels must be 1 (gray) or 3 (RGB), got {channels!r}")

@@ -6,13 +6,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from omegaconf import DictConfig
 from torch import Tensor
 
 from fedlocal.config.image_format import ImageReading, read_image_format
-from fedlocal.data.loaders.vision.image_cache import crop, read_rgb, stretch
+from fedlocal.data.loaders.vision.image_cache import convert_to_array, crop, read_rgb, stretch
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
 from fedlocal.data.pixels import Pixels, standardize_uint8_images
 from fedlocal.data.tables.class_predictions import tabulate_class_predictions
@@ -93,12 +92,14 @@ def read_prediction_inputs(
     if isinstance(preprocessing, Preparation):
         return _read_and_encode_rows(source, preprocessing, dataset_config)
     files = _list_images(source)
+    converts = dataset_config.get("channels") == 1
     blocks = (
         files[first : first + _IMAGES_PER_BATCH]
         for first in range(0, len(files), _IMAGES_PER_BATCH)
     )
     batches = (
-        torch.stack([_read_image(file, preprocessing) for file in block]) for block in blocks
+        torch.stack([_read_image(file, preprocessing, converts) for file in block])
+        for block in blocks
     )
     tabulate = partial(
         tabulate_class_predictions,
@@ -137,8 +138,8 @@ def _list_images(source: Any) -> list[Path]:
     return files
 
 
-def _read_image(file: Path, preprocessing: ImageReading) -> Tensor:
-    """Load an image file, resized and normalized like the training images."""
+def _read_image(file: Path, preprocessing: ImageReading, converts: bool) -> Tensor:
+    """Load an image file like the training images; `converts` says if their colors became gray."""
     image, _ = read_rgb(file, preprocessing.background)  # type: ignore[arg-type]
     height, width = preprocessing.shape[-2:]
     if preprocessing.fit is not None:
@@ -148,7 +149,7 @@ def _read_image(file: Path, preprocessing: ImageReading) -> Tensor:
             f"{file} has {image.width} x {image.height} pixels, and the run's images had"
             f" {width} x {height}; resize it as they were"
         )
-    values = np.asarray(image).transpose(2, 0, 1)
+    values = convert_to_array(image, 1 if converts else 3)
     if preprocessing.shape[:-2] != (3,):
         if (values != values[0]).any():
             raise ValueError(f"{file} has colors, and the run's images were gray; convert it")

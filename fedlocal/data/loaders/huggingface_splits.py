@@ -11,6 +11,7 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
+from fedlocal.data.split_names import DEV_NAME, EVAL_NAME, TEST_NAMES, TRAIN_NAMES, VALIDATION_NAMES
 from fedlocal.utils.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
@@ -18,12 +19,12 @@ log = get_logger(__name__)
 
 # Names of splits by their role, in the order of preference.
 SPLIT_NAMES_BY_ROLE = {
-    "train": ("train", "training"),
-    "test": ("test", "testing", "eval", "evaluation"),
-    "validation": ("validation", "val", "valid", "dev"),
+    "train": TRAIN_NAMES,
+    "test": (*TEST_NAMES, EVAL_NAME, "evaluation"),
+    "validation": (*dict.fromkeys(["validation", *VALIDATION_NAMES]), DEV_NAME),
 }
 # The split names that reading=2 recognizes.
-_LEGACY_SPLIT_NAMES_BY_ROLE = SPLIT_NAMES_BY_ROLE | {"test": ("test", "testing")}
+_LEGACY_SPLIT_NAMES_BY_ROLE = SPLIT_NAMES_BY_ROLE | {"test": TEST_NAMES}
 _SHARD_NAME_PATTERN = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*")
 
 

@@ -33,6 +33,7 @@ from fedlocal.data.loaders.text.vocabulary import (
 from fedlocal.data.loaders.vision.image_cache import read_images, stretch
 from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
 from fedlocal.data.pixels import IMAGENET
+from fedlocal.data.split_names import VALIDATION_NAMES
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.reading import is_macos_metadata, read_json, wrap_parse_errors
@@ -168,7 +169,7 @@ def _warn_of_unread_validation(path: Path) -> None:
 
     LEAF's Reddit and some copies of its other datasets have such a folder.
     """
-    for name in ("val", "valid", "validation"):
+    for name in VALIDATION_NAMES:
         if any((path / name).glob("*.json")):
             log.warning(
                 "%s is not read; dataset.validation_fraction makes a validation set", path / name
@@ -214,6 +215,9 @@ def _convert_user_examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], ND
         return np.array([tweet[_TWEET_TEXT_INDEX] for tweet in x], object), np.array([*map(int, y)])
     inputs = np.asarray(x)
     labels = np.asarray(y)
+    # FedProx's files have labels such as 5.0.
+    if labels.dtype.kind == "f" and (abs(labels) < 2**31).all() and not (labels % 1).any():
+        labels = labels.astype(np.int64)
     if inputs.dtype.kind not in "fi" or inputs.ndim < 2 or labels.dtype.kind != "i":
         raise ValueError(
             "x must be lists of numbers, names of images or tweets, with whole numbers as y, or"

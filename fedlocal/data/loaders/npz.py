@@ -17,6 +17,7 @@ from fedlocal.data.loaders.names import factorize_names
 from fedlocal.data.loaders.numpy_files import read_npy_array, read_npz_arrays
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
+from fedlocal.data.split_names import TEST_NAMES, TRAIN_NAMES, VALIDATION_NAMES
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.data.target_check import count_classes, detect_label_offset, squeeze_targets
 from fedlocal.utils.reading import is_macos_metadata
@@ -35,11 +36,7 @@ _XY_ALIASES = {
     "x": ("x", "data", "features", "images", "inputs"),
     "y": ("y", "label", "labels", "target", "targets"),
 }
-_SPLIT_ALIASES = {
-    "train": ("train", "training"),
-    "test": ("test", "testing"),
-    "val": ("val", "valid", "validation"),
-}
+_SPLIT_ALIASES = {"train": TRAIN_NAMES, "test": TEST_NAMES, "val": VALIDATION_NAMES}
 
 
 def npz(

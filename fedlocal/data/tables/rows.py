@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.data.split_names import SPLIT_BY_NAME, TRAIN_NAMES
 from fedlocal.data.tables.columns import (
     Frame,
     column_to_strings,
@@ -38,7 +39,6 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 _CLIENT_COLUMN_NAME = re.compile(r"client([ _-]?(id|name))?", re.IGNORECASE)
-_SPLIT_NAMES = {"train", "training", "test", "testing", "val", "valid", "validation", "dev"}
 
 # Name of the client that gets the rows whose client cell is empty.
 UNNAMED_CLIENT = "without a name"
@@ -286,9 +286,9 @@ def _list_client_split_column_warnings(rows: TableRows, input_columns: Sequence[
     ]
     for name in filter_column_names_by_dtype(rows.frame, input_columns, "O"):
         cells = rows.frame[name]
-        if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in _SPLIT_NAMES:
+        if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in SPLIT_BY_NAME:
             values = {str(value).lower() for value in cells.dropna().unique()}
-            if values & {"train", "training"} and len(values) > 1 and values <= _SPLIT_NAMES:
+            if values & {*TRAIN_NAMES} and len(values) > 1 and values <= {*SPLIT_BY_NAME}:
                 lines.append(
                     f"the column {name} seems to name the splits, but it is an input, and its test"
                     " rows are trained on; drop it, and give these rows as dataset.test"

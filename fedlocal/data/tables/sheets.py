@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from fedlocal.data.split_names import TEST_NAMES, TRAIN_NAMES, VALIDATION_NAMES
 from fedlocal.data.tables.columns import (
     BadCell,
     Frame,
@@ -29,25 +30,35 @@ from fedlocal.utils.systems import quote_argument, sort_paths
 log = get_logger(__name__)
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".data", ".arff", ".gz", ".xlsx", ".parquet")
-# File names that denote splits of one table rather than clients.
-SPLIT_NAMES = ("train", "test", "training", "testing", "valid", "validation")
+# File names that denote splits of one table rather than clients. Releases took "val" for a client.
+SPLIT_NAMES = {*TRAIN_NAMES, *TEST_NAMES, *VALIDATION_NAMES} - {"val"}
+LAYOUTS = (
+    "a folder has SITE.csv for each client, or SITE_train.csv and SITE_test.csv, or SITE/train.csv"
+    " and SITE/test.csv, each with an optional table named val"
+)
+
+
+def list_visible_paths(folder: Path) -> list[Path]:
+    """Return a folder's entries, sorted by name, without hidden ones and Excel's lock files."""
+    return sort_paths(each for each in folder.iterdir() if not each.name.startswith((".", "~$")))
 
 
 def list_table_files(path: Path) -> list[Path]:
     """Return the table files in a folder, sorted by name; or [path] if it is not a folder."""
     if not path.is_dir():
         return [path]
-    visible = sort_paths(each for each in path.iterdir() if not each.name.startswith((".", "~$")))
+    visible = list_visible_paths(path)
     files = [each for each in visible if each.suffix.lower() in SUFFIXES]
     if not files:
         raise ValueError(
-            f"{path}: no tables in the folder; their names end in {format_name_list(SUFFIXES)}"
+            f"{path}: no tables in the folder; their names end in {format_name_list(SUFFIXES)};"
+            f" {LAYOUTS}"
         )
     split_files = [each for each in files if strip_table_suffixes(each).lower() in SPLIT_NAMES]
     if split_files:
         raise ValueError(
             f"{path}: each file of a folder is a client, and {split_files[0].name} is not a"
-            " client's name; give the files as path=FILE and test=FILE"
+            f" client's name; give the files as path=FILE and test=FILE. Otherwise {LAYOUTS}"
         )
     if ignored := [each.name for each in visible if each not in files]:
         log.warning("%s: not read: %s", path, format_name_list(ignored))

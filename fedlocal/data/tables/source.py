@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.data.loaders.class_lists import warn_of_parquet_class_conflicts
-from fedlocal.data.tables.columns import Column
+from fedlocal.data.tables.columns import Column, format_name_list
 from fedlocal.data.tables.files.frames import Sheet, read_table_file
 from fedlocal.data.tables.notation import match_column_case
 from fedlocal.data.tables.preparation import Preparation, describe_excluded_columns_and_rows
@@ -22,6 +22,7 @@ from fedlocal.data.tables.sheets import (
     tag_same_name_files_as_one_client,
     tag_sheet_with_client,
 )
+from fedlocal.data.tables.site_files import SiteFiles, warn_of_split_names
 from fedlocal.data.tables.splits import check_groups_disjoint, find_test_client_ids
 from fedlocal.data.tables.target import Target, infer_target_encoding
 from fedlocal.data.tables.units import resolve_unit
@@ -51,6 +52,7 @@ class TableReader:
         stored: When a run resumes, its saved preprocessing, so that file formats and columns are
             not detected anew; otherwise None.
         joins_files: Whether files with the same base name (bern.csv, bern.xlsx) are one client.
+        sites: The files of `path` by split, if it has those of several splits.
     """
 
     path: Path
@@ -62,6 +64,7 @@ class TableReader:
     public: PublicKnowledge | None = None
     stored: Preparation | None = None
     joins_files: bool = True
+    sites: SiteFiles | None = None
 
     def load_rows(self) -> TableRows:
         """Read the rows at `path`; public or stored preprocessing, if any, selects the columns."""
@@ -90,7 +93,11 @@ class TableReader:
 
     def _read_client_sheets(self, roles: ColumnRoles) -> list[Sheet]:
         """Read the training files; a run that resumes keeps the clients that it began with."""
-        sheets = self._read_sheets(self.path, roles)
+        if self.sites is not None:
+            return self._read_sheets(self.sites.train, roles)
+        files = list_table_files(self.path)
+        warn_of_split_names(self.path, files)
+        sheets = self._read_sheets(dict.fromkeys(files), roles)
         has_column = roles.client is not None
         if self.stored is None:
             return (
@@ -104,28 +111,35 @@ class TableReader:
             for one in sheets
         ]
 
-    def _read_sheets(self, path: Path, roles: ColumnRoles, key_prefix: str = "") -> list[Sheet]:
-        """Read each file at `path`; `key_prefix` prefixes the keys of their stored layouts."""
+    def _read_sheets(
+        self, files: Mapping[Path, str | None], roles: ColumnRoles, key_prefix: str = ""
+    ) -> list[Sheet]:
+        """Read files, each with any name of its site; `key_prefix` begins their layouts' keys."""
         role_options: dict[str, Any] = {
             "target": roles.target,
             "client": roles.client,
             "keep": roles.keep,
         }
         layouts = {} if self.stored is None else self.stored.layouts
-        files = list_table_files(path)
         warn_of_parquet_class_conflicts(
             [self.path, *sorted(self.path.glob("[!.]*.parquet")), *files]
         )
-        return [
+        sheets = [
             read_table_file(
                 file,
                 **self.read_options,
                 **role_options,
                 texts=roles.texts,
-                layout=layouts.get(key_prefix + file.name),
+                layout=layouts.get(key_prefix + self._format_layout_key(file)),
             )
             for file in files
         ]
+        return [*map(tag_sheet_with_client, sheets, files.values())]
+
+    def _format_layout_key(self, file: Path) -> str:
+        """Return a file's name, with its folder if the sites' files may have equal names."""
+        is_nested = self.sites is not None and file.parent.parent == self.path
+        return f"{file.parent.name}/{file.name}" if is_nested else file.name
 
     def build_draft(self, rows: TableRows) -> PreparationDraft:
         """Validate the rows, and collect the preprocessing that is known before they are split.
@@ -151,7 +165,7 @@ class TableReader:
                 name,
                 {"the preparation": preparation.notation.units.get(name, ""), str(self.path): unit},
             )
-        layouts = {sheet.path.name: sheet.layout for sheet in rows.sheets}
+        layouts = {self._format_layout_key(sheet.path): sheet.layout for sheet in rows.sheets}
         group = None if rows.roles.group is None else str(rows.roles.group)
         preparation = replace(
             preparation, notation=preparation.notation | notation, group=group, layouts=layouts
@@ -170,9 +184,14 @@ class TableReader:
         )
 
     def load_test_rows(
-        self, path: Path, draft: PreparationDraft
+        self, path: Path, draft: PreparationDraft, files: Mapping[Path, str] | None = None
     ) -> tuple[PreparationDraft, TableRows]:
-        """Read separate test files, which must have the training table's columns.
+        """Read separate test or validation files, which must have the training table's columns.
+
+        Args:
+            path: A file, or a folder with one for each client.
+            draft: The training table.
+            files: The files to read in that folder, with the names of their sites; None for all.
 
         Returns:
             The draft, updated with the test files' layouts and dropped rows; and the test rows.
@@ -184,7 +203,9 @@ class TableReader:
         needed = [*needed, rows.target]
         name_columns = [str(name) for name in (roles.client, roles.group) if name is not None]
         sheets = self._read_sheets(
-            path, replace(roles, texts=[*roles.texts, *name_columns[:1]]), TEST_PREFIX
+            files or dict.fromkeys(list_table_files(path)),
+            replace(roles, texts=[*roles.texts, *name_columns[:1]]),
+            TEST_PREFIX,
         )
         sheets = [match_column_case(sheet, [*needed, *name_columns]) for sheet in sheets]
         check_required_columns(sheets, needed, "the training examples have")
@@ -212,10 +233,11 @@ class TableReader:
                 path,
                 roles.group,
             )
-        dropped = {f"{count} of {path.name}": why for count, why in test_rows.dropped_rows.items()}
+        source = format_name_list([*map(self._format_layout_key, files)]) if files else path.name
+        dropped = {f"{count} of {source}": why for count, why in test_rows.dropped_rows.items()}
         layouts = {
             **preparation.layouts,
-            **{TEST_PREFIX + sheet.path.name: sheet.layout for sheet in sheets},
+            **{TEST_PREFIX + self._format_layout_key(sheet.path): sheet.layout for sheet in sheets},
         }
         rows = replace(rows, dropped_rows={**rows.dropped_rows, **dropped})
         return replace(

@@ -178,9 +178,8 @@ def find_test_client_ids(
     if train_rows.roles.client in test_frame:
         column = test_frame[train_rows.roles.client]
     elif path.is_dir() and train_rows.roles.client is None and train_rows.client_ids is not None:
-        names = np.repeat(
-            [strip_table_suffixes(each.path) for each in sheets], [len(s.frame) for s in sheets]
-        )
+        owners = [one.layout.get("owner", strip_table_suffixes(one.path)) for one in sheets]
+        names = np.repeat(owners, [len(one.frame) for one in sheets])
         column = pd.Series(names[test_frame.index])
     else:
         return None

@@ -19,6 +19,7 @@ from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.data.tables.rows import ColumnRoles, TableRows
 from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
+from fedlocal.data.tables.site_files import find_site_files
 from fedlocal.data.tables.source import TableReader
 from fedlocal.data.tables.splits import build_split_constraints, split_at_random, split_by_date
 from fedlocal.data.tables.target import Target
@@ -154,7 +155,7 @@ def csv(
     positive: Any = None,
     indicators: bool = False,
     stored: str | None = None,
-    reading: int = 2,
+    reading: int = 3,
 ) -> Dataset:
     """Read a table for a simulation.
 
@@ -164,7 +165,9 @@ def csv(
 
     Args:
         path: A file (.csv, .tsv, .txt, .data, .gz, .xlsx, .parquet), or a folder with one for each
-            client, whose columns are matched by name.
+            client, whose columns are matched by name. A folder may also have `SITE_train.csv` and
+            `SITE_test.csv`, or `SITE/train.csv` and `SITE/test.csv`, and validation files named
+            likewise.
         target: Column to predict, by name or by number from 1. By default the one called target,
             label, class or y, or else the last.
         client: Column that names the client of each row.
@@ -198,7 +201,7 @@ def csv(
             missing values.
         stored: `preparation.json` of a run that is being resumed; the files are read as it
             specifies.
-        reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
+        reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
             docs/reference/upgrading.md.
 
     Raises:
@@ -208,9 +211,13 @@ def csv(
     """
     import pandas as pd
 
-    _check_test_split_settings(test, split_by, test_from, preparation)
+    path = Path(path).expanduser()
+    sites = find_site_files(path) if reading > 2 else None
+    _check_test_split_settings(
+        test or (sites and sites.test) or None, split_by, test_from, preparation
+    )
     source = TableReader(
-        Path(path).expanduser(),
+        path,
         ColumnRoles(
             target, client, drop, keep, group, split_by, Notation.from_settings(missing, units)
         ),
@@ -221,13 +228,18 @@ def csv(
         None if preparation is None else read_public_column_metadata(preparation, task),
         None if stored is None else read_table_preprocessing(Path(stored)),
         joins_files=reading > 1,
+        sites=sites,
     )
     draft = source.build_draft(source.load_rows())
-    tests = None
+    tests = validation = None
     if test is not None:
         draft, tests = source.load_test_rows(Path(test).expanduser(), draft)
+    elif sites and sites.test:
+        draft, tests = source.load_test_rows(path, draft, sites.test)
+    if sites and sites.validation:
+        draft, validation = source.load_test_rows(path, draft, sites.validation)
     rows = draft.rows
-    columns = [each.frame[rows.target] for each in (rows, tests) if each is not None]
+    columns = [each.frame[rows.target] for each in (rows, tests, validation) if each is not None]
     draft = source.with_target(draft, pd.concat(columns))
     fitted_target = draft.preparation.target
     y = _encode_targets(fitted_target, rows)
@@ -261,7 +273,7 @@ def csv(
     test_table = tests or rows
     if rows.client_ids is not None:
         _warn_if_absent_from_training_set("clients", rows.client_names, rows.client_ids[train])
-    data = RawTableDataset(
+    raw = RawTableDataset(
         "csv",
         build_row_index_placeholders(train),
         torch.from_numpy(y[train]),
@@ -275,13 +287,19 @@ def csv(
         client_names=None if rows.client_ids is None else rows.client_names,
         # `preprocess_splits` adds the statistics.
         learnt=(),
-        set_aside=("test",) if test is None else (),
+        set_aside=("test",) if tests is None else (),
         ties=None if ties is None else ties.take(train),
         draft=draft,
         tests=tests,
-    ).preprocess_splits(np.arange(len(train)))
+        validation=validation,
+    )
+    if validation is not None:
+        x_val = build_row_index_placeholders(np.arange(len(validation.frame)))
+        y_val = torch.from_numpy(_encode_targets(fitted_target, validation))
+        raw = replace(raw, x_val=x_val, y_val=y_val)
+    data = raw.preprocess_splits(np.arange(len(train)))
     assert data.preparation is not None
-    for sheet in () if tests is None else tests.sheets:
+    for sheet in (sheet for table in filter(None, (tests, validation)) for sheet in table.sheets):
         log_schema_warnings(sheet, data.preparation, rows.frame)
     return data
 
@@ -292,7 +310,7 @@ def _check_test_split_settings(
     """Raise ValueError if the settings that define the test set are incomplete or conflict.
 
     Args:
-        test_path: Path of separate test data, or None.
+        test_path: The path or the files of separate test data, or None.
         split_by: Column of dates by which to split off the test set instead, or None.
         test_from: Date at which the test set begins; None derives it from the rows.
         preprocessing_file: File with public preprocessing, or None. With such a file, the date may

@@ -185,6 +185,8 @@ class DryRun:
         channels = CHANNEL_ERROR_PATTERN.search(reason)
         if channels and self.inputs.dim() == 4 and self.inputs.shape[-1] == int(channels[1]):
             return "; if the channels are the last dimension, pass x.permute(0, 3, 1, 2)"
+        if channels and channels[1] == "1" and self.inputs.shape[-3:-2] == (3,):
+            return "; dataset.channels=1 reads a folder of images as gray"
         return ""
 
     def compute_loss(self, output: Tensor, targets: Tensor) -> Tensor:

@@ -67,8 +67,16 @@ LEGACY_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
     (0, 7): {"fedlocal.data.huggingface": {"reading": 5}},
     # A validation folder next to the test folder was not read.
     (0, 9): {"fedlocal.data.imagefolder": {"reading": 3}},
-    # The key changes no result. A sweep's copy of conf/ needs it, so that a resume can set it.
-    (0, 10): {"fedlocal.flower.runtime.FlowerEngine": {"reuse": True}},
+    (0, 10): {
+        # The key changes no result. A sweep's copy of conf/ needs it, so that a resume can set it.
+        "fedlocal.flower.runtime.FlowerEngine": {"reuse": True},
+        # SITE_test.csv was a client.
+        "fedlocal.data.csv": {"reading": 2},
+        # A validation folder that all clients share was not read.
+        "fedlocal.data.imagefolder": {"reading": 4},
+        # A file of class names could have any length.
+        "fedlocal.data.on_nodes": {"reading": 2},
+    },
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.
 # `deterministic` only chooses among kernels that cuDNN was free to take before.

@@ -115,3 +115,11 @@ def test_the_count_of_windows_has_those_that_leaf_leaves_out(tmp_path):
     file.write_text(file.read_text().replace("[81]", "[80]"))
     with pytest.raises(ValueError, match="has 2 x and 2 y, and num_samples is 80"):
         leaf(tmp_path)
+
+
+def test_whole_labels_may_be_written_as_floats(tmp_path):
+    write(tmp_path / "train", a=([[0.5], [1.5]], [2.0, 0.0]), b=([[1.0]], [1]))
+    assert leaf(tmp_path).y_train.tolist() == [2, 0, 1]
+    write(tmp_path / "train", c=([[0.5]], [0.5]))
+    with pytest.raises(ValueError, match="whole numbers as y"):
+        leaf(tmp_path)

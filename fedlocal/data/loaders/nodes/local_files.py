@@ -34,7 +34,7 @@ from fedlocal.data.loaders.vision.imagefolder import (
     resolve_split_folders,
 )
 from fedlocal.data.memory_check import check_data_fits_in_memory
-from fedlocal.data.pixels import IMAGENET, standardize_uint8_images
+from fedlocal.data.pixels import IMAGENET_BY_CHANNELS, standardize_uint8_images
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import PublicKnowledge
 from fedlocal.data.tables.sheets import SUFFIXES
@@ -77,6 +77,8 @@ def read_local_dataset(
     workers: int = 0,
     size: int | None = None,
     may_split: bool = False,
+    channels: int = 3,
+    reading: int = 3,
 ) -> Dataset:
     """Read a deployment machine's local data, encoded in the same way as on every other machine.
 
@@ -102,9 +104,11 @@ def read_local_dataset(
         workers: Number of processes that decode them.
         size: Height and width to which the images of a folder are resized; None keeps their size.
         may_split: Whether a folder may have `train/` and `test/`, which gives a test set.
+        channels: 1 reads the images of a folder as gray, and 3 as RGB.
+        reading: Loader version; see `fedlocal.data.on_nodes`.
 
     Returns:
-        The examples: float32 inputs [n, ...] (images [n, 3, H, W], standardized like
+        The examples: float32 inputs [n, ...] (images [n, C, H, W], standardized like
         the dataset imagefolder); class indices int64 [n], or for targets written with a decimal
         point regression targets float32 [n, 1]. `preparation` has the names of columns and classes.
 
@@ -118,7 +122,7 @@ def read_local_dataset(
     is_table = not path.is_dir() and path.name.lower().endswith(SUFFIXES)
     if is_table and (shared := read_shared_preprocessing(path, columns)) is not None:
         return read_and_preprocess_table(path, shared)
-    names = read_class_names(path, classes)
+    names = read_class_names(path, classes, num_classes, reading)
     preprocessing = Preparation(Target("class"), (), {}, path.name)
     if path.is_dir():
         # A lone folder named train or test is a class.
@@ -129,9 +133,12 @@ def read_local_dataset(
         )
         listings = [_list_images(folder, names) for folder in splits or [path]]
         labels = np.concatenate([labels for _, labels in listings])
-        targets, class_count, found_classes = encode_folder_labels(path, labels, names, num_classes)
+        targets, class_count, found_classes = encode_folder_labels(
+            path, labels, names, num_classes, reading
+        )
         x, *x_test = (
-            _read_normalized_images(*listing, size, stream, workers) for listing in listings
+            _read_normalized_images(*listing, size, channels, stream, workers)
+            for listing in listings
         )
         return FolderDataset(
             str(path),
@@ -143,7 +150,7 @@ def read_local_dataset(
             preparation=replace(preprocessing, target=Target("class", found_classes)),
             learnt=(),
             set_aside=(),
-            scaling=IMAGENET,
+            scaling=IMAGENET_BY_CHANNELS[channels],
             files=[str(file) for files, _ in listings for file in files],
         )
     if path.suffix.lower() == ".npz":
@@ -212,22 +219,29 @@ def _list_images(
 
 
 def _read_normalized_images(
-    files: list[Path], labels: NDArray[np.str_], size: int | None, stream: bool, workers: int
+    files: list[Path],
+    labels: NDArray[np.str_],
+    size: int | None,
+    channels: int,
+    stream: bool,
+    workers: int,
 ) -> Tensor:
-    """Return image files as a tensor [n, 3, H, W], normalized with ImageNet's mean and std.
+    """Return image files as a tensor [n, C, H, W], normalized with ImageNet's mean and std.
 
     Args:
         files: The image files.
         labels: The class name of each file; used only when streaming.
         size: Height and width that images are stretched to; None keeps their size.
+        channels: 1 for gray, or 3 for RGB.
         stream: Whether to return a lazy tensor that decodes images on demand.
         workers: Number of processes that decode streamed images.
     """
+    scaling = IMAGENET_BY_CHANNELS[channels]
     if stream:
         # The stream compares these numbers only with one another.
         numbers = np.unique(labels, return_inverse=True)[1]
-        on_disk = ImageFiles([*map(str, files)], numbers, size, stretch, scaling=IMAGENET)
+        on_disk = ImageFiles([*map(str, files)], numbers, size, stretch, None, scaling, channels)
         return on_disk.open_stream("on_nodes", workers)
-    images = read_images("on_nodes", files, size, stretch).numpy()
+    images = read_images("on_nodes", files, size, stretch, channels=channels).numpy()
     check_data_fits_in_memory("dataset on_nodes", len(files), 4 * images[0].size)
-    return standardize_uint8_images(images, IMAGENET.mean, IMAGENET.std)
+    return standardize_uint8_images(images, scaling.mean, scaling.std)

@@ -12,6 +12,7 @@ from fedlocal.data.loaders.nodes.server_part import build_server_dataset, choose
 from fedlocal.data.loaders.nodes.setup_checks import SetupError
 from fedlocal.data.loaders.nodes.shared_setup import SharedSetup, infer_shape_and_classes
 from fedlocal.data.loaders.nodes.site_part import build_site_dataset, load_site_data
+from fedlocal.data.pixels import check_channels
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.public_file import read_public_column_metadata
 from fedlocal.utils.checks import check_integer
@@ -39,11 +40,12 @@ def on_nodes(
     tested: Sequence[int] | None = None,
     stream: bool = False,
     workers: int = 0,
-    reading: int = 2,
+    reading: int = 3,
     size: int | None = None,
     has_images: bool = False,
     structured: bool = False,
     own_options: Mapping[str, bool] | None = None,
+    channels: int = 3,
 ) -> Dataset:
     """Load the data of a deployment on the machine that holds it, and placeholders elsewhere.
 
@@ -78,13 +80,15 @@ def on_nodes(
         stream: Whether the images of a folder stay on disk; see `fedlocal.data.imagefolder`.
         workers: Number of processes that decode streamed images on each machine.
         reading: Loader version. 1 only warns of settings that invalidate the statistics in
-            `columns`, and with `indicators` also marks columns without missing values.
+            `columns`, and with `indicators` also marks columns without missing values. 1 and 2
+            only warn of a file of class names whose length is not `num_classes`.
         size: Height and width to which folders of images are resized, which also defines
             `input_shape`; None keeps the size of the files.
         has_images: On the server, whether a machine has reported a folder of images.
         structured: Whether the sites' functions may return examples of any form. The server then
             never calls the model, and `input_shape` and `num_classes` only serve to build it.
         own_options: On a machine, how the run opens the sets that its function returns.
+        channels: 1 reads folders of images as gray, and 3 as RGB.
 
     Raises:
         FileNotFoundError: Nothing at `own`, `test` or `columns`.
@@ -107,9 +111,10 @@ def on_nodes(
             indicators,
             reading,
         )
+    check_channels(channels)
     if size is not None:
         check_integer("dataset.size", size, 1)
-        input_shape = input_shape or (3, size, size)
+        input_shape = input_shape or (channels, size, size)
     if structured:
         if test is not None:
             raise SetupError(
@@ -120,12 +125,21 @@ def on_nodes(
     if input_shape is None:
         input_shape, num_classes = infer_shape_and_classes(shared_spec, own)
     setup = SharedSetup(
-        num_clients, shared_spec, tuple(input_shape), num_classes, structured, stream, workers, size
+        num_clients,
+        shared_spec,
+        tuple(input_shape),
+        num_classes,
+        structured,
+        stream,
+        workers,
+        size,
+        channels,
+        reading,
     )
     counts = [1] * num_clients if sizes is None else sizes
     site_data = None if own is None else load_site_data(setup, own, own_classes, own_options or {})
     test_data = None if test is None else setup.read(test)
     if site_data is not None:
         return build_site_dataset(setup, counts, own_client, site_data, test_data, learnt)
-    scaling = choose_server_scaling(test_data, sizes is not None, has_images)
+    scaling = choose_server_scaling(test_data, sizes is not None, has_images, channels)
     return build_server_dataset(setup, counts, test_data, tested, learnt, scaling)

@@ -16,7 +16,7 @@ from fedlocal.data.loaders.nodes.shared_setup import (
     merge_learnt,
 )
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
-from fedlocal.data.pixels import IMAGENET, Pixels
+from fedlocal.data.pixels import IMAGENET_BY_CHANNELS, Pixels
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.preparation import Preparation
 
@@ -61,11 +61,11 @@ def build_server_dataset(
 
 
 def choose_server_scaling(
-    test: Dataset | None, are_sites_known: bool, has_images: bool
+    test: Dataset | None, are_sites_known: bool, has_images: bool, channels: int
 ) -> Pixels | None:
     """Return the normalization of images: the sites' once they are known, else the test set's."""
     if has_images:
-        return IMAGENET
+        return IMAGENET_BY_CHANNELS[channels]
     return None if are_sites_known or test is None else get_image_normalization(test)
 
 

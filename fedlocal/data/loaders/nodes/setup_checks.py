@@ -60,8 +60,10 @@ def check_input_shape_and_task(
             " give dataset.structured=true"
         )
     if input_shape is not None and tuple(x.shape[1:]) != input_shape:
+        is_gray = x.dim() == 4 and x.shape[1] == 3 and input_shape == (1, *x.shape[2:])
         raise SetupError(
             f"{path}: an input is {list(x.shape[1:])}, dataset.input_shape is {list(input_shape)}"
+            + "; dataset.channels=1 reads a folder of images as gray" * is_gray
         )
     if (num_classes is None) != y.is_floating_point() and not isinstance(x, CollatedInputs):
         kind = "numbers" if y.is_floating_point() else "class indices"

@@ -23,6 +23,8 @@ class SharedSetup:
         stream: Whether the images of a folder stay on disk.
         workers: The number of processes that decode streamed images.
         size: The height and width to which folders of images are resized.
+        channels: 1 if folders of images are read as gray, and 3 if as RGB.
+        reading: The loader version.
     """
 
     num_clients: int
@@ -33,6 +35,8 @@ class SharedSetup:
     stream: bool
     workers: int
     size: int | None
+    channels: int
+    reading: int
 
     def read(self, path: str, classes: str | None = None, may_split: bool = False) -> Dataset:
         """Read a file or folder; see `read_local_dataset`."""
@@ -46,6 +50,8 @@ class SharedSetup:
             self.workers,
             self.size,
             may_split,
+            self.channels,
+            self.reading,
         )
 
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.binary_tokens import TOKEN_FILE_SUFFIXES
+from fedlocal.data.split_names import DEV_NAME, EVAL_NAME, SPLIT_BY_NAME, VALIDATION_NAMES
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.systems import sort_paths
 
@@ -18,15 +19,11 @@ _TEXT_SUFFIXES = (".txt", ".txt.gz")
 _JSON_LINES_SUFFIXES = (".jsonl", ".jsonl.gz")
 _SUPPORTED_SUFFIXES = TOKEN_FILE_SUFFIXES + _TEXT_SUFFIXES + _JSON_LINES_SUFFIXES
 _SUBFOLDER_ADVICE = "only the files directly in the subfolders train, val and test are read"
-_SPLIT_BY_WORD: dict[str, str] = {
-    **dict.fromkeys(("train", "training"), "train"),
-    **dict.fromkeys(("val", "valid", "validation", "dev", "eval"), "validation"),
-    **dict.fromkeys(("test", "testing"), "test"),
-}
+_SPLIT_BY_WORD = SPLIT_BY_NAME | {EVAL_NAME: "validation"}
 # These may also name a client, so they mark a split only next to a file called train.
-_AMBIGUOUS_SPLIT_WORDS = ("dev", "eval")
+_AMBIGUOUS_SPLIT_WORDS = (DEV_NAME, EVAL_NAME)
 # With reading=1, the files of a folder that are no clients, by their names up to the first dot.
-_LEGACY_HELD_OUT_STEMS = ("val", "valid", "validation", "test")
+_LEGACY_HELD_OUT_STEMS = (*VALIDATION_NAMES, "test")
 
 
 class SplitFiles(NamedTuple):

@@ -119,6 +119,13 @@ def crop(image: "Image", size: int) -> "Image":
     return ImageOps.fit(image, (size, size), Image.Resampling.BILINEAR)
 
 
+def convert_to_array(image: "Image", channels: int) -> NDArray[np.uint8]:
+    """Return an RGB image as [channels, H, W]; one channel is its luma, which keeps gray values."""
+    return np.atleast_3d(np.array(image.convert("L") if channels == 1 else image)).transpose(
+        2, 0, 1
+    )
+
+
 def read_images(
     dataset_name: str,
     files: Sequence[Path],
@@ -126,8 +133,9 @@ def read_images(
     resize: "Fit",
     cache_folder: str | Path | None = None,
     background: Color | None = None,
+    channels: int = 3,
 ) -> Tensor:
-    """Return the images as RGB, uint8 [n, 3, size, size], decoded on all cores.
+    """Return the images as uint8 [n, channels, size, size], decoded on all cores.
 
     Args:
         dataset_name: The dataset's name, for messages.
@@ -140,15 +148,16 @@ def read_images(
             cache.
         background: RGB color behind transparent pixels; None rejects images that have any. It is
             not supported together with `cache_folder`.
+        channels: 3 for RGB, or 1 for gray, which is not supported together with `cache_folder`.
 
     Raises:
         ValueError: An image cannot be read as 8-bit RGB, or the images do not fit into memory.
     """
     width, height = read_rgb(files[0], background)[0].size if size is None else (size, size)
-    shape = (len(files), 3, height, width)
+    shape = (len(files), channels, height, width)
     if cache_folder is None:
         check_data_fits_in_memory(
-            f"dataset {dataset_name} at size={height}", len(files), 3 * height * width
+            f"dataset {dataset_name} at size={height}", len(files), channels * height * width
         )
         images = np.empty(shape, dtype=np.uint8)
         blocks = _decode_blocks(dataset_name, files, size, resize, shape, background)
@@ -189,7 +198,7 @@ def _decode_blocks(
         files: Paths of the images.
         size: Height and width in pixels; None keeps the size of the files, which must be equal.
         resize: The function that resizes an image to a square.
-        shape: The shape of all images, [n, 3, height, width].
+        shape: The shape of all images, [n, channels, height, width].
         background: RGB color behind transparent pixels; None rejects images that have any.
     """
 
@@ -206,7 +215,7 @@ def _decode_blocks(
                 f" {shape[3]} x {shape[2]}; all images must have one size, or the run"
                 " needs dataset.size"
             )
-        pixels[:] = np.asarray(image).transpose(2, 0, 1)
+        pixels[:] = convert_to_array(image, shape[1])
         return mode
 
     modes: list[str] = []

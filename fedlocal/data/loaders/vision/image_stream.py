@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -13,7 +12,7 @@ from fedlocal.data.lazy.examples import LazyDataset, LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.listings import hash_file_names_and_sizes
 from fedlocal.data.lazy.stream import ExampleStream, PairBatch, concat_pair_batches
-from fedlocal.data.loaders.vision.image_cache import Color, read_rgb
+from fedlocal.data.loaders.vision.image_cache import Color, convert_to_array, read_rgb
 from fedlocal.data.pixels import Pixels, standardize_uint8_images
 from fedlocal.utils.arrays import IntArray
 
@@ -34,6 +33,7 @@ class ImageFiles:
         fit: The resize function, `stretch` or `crop`.
         background: RGB color behind transparent pixels; None rejects images that have any.
         scaling: Mean and std with which batches are normalized to floats; None keeps them uint8.
+        channels: 3 for RGB, or 1 for gray.
     """
 
     files: Sequence[str]
@@ -42,24 +42,25 @@ class ImageFiles:
     fit: "Fit"
     background: Color | None = None
     scaling: Pixels | None = None
+    channels: int = 3
 
     def __len__(self) -> int:
         return len(self.files)
 
     def __getitem__(self, row: int) -> PairBatch:
         image, _ = read_rgb(Path(self.files[row]), self.background)
-        fitted = np.array(image if self.size is None else self.fit(image, self.size))
-        x = torch.from_numpy(fitted).permute(2, 0, 1)[None].contiguous()
+        fitted = image if self.size is None else self.fit(image, self.size)
+        x = torch.from_numpy(convert_to_array(fitted, self.channels))[None].contiguous()
         return PairBatch(x, torch.tensor(self.labels[row : row + 1]), self.files[row])
 
     def open_stream(self, name: str, workers: int) -> Tensor:
-        """Return the images as streamed inputs, [n, 3, height, width].
+        """Return the images as streamed inputs, [n, channels, height, width].
 
         Raises:
             ValueError: One of the images that are sampled at the start is refused.
         """
         if not len(self):
-            return torch.empty(0, 3, self.size or 0, self.size or 0)
+            return torch.empty(0, self.channels, self.size or 0, self.size or 0)
         source = LazyExamples([LazyDataset(f"dataset {name}", self, self._collate)])
         labels = torch.tensor(self.labels)
         return StreamedInputs.from_stream(

@@ -4,6 +4,7 @@ import os
 import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import NamedTuple, cast
 
@@ -24,15 +25,20 @@ from fedlocal.data.loaders.vision.scaling import (
     open_normalized_image_stream,
 )
 from fedlocal.data.memory_check import check_data_fits_in_memory
-from fedlocal.data.pixels import Pixels, standardize_uint8_images
+from fedlocal.data.pixels import (
+    IMAGENET_BY_CHANNELS,
+    Pixels,
+    check_channels,
+    standardize_uint8_images,
+)
+from fedlocal.data.split_names import TEST_NAMES, TRAIN_NAMES, VALIDATION_NAMES
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
-# Usual names of the parts of a dataset, in any case; the first one that is there is taken.
-_TRAIN_FOLDER_NAMES = ("train", "training")
-_VALIDATION_FOLDER_NAMES = ("val", "valid", "validation")
-_TEST_FOLDER_NAMES = ("test", "testing", *_VALIDATION_FOLDER_NAMES)
+# Names of the test folder, in any case; the first one that is there is taken.
+_TEST_FOLDER_NAMES = (*TEST_NAMES, *VALIDATION_NAMES)
+_SHARED_TEST_ADVICE = "if the clients share a folder of CLASS/image.png, give it as dataset.test"
 
 
 def imagefolder(
@@ -46,8 +52,10 @@ def imagefolder(
     normalize: Normalize = None,
     stream: bool = False,
     workers: int = 0,
+    test: str | Path | None = None,
+    channels: int = 3,
 ) -> Dataset:
-    """Load a folder with one subfolder per class as resized, normalized RGB images.
+    """Load a folder with one subfolder per class as resized, normalized images.
 
     Args:
         path: Either `path/CLASS/image.png`, or `path/train/CLASS/...` with `path/test/CLASS/...`;
@@ -55,24 +63,26 @@ def imagefolder(
             Classes are numbered in the order of their names; hidden folders and files are not
             classes.
         size: Height and width in pixels. The image is stretched, not cropped.
-        test_fraction: Fraction of each class to test on. Not used where path/test exists.
+        test_fraction: Fraction of each class to test on. Not used with a test folder.
         seed: Seed of the train/test split.
         background: Background color for transparent pixels: red, green and blue, 0 to 255. None
             rejects images with transparent pixels.
         clients: True reads `CLIENT/CLASS/image.png` in place of `CLASS/image.png`, and gives
             every example a client id. None acts like False, but warns if the folders could be
-            either clients or classes.
-        reading: Loader version. 4, as with `dataset=imagefolder`, reads a folder val, valid or
-            validation next to the test folder as the validation set. 1 and 2 read as earlier
+            either clients or classes. The clients may share a test folder of `CLASS/image.png`.
+        reading: Loader version. 5, as with `dataset=imagefolder`, reads a folder val, valid or
+            validation next to the test folder as the validation set. 1, 2 and 4 read as earlier
             releases did, to resume their runs; see docs/reference/upgrading.md.
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None is
             "imagenet".
         stream: Whether the images stay on disk, and are decoded whenever a batch needs them.
         workers: Number of processes that decode streamed images.
+        test: The test folder, in place of path/test.
+        channels: 3 for RGB, or 1 for gray, to which colors are converted.
 
     Returns:
-        A `Dataset` with float32 inputs [n, 3, size, size].
+        A `Dataset` with float32 inputs [n, channels, size, size].
 
     Raises:
         FileNotFoundError: No folder at `path`, no class folder in it, or a class without images.
@@ -87,38 +97,33 @@ def imagefolder(
             f"dataset imagefolder: no folder {path}; it should hold one subfolder of images per"
             " class, or such folders inside train/ and test/"
         )
-    if split_folders := resolve_split_folders(path, reading):
-        train, test = (_list_images(part, clients, reading) for part in split_folders)
-        for kind in ("classes", "clients"):
-            names = [getattr(part, kind) for part in (train, test)]
-            if names[0] != names[1]:
-                raise ValueError(
-                    f"dataset imagefolder: {kind} {names[0]} in {split_folders[0]} but {names[1]}"
-                    f" in {split_folders[1]}"
-                )
+    check_channels(channels)
+    if splits := _list_split_folders(path, test, clients, reading):
+        train, tests = splits
     else:
         listing = _list_images(path, clients, reading)
-        train, test = map(listing.select_rows, stratified_split(listing.y, test_fraction, seed))
+        train, tests = map(listing.select_rows, stratified_split(listing.y, test_fraction, seed))
 
     def open_stream(part: _ImageListing, scaling: Pixels) -> Tensor:
-        files = ImageFiles(part.files, part.y, size, stretch, color, scaling)
+        files = ImageFiles(part.files, part.y, size, stretch, color, scaling, channels)
         return files.open_stream("imagefolder", workers)
 
     def decode(files: list[str]) -> Tensor:
         # A value takes a byte when it is decoded, and four more as a float.
-        check_data_fits_in_memory(f"dataset imagefolder at size={size}", len(files), 15 * size**2)
-        return read_images("imagefolder", [*map(Path, files)], size, stretch, background=color)
+        image_bytes = 5 * channels * size**2
+        check_data_fits_in_memory(f"dataset imagefolder at size={size}", len(files), image_bytes)
+        return read_images("imagefolder", [*map(Path, files)], size, stretch, None, color, channels)
 
     def scale(images: Tensor) -> Tensor:
         return standardize_uint8_images(images.numpy(), UNIT_SCALING.mean, UNIT_SCALING.std)
 
-    parts = [train, test]
+    parts = [train, tests]
     inputs = list[Tensor]()
     if not stream:
-        inputs += map(scale, decode(train.files + test.files).tensor_split([len(train.y)]))
-    if validation_folder := _find_validation_folder(path, reading):
+        inputs += map(scale, decode(train.files + tests.files).tensor_split([len(train.y)]))
+    if validation_folder := _find_validation_folder(path, reading, test):
         try:
-            validation = _list_validation_images(validation_folder, train.classes, clients, reading)
+            validation = _list_validation_images(validation_folder, train, clients, reading)
             if stream:
                 # A damaged file would otherwise end the run at its first evaluation.
                 for file in validation.files:
@@ -138,24 +143,27 @@ def imagefolder(
             x_train,
             torch.from_numpy(train.y),
             x_test,
-            torch.from_numpy(test.y),
+            torch.from_numpy(tests.y),
             num_classes=len(train.classes),
             x_val=x_val,
             y_val=None if x_val is None else torch.from_numpy(parts[-1].y),
             client_ids=train.client_ids if clients else None,
-            test_client_ids=test.client_ids if clients else None,
+            test_client_ids=tests.client_ids
+            if clients and tests.clients == train.clients
+            else None,
             client_names=train.clients if clients else None,
             learnt=(),
-            set_aside=() if split_folders else ("test",),
+            set_aside=() if splits else ("test",),
             vocabulary=Vocabulary(classes=train.classes),
         )
 
     def open_scaled(scaling: Pixels) -> Dataset:
         return build_dataset(*(open_stream(part, scaling) for part in parts))
 
-    normalize = "imagenet" if normalize is None else normalize
+    if normalize in (None, "imagenet"):
+        normalize = asdict(IMAGENET_BY_CHANNELS[channels])
     if stream:
-        return open_normalized_image_stream(open_scaled, normalize)
+        return open_normalized_image_stream(open_scaled, normalize, channels)
     return normalize_images(build_dataset(*inputs), normalize)
 
 
@@ -182,6 +190,70 @@ class _ImageListing(NamedTuple):
         return self._replace(files=files, y=self.y[rows], client_ids=self.client_ids[rows])
 
 
+def _list_split_folders(
+    path: Path, test: str | Path | None, has_clients: bool | None, loader_version: int
+) -> tuple[_ImageListing, _ImageListing] | None:
+    """List the training and the test images; None if there is no test folder."""
+    if test is not None:
+        train_folder, test_folder, skipped = _resolve_stated_test(path, test, has_clients)
+    elif folders := resolve_split_folders(path, loader_version):
+        (train_folder, test_folder), skipped = folders, []
+    else:
+        return None
+    train = _list_images(train_folder, has_clients, loader_version, skipped)
+    if _is_shared_by_clients(test_folder, train) if has_clients else test is not None:
+        try:
+            return train, _list_with_classes(test_folder, train.classes, False, loader_version)
+        except ValueError as error:
+            raise ValueError(f"dataset imagefolder: {test_folder}: {error}") from error
+    tests = _list_images(test_folder, has_clients, loader_version)
+    for kind in ("classes", "clients"):
+        names = [getattr(part, kind) for part in (train, tests)]
+        if names[0] != names[1]:
+            raise ValueError(
+                f"dataset imagefolder: {kind} {names[0]} in {train_folder} but {names[1]} in"
+                f" {test_folder}" + f"; {_SHARED_TEST_ADVICE}" * (kind == "clients")
+            )
+    return train, tests
+
+
+def _resolve_stated_test(
+    path: Path, test: str | Path, has_clients: bool | None
+) -> tuple[Path, Path, list[Path]]:
+    """Return the training folder, the folder `test`, and the former's subfolders to leave out."""
+    test_folder = Path(test).expanduser()
+    if not test_folder.is_dir():
+        raise FileNotFoundError(f"dataset imagefolder: no folder {test_folder} for dataset.test")
+    train_folder = find_train_test_folders(path)[0] or path
+    used = [train_folder, test_folder, _find_validation_folder(path, 5, test)]
+    others = [
+        folder
+        for name, folder in list_subfolders(path)
+        if train_folder != path
+        or name.lower() in _TEST_FOLDER_NAMES
+        or folder.samefile(test_folder)
+    ]
+    is_inside = test_folder.resolve().is_relative_to(train_folder.resolve())
+    is_skipped = train_folder == path and any(map(test_folder.samefile, others))
+    if (is_inside and not is_skipped) or (others and train_folder == path and not has_clients):
+        raise ValueError(
+            f"dataset imagefolder: the training folder {train_folder} contains test or validation"
+            " images; move them next to it"
+        )
+    if unread := [one.name for one in others if not any(map(one.samefile, filter(None, used)))]:
+        log.warning("dataset imagefolder: %s has %s, not read", path, ", ".join(unread))
+    return train_folder, test_folder, others
+
+
+def _is_shared_by_clients(folder: Path, train: _ImageListing) -> bool:
+    """Return whether a test or validation folder has the classes, and not the clients, on top."""
+    subfolders = list_subfolders(folder)
+    names = {name for name, _ in subfolders}
+    if names <= {*train.classes} and names.isdisjoint(train.clients):
+        return True
+    return any(_is_visible_image_file(file) for _, one in subfolders for file in one.iterdir())
+
+
 def resolve_split_folders(path: Path, loader_version: int = 2) -> tuple[Path, Path] | None:
     """Return the training and test subfolders of an image folder; None if it has neither.
 
@@ -198,32 +270,44 @@ def resolve_split_folders(path: Path, loader_version: int = 2) -> tuple[Path, Pa
     if folder := train or test:
         raise ValueError(
             f"dataset imagefolder: {path} has only one of train/ and test/, the folder"
-            f" {folder.name}"
+            f" {folder.name}" + f"; {_SHARED_TEST_ADVICE}" * (train is None)
         )
     return None
 
 
-def _find_validation_folder(path: Path, loader_version: int) -> Path | None:
-    """Return the validation folder next to a test folder; None before loader version 4."""
-    _, test = find_train_test_folders(path)
-    if loader_version < 4 or test is None or test.name.lower() in _VALIDATION_FOLDER_NAMES:
+def _find_validation_folder(
+    path: Path, loader_version: int, stated_test: str | Path | None = None
+) -> Path | None:
+    """Return the validation folder if there is a test folder too; None before loader version 4."""
+    test = Path(stated_test).expanduser() if stated_test else find_train_test_folders(path)[1]
+    is_test = not stated_test and test is not None and test.name.lower() in VALIDATION_NAMES
+    if loader_version < 4 or test is None or is_test:
         return None
     folders = {name.lower(): folder for name, folder in list_subfolders(path)}
-    return next((folders[name] for name in _VALIDATION_FOLDER_NAMES if name in folders), None)
+    found = next((folders[name] for name in VALIDATION_NAMES if name in folders), None)
+    return None if found and stated_test and found.samefile(test) else found
 
 
 def _list_validation_images(
-    folder: Path, classes: list[str], has_client_folders: bool | None, loader_version: int
+    folder: Path, train: _ImageListing, has_clients: bool | None, loader_version: int
 ) -> _ImageListing:
-    """List a validation folder's images, with labels that index the training set's `classes`.
+    """List a validation folder's images, with labels that index the training set's classes.
 
     Raises:
         ValueError: The folder has another class, or is a link to the training or test folder.
     """
     for other in find_train_test_folders(folder.parent):
-        if other is not None and folder.samefile(other):
+        if other is not None and other != folder and folder.samefile(other):
             raise ValueError(f"it is the same folder as {other.name}")
-    listing = _list_images(folder, bool(has_client_folders), loader_version)
+    is_shared = not has_clients or (loader_version > 4 and _is_shared_by_clients(folder, train))
+    return _list_with_classes(folder, train.classes, not is_shared, loader_version)
+
+
+def _list_with_classes(
+    folder: Path, classes: list[str], has_client_folders: bool, loader_version: int
+) -> _ImageListing:
+    """List images with labels that index `classes`; raise ValueError if they have another class."""
+    listing = _list_images(folder, has_client_folders, loader_version)
     if unknown := sorted({*listing.classes} - {*classes}):
         raise ValueError(f"the training set lacks its classes {', '.join(unknown)}")
     labels = _find_name_indices(listing.classes, classes)[listing.y]
@@ -231,14 +315,16 @@ def _list_validation_images(
 
 
 def _list_images(
-    folder: Path, has_client_folders: bool | None, loader_version: int
+    folder: Path, has_client_folders: bool | None, loader_version: int, skipped: Sequence[Path] = ()
 ) -> _ImageListing:
     """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `has_client_folders`.
 
     If `has_client_folders` is None, a warning is logged when the class folders look like client
-    folders. `loader_version` is the loader version; lower numbers reproduce earlier releases.
+    folders. `loader_version` is the loader version; lower numbers reproduce earlier releases. The
+    subfolders in `skipped` are no clients.
     """
-    client_folders = list_subfolders(folder) if has_client_folders else [("", folder)]
+    subfolders = [(name, one) for name, one in list_subfolders(folder) if one not in skipped]
+    client_folders = subfolders if has_client_folders else [("", folder)]
     class_folders = {
         name
         for _, client_folder in client_folders
@@ -340,7 +426,7 @@ def find_train_test_folders(
     folder_by_name = {path.name.lower(): path for _, path in list_subfolders(folder)}
     train, test = (
         [folder_by_name[name] for name in names if name in folder_by_name]
-        for names in (_TRAIN_FOLDER_NAMES, _TEST_FOLDER_NAMES)
+        for names in (TRAIN_NAMES, _TEST_FOLDER_NAMES)
     )
     return next(iter(train), None), next(iter(test), None)
 

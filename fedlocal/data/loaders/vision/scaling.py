@@ -86,16 +86,17 @@ def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
 
 
 def open_normalized_image_stream(
-    open_dataset: Callable[[Pixels], Dataset], normalize: Normalize
+    open_dataset: Callable[[Pixels], Dataset], normalize: Normalize, channels: int = 3
 ) -> Dataset:
-    """Open a dataset of RGB images that are read from disk and normalized batch by batch.
+    """Open a dataset of images that are read from disk and normalized batch by batch.
 
     Args:
         open_dataset: Opens the dataset, given the per-channel mean and std to apply.
         normalize: A preset name, or a mean and std. "standard" measures these on the training
             images, which takes two passes over them.
+        channels: Number of channels of the images.
     """
-    fixed = resolve_mean_std(normalize, channels=3)
+    fixed = resolve_mean_std(normalize, channels)
     pixels = fixed or _measure_mean_std(open_dataset(UNIT_SCALING).x_train)
     data = open_dataset(pixels)
     return _attach_normalization_stats(

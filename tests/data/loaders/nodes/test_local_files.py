@@ -340,3 +340,17 @@ def test_labels_from_1(tmp_path):
     np.savez(tmp_path / "a.npz", x=np.zeros((2, 1)), y=np.array([1, 2]))
     with pytest.raises(ValueError, match=r"0\.\.1, the first is 2 in row 1; they .*: subtract 1"):
         load_local_tensors(tmp_path / "a.npz", ["ill", "well"])
+
+
+@pytest.mark.parametrize("names", ["class\nhealthy\nmild\nsevere", "healthy\nmild"])
+def test_a_class_list_of_another_length_is_refused_unless_the_run_is_stored(
+    tmp_path, caplog, names
+):
+    (tmp_path / "site.csv").write_text("a,label\n0.5,0\n1.5,1\n")
+    (tmp_path / "classes.txt").write_text(names)
+    site = {"input_shape": [1], "num_classes": 3, "own": str(tmp_path / "site.csv")}
+    problem = "classes.txt has [24] lines, from .* but dataset.num_classes is 3"
+    with pytest.raises(ValueError, match=problem):
+        on_nodes(1, **site)
+    assert on_nodes(1, **site, reading=2).y_train.tolist() == [0, 1]
+    assert "without a title or comment" in caplog.text

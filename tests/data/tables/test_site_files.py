@@ -1,0 +1,117 @@
+"""The sites' training, test and validation tables in one folder equal those in two folders."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.data import csv
+from fedlocal.utils.formats import apply_legacy_settings
+
+pytestmark = pytest.mark.extended
+
+SITES = ("north", "north-2", "st_anna")
+ROWS = {"train": 20, "test": 6, "val": 4}
+
+
+def write_tables(folder, pattern, splits=("train", "test")):
+    for number, site in enumerate(SITES):
+        for split in splits:
+            ages = np.random.default_rng([number, ROWS[split]]).normal(size=ROWS[split] + number)
+            path = folder / pattern.format(site=site, split=split, Split=split.title())
+            path.parent.mkdir(parents=True, exist_ok=True)
+            pd.DataFrame({"age": ages, "target": np.arange(len(ages)) % 2}).to_csv(
+                path, index=False
+            )
+    return folder
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "{site}_{split}.csv",
+        "{site} {Split}.csv.gz",
+        "{split}-{site}.csv",
+        "{site}/{split}.csv",
+        "{site}/{site}_{split}.csv",
+        "{split}/{site}.csv",
+    ],
+)
+def test_a_layout_equals_two_folders(tmp_path, caplog, pattern):
+    two = write_tables(tmp_path / "two", "{split}/{site}.csv", ROWS)
+    expected, validated = (csv(two / "train", test=two / split) for split in ("test", "val"))
+    found = csv(write_tables(tmp_path / "one", pattern, ROWS))
+    assert found.client_names == expected.client_names and not caplog.messages
+    for name in ("x_train", "y_train", "x_test", "y_test", "client_ids", "test_client_ids"):
+        assert np.array_equal(getattr(found, name), getattr(expected, name))
+    assert found.x_val.equal(validated.x_test) and found.y_val.equal(validated.y_test)
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"),
+    [
+        ("west.csv", "does not name a site and a split"),
+        ("north_training.csv", "has the same site and split as"),
+        ("west_val.csv", "without a training table"),
+    ],
+)
+def test_an_ambiguous_folder_is_shown_the_layouts(tmp_path, name, problem):
+    write_tables(tmp_path, "{site}_{split}.csv")
+    (tmp_path / name).write_text((tmp_path / "north_test.csv").read_text())
+    with pytest.raises(ValueError, match=f"{name} .*{problem}.*SITE/train.csv"):
+        csv(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "warns"),
+    [
+        ("val", True),
+        ("stress_test", True),
+        ("southEval", True),
+        ("latest", False),
+        ("testa", False),
+    ],
+)
+def test_a_client_that_ends_in_a_split_warns(tmp_path, caplog, name, warns):
+    write_tables(tmp_path, "{site}.csv", ["train"])
+    (tmp_path / "north.csv").rename(tmp_path / f"{name}.csv")
+    assert name in csv(tmp_path).client_names
+    assert [f"as clients: {name}.csv" in line for line in caplog.messages] == [True] * warns
+
+
+def test_a_stored_run_keeps_its_clients_and_warns(tmp_path, caplog):
+    stored = apply_legacy_settings({"_target_": "fedlocal.data.csv"}, "0.9.0")
+    data = csv(write_tables(tmp_path, "{site}_{split}.csv"), reading=stored["reading"])
+    assert len(data.client_names) == 6 and "north_test.csv" in caplog.text
+
+
+def test_other_splits_replace_the_validation_files(tmp_path, caplog):
+    write_tables(tmp_path, "{site}/{split}.csv", ROWS)
+
+    def prepare(settings):
+        return build(compose(f"dataset=csv dataset.path={tmp_path} {settings}").cfg).simulation
+
+    assert len(prepare("dataset.limit=100").validation.y) == 15
+    assert prepare("dataset.held_out=north").validation is None
+    assert "may have examples of dataset.held_out=north" in caplog.text
+    sim = prepare("dataset.validation_fraction=0.2")
+    ages = pd.concat(map(pd.read_csv, tmp_path.glob("*/train.csv"))).age.sort_values()
+    inputs = torch.cat([sim.clients.x, sim.validation.x])[:, 0].sort().values
+    assert np.corrcoef(ages, inputs)[0, 1] == pytest.approx(1)
+
+
+def test_a_run_on_files_of_equal_names_resumes(cli, here):
+    write_tables(here / "sites", "{site}/{split}.csv", ROWS)
+    north = here / "sites/north/train.csv"
+    pd.read_csv(north).to_csv(north, sep=";", decimal=",", index=False)
+    given = "dataset=csv dataset.path=sites model=logistic evaluate.clients=true".split()
+    cli(*given, "rounds=1", "hydra.run.dir=run")
+    assert cli("resume=run", "rounds=2").code == 0
+    cli(*given, "rounds=2", "hydra.run.dir=whole")
+    resumed, whole = (json.loads((here / x / "summary.json").read_text()) for x in ("run", "whole"))
+    assert resumed["params_sha256"] == whole["params_sha256"] and whole["validation_loss"] > 0
+    assert pd.read_csv("run/clients.csv").test_examples.tolist() == [7, 6, 8]
