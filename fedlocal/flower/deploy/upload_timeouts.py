@@ -25,8 +25,8 @@ _MIN_UPLOAD_BYTES = 1 << 16
 # A connection on which nothing is acknowledged for this long is replaced.
 _DEAD_CONNECTION_MILLISECONDS = 60_000
 _TOO_SLOW = (
-    f"a chunk of the reply took more than {UPLOAD_SECONDS:g} s to upload; use a link of at least"
-    " 0.5 Mbit/s, or compress the updates with uplink="
+    f"a chunk of the reply took more than {UPLOAD_SECONDS:g} s to upload or to be confirmed; use a"
+    " link of at least 0.5 Mbit/s, or compress the updates with uplink="
 )
 
 
@@ -70,7 +70,7 @@ class _Uplink:
             began = monotonic()
             try:
                 return send()
-            except httpx.WriteTimeout as error:
+            except (httpx.WriteTimeout, httpx.ReadTimeout) as error:
                 # A dead connection ends sooner, and a new one may succeed.
                 if monotonic() - began < UPLOAD_SECONDS:
                     raise

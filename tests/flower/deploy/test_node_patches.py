@@ -110,11 +110,14 @@ def test_only_an_upload_gets_more_time_and_waits_for_its_turn(monkeypatch, size,
     assert timeouts == [{"connect": 30, "pool": 30, "write": seconds, "read": seconds}]
 
 
+@pytest.mark.parametrize("timeout", [httpx.WriteTimeout, httpx.ReadTimeout])
 @pytest.mark.parametrize(("seconds", "attempts"), [([0, 150], 1), ([0, 60, 60, 210], 2)])
-def test_a_dead_connection_is_retried_but_a_slow_upload_is_not(monkeypatch, seconds, attempts):
+def test_a_dead_connection_is_retried_but_a_slow_or_unconfirmed_upload_is_not(
+    monkeypatch, seconds, attempts, timeout
+):
     def time_out(request):
         requests.append(request)
-        raise httpx.WriteTimeout("timed out")
+        raise timeout("timed out")
 
     requests = []
     monkeypatch.setattr(upload_timeouts, "monotonic", iter(seconds).__next__)
