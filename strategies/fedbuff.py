@@ -9,7 +9,7 @@ client read the global model.
     Asynchronous Aggregation. 2022. https://arxiv.org/abs/2106.06639
 
 Paper symbol -> name here: K -> buffer_size, eta_g -> server_lr, eta_l -> lr, Q -> period,
-tau_i -> `Round.staleness`, M (the number of clients that train concurrently) -> K of the run.
+tau_i -> `Round.staleness`, M (the number of clients that train concurrently) -> concurrency.
 
 If `buffer_size` equals the number of clients and the clients are equally fast, the method is FedAvg
 with uniform weights.
@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round, Timing
+from fedlocal.slots.capabilities import LimitsConcurrency
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import period_of
@@ -84,6 +85,18 @@ class BufferedMean(Mixing):
         return (total / count).unsqueeze(0), self.init(total, 0)
 
 
+@dataclass(frozen=True)
+class _LimitedBufferedMean(BufferedMean, LimitsConcurrency):
+    """`BufferedMean`, while only `concurrency` clients train at once."""
+
+    concurrency: int
+
+    def __post_init__(self) -> None:
+        """Raise ValueError unless both numbers are positive and whole."""
+        super().__post_init__()
+        check_integer("concurrency", self.concurrency, 1)
+
+
 def fedbuff(
     lr: float | Rate = 0.1,
     period: int | Period = 20,
@@ -94,6 +107,7 @@ def fedbuff(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    concurrency: int | None = None,
 ) -> Strategy:
     """Return FedBuff, in which the server buffers asynchronous updates and applies their mean.
 
@@ -111,11 +125,17 @@ def fedbuff(
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        concurrency: Number of clients that train at once; None for all. A client that has finished
+            is replaced by a random idle one.
     """
+    if concurrency is None:
+        mixing = BufferedMean(buffer_size)
+    else:
+        mixing = _LimitedBufferedMean(buffer_size, concurrency)
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         period=period_of(period, epochs),
-        mixing=BufferedMean(buffer_size),
+        mixing=mixing,
         outer=OuterSGD(server_lr, server_momentum),
         timing=Timing.ASYNCHRONOUS,
     )

@@ -9,6 +9,7 @@ from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.base import list_overridden_hooks
 from fedlocal.rounds.extensions.order import list_custom_extensions
 from fedlocal.rounds.extensions.regions import RegionLinks
+from fedlocal.rounds.in_flight import count_resting_clients
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import GroupsArrivals, ScalesSteps
@@ -58,6 +59,8 @@ def _list_unsupported_features(sim: Simulation) -> Iterator[str]:
     for kind in (GroupsArrivals, ScalesSteps):
         if (layer := find_period_of_type(strategy.period, kind)) is not None:
             yield f"period={type(layer).__name__}, which reads the simulated times of the clients"
+    if count_resting_clients(sim):
+        yield "strategy.concurrency below the number of clients"
     if strategy.companion is not None:
         yield "a personalized model beside the global model (companion)"
     if sim.find(ByzantineAttack):

@@ -222,6 +222,18 @@ class GroupsArrivals(ABC):
     seconds: float
 
 
+class LimitsConcurrency(ABC):
+    """Mixin for an aggregation rule (`Mixing`) under which only some asynchronous clients train.
+
+    A client whose update has arrived is replaced by a random idle client, which may be itself.
+
+    Attributes:
+        concurrency: Number of clients that train at once.
+    """
+
+    concurrency: int
+
+
 class EndsAtQuorum(ABC):
     """Mixin for a schedule of local steps (`Period`) that ends a round without waiting for all.
 

@@ -155,7 +155,8 @@ class Strategy:
         if fraction < 1 and self.timing is Timing.ASYNCHRONOUS:
             raise ValueError(
                 "an asynchronous strategy has no cohorts to sample; participation is"
-                f" {fraction:g}, including client dropout. Use participation=1 without faults"
+                f" {fraction:g}, including client dropout. Use participation=1 without faults; with"
+                " fedbuff, strategy.concurrency limits the clients that train at once"
             )
         for slot, component in self.components():
             if fraction < 1 and Guarantee.FULL_PARTICIPATION in component.requires:

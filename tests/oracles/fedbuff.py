@@ -66,3 +66,21 @@ def fedasync(gradients, start, lr, period, away, exchanges, alpha, trust, mu=0.0
         except StopIteration:
             break
     return x
+
+
+def limited_fedbuff(gradients, start, lr, period, away, exchanges, size, concurrency, choose):
+    """FedBuff without ties; `choose(arrivals so far, idle clients, count)` picks who starts."""
+    x, version, buffer, now = np.array(start, dtype=np.float64), 0, [], 0.0
+    trips, busy, order = [0] * len(gradients), {}, []
+    for arrivals in range(exchanges):
+        idle = [i for i in range(len(gradients)) if i not in busy]
+        for i in choose(arrivals, idle, concurrency - len(busy)):
+            busy[i] = now + away(i, trips[i]), x, version
+            trips[i] += 1
+        who = min(busy, key=lambda i: busy[i][0])
+        now, read, at = busy.pop(who)
+        order.append(who)
+        buffer.append((_local(gradients[who], read, lr, period) - read) / np.sqrt(1 + version - at))
+        if len(buffer) == size:
+            x, version, buffer = x + sum(buffer) / size, version + 1, []
+    return x, order, now

@@ -5,11 +5,13 @@ import torch
 
 from fedlocal.slots import Round, Timing
 from fedlocal.slots.inner.sgd import Momentum
+from fedlocal.vectors.rng import Purpose, create_generator
 from strategies.async_local_sgd import async_local_sgd
 from strategies.fedavg import fedavg
 from strategies.fedbuff import BufferedMean, fedbuff
 from strategies.fedopt import fedopt
 from tests.oracles.fedbuff import fedbuff as oracle
+from tests.oracles.fedbuff import limited_fedbuff
 from tests.support.problems.least_squares import distance, least_squares, simulate
 from tests.support.strategies.timing import CLOCKS, away
 
@@ -32,6 +34,32 @@ def test_is_the_paper(clock, size, momentum):
     assert distance(result.params, x) < 1e-12
     means = [sum(ages[t * K : (t + 1) * K]) / K for t in range(ROUNDS)]
     assert [row["staleness"] for row in result.history] == pytest.approx(means, abs=1e-12)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("concurrency", [1, 2, K - 1])
+def test_a_random_idle_client_replaces_a_finished_one(concurrency):
+    def choose(arrivals, idle, count):
+        return create_generator(0, Purpose.SAMPLING, 0, arrivals).choice(idle, count, replace=False)
+
+    strategy = fedbuff(0.02, 3, 2, concurrency=concurrency)
+    result = simulate(PROBLEM, strategy, ROUNDS, clock=CLOCKS[1])
+    trips = away(CLOCKS[1], PROBLEM, 3)
+    x, order, seconds = limited_fedbuff(
+        PROBLEM.gradients, PROBLEM.start, 0.02, 3, trips, ROUNDS * K, 2, concurrency, choose
+    )
+    assert distance(result.params, x) < 1e-12 and {*order} == {*range(K)}
+    assert [client for record in result.ledger.records for client in record.clients] == order
+    assert result.history[-1]["sim_seconds"] == pytest.approx(seconds)
+
+
+@pytest.mark.extended
+def test_a_concurrency_of_all_clients_is_the_default():
+    strategies = (fedbuff(0.02, 3, 2, concurrency=one) for one in (None, K, K + 1))
+    default, *others = (simulate(PROBLEM, one, 2, clock=CLOCKS[1]).params for one in strategies)
+    assert all(map(default.equal, others))
+    with pytest.raises(ValueError, match=r"strategy\.concurrency limits"):
+        simulate(PROBLEM, fedbuff(), 1, participation=0.5)
 
 
 def test_three_changes_of_the_reference():
