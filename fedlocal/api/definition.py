@@ -123,7 +123,9 @@ class Algorithm:
             privacy=(self.privacy, Privacy),
             companion=(self.companion, Companion),
         )
-        check_integer("rounds", self.rounds, 1)
+        check_integer("rounds", self.rounds, 0)
+        if self.rounds == 0 and self.privacy is not None:
+            raise ValueError("a run without rounds trains nothing, and takes no privacy")
         if self.max_steps is not None:
             check_integer("max_steps", self.max_steps, 1)
         check_batch_size(self.batch_size)

@@ -29,7 +29,7 @@ INTEGER_SETTINGS = {
     "K": (1, 8),
     "H": (1, 10),
     "steps": (1, 1000),
-    "rounds": (1, 100),
+    "rounds": (0, 100),
     "batch_size": (0, 32),
     "accumulate": (1, 4),
     "seed": (0, 0),

@@ -80,7 +80,9 @@ def has_reached_end(limits: RunLength, history: list[Row]) -> bool:
     """
     if history and limits.max_steps and history[-1]["local_steps"] >= limits.max_steps:
         return True
-    return len(history) >= limits.rounds or limits.goal.met(history)
+    # With rounds=0, the only row is that of the initial model.
+    completed_rounds = 0 if history and history[0].get("round") == 0 else len(history)
+    return completed_rounds >= limits.rounds or limits.goal.met(history)
 
 
 def expand_deduplicated_tensors(progress: Progress) -> Progress:

@@ -125,13 +125,13 @@ def _create_checkpoint_callbacks(
 ) -> list[Callback]:
     """Return the callbacks that save checkpoints and stop the run on an OS signal, in that order.
 
-    `pending_signals` is the list to which the signal handler appends. Without a `folder`, this
-    process writes no checkpoints.
+    `pending_signals` is the list to which the signal handler appends. Without a `folder` or any
+    round, this process writes no checkpoints.
     """
     if isinstance(trainer, RankTrainer):
         rank_checkpoints = RankCheckpoints(trainer, folder, schedule, pending_signals)
         return [rank_checkpoints, StopAtSignal(rank_checkpoints.signals, folder)]
-    if folder is None:
+    if folder is None or trainer.settings.rounds == 0:
         return [StopAtSignal(pending_signals)]
     checkpoints = Checkpoints(folder / CHECKPOINT, schedule, trainer, pending_signals)
     return [checkpoints, StopAtSignal(pending_signals, folder)]

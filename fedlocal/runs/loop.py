@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from math import isfinite
+from time import perf_counter
 
 from fedlocal.rounds.goal import KeepBest, has_spent_budget
 from fedlocal.rounds.ledger import append_record
@@ -27,6 +28,11 @@ def run_rounds(
         free_old_states: Whether a round may free the clients' previous states to save memory.
     """
     settings = run.trainer.settings
+    if settings.rounds == 0:
+        _append_metrics(
+            run.trainer, run.progress.history, _score_initial_model(run), run.progress.state
+        )
+        after_round(run.progress)
     while not is_finished(settings, run.progress):
         state, row, record, executor = run.trainer.step(run.progress, free_old_states)
         _append_metrics(run.trainer, run.progress.history, row, state)
@@ -38,6 +44,15 @@ def run_rounds(
             release_freed_memory()
     if settings.model_nbytes > LARGEST_BLOCK_BYTES:
         release_freed_memory()
+
+
+def _score_initial_model(run: ActiveRun) -> Row:
+    """Return the only row of a run without training, as that of round 0."""
+    began = perf_counter()
+    scores = run.trainer.evaluate(run.progress.state)
+    counts = {"round": 0, "local_steps": 0, "period": 0, "lr": None, "answered": 0}
+    costs = {"uplink_bytes": 0, "downlink_bytes": 0, "sim_seconds": 0.0}
+    return counts | {"local_loss": None} | scores | costs | {"wall_seconds": perf_counter() - began}
 
 
 def _append_metrics(trainer: Trainer, history: list[Row], row: Row, state: State) -> None:

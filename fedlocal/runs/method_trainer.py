@@ -100,6 +100,13 @@ class MethodTrainer(Trainer):
         _, row = evaluate_current_models(self.sim, self.server, state)
         return row
 
+    def conclude(self, progress: Progress) -> Progress:
+        if self.sim.rounds:
+            return progress
+        # No round has stored the clients' scores.
+        state, _ = evaluate_current_models(self.sim, self.server, progress.state)  # type: ignore[arg-type]
+        return progress._replace(state=state)
+
     def _complete_row(
         self, row: Row, record: RoundRecord, state: MethodState, history: list[Row]
     ) -> Row:

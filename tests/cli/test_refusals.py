@@ -43,7 +43,7 @@ CASES = [
     ("H=0", "H must be a whole number >= 1, got 0"),
     ("H=1.5", "H must be a whole number >= 1, got 1.5"),
     ("H=abc", "H must be a whole number >= 1, got 'abc'"),
-    ("rounds=0", "rounds must be a whole number >= 1, got 0"),
+    ("rounds=-1", "rounds must be a whole number >= 0, got -1"),
     ("steps=0", "steps must be a whole number >= 1, got 0"),
     ("steps=abc", "steps must be a whole number >= 1, got 'abc'"),
     ("lr=abc", "lr must be a number, got 'abc'"),

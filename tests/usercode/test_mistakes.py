@@ -737,12 +737,12 @@ MISTAKES = {
         "batch_size must be a whole number >= 0, got 1.5; 0 takes the full batch",
         python=python(batch_size=1.5),
     ),
-    "run: no rounds": Mistake(
-        "rounds must be a whole number >= 1, got 0",
-        python=python(rounds=0),
+    "run: negative rounds": Mistake(
+        "rounds must be a whole number >= 0, got -1",
+        python=python(rounds=-1),
     ),
     "run: rounds as text": Mistake(
-        "rounds must be a whole number >= 1, got '3'",
+        "rounds must be a whole number >= 0, got '3'",
         python=python(rounds="3"),
     ),
     "run: participation in percent": Mistake(

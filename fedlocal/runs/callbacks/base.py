@@ -53,12 +53,17 @@ class Snapshot:
     @property
     def row(self) -> Row:
         """Metrics of the last round; {} before the first."""
-        return dict(self._progress.history[self.round - 1]) if self.round else {}
+        return dict(self._progress.history[self._num_rows - 1]) if self._num_rows else {}
 
     @property
     def history(self) -> list[Row]:
         """Metrics of all rounds so far."""
-        return [dict(row) for row in self._progress.history[: self.round]]
+        return [dict(row) for row in self._progress.history[: self._num_rows]]
+
+    @property
+    def _num_rows(self) -> int:
+        """The number of rows of metrics; a run without rounds has one, once it is scored."""
+        return self.round if self._trainer.settings.rounds else len(self._progress.history)
 
     @property
     def progress(self) -> Progress:
