@@ -98,9 +98,11 @@ def _explain_unknown_option(config_path: str, options: list[str]) -> str:
         (p for at in (".", "*") for p in Path().glob(f"{at}/{config_path}.yml")), None
     ):
         return f"there is no {group}={option}; the name of {other} must end in .yaml"
-    if (folder := next(Path().glob(f"*/{config_path}.yaml"), None)) is not None:
-        setting = quote_argument(f"hydra.searchpath=[file://{folder.parts[0]}]")
-        return f"there is no {group}={option}; for {folder} add {setting}"
+    for root in (".", "*"):
+        if (file := next(Path().glob(f"{root}/{config_path}.yaml"), None)) is not None:
+            folder = file.parts[0] if root == "*" else root
+            setting = quote_argument(f"hydra.searchpath=[file://{folder}]")
+            return f"there is no {group}={option}; for {file} add {setting}"
     if usage := _suggest_custom_module_syntax(group, option.removesuffix(".py"), options):
         return f"there is no {group}={option}; {usage}"
     suggestion = _suggest_option(option, options)
@@ -174,6 +176,10 @@ def _explain_missing_multirun(override: str, is_list: bool) -> str:
 
 def _explain_malformed_override(error: OverrideParseException) -> str:
     """Return the error message for a command-line override that Hydra cannot parse."""
+    if str(error.override).endswith((".yaml", ".yml")) and "=" not in str(error.override):
+        setting = quote_argument("hydra.searchpath=[file://DIR]")
+        place = "DIR/experiment/NAME.yaml"
+        return f"save {error.override} as {place}, and give experiment=NAME {setting}"
     example = quote_argument('key="a, b"')
     return (
         f"cannot read the override {error.override!r}; it must be key=value without spaces, and"

@@ -69,6 +69,22 @@ def warn_of_pretraining_mismatch(
         )
 
 
+def warn_of_scoring_trained_examples(cfg: DictConfig) -> None:
+    """Warn if clients hold out examples on which the initial weights may have been trained."""
+    weights = cfg.model.initial_weights
+    stored = _read_summary(Path(weights).parent).get("config", {}) if weights else {}
+    if _get_setting(stored, "dataset") != OmegaConf.to_container(cfg.dataset, resolve=True):
+        return
+    keys = ("evaluate.clients", "evaluate.client_fraction", "seed", "K")
+    if changed := [key for key in keys if _get_setting(stored, key) != OmegaConf.select(cfg, key)]:
+        log.warning(
+            "the clients are scored on examples on which %s may have been trained, since its run"
+            " had another %s; train with the same value, so that they are held out",
+            weights,
+            changed[0],
+        )
+
+
 def _read_summary(folder: Path) -> dict[str, Any]:
     """Return the parsed summary file in a folder; {} unless a fedlocal run wrote one there."""
     path = folder / SUMMARY

@@ -72,8 +72,9 @@ NOTICES = DuplicateLogFilter()
 def escape_unencodable_output() -> None:
     """Let `sys.stdout` escape what its encoding lacks, as in a file or a pipe on Windows."""
     stream = sys.stdout
-    is_own = stream is sys.__stdout__ and isinstance(stream, io.TextIOWrapper)
-    if is_own and not stream.encoding.lower().startswith("utf"):
+    if stream is not sys.__stdout__ or not isinstance(stream, io.TextIOWrapper):
+        return
+    if not stream.encoding.lower().startswith("utf"):
         stream.reconfigure(errors="backslashreplace")
 
 

@@ -79,6 +79,13 @@ def test_a_mistake_is_refused_in_one_line(cli, write, text, advice):
     assert outcome.code == 2 and advice in message
 
 
+def test_a_file_that_is_not_found_gets_the_search_path(cli, here):
+    (here / "experiment").mkdir()
+    (here / "experiment/study.yaml").write_text(HEADER)
+    assert "add 'hydra.searchpath=[file://.]'" in cli("experiment=study").refused
+    assert "give experiment=NAME 'hydra.searchpath=" in cli("study.yaml").refused
+
+
 def test_what_gave_right_results_runs_with_a_warning(cli, here, write):
     given = write(
         f"{HEADER}partition.alpha: 100\ngoal.stop: true\nhydra.verbose: true\nrate:\nv1.2: a\n"

@@ -9,6 +9,7 @@ import torch
 import fedlocal
 from fedlocal.report.command import main
 from strategies import vrl_sgd
+from tests.support.run_folders import find_warnings
 
 pytestmark = pytest.mark.extended
 
@@ -20,7 +21,7 @@ def test_saved_weights_get_the_scores_of_their_run(cli, here, capsys, settings):
     assert cli(*given, "rounds=2", "hydra.run.dir=runs/trained").code == 0
     weights = "model.initial_weights=runs/trained/model.safetensors"
     outcome = cli(*given, weights, "rounds=0", "hydra.run.dir=runs/scored")
-    assert outcome.code == 0, outcome.err
+    assert outcome.code == 0 and find_warnings(here / "runs/scored") == [], outcome.err
     trained, scored = (here / "runs" / name for name in ("trained", "scored"))
     pd.testing.assert_frame_equal(*(pd.read_csv(x / "clients.csv") for x in (trained, scored)))
     before, after = (json.loads((x / "summary.json").read_text()) for x in (trained, scored))
@@ -31,6 +32,15 @@ def test_saved_weights_get_the_scores_of_their_run(cli, here, capsys, settings):
     assert "2 runs" in capsys.readouterr().out
     assert cli("resume=runs/scored").code == 0
     assert cli("resume=runs/scored", "rounds=1").code == 2
+
+
+def test_scores_on_trained_examples_warn_also_in_a_sweep(cli, here):
+    given = "model=logistic K=2".split()
+    cli(*given, "rounds=1", "hydra.run.dir=trained")
+    scoring = "rounds=0 evaluate.clients=true model.initial_weights=trained/model.safetensors"
+    assert cli("-m", *given, *scoring.split(), "seed=0,1", "hydra.sweep.dir=scored").code == 0
+    first, second = find_warnings(here / "scored")
+    assert first == second and "its run had another evaluate.clients" in first
 
 
 def test_python_returns_the_model_unchanged():

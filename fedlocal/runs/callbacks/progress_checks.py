@@ -119,7 +119,9 @@ class NoReplyCheck(Callback):
     every = 20
 
     def on_round(self, run: Snapshot) -> None:
-        if run.round > self.every or run.divergence or any(row["answered"] for row in run.history):
+        if not 0 < run.round <= self.every or run.divergence:
+            return
+        if any(row["answered"] for row in run.history):
             return
         noise = " except for the privacy noise" if EPSILON in run.row else ""
         print_warning(
