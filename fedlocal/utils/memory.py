@@ -20,10 +20,10 @@ _MMAP_MAX = -4
 _ARENA_MAX = -8
 # Threads share one heap, and up to 2 GiB stay at its end.
 _ONE_HEAP = {_TRIM_THRESHOLD: 2**31 - 1, _ARENA_MAX: 1}
-# Containers and schedulers limit memory with cgroups. These are the process's cgroup list, the
-# mount point, and the names of the limit, usage and cache entries in cgroup v2 and v1.
 # psutil raises RuntimeError on Windows if the performance counters are off.
 _PROBE_ERRORS = (OSError, RuntimeError, psutil.Error)
+# Containers and schedulers limit memory with cgroups. These are the process's cgroup list, the
+# mount point, and the names of the limit, usage and cache entries in cgroup v2 and v1.
 _PROCESS_CGROUPS = Path("/proc/self/cgroup")
 _CGROUP_ROOT = Path("/sys/fs/cgroup")
 _CGROUP_FILES = {
@@ -73,7 +73,8 @@ def _configure_malloc(settings: dict[int, int]) -> None:
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an error, or one of its causes, is a failed CPU or GPU allocation."""
     # PyTorch raises a plain RuntimeError on the CPU.
-    words = "out of memory", "can't allocate memory", "not enough memory", "STATUS_ALLOC_FAILED"
+    on_cpu = "can't allocate memory", "DefaultCPUAllocator: not enough memory"
+    words = "out of memory", "STATUS_ALLOC_FAILED", *on_cpu
     # A ValueError is a refusal, whose text may mention memory.
     has_words = not isinstance(error, ValueError) and any(word in str(error) for word in words)
     if isinstance(error, MemoryError) or has_words:

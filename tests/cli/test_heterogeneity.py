@@ -20,7 +20,7 @@ CASES = [
     ("clock=trace", "clock.law.path must be given; add clock.law.path=..."),
     ("clock=trace clock.law.path=/nonexistent.csv", "no file /nonexistent.csv", ".csv or .npy"),
     ("clock.spread=-1", "clock.spread must be >= 0, got -1"),
-    ("clock.seconds_per_step=[a]", "a number or a list in which each item is a number, got ['a']"),
+    ("clock.seconds_per_step=[a]", "'a' is not a time: write a number and one of us, ms, s"),
     ("clock.seconds_per_step=[0.1,-1]", "clock.seconds_per_step", "finite, got [0.1, -1]"),
     ("clock.bandwidth_bytes=[]", "clock.bandwidth_bytes must be positive, got []"),
     ("faults=late", "no faults=late", "dead, dropout, none, schedule"),
