@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 from fedlocal.rounds.ranks.group import Ranks, all_gather_values
+from fedlocal.rounds.ranks.interface import use_reachable_interface
 from fedlocal.rounds.ranks.transfers import CREATED_GROUPS
 from fedlocal.utils.device import MEMORY_SHARE_VARIABLE, count_gpus
 from fedlocal.utils.launchers import (
@@ -51,7 +52,8 @@ def join_process_group(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
         else _create_torchrun_restart_kwargs(timeout)
     )
     # NCCL would start at once, also for ranks that share a GPU or use none.
-    dist.init_process_group("gloo", timeout=timeout, **store)
+    with use_reachable_interface(count_ranks()):
+        dist.init_process_group("gloo", timeout=timeout, **store)
     CREATED_GROUPS.clear()
     CREATED_GROUPS[dist.group.WORLD] = timeout
 

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from fedlocal.rounds.ranks.group import Ranks
+from fedlocal.rounds.ranks.interface import use_reachable_interface
 from fedlocal.rounds.ranks.transfers import reraise_as_rank_error
 from fedlocal.user_loop.model import (
     UserModel,
@@ -177,4 +178,6 @@ def _choose_backend(device: torch.device) -> tuple[str, torch.device]:
 def _create_own_group(members: np.ndarray, backend: str) -> Any:
     """Create a group for each row of ranks, with the user's timeout; return this rank's group."""
     timeout = get_process_group_timeout(dist.group.WORLD)
-    return dist.new_subgroups_by_enumeration(members.tolist(), timeout, backend)[0]
+    is_needed = "gloo" not in dist.get_backend_config()
+    with use_reachable_interface(dist.get_world_size(), is_needed):
+        return dist.new_subgroups_by_enumeration(members.tolist(), timeout, backend)[0]
