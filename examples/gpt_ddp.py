@@ -35,6 +35,8 @@ class GPT(nn.Module):
 def main():
     has_gpus = torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"])
     device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if has_gpus else "cpu")
+    if has_gpus:
+        torch.cuda.set_device(device)
     dist.init_process_group("nccl" if has_gpus else "gloo", device_id=device if has_gpus else None)
     windows = torch.tensor([*"".join(topics.values()).encode()]).unfold(0, 33, 32)
     validation, train = windows[:512], windows[512:]

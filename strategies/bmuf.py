@@ -31,6 +31,7 @@ from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner.base import Buffers
 from fedlocal.slots.inner.sgd import check_momentum, check_nesterov, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
+from fedlocal.slots.outer.momentum import RoundMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
@@ -45,7 +46,7 @@ class BlockState(NamedTuple):
         update: Momentum buffer: the filtered model update of the last round (Delta_t), [A, P].
     """
 
-    update: Tensor
+    update: RoundMomentum
 
 
 @dataclass(frozen=True)

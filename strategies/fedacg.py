@@ -26,6 +26,7 @@ from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.correction import Proximal
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
+from fedlocal.slots.outer.momentum import RoundMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import weighted_mean
@@ -38,7 +39,7 @@ class ServerMomentum(NamedTuple):
         velocity: Momentum buffer m: the last change of the server's model theta, [P].
     """
 
-    velocity: Tensor
+    velocity: RoundMomentum
 
 
 @dataclass(frozen=True)

@@ -27,6 +27,7 @@ from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.outer import OuterSGD
+from fedlocal.slots.outer.momentum import RoundMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
@@ -52,7 +53,7 @@ class AdaptiveState(NamedTuple):
         square: v_t, their accumulated squares, [A, P].
     """
 
-    mean: Tensor
+    mean: RoundMomentum
     square: Tensor
 
 
@@ -116,7 +117,7 @@ class BiasCorrectedState(NamedTuple):
         square_scale: Bias correction of `square`, 1 - beta2^t, [A, 1].
     """
 
-    mean: Tensor
+    mean: RoundMomentum
     square: Tensor
     mean_scale: Tensor
     square_scale: Tensor

@@ -37,6 +37,7 @@ from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import OwnModels
 from fedlocal.slots.mixing.gossip import build_gossip_compressor
+from fedlocal.slots.outer.momentum import RoundMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
@@ -65,7 +66,7 @@ class AnchorState(NamedTuple):
     """
 
     public_copies: Tensor
-    velocity: Tensor
+    velocity: RoundMomentum
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,7 @@ from fedlocal.rounds.client import Client, encode_start_model
 from fedlocal.rounds.client_init import init_client
 from fedlocal.rounds.cohort import draw_uplink_randomness
 from fedlocal.rounds.messages.formats import get_auxiliary_broadcast
+from fedlocal.rounds.ranks.exchange import Exchange, choose_rank_exchange
 from fedlocal.rounds.ranks.training import choose_population_exchange, create_upload_exchanger
 from fedlocal.rounds.ranks.uploads import UploadExchanger
 from fedlocal.rounds.run_state import (
@@ -27,13 +28,17 @@ from fedlocal.rounds.run_state import (
     RoundPlan,
     RunState,
     ServerState,
+    Upload,
     init_server,
 )
 from fedlocal.rounds.server import build_received_updates
 from fedlocal.rounds.synchronous import apply_uploads
 from fedlocal.slots import View
+from fedlocal.slots.outer.momentum import scale_momentum
 from fedlocal.user_loop.agreement import CommonRound
 from fedlocal.user_loop.bucket_setup import BucketSetup
+from fedlocal.user_loop.dense_round import DenseRound
+from fedlocal.user_loop.host_copies import copy_to_device
 from fedlocal.user_loop.optimizer import UserOptimizer
 from fedlocal.user_loop.requirements import NO_GRADIENTS, SECOND_GRADIENT
 from fedlocal.user_loop.slices import Slices
@@ -92,7 +97,7 @@ class Bucket:
     def correct_gradient(self, gradient: Tensor, lr: float) -> Tensor:
         """Return the strategy's direction [P] for a gradient at the present parameters."""
         start = self._at_start.start
-        view = View(start, self._broadcast.correction, _reject_gradient, start.new_tensor(lr))
+        view = View(start, self._broadcast.correction, _reject_gradient, start.new_full((), lr))
         x = self.slices.read_trained(self._parameters, start)
         direction = self._strategy.correction.correct(gradient, x, self._at_start.correction, view)
         assert isinstance(direction, Tensor), "a correction with a state of its steps is refused"
@@ -103,27 +108,57 @@ class Bucket:
         if self._needs_start_model and not self.setup.once(_reads_progress):
             self._send_start_model(steps=nan, lr_sum=nan)
 
-    def start_exchange(self, common: CommonRound, buffers: Tree) -> Callable[[], float]:
+    def prepare_dense_round(self, common: CommonRound) -> DenseRound | None:
+        """Return the values that the buckets of a round share, if the server reads only sums."""
+        is_summed = self.setup.once(_choose_exchange) == Exchange("sums", overlaps=False)
+        if not is_summed or len(self.server.anchor) > 1 or self._strategy.period.column is not None:
+            return None
+        plan = self._plan_round(len(common.rates))
+        return DenseRound(self.setup, self._build_run_state(), plan, common)
+
+    def start_exchange(
+        self, common: CommonRound, buffers: Tree, dense: DenseRound | None
+    ) -> Callable[[], Tensor | None]:
         """Encode the worker's update, and start its transfer.
 
         Args:
             common: The values of the round that is ending.
             buffers: The model's buffers [B] that this bucket averages; () for none.
+            dense: The shared values of the round, if the method is elementwise and reads only sums.
 
         Returns:
             A function that waits for the transfer, takes the server's step, begins the next round,
-            and returns the workers' mean loss.
+            and returns the workers' mean loss, unless the round is `dense`.
         """
         self.server = self.server._replace(buffers=buffers)
         if self._needs_start_model:
             self._send_start_model(len(common.rates), common.rates.sum())
-        self.setup.set_round(common.rates, buffers)
+        client, trained = self._end_local_steps(common, buffers)
+        if dense is None:
+            return self._start_any_exchange(common, client, trained)
+        take_step = dense.start_exchange(self.setup, self.server, *trained)
+        return lambda: self._begin_next_round(take_step(), client)
+
+    def scale_momentum(self, factor: float) -> None:
+        """Multiply the server's momentum by a factor, without changing the global model."""
+        mixing, before = self._strategy.mixing, self.server
+        outer, state = scale_momentum((before.outer, before.mixing), factor)
+        self.server = before._replace(outer=outer, mixing=state)
+        # FedACG's clients start from the global model plus a step of its momentum.
+        old, new = (mixing.consensus(one, before.anchor) for one in (before.mixing, state))
+        if old is not None and new is not None:
+            self.server = self.server._replace(anchor=before.anchor + (old - new))
+
+    def _start_any_exchange(
+        self, common: CommonRound, client: ClientState, trained: tuple[Upload, Tensor]
+    ) -> Callable[[], Tensor]:
+        self.setup.set_round(common.rates, self.server.buffers)
         plan = self._plan_round(len(common.rates))
         exchanger = self._early_exchanger or self._create_exchanger(plan)
-        client = self._end_local_steps(common, buffers, exchanger)
+        exchanger.put(_OWN_ROW, trained)
         receive_uploads = exchanger.start_receiving()
 
-        def finish_round() -> float:
+        def finish_round() -> Tensor:
             answers = Answers(plan.members, plan.members, *receive_uploads())
             state = self._build_run_state()
             received = build_received_updates(self.setup, state, plan, answers)
@@ -131,10 +166,8 @@ class Bucket:
             # A rule would otherwise derive these from the strategy's momentum, not from the user's.
             lengths = torch.full_like(received.info.steps, common.proximal_length)
             received = received._replace(info=received.info._replace(lengths=lengths))
-            server = apply_uploads(self.setup, state, received, None).server
-            self.begin_round(plan.round_index + 1, server, client)
-            self._write_round_start()
-            return float(received.uploads.loss @ received.info.weights)
+            self._begin_next_round(apply_uploads(self.setup, state, received, None).server, client)
+            return received.uploads.loss @ received.info.weights
 
         return finish_round
 
@@ -156,7 +189,8 @@ class Bucket:
         overlaps = self.setup.once(choose_population_exchange).overlaps
         return overlaps and self._early_exchanger is None
 
-    def _write_round_start(self) -> None:
+    def _begin_next_round(self, server: ServerState, client: ClientState) -> None:
+        self.begin_round(self._round_index + 1, server, client)
         self.slices.write(self._parameters, self._local.x)
         for key, mean in zip(self._optimizer.stand_in.averaged, self.server.inner, strict=True):
             self.slices.write(self._optimizer.collect_state(key), mean)
@@ -173,24 +207,24 @@ class Bucket:
         self._early_exchanger.send_messages()
 
     def _end_local_steps(
-        self, common: CommonRound, buffers: Tree, exchanger: UploadExchanger
-    ) -> ClientState:
-        """Hand the worker's upload to the exchanger, and return the worker's next state."""
+        self, common: CommonRound, buffers: Tree
+    ) -> tuple[ClientState, tuple[Upload, Tensor]]:
+        """Return the worker's next state, and its upload and the noise of that, each [1, ...]."""
         like = self.setup.start
-        work = self._work._replace(rates=like.new_tensor(common.rates))
+        rates = torch.tensor(common.rates, dtype=like.dtype, device="cpu")
+        work = self._work._replace(rates=copy_to_device(rates, like.device))
         optimizer_state = map(self._optimizer.collect_state, self._optimizer.stand_in.averaged)
         local = self._local._replace(
             x=self.slices.read_trained(self._parameters, self._at_start.start),
             inner=tuple(map(self.slices.read, optimizer_state)),
-            loss_sum=like.new_tensor(common.loss_sum),
+            loss_sum=like.new_full((), common.loss_sum),
             step_sum=work.rates.sum(),
             personal=PersonalState(buffers=buffers),
         )
         before = self.client._replace(uplink=self._uplink)
         control = self._broadcast.correction
         client, upload = self._client_round.end(before, self._at_start, local, control, work)
-        exchanger.put(_OWN_ROW, expand((upload, work.noise), 1))
-        return client._replace(inner=())
+        return client._replace(inner=()), expand((upload, work.noise), 1)
 
     def _plan_round(self, steps: int) -> RoundPlan:
         workers = self.setup.clients
@@ -222,6 +256,12 @@ class Bucket:
             sim_seconds=0.0,
             wall_seconds=0.0,
         )
+
+
+def _choose_exchange(setup: BucketSetup) -> Exchange:
+    """Choose as for any ranks, but prefer sums if there is no other worker to save bytes for."""
+    ranks = setup.population.ranks
+    return choose_rank_exchange(setup, ranks.keeps_updates_on_device or ranks.size == 1)
 
 
 def _reads_progress(setup: BucketSetup) -> bool:

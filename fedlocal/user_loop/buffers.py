@@ -5,7 +5,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from fedlocal.user_loop.model import UserModel, compute_ordered_checksum
+from fedlocal.user_loop.host_copies import copy_to_cpu
+from fedlocal.user_loop.model import UserModel, compute_ordered_checksum, get_local_tensor
 from fedlocal.vectors.trees import BufferSpec, Tree, is_present
 
 # Float32 would round away the growth of a large counter, so these buffers travel as changes.
@@ -40,8 +41,9 @@ class ChangingBuffers:
                     f"the buffer {name} has changed its shape, so it cannot be averaged; register"
                     " it with persistent=False"
                 )
-        initial = self.constant.items()
-        return [compute_ordered_checksum(buffers[name]) != checksum for name, checksum in initial]
+        values = copy_to_cpu(get_local_tensor(buffers[name]) for name in self.constant)
+        pairs = zip(values, self.constant.values(), strict=True)
+        return [compute_ordered_checksum(value) != checksum for value, checksum in pairs]
 
     def add_changes(self, changes: Sequence[bool]) -> None:
         """Average from now on the entries of `constant` for which `changes` is true."""

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from fedlocal.objective.network.frozen import compute_tensor_checksum
+from fedlocal.objective.network.frozen import sum_as_integers
 from fedlocal.objective.network.uncompiled import ORIGINAL_MODULE_ATTRIBUTE
 from fedlocal.utils.torch_private import has_communication_hook, replace_ddp_process_group
 
@@ -138,9 +138,10 @@ def get_local_tensor(tensor: Any) -> Tensor:
     return tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
 
 
-def compute_checksum(tensors: Iterable[Tensor]) -> int:
-    """Return a quick checksum of this rank's values, in 63 bits; it ignores their order."""
-    return sum(compute_tensor_checksum(get_local_tensor(one)) for one in tensors) % 2**63
+def compute_checksum(tensors: Iterable[Tensor]) -> Tensor:
+    """Return a quick checksum of this rank's values on their device; it ignores their order."""
+    sums = [sum_as_integers(get_local_tensor(one)) for one in tensors]
+    return torch.stack(sums).sum() if sums else torch.zeros((), dtype=torch.int64, device="cpu")
 
 
 def compute_ordered_checksum(tensor: Tensor) -> int:

@@ -2,14 +2,15 @@
 
 import sys
 
-from torch.optim import SGD, Adam, Optimizer
+from torch.optim import SGD, Adam
 
 from fedlocal.rounds.memory_needs import list_individual_update_readers
-from fedlocal.slots import InnerOptimiser, inner
+from fedlocal.slots import inner
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.correction.weight_decay import decay_of
 from fedlocal.slots.stability_notes import report_stability
 from fedlocal.slots.strategy import Strategy
+from fedlocal.user_loop.optimizer import UserOptimizer
 from fedlocal.user_loop.worker import Worker
 from fedlocal.utils.run_warnings import warn
 
@@ -18,10 +19,11 @@ def report_start(worker: Worker, strategy: Strategy, period: int) -> None:
     """Print the lines and warnings of a start; `strategy` still has its own optimizer."""
     setup = worker.buckets[0].setup
     workers = worker.groups.workers.size
-    name = type(worker.optimizer.wrapped).__name__
+    name = worker.optimizer.name
+    verb = "sets" if len(worker.optimizer.wrapped) == 1 else "set"
     lines = [
         f"{workers} worker(s) of {worker.groups.ranks_per_worker} rank(s); the first round has"
-        f" {period} local step(s). Your {name} sets their learning rate, momentum and weight"
+        f" {period} local step(s). Your {name} {verb} their learning rate, momentum and weight"
         " decay, in place of the strategy's values. The strategy"
         f" {_describe_effects(worker, strategy)}."
     ]
@@ -37,7 +39,7 @@ def report_start(worker: Worker, strategy: Strategy, period: int) -> None:
     for line in lines:
         print(f"fedlocal: {line}", file=sys.stderr, flush=True)
     report_stability(setup.strategy, len(setup.start))
-    _warn_of_other_optimizer(strategy.inner, worker.optimizer.wrapped)
+    _warn_of_other_optimizer(strategy, worker.optimizer)
 
 
 def _describe_effects(worker: Worker, strategy: Strategy) -> str:
@@ -54,21 +56,22 @@ def _describe_effects(worker: Worker, strategy: Strategy) -> str:
     return ", and ".join([*effects, treatments[worker.optimizer.treatment]])
 
 
-def _warn_of_other_optimizer(defined: InnerOptimiser, actual: Optimizer) -> None:
-    """Warn if the optimizers differ in kind; momentum counts only if the strategy has it."""
+def _warn_of_other_optimizer(strategy: Strategy, optimizer: UserOptimizer) -> None:
+    """Warn if no optimizer is of the strategy's kind; without a correction, SGD means any."""
+    defined = strategy.inner
+    sgds = [one for one in optimizer.wrapped if isinstance(one, SGD)]
     if isinstance(defined, inner.AdamW):
         expected = "Adam or AdamW"
-        matches = isinstance(actual, Adam)
+        matches = any(isinstance(one, Adam) for one in optimizer.wrapped)
     elif isinstance(defined, inner.Momentum) and defined.momentum:
         expected = "SGD with momentum"
-        matches = isinstance(actual, SGD) and actual.param_groups[0]["momentum"]
+        matches = any(one.param_groups[0]["momentum"] for one in sgds)
     else:
         expected = "SGD"
-        matches = isinstance(actual, SGD)
+        matches = bool(sgds) or type(strategy.correction) is NoCorrection
     if not matches:
         warn(
             f"this strategy is defined with {expected}, but the local steps are those of your"
-            f" {type(actual).__name__}; to compare with a simulation, give that the same"
-            " optimizer",
+            f" {optimizer.name}; to compare with a simulation, give that the same optimizer",
             stacklevel=5,
         )

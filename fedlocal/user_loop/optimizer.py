@@ -12,6 +12,7 @@ from fedlocal.slots import Guarantee
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, Buffered, Buffers
 from fedlocal.slots.strategy import Strategy
+from fedlocal.user_loop.host_copies import copy_to_device
 from fedlocal.user_loop.requirements import describe_nonlinear_steps
 from fedlocal.vectors.trees import Tree
 
@@ -37,7 +38,8 @@ class OptimizerStandIn(Buffered):
         return BROKEN_BY_BUFFERS[self.buffers] if self.is_linear else super().breaks
 
     def effective(self, rates: Tensor) -> Tensor:
-        return rates * rates.new_tensor(self.gains[: len(rates)] or 1.0)
+        gains = torch.tensor(self.gains[: len(rates)] or 1.0, dtype=rates.dtype, device="cpu")
+        return rates * copy_to_device(gains, rates.device)
 
     def init(self, x: Tensor) -> Tree:
         return tuple(torch.zeros_like(x) for _ in self.averaged)
@@ -47,22 +49,27 @@ class OptimizerStandIn(Buffered):
 
 
 class UserOptimizer:
-    """A user's optimizer, with the treatment of its state that a strategy prescribes.
+    """A user's optimizers, with the treatment of their state that a strategy prescribes.
 
     Attributes:
-        wrapped: The optimizer of torch, without the wrapper of Accelerate or Lightning.
-        treatment: What the strategy does to its state: "keep", "reset" or "average".
-        stand_in: Its description for the strategy.
+        wrapped: The optimizers of torch, without the wrappers of Accelerate or Lightning. There is
+            only one if the strategy corrects gradients or averages the state.
+        name: The names of their classes.
+        treatment: What the strategy does to their state: "keep", "reset" or "average".
+        stand_in: Their description for the strategy.
     """
 
     def __init__(
         self, optimizer: Any, strategy: Strategy, parameters: Mapping[str, Tensor]
     ) -> None:
         """Raise ValueError unless the optimizer trains these parameters as the strategy needs."""
-        self.wrapped = _unwrap_optimizer(optimizer)
+        given = optimizer if isinstance(optimizer, list | tuple) and optimizer else [optimizer]
+        self.wrapped = [*map(_unwrap_optimizer, given)]
+        self.name = " and ".join(type(one).__name__ for one in self.wrapped)
         self._strategy = strategy
         self._parameters = parameters
         self.treatment: Buffers = cast(Buffered, strategy.inner).buffers
+        self._check_count()
         self.stand_in = self._build_stand_in()
         self._check_guarantees(self.stand_in)
         self._check_minimizes()
@@ -94,28 +101,41 @@ class UserOptimizer:
         """Reset the optimizer's state if the strategy does so in every round."""
         if self.treatment != "reset":
             return
-        if not isinstance(self.wrapped, SGD | Adam):
-            self.wrapped.state.clear()
-            return
-        # In place: fused SGD leaves new momentum uninitialized if a GradScaler skips that step.
-        for state in self.wrapped.state.values():
-            for value in filter(torch.is_tensor, state.values()):
-                value.zero_()
+        for optimizer in self.wrapped:
+            _reset_state(optimizer)
 
     def collect_state(self, key: str) -> dict[str, Tensor]:
         """Return one kind of optimizer state by parameter name, where it exists."""
-        states = ((name, self.wrapped.state.get(p, {})) for name, p in self._parameters.items())
+        (optimizer,) = self.wrapped
+        states = ((name, optimizer.state.get(p, {})) for name, p in self._parameters.items())
         return {name: state[key] for name, state in states if state.get(key) is not None}
 
     def _list_parameters(self) -> list[Tensor]:
-        return [p for group in self.wrapped.param_groups for p in group["params"]]
+        return [p for group in self._list_groups() for p in group["params"]]
+
+    def _list_groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self.wrapped for group in optimizer.param_groups]
+
+    def _check_count(self) -> None:
+        """Raise ValueError if there are several optimizers, and the strategy needs one."""
+        if len(self.wrapped) == 1:
+            return
+        if len({*map(id, self.wrapped)}) < len(self.wrapped):
+            raise ValueError("the list has the same optimizer twice; pass each one once")
+        is_corrected = type(self._strategy.correction) is not NoCorrection
+        if is_corrected or self.treatment == "average":
+            part = self._strategy.correction if is_corrected else "buffers='average'"
+            raise ValueError(
+                f"{part} needs one optimizer, got {self.name}; use one optimizer with parameter"
+                " groups, or a method such as local_sgd or diloco, which takes several"
+            )
 
     def _build_stand_in(self) -> OptimizerStandIn:
-        keys = _list_state_keys(self.wrapped)
+        keys = _list_state_keys(self.wrapped[0]) if len(self.wrapped) == 1 else None
         if keys is None and self.treatment == "average":
             raise ValueError(
                 "this method averages the optimizer's state, which fedlocal knows only for SGD,"
-                f" Adam and AdamW, got {type(self.wrapped).__name__}; use one of these, or"
+                f" Adam and AdamW, got {self.name}; use one of these, or"
                 " buffers='keep'"
             )
         return OptimizerStandIn(
@@ -127,8 +147,11 @@ class UserOptimizer:
         )
 
     def _describe_nonlinear_steps(self) -> str:
-        has_dampening = any(group.get("dampening") for group in self.wrapped.param_groups)
-        return describe_nonlinear_steps(self.wrapped) or "this SGD has dampening" * has_dampening
+        first, *others = self.wrapped
+        if others:
+            return "there are several optimizers"
+        has_dampening = any(group.get("dampening") for group in first.param_groups)
+        return describe_nonlinear_steps(first) or "this SGD has dampening" * has_dampening
 
     def _check_guarantees(self, stand_in: OptimizerStandIn) -> None:
         for slot, part in self._strategy.components():
@@ -147,7 +170,7 @@ class UserOptimizer:
 
     def _check_minimizes(self) -> None:
         correction = self._strategy.correction
-        maximizes = any(group.get("maximize") for group in self.wrapped.param_groups)
+        maximizes = any(group.get("maximize") for group in self._list_groups())
         if maximizes and type(correction) is not NoCorrection:
             raise ValueError(
                 f"maximize=True would reverse {correction}; minimize the negated objective"
@@ -159,7 +182,7 @@ class UserOptimizer:
             if id(parameter) not in held:
                 raise ValueError(
                     f"the optimizer does not hold {name}; freeze it with requires_grad_(False), or"
-                    " create one optimizer for all trained parameters, after wrapping the model"
+                    " pass optimizers for all trained parameters, created after wrapping the model"
                 )
 
 
@@ -168,14 +191,24 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
         optimizer = optimizer.optimizer
     if not isinstance(optimizer, Optimizer):
         raise ValueError(
-            f"optimizer must be one torch.optim.Optimizer, got {type(optimizer).__name__}; replace"
-            " several optimizers by one with parameter groups"
+            "optimizer must be a torch.optim.Optimizer or a list of them, got"
+            f" {type(optimizer).__name__}"
         )
     if type(optimizer).__module__.startswith("torch.distributed."):
         raise ValueError(
             f"{type(optimizer).__name__} communicates by itself; pass a plain optimizer"
         )
     return optimizer
+
+
+def _reset_state(optimizer: Optimizer) -> None:
+    if not isinstance(optimizer, SGD | Adam):
+        optimizer.state.clear()
+        return
+    # In place: fused SGD leaves new momentum uninitialized if a GradScaler skips that step.
+    for state in optimizer.state.values():
+        for value in filter(torch.is_tensor, state.values()):
+            value.zero_()
 
 
 def _list_state_keys(optimizer: Optimizer) -> tuple[str, ...] | None:

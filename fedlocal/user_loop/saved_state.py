@@ -1,6 +1,6 @@
 """Convert a rank's state to a dictionary that `torch.load` reads with `weights_only=True`."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -13,8 +13,9 @@ from fedlocal.user_loop.model import get_local_tensor
 from fedlocal.user_loop.worker import Worker
 from fedlocal.vectors.trees import Tree, leaves, tree_map, unflatten_like
 
-# A change of the keys, or of the buckets' layout, needs a new number and a migration.
-FORMAT = 1
+# A change of the keys needs a new number and a migration. Format 1 had one optimizer, and the
+# buckets of the CPU on every device.
+FORMAT = 2
 
 
 def check_saved_state(state: Any, settings: Mapping[str, Any]) -> None:
@@ -34,7 +35,7 @@ def export_worker(worker: Worker) -> dict[str, Any]:
     tensors = worker.model.collect_tensors()
     return {
         "model": {name: get_local_tensor(tensor) for name, tensor in tensors.items()},
-        "optimizer": worker.optimizer.wrapped.state_dict(),
+        "optimizers": [one.state_dict() for one in worker.optimizer.wrapped],
         "constant_buffers": dict(worker.buffers.constant),
         "global_buffers": dict(worker.buffers.global_values),
         "buckets": [export_tree((b.server._replace(buffers=()), b.client)) for b in worker.buckets],
@@ -43,7 +44,8 @@ def export_worker(worker: Worker) -> dict[str, Any]:
 
 def restore_worker(worker: Worker, state: Mapping[str, Any], round_index: int) -> None:
     """Continue the round `round_index` from a result of `export_worker`."""
-    for bucket, saved in zip(worker.buckets, state["buckets"], strict=True):
+    sizes = [len(bucket.slices.like) for bucket in worker.buckets]
+    for bucket, saved in zip(worker.buckets, _resize_buckets(state["buckets"], sizes), strict=True):
         states = restore_tree((bucket.server._replace(buffers=()), bucket.client), saved)
         bucket.begin_round(round_index, *states)
     worker.model.load_tensors(state["model"])
@@ -51,7 +53,31 @@ def restore_worker(worker: Worker, state: Mapping[str, Any], round_index: int) -
     worker.buffers.global_values = {
         name: value.to(worker.model.device) for name, value in state["global_buffers"].items()
     }
-    worker.optimizer.wrapped.load_state_dict(state["optimizer"])
+    optimizer_states = (
+        [state["optimizer"]] if state["fedlocal_format"] == 1 else state["optimizers"]
+    )
+    for optimizer, saved in zip(worker.optimizer.wrapped, optimizer_states, strict=True):
+        optimizer.load_state_dict(saved)
+
+
+def _resize_buckets(buckets: Sequence[list[Any]], sizes: list[int]) -> Sequence[list[Any]]:
+    """Return the leaves of saved buckets for buckets of these sizes, as on another device.
+
+    In every layout, the buckets hold the weights in the same order. A bucket's first leaf is its
+    part of the global models, [A, P].
+    """
+    saved_sizes = [bucket[0].shape[-1] for bucket in buckets]
+
+    def resize(parts: Sequence[Any]) -> Sequence[Any]:
+        if isinstance(parts[0], list):
+            columns = [resize(column) for column in zip(*parts, strict=True)]
+            return [[column[at] for column in columns] for at in range(len(sizes))]
+        if [tuple(getattr(part, "shape", ())[-1:]) for part in parts] == [*zip(saved_sizes)]:
+            return [part.clone() for part in torch.cat([*parts], -1).split(sizes, -1)]
+        # What belongs to no weight, such as a count of steps, is equal in all buckets.
+        return [parts[0]] * len(sizes)
+
+    return buckets if saved_sizes == sizes else resize(buckets)
 
 
 def export_tree(tree: Tree) -> list[Any]:

@@ -11,8 +11,9 @@ from fedlocal.user_loop.model import UserModel, get_local_tensor
 from fedlocal.vectors.trees import ParamSpec, list_embedding_names
 
 # A round's temporary vectors are several times as large as its bucket, and each bucket costs
-# round trips. Saved states depend on both numbers.
+# round trips. On a GPU, the Python time of a bucket counts more than its memory.
 MIN_BUCKET_SIZE = 1 << 20
+GPU_BUCKET_FACTOR = 16
 BUCKETS_OF_LARGE_MODEL = 24
 
 Rows = slice | EllipsisType
@@ -70,7 +71,8 @@ def slice_parameters(model: UserModel, can_split: bool) -> list[Slices]:
     """Return the slices of each bucket; there is one bucket unless `can_split`."""
     tensors = {name: get_local_tensor(p) for name, p in model.trained.items()}
     total = sum(tensor.numel() for tensor in tensors.values())
-    limit = max(MIN_BUCKET_SIZE, total // BUCKETS_OF_LARGE_MODEL) if can_split else total
+    least = MIN_BUCKET_SIZE * (1 if model.device.type == "cpu" else GPU_BUCKET_FACTOR)
+    limit = max(least, total // BUCKETS_OF_LARGE_MODEL) if can_split else total
     buckets: list[dict[str, Rows]] = [{}]
     size = 0
     for name, tensor in tensors.items():

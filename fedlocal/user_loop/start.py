@@ -38,7 +38,8 @@ def start_worker(
         user_model = UserModel(model, _list_worker_ranks(everyone, ranks_per_worker))
         _check_shards(user_model, strategy)
         user_optimizer = UserOptimizer(optimizer, strategy, user_model.trained)
-        check_not_observed(user_optimizer.wrapped)
+        for one in user_optimizer.wrapped:
+            check_not_observed(one)
         settings = _describe_settings(user_model, user_optimizer, strategy) | {
             "ranks_per_worker": int(ranks_per_worker),
             "examples": "absent" if examples is None else "given",
@@ -77,7 +78,7 @@ def _check_shards(model: UserModel, strategy: Strategy) -> None:
 
 
 def _describe_settings(model: UserModel, optimizer: UserOptimizer, strategy: Strategy) -> Settings:
-    settings: Settings = {"the optimizer": type(optimizer.wrapped).__name__}
+    settings: Settings = {"the optimizer": optimizer.name}
     for slot, component in replace(strategy, inner=optimizer.stand_in).components():
         # A function among a user's fields has another address in each process.
         settings[f"the strategy's {slot}"] = re.sub(r" at 0x\w+", "", repr(component))

@@ -1,6 +1,6 @@
 """Apply a strategy to a user's own training script on `torch.distributed`."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from dataclasses import asdict
@@ -16,6 +16,7 @@ from fedlocal.rounds.round_info import average_learning_rates
 from fedlocal.slots.strategy import Strategy
 from fedlocal.user_loop import saved_state
 from fedlocal.user_loop.agreement import Call, CommonRound, RoundAgreement, check_on_all_ranks
+from fedlocal.user_loop.host_copies import copy_to_cpu
 from fedlocal.user_loop.model import compute_checksum
 from fedlocal.user_loop.notices import report_start
 from fedlocal.user_loop.start import Settings, start_worker
@@ -27,7 +28,7 @@ from fedlocal.utils.rank_error import RankError
 
 def synchronize(
     model: nn.Module,
-    optimizer: Optimizer,
+    optimizer: Optimizer | Sequence[Optimizer],
     strategy: Strategy,
     *,
     ranks_per_worker: int = 1,
@@ -47,7 +48,7 @@ def synchronize(
 
     Args:
         model: The model as your loop calls it: plain, compiled, in DDP or sharded by FSDP2.
-        optimizer: The one optimizer of all its trained parameters.
+        optimizer: The optimizer of all its trained parameters, or a list of several.
         strategy: What a function of `strategies` returns.
         ranks_per_worker: Number of consecutive ranks that form a worker. DDP or FSDP2 averages
             their gradients in every step.
@@ -105,7 +106,9 @@ class Synchronizer:
         worker.optimizer.begin_round()
         worker.send_early()
         worker.model.restrict_ddp(worker.groups.inside)
-        self._observer = StepObserver(worker.optimizer.wrapped, self._before_optimizer_step)
+        self._observers = [
+            StepObserver(one, self._before_optimizer_step) for one in worker.optimizer.wrapped
+        ]
 
     @property
     def round(self) -> int:
@@ -132,7 +135,7 @@ class Synchronizer:
             if loss is None:
                 raise ValueError(f"{self._period} reads the loss; call sync.step(loss)")
             self._steps.loss_sum += float(loss.detach() if isinstance(loss, Tensor) else loss)
-        self._steps.add(self._observer.pop_settings(), self._proximal_weight)
+        self._steps.add(self._pop_step_settings(), self._proximal_weight)
         if len(self._steps.rates) < self._planned_steps:
             return False
         with _communicate():
@@ -148,15 +151,19 @@ class Synchronizer:
         if self._is_finished:
             return
         self._check_can_train("finish")
-        self._observer.check_no_step_pending()
+        self._check_no_step_pending()
         self._check_weights_unchanged()
         with _communicate():
             common = self._agree(Call.finish)
             if self._steps.rates:
+                # Momentum from earlier rounds stands for a whole round's progress.
+                for bucket in self._worker.buckets:
+                    bucket.scale_momentum(len(self._steps.rates) / self._planned_steps)
                 self._end_round(common)
             self._worker.groups.workers.wait_for_all()
             self._worker.write_global_model()
-        self._observer.remove()
+        for observer in self._observers:
+            observer.remove()
         self._worker.model.restore_ddp()
         self._worker.buckets.clear()
         self._is_finished = True
@@ -191,7 +198,8 @@ class Synchronizer:
         Each rank must save its own state. As in torch, the tensors are not copied.
         """
         self._check_can_train("state_dict")
-        self._observer.check_no_step_pending()
+        self._report_changed_weights()
+        self._check_no_step_pending()
         return {
             "fedlocal_format": saved_state.FORMAT,
             "settings": dict(self._settings),
@@ -220,7 +228,7 @@ class Synchronizer:
             groups.workers.wait_for_all()
             saved_state.restore_worker(self._worker, state, state["round"])
             self._worker.send_early()
-        self._observer.pop_settings()
+        self._pop_step_settings()
         self._period_state = saved_state.restore_tree(self._period_state, state["period"])
         self._begin_round(state["round"], deepcopy(RoundSteps(**state["steps"])))
         self._remember_weights()
@@ -237,7 +245,7 @@ class Synchronizer:
             "round": self._round + 1,
             "period": len(common.rates),
             "lr": average_learning_rates(common.rates),
-            "local_loss": None if self._period.column is None else loss,
+            "local_loss": None if self._period.column is None or loss is None else float(loss),
         }
         self._period_state = self._period.observe(self._period_state, metrics)
         self._begin_round(self._round + 1, RoundSteps())
@@ -247,13 +255,15 @@ class Synchronizer:
         worker.optimizer.check_holds_no_others()
         local_model = worker.model.trained.values() if self._agreement.compares_workers else ()
         global_model = (bucket.server.anchor for bucket in worker.buckets)
+        self._report_changed_weights()
+        checksums = copy_to_cpu(map(compute_checksum, (global_model, local_model)))
         return self._agreement.agree(
             call,
             self._round,
             self._planned_steps,
             self._steps,
             worker.buffers.find_changes(),
-            checksums=(compute_checksum(global_model), compute_checksum(local_model)),
+            checksums=(int(checksums[0]), int(checksums[1])),
         )
 
     @torch.no_grad()
@@ -263,22 +273,42 @@ class Synchronizer:
         self._check_weights_unchanged()
         self._worker.optimizer.check_settings()
         for parameter, gradient in self._worker.compute_corrected_gradients():
-            self._observer.replace_gradient(parameter, gradient)
+            self._observers[0].replace_gradient(parameter, gradient)
 
     def _check_can_train(self, method: str) -> None:
         if self._obstacle:
             raise RuntimeError(f"sync.{method}() cannot be called {self._obstacle}")
 
+    def _check_no_step_pending(self) -> None:
+        for observer in self._observers:
+            observer.check_no_step_pending()
+
+    def _pop_step_settings(self) -> dict[str, Any] | None:
+        """Return the settings of the first optimizer that has taken the step; None if none has."""
+        settings = [observer.pop_settings() for observer in self._observers]
+        return next(filter(None, settings), None)
+
     def _remember_weights(self) -> None:
-        self._initial_checksum: int | None = compute_checksum(self._worker.model.trained.values())
+        trained = self._worker.model.trained.values()
+        self._initial_checksum: Tensor | None = compute_checksum(trained)
+        self._have_weights_changed: Tensor | None = None
 
     def _check_weights_unchanged(self) -> None:
-        """Raise RuntimeError if the weights have changed before the first step."""
-        if self._initial_checksum is None:
-            return
-        if compute_checksum(self._worker.model.trained.values()) != self._initial_checksum:
+        """Check that the weights have not changed before the first step.
+
+        On the CPU, this raises RuntimeError at once, and otherwise at the end of the round.
+        """
+        if self._initial_checksum is not None:
+            checksum = compute_checksum(self._worker.model.trained.values())
+            self._have_weights_changed = checksum != self._initial_checksum
+            self._initial_checksum = None
+        if self._worker.model.device.type == "cpu":
+            self._report_changed_weights()
+
+    def _report_changed_weights(self) -> None:
+        if self._have_weights_changed:
             raise RuntimeError(
                 "the model's weights have changed without an optimizer step; load weights before"
                 " synchronize, and resume with sync.load_state_dict"
             )
-        self._initial_checksum = None
+        self._have_weights_changed = None

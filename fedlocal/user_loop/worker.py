@@ -56,7 +56,8 @@ class Worker:
         self.buckets: list[Bucket] = []
         self._is_corrected = type(strategy.correction) is not NoCorrection
         strategy = replace(strategy, inner=optimizer.stand_in)
-        for slices in slice_parameters(model, find_whole_model_component(strategy) is None):
+        self._is_elementwise = find_whole_model_component(strategy) is None
+        for slices in slice_parameters(model, self._is_elementwise):
             population = RankPopulation(
                 ranks=groups.workers, threads=groups.threads, flags=RoundFlags()
             )
@@ -77,9 +78,10 @@ class Worker:
         optional = {name: get_dense_gradient(name, p) for name, p in trained.items()}
         gradients = {name: one for name, one in optional.items() if one is not None}
         corrected = {name: torch.empty_like(p) for name, p in trained.items()}
-        lr = float(self.optimizer.wrapped.param_groups[0]["lr"])
+        (optimizer,) = self.optimizer.wrapped
+        lr = float(optimizer.param_groups[0]["lr"])
         # A fused optimizer gets scaled gradients from a GradScaler, and divides them itself.
-        scale = getattr(self.optimizer.wrapped, "grad_scale", None)
+        scale = getattr(optimizer, "grad_scale", None)
         for bucket in self.buckets:
             gradient = bucket.slices.read(gradients)
             if scale is None:
@@ -94,17 +96,23 @@ class Worker:
         for bucket in self.buckets:
             bucket.send_early()
 
-    def end_round(self, common: CommonRound) -> float:
-        """Exchange the updates, and begin the next round; return the workers' mean loss."""
+    def end_round(self, common: CommonRound) -> Tensor | None:
+        """Exchange the updates, and begin the next round.
+
+        Returns:
+            The workers' mean loss; it may be None if the strategy does not read it.
+        """
         self.optimizer.stand_in.gains[:] = common.gains.tolist()
         self.buffers.add_changes(common.buffer_changes)
         self.model.reshard()
         first = self.buckets[0]
         buffers = self._read_buffers(like=first.slices.like)
-        in_flight = deque[Callable[[], float]]()
-        losses: list[float] = []
+        dense = first.prepare_dense_round(common) if self._is_elementwise else None
+        in_flight = deque[Callable[[], Tensor | None]]()
+        losses: list[Tensor | None] = []
         for bucket in self.buckets:
-            in_flight.append(bucket.start_exchange(common, buffers if bucket is first else ()))
+            own_buffers = buffers if bucket is first else ()
+            in_flight.append(bucket.start_exchange(common, own_buffers, dense))
             if len(in_flight) == _BUCKETS_IN_FLIGHT:
                 losses.append(in_flight.popleft()())
         losses += [finish_round() for finish_round in in_flight]

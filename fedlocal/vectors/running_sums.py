@@ -48,18 +48,22 @@ def split_row_indices(num_rows: int, row_length: int) -> list[NDArray[np.int64]]
     )
 
 
-def drop_proportional_weights(weights: Sequence[Tensor]) -> list[Tensor]:
+def drop_proportional_weights(
+    weights: Sequence[Tensor], compare: Callable[[Tensor, Tensor], bool] | None = None
+) -> list[Tensor]:
     """Return the weight vectors without those that are positive multiples of an earlier vector.
 
     Proportional weights give the same weighted sum up to a factor, so only one sum is needed.
+    `compare` replaces `are_proportional`.
 
     >>> weights = [torch.tensor([0.5, 0.5]), torch.ones(2), torch.tensor([0.2, 0.8])]
     >>> drop_proportional_weights(weights)
     [tensor([0.5000, 0.5000]), tensor([0.2000, 0.8000])]
     """
+    compare = compare or are_proportional
     unique: list[Tensor] = []
     for one in weights:
-        if not any(_are_proportional(one, other) for other in unique):
+        if not any(compare(one, other) for other in unique):
             unique.append(one)
     return unique
 
@@ -183,10 +187,8 @@ class RunningSums:
         Raises:
             ValueError: The weights are not a multiple of the weights of any kept sum.
         """
-        for index, (total, shares) in enumerate(
-            zip(self._totals, self._relative_weights, strict=True)
-        ):
-            if _are_proportional(weights, shares):
+        for index, total in enumerate(self._totals):
+            if self._has_weights(index, weights):
                 self.read_indices.add(index)
                 if (add_up := self._pending.pop(index, None)) is not None:
                     total = self._totals[index] = add_up(total)
@@ -200,6 +202,10 @@ class RunningSums:
         """Return the mean of the rows; `dim` is 0."""
         assert dim == 0, "only sums over the rows are kept"
         return self.weighted(torch.full_like(self.lengths, 1 / len(self)))
+
+    def _has_weights(self, index: int, weights: Tensor) -> bool:
+        """Return whether the sum with this index has a multiple of these weights."""
+        return are_proportional(weights, self._relative_weights[index])
 
 
 # A stack [S, ...], or what stands for it.
@@ -217,7 +223,7 @@ def _normalize_by_max(weights: Tensor) -> Tensor:
     return weights / _compute_max_abs_or_one(weights)
 
 
-def _are_proportional(a: Tensor, b: Tensor) -> bool:
+def are_proportional(a: Tensor, b: Tensor) -> bool:
     """Return whether two weight vectors are equal up to a positive factor and rounding."""
     allowed = PROPORTIONALITY_ULPS * torch.finfo(a.dtype).eps
     return torch.allclose(

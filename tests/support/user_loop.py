@@ -1,6 +1,7 @@
 """A small training script for `synchronize`, and its rules written by hand in one process."""
 
 import os
+import re
 from collections.abc import Callable
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from fedlocal import synchronize
+from tests.support.paths import ROOT
 from tests.support.ranks import on_ranks
 
 PERIOD = 3
@@ -43,6 +45,13 @@ def single_rank():
         yield
     finally:
         dist.destroy_process_group()
+
+
+def read_manual_block(word):
+    """Return the first block of code with this word on the page about `synchronize`."""
+    page = (ROOT / "docs/run/own-script.md").read_text(encoding="utf-8")
+    blocks = re.findall(r"```{ .python }\n(.*?)```", page, re.DOTALL)
+    return next(block for block in blocks if word in block)
 
 
 def build_network(norm=False, seed=0):
@@ -152,6 +161,7 @@ def run_by_hand(script, rule, workers=2, width=1):
                 if scheduler:
                     scheduler.step()
         ends = torch.stack([*map(_read, trained)])
+        rule.share = len(steps) / PERIOD
         next_starts = rule.synchronize(starts, ends, lengths.nanmean(0).nansum())
         for parameters, start in zip(trained, next_starts.expand_as(ends), strict=True):
             nn.utils.vector_to_parameters(start.clone(), parameters)
@@ -172,6 +182,8 @@ class Average:
 
     resets = False
     offsets = None
+    # The round's steps, as a share of the period.
+    share = 1.0
 
     def __init__(self, x, workers):
         pass
@@ -215,7 +227,7 @@ class OuterNesterov(Average):
 
     def synchronize(self, starts, ends, length):
         gradient = starts[0] - ends.mean(0)
-        self.velocity = 0.9 * self.velocity + gradient
+        self.velocity = 0.9 * self.share * self.velocity + gradient
         return starts[0] - 0.7 * (gradient + 0.9 * self.velocity)
 
 

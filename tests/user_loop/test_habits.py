@@ -11,12 +11,14 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import SGD, AdamW, lr_scheduler
 
+import fedlocal
 from fedlocal import synchronize
 from strategies import cocod_sgd, d_pasgd, diloco, easgd, fednova, local_sgd, vrl_sgd
 from tests.support.user_loop import (
     PERIOD,
     STEPS,
     Average,
+    OuterNesterov,
     Script,
     VarianceReduced,
     assert_equal,
@@ -25,6 +27,7 @@ from tests.support.user_loop import (
     draw_batch,
     flatten,
     launch,
+    read_manual_block,
     run_by_hand,
 )
 
@@ -370,3 +373,46 @@ def test_lightning(tmp_path):
     # Lightning averages the two batches, whereas the script adds them.
     script = Script(micro_batches=2, max_norm=0.3)
     assert_equal(model, run_by_hand(script, VarianceReduced), atol=1e-5)
+
+
+class ScriptedLoss(nn.Module):
+    """Ignore the Trainer's batches, and return the losses of the script's two batches per step."""
+
+    def __init__(self):
+        super().__init__()
+        self.network = build_network()
+        self.numbers = (100 * part + step for step in range(STEPS) for part in range(2))
+
+    def forward(self, x):
+        # The Trainer averages the two batches, whereas the script adds them.
+        return {"loss": 2 * compute_loss(self.network, dist.get_rank(), next(self.numbers))}
+
+
+def train_with_transformers():
+    from transformers import Trainer, TrainingArguments
+
+    set_torchrun_variables()
+    model = ScriptedLoss()
+    arguments = TrainingArguments(
+        use_cpu=True,
+        max_steps=STEPS,
+        gradient_accumulation_steps=2,
+        max_grad_norm=0,
+        lr_scheduler_type="constant",
+        save_strategy="no",
+    )
+    optimizers = AdamW(model.parameters(), 0.01), None
+    trainer = Trainer(model, arguments, train_dataset=[{"x": 0}] * 512, optimizers=optimizers)
+    names = {
+        "fedlocal": fedlocal,
+        "trainer": trainer,
+        "diloco": lambda period: diloco(period=PERIOD),
+    }
+    exec(read_manual_block("TrainerCallback"), names)
+    return flatten(model)
+
+
+def test_the_callback_of_the_manual_for_the_trainer_of_transformers(tmp_path):
+    script = Script(build_optimizer=lambda model: AdamW(model.parameters(), 0.01), micro_batches=2)
+    for model in launch(2, tmp_path, train_with_transformers):
+        assert_equal(model, run_by_hand(script, OuterNesterov))

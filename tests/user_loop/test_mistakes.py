@@ -84,7 +84,7 @@ def with_option(**options):
             "maximize=True would reverse Proximal",
         ),
         ({"strategy": strategies.local_adam(), "build_optimizer": RMSprop}, "got RMSprop"),
-        ({"build_optimizer": lambda p, lr: [SGD([one], lr) for one in p]}, "several optimizers"),
+        ({"build_optimizer": lambda p, lr: [SGD([one], lr) for one in p]}, "needs one optimizer"),
         ({"build_optimizer": lambda p, lr: SGD([*p][1:], lr)}, "does not hold 0.weight; freeze it"),
         (
             {"build_optimizer": lambda p, lr: SGD([*p, nn.Parameter(torch.ones(1))], lr)},
@@ -172,7 +172,7 @@ def test_a_state_of_other_settings_is_refused(rank):
     with pytest.raises(ValueError, match="seed is 1, but 0 in the saved state"):
         start(seed=1)[0].load_state_dict(state)
     with pytest.raises(ValueError, match="upgrade fedlocal"):
-        start()[0].load_state_dict(state | {"fedlocal_format": 2})
+        start()[0].load_state_dict(state | {"fedlocal_format": 99})
     with pytest.raises(ValueError, match=r"no result of sync.state_dict\(\)"):
         start()[0].load_state_dict(state["model"])
 
@@ -224,6 +224,8 @@ def test_the_start_says_what_applies(rank, capsys):
     with pytest.warns(UserWarning, match="defined with Adam or AdamW, but .* your SGD"):
         start(strategies.diloco())
     with pytest.warns(UserWarning, match="defined with SGD, but .* your AdamW"):
+        start(strategies.fedprox(), build_optimizer=AdamW, examples=8)
+    with warnings.catch_warnings(action="error"):
         start(local_sgd(), build_optimizer=AdamW)
 
 

@@ -133,11 +133,16 @@ def compute_tensor_checksum(tensor: Tensor) -> int:
 
     Unlike a floating-point sum, the result does not depend on the number of threads.
     """
+    return int(sum_as_integers(tensor))
+
+
+def sum_as_integers(tensor: Tensor) -> Tensor:
+    """Return the checksum of `compute_tensor_checksum` on the tensor's device, without waiting."""
     values = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
     total = torch.zeros((), dtype=torch.int64, device=tensor.device)
     for block in split_into_blocks(values.view(_INTEGER_DTYPE_BY_SIZE[values.element_size()])):
         total += block.sum()
-    return int(total)
+    return total
 
 
 class FrozenParameterGuard(LightweightDispatchMode):

@@ -14,6 +14,7 @@ from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.component import Component
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.inner.sgd import check_momentum, check_nesterov
+from fedlocal.slots.outer.momentum import RoundMomentum
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree
 
@@ -52,7 +53,7 @@ class OuterState(NamedTuple):
             [A, P], for A server-side models (usually 1) of P parameters.
     """
 
-    velocity: Tensor
+    velocity: RoundMomentum
 
 
 @dataclass(frozen=True)
@@ -114,7 +115,7 @@ class SlowState(NamedTuple):
             that learning rate does not rescale it.
     """
 
-    slow: Tensor
+    slow: RoundMomentum
 
 
 @dataclass(frozen=True)

@@ -47,7 +47,7 @@ def build_driver(folder: Path) -> dict[str, str]:
     if missing := find_missing_requirement():
         pytest.skip(f"the mock CUDA driver needs {missing}")
     library = folder / "libcuda.so.1"
-    _compile_library(library)
+    compile_library(library, Path(__file__).parent)
     _write_entry_point(folder)
     return {
         "LD_PRELOAD": str(library),
@@ -61,8 +61,8 @@ def build_driver(folder: Path) -> dict[str, str]:
     }
 
 
-def _compile_library(library: Path) -> None:
-    sources = sorted(Path(__file__).parent.glob("*.c"))
+def compile_library(library: Path, source_folder: Path) -> None:
+    sources = sorted(source_folder.glob("*.c"))
     options = ["-shared", "-fPIC", f"-Wl,-soname,{library.name}"]
     includes = [f"-I{folder}" for folder in HEADERS]
     subprocess.run(["cc", *options, *includes, *sources, "-o", library], check=True)

@@ -68,7 +68,8 @@ class Kernel:
 
     def _launch(self, keys: DispatchKeySet, args: tuple, kwargs: dict) -> Any:
         inputs = list_tensors((args, kwargs))
-        self._check_devices(inputs)
+        is_queued = self._name == "copy_" and (args[2:] == (True,) or kwargs.get("non_blocking"))
+        self._check_devices(inputs, is_queued)
         outputs = None if self._original is None else self._run_dry(keys, args, kwargs)
 
         seed = draw_seed(kwargs.pop("generator", None)) if self._needs_seed else None
@@ -89,14 +90,14 @@ class Kernel:
             recording.add_kernel(compute, output_views)
         return outputs
 
-    def _check_devices(self, inputs: list[Tensor]) -> None:
+    def _check_devices(self, inputs: list[Tensor], is_queued: bool) -> None:
         """Refuse CPU tensors as CUDA does, and synchronize, which fails during a capture."""
         name = self._name
         is_mixed = any(x.is_cpu and (x.dim() or name == "copy_") for x in inputs)
         indexes_cpu_tensor = is_mixed and "index" in name and inputs[0].is_cpu
         if indexes_cpu_tensor or (is_mixed and not ACCEPTS_CPU_TENSORS.match(name)):
             raise RuntimeError(f"Expected all tensors to be on the same device: cuda, cpu ({name})")
-        if is_mixed or SYNCHRONIZES.match(name):
+        if (is_mixed and not is_queued) or SYNCHRONIZES.match(name):
             torch.cuda.current_stream().synchronize()
 
     def _run_dry(self, keys: DispatchKeySet, args: tuple, kwargs: dict) -> Any:
