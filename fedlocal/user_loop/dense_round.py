@@ -68,6 +68,8 @@ class DenseRound:
 
         changes = setup.strategy.uplink.decode_rows(upload.message, noise, len(setup.start))
         vectors = tree_map(add_rows, (changes, upload.inner, upload.correction, upload.buffers))
+        # The sums replace the upload's vectors, which are freed during the transfer.
+        upload = upload._replace(message=(), inner=(), correction=(), buffers=())
         all_sums = cast(list[RunningSums], [*leaves(vectors)])
         # The sums that the server read last time travel now, and any other one when it is read.
         previous = setup.population.previous_sums

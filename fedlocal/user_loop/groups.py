@@ -63,7 +63,7 @@ class WorkerRanks(Ranks):
     def wait_for_all(self) -> None:
         """Complete the transfers whose results nobody needs."""
         while self.pending:
-            self.pending[0]()
+            self.pending.pop(0)()
 
     @property
     def _uses_link(self) -> bool:
@@ -80,11 +80,12 @@ class WorkerRanks(Ranks):
         return broadcast_from_first(tensor, self.replicas, self.exchange_device)
 
     def _keep_until_waited(self, wait: Callable[[], T]) -> Callable[[], T]:
+        # A function that referred to itself would keep the tensors until a garbage collection.
         def wait_and_forget() -> T:
-            self.pending.remove(wait_and_forget)
+            self.pending.remove(wait)
             return wait()
 
-        self.pending.append(wait_and_forget)
+        self.pending.append(wait)
         return wait_and_forget
 
 
