@@ -122,12 +122,15 @@ class UserOptimizer:
             return
         if len({*map(id, self.wrapped)}) < len(self.wrapped):
             raise ValueError("the list has the same optimizer twice; pass each one once")
-        is_corrected = type(self._strategy.correction) is not NoCorrection
-        if is_corrected or self.treatment == "average":
-            part = self._strategy.correction if is_corrected else "buffers='average'"
+        if type(self._strategy.correction) is not NoCorrection:
             raise ValueError(
-                f"{part} needs one optimizer, got {self.name}; use one optimizer with parameter"
-                " groups, or a method such as local_sgd or diloco, which takes several"
+                f"{self._strategy.correction} needs one optimizer, got {self.name}; use local_sgd"
+                " or diloco, which take several, or one SGD with one learning rate"
+            )
+        if self.treatment == "average":
+            raise ValueError(
+                f"buffers='average' needs one optimizer, got {self.name}; use buffers='keep', or"
+                " one SGD, Adam or AdamW with parameter groups"
             )
 
     def _build_stand_in(self) -> OptimizerStandIn:

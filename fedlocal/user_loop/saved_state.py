@@ -74,7 +74,7 @@ def _resize_buckets(buckets: Sequence[list[Any]], sizes: list[int]) -> Sequence[
             return [[column[at] for column in columns] for at in range(len(sizes))]
         if [tuple(getattr(part, "shape", ())[-1:]) for part in parts] == [*zip(saved_sizes)]:
             return [part.clone() for part in torch.cat([*parts], -1).split(sizes, -1)]
-        # What belongs to no weight, such as a count of steps, is equal in all buckets.
+        # A value without an entry per weight, such as a count of steps, is equal in all buckets.
         return [parts[0]] * len(sizes)
 
     return buckets if saved_sizes == sizes else resize(buckets)

@@ -91,14 +91,17 @@ def test_several_optimizers_equal_the_rule_after_a_resume(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("strategy", "kind", "part"),
-    [(vrl_sgd(), SGD, "DriftCorrection"), (local_adam(), Adam, "buffers='average'")],
+    ("strategy", "kind", "words"),
+    [
+        (vrl_sgd(), SGD, "DriftCorrection.* one SGD with one learning rate"),
+        (local_adam(), Adam, "buffers='average' needs one optimizer.* parameter groups"),
+    ],
 )
-def test_a_strategy_that_needs_one_optimizer_names_a_remedy(strategy, kind, part):
+def test_a_strategy_that_needs_one_optimizer_names_a_remedy(strategy, kind, words):
     model, build = build_network(), partial(kind, lr=0.1)
     layers = model[0], model[2]
     with single_rank():
-        with pytest.raises(ValueError, match=f"{part}.* needs one optimizer.* parameter groups"):
+        with pytest.raises(ValueError, match=words):
             synchronize(model, [build(layer.parameters()) for layer in layers], strategy)
         groups = [{"params": layer.parameters()} for layer in layers]
         synchronize(model, build(groups), strategy).finish()
