@@ -3,8 +3,8 @@
 TRAIN_NAMES = ("train", "training")
 TEST_NAMES = ("test", "testing")
 VALIDATION_NAMES = ("val", "valid", "validation")
-# Where all of these are split names, the first is a validation set, and the second differs between
-# loaders: a test set for Hugging Face, and a validation set for tokens.
+# Loaders that accept these names read the first as a validation set. The second is a test set for
+# Hugging Face, and a validation set for tokens.
 DEV_NAME = "dev"
 EVAL_NAME = "eval"
 SPLIT_BY_NAME: dict[str, str] = {

@@ -151,7 +151,7 @@ class Report:
 
     @property
     def has_stated_target(self) -> bool:
-        """Whether the user has set the target, so that the configurations are ranked by it."""
+        """Return whether the user has set the target, which then ranks the configurations."""
         return self.target is not None and self.target_reason != AUTOMATIC_TARGET
 
     @cached_property

@@ -141,7 +141,8 @@ class Bucket:
 
     def scale_momentum(self, factor: float) -> None:
         """Multiply the server's momentum by a factor, without changing the global model."""
-        mixing, before = self._strategy.mixing, self.server
+        mixing = self._strategy.mixing
+        before = self.server
         outer, state = scale_momentum((before.outer, before.mixing), factor)
         self.server = before._replace(outer=outer, mixing=state)
         # FedACG's clients start from the global model plus a step of its momentum.

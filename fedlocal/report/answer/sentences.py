@@ -32,7 +32,8 @@ def describe_outcome(
     if not leaders:
         return [_explain_missing_winner(entries), *stopped]
     winner, *rivals = leaders
-    name, seconds = _format_name(winner, keys, names), f"{format_cell(winner.seconds.mean)} s"
+    name = _format_name(winner, keys, names)
+    seconds = f"{format_cell(winner.seconds.mean)} s"
     if len(entries) == 1:
         return [f"The target was reached in {seconds}."]
     if rivals:

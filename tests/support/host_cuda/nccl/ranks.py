@@ -65,7 +65,7 @@ def read_counter(name: str) -> int:
 def _call_as_rank(rank: int, shared: dict, function: Callable[..., Any], args: tuple) -> Any:
     variables = shared | {"RANK": rank, "LOCAL_RANK": rank}
     os.environ.update({name: str(value) for name, value in variables.items()})
-    # As in a new process.
+    # A new process starts on the first device.
     torch.cuda.set_device(0)
     launch = Kernel._launch
 
