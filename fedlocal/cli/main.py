@@ -51,6 +51,7 @@ USER_ERRORS = (HydraException, OmegaConfBaseException, YAMLError, ConfigError, V
 
 # Logger of the sweeper for Optuna.
 OPTUNA_LOGGER = "hydra_plugins.hydra_optuna_sweeper._impl"
+_SWEEP_FLAGS = ("-m", "--multirun")
 
 
 def main() -> None:
@@ -61,13 +62,68 @@ def main() -> None:
     diverges prints one line, and gives code 1. A sweep continues after a failed job, and code 1
     takes precedence over code 2.
     """
+    _prepare_process()
+    command_line = sys.argv[1:]
+    exit_codes: list[int] = []
+    ranks = ExitStack()
+    try:
+        add_import_path(os.getcwd())
+        check_argument_syntax(command_line)
+        arguments = ranks.enter_context(resumed_arguments_context(command_line))
+        arguments = _translate_arguments(arguments)
+        set_default_optuna_direction()
+        _refuse_sweep_on_ranks(arguments)
+        arguments = _choose_run_folder(command_line, arguments)
+        _run_hydra(command_line, arguments, exit_codes)
+    except USER_ERRORS as error:
+        exit_codes.append(report_user_error(error))
+    except KeyboardInterrupt:
+        print_notice("interrupted")
+        sys.exit(130)
+    finally:
+        ranks.close()
+        exit_codes += _finish_sweep()
+    if any(exit_codes):
+        sys.exit(min(code for code in exit_codes if code))
+    register_fast_exit()
+
+
+def _prepare_process() -> None:
+    """Set up Hydra and the output, and forget any earlier command of this process."""
     ignore_stdio_errors()
     extend_hydra()
-    exit_codes = [0]
-    command_line = sys.argv[1:]
+    # Otherwise Hydra prints an abridged traceback and exits with 1.
+    os.environ["HYDRA_FULL_ERROR"] = "1"
+    logging.getLogger(OPTUNA_LOGGER).addFilter(should_keep_optuna_record)
     SweepReport.folder = None
     COMMAND_WARNINGS.clear()
-    logging.getLogger(OPTUNA_LOGGER).addFilter(should_keep_optuna_record)
+
+
+def _translate_arguments(arguments: list[str]) -> list[str]:
+    """Rewrite what the command accepts into overrides that Hydra accepts."""
+    arguments = [quote_numeric_names(argument) for argument in arguments]
+    with collect_warnings(COMMAND_WARNINGS):
+        arguments = substitute_legacy_recipes(arguments)
+        arguments = add_multirun_flag_for_baselines(arguments)
+        arguments = force_add_generic_keys(arguments)
+        return defer_key_lookup_to_jobs(arguments)
+
+
+def _refuse_sweep_on_ranks(arguments: list[str]) -> None:
+    if count_ranks() > 1 and any(argument in _SWEEP_FLAGS for argument in arguments):
+        raise ConfigError("torchrun runs one job; start it once for each job of a sweep")
+
+
+def _choose_run_folder(command_line: list[str], arguments: list[str]) -> list[str]:
+    """Add the overrides for the run's folder, which only rank 0 has and which a restart reuses."""
+    if get_rank():
+        return [*arguments, "hydra.run.dir=.", "hydra.output_subdir=null"]
+    with collect_warnings(COMMAND_WARNINGS):
+        return reuse_folder_on_restart(command_line, arguments)
+
+
+def _run_hydra(command_line: list[str], arguments: list[str], exit_codes: list[int]) -> None:
+    """Run the jobs that `arguments` describe; each job that fails adds to `exit_codes`."""
 
     @hydra.main(version_base="1.3", config_path="pkg://fedlocal.conf", config_name="config")
     def app(cfg: DictConfig) -> float | None:
@@ -75,34 +131,10 @@ def main() -> None:
             record_run_folder(command_line, HydraConfig.get().runtime.output_dir)
         return prepare_job_with_error_handling(cfg, exit_codes, command_warnings=COMMAND_WARNINGS)()
 
-    # Otherwise Hydra prints an abridged traceback and exits with 1.
-    os.environ["HYDRA_FULL_ERROR"] = "1"
-    ranks = ExitStack()
-    started_in = ""
+    # Hydra's parser accepts a flag only before or after all overrides.
+    sys.argv[1:] = sorted(arguments, key=lambda argument: argument not in _SWEEP_FLAGS)
+    started_in = os.getcwd()
     try:
-        started_in = os.getcwd()
-        add_import_path(started_in)
-        check_argument_syntax(sys.argv[1:])
-        given = [
-            quote_numeric_names(one)
-            for one in ranks.enter_context(resumed_arguments_context(command_line))
-        ]
-        with collect_warnings(COMMAND_WARNINGS):
-            arguments = defer_key_lookup_to_jobs(
-                force_add_generic_keys(
-                    add_multirun_flag_for_baselines(substitute_legacy_recipes(given))
-                )
-            )
-        set_default_optuna_direction()
-        if count_ranks() > 1 and {"-m", "--multirun"} & {*arguments}:
-            raise ConfigError("torchrun runs one job; start it once for each job of a sweep")
-        if get_rank():
-            arguments += ["hydra.run.dir=.", "hydra.output_subdir=null"]
-        else:
-            with collect_warnings(COMMAND_WARNINGS):
-                arguments = reuse_folder_on_restart(command_line, arguments)
-        # Hydra's parser accepts a flag only before or after all overrides.
-        sys.argv[1:] = sorted(arguments, key=lambda given: given not in ("-m", "--multirun"))
         with (
             NOTICES.suppress_duplicates(),
             allow_lazy_help(),
@@ -110,27 +142,26 @@ def main() -> None:
             keep_resources_across_jobs(),
         ):
             app()
-    except USER_ERRORS as error:
-        exit_codes.append(report_user_error(error))
     except Interrupted as stop:
-        folder = SweepReport.folder or stop.folder
-        if folder is not None and os.getcwd() != started_in:
-            folder = folder.absolute()
-        if not get_rank():
-            print_notice(
-                f"interrupted {stop}; resume with fedlocal {quote_argument(f'resume={folder}')}"
-            )
+        _print_resume_command(stop, started_in)
         sys.exit(stop.code)
-    except KeyboardInterrupt:
-        print_notice("interrupted")
-        sys.exit(130)
-    finally:
-        ranks.close()
-        if SweepReport.folder is not None:
-            if SweepReport.needs_failure_list:
-                show_failed_jobs(SweepReport.folder / FAILED)
-            exit_codes += collect_failed_job_exit_codes(SweepReport.folder)
-            remove_unused_folder(SweepReport.folder)
-    if any(exit_codes):
-        sys.exit(min(code for code in exit_codes if code))
-    register_fast_exit()
+
+
+def _print_resume_command(stop: Interrupted, started_in: str) -> None:
+    if get_rank():
+        return
+    folder = SweepReport.folder or stop.folder
+    if folder is not None and os.getcwd() != started_in:
+        folder = folder.absolute()
+    print_notice(f"interrupted {stop}; resume with fedlocal {quote_argument(f'resume={folder}')}")
+
+
+def _finish_sweep() -> list[int]:
+    """List a sweep's failed jobs and remove its folder if unused; return those jobs' exit codes."""
+    if (folder := SweepReport.folder) is None:
+        return []
+    if SweepReport.needs_failure_list:
+        show_failed_jobs(folder / FAILED)
+    exit_codes = collect_failed_job_exit_codes(folder)
+    remove_unused_folder(folder)
+    return exit_codes
