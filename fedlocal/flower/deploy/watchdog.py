@@ -28,9 +28,8 @@ from pathlib import Path
 
 import psutil
 
-from fedlocal.flower.deploy.task_signal import signal_task
+from fedlocal.flower.deploy.flower_patches import patch_superlink, patch_supernode
 from fedlocal.flower.message_memory import start_garbage_collector_thread
-from fedlocal.flower.optional_patches import skip_patch_if_target_is_gone
 
 _PROXY_FLAGS = ("--proxy", "--open-proxy")
 _LAUNCHER = "fedlocal.flower.deploy.allow.launcher"
@@ -62,12 +61,12 @@ def main() -> None:
     else:
         threading.Thread(target=_exit_when_any_helper_exits, args=(proxy,), daemon=True).start()
     if Path(sys.argv[0]).name == "flower-supernode":
-        _patch_supernode(launcher)
+        patch_supernode(launcher)
     if _PARENT_PID_VARIABLE in os.environ:
         threading.Thread(target=_exit_with_parent, daemon=True).start()
     if "--database" in sys.argv:
         _create_database(Path(sys.argv[sys.argv.index("--database") + 1]))
-        _patch_superlink()
+        patch_superlink()
     # Import the program without starting it.
     for entry in distribution("flwr").entry_points.select(name=Path(sys.argv[0]).name):
         entry.load()
@@ -79,38 +78,6 @@ def main() -> None:
         code = end.code
     # Threads may still run, but receive no more work.
     _exit(code if isinstance(code, int) else 1)
-
-
-def _patch_supernode(launcher: subprocess.Popen[bytes] | None) -> None:
-    """Apply each patch of Flower's SuperNode whose targets exist."""
-
-    def wake_launcher() -> None:
-        if launcher is not None and launcher.stdin is not None:
-            signal_task(launcher.stdin)
-
-    with skip_patch_if_target_is_gone("failed downloads"):
-        from fedlocal.flower.deploy.message_download import patch_message_download
-
-        patch_message_download()
-    with skip_patch_if_target_is_gone("outages behind a proxy"):
-        from fedlocal.flower.deploy.connection_retries import patch_connection_retries
-
-        patch_connection_retries()
-    with skip_patch_if_target_is_gone("slow uploads"):
-        from fedlocal.flower.deploy.upload_timeouts import patch_upload_timeouts
-
-        patch_upload_timeouts()
-    with skip_patch_if_target_is_gone("quick polls"):
-        from fedlocal.flower.deploy.node_polling import patch_node_polling
-
-        patch_node_polling(wake_launcher)
-
-
-def _patch_superlink() -> None:
-    with skip_patch_if_target_is_gone("fewer locks of the database"):
-        from fedlocal.flower.deploy.task_expiry import patch_task_expiry
-
-        patch_task_expiry()
 
 
 def _create_database(path: Path) -> None:

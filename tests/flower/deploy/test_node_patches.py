@@ -15,7 +15,7 @@ from flwr.supernode import fleet_http_connection
 from flwr.supernode import start_client_internal as node
 from flwr.supernode.fleet_http_client import FleetHttpClient
 
-from fedlocal.flower.deploy import node_polling, task_signal, upload_timeouts, watchdog
+from fedlocal.flower.deploy import flower_patches, node_polling, task_signal, upload_timeouts
 
 TARGETS = {
     "_pull_and_store_message": node,
@@ -103,7 +103,7 @@ def test_only_an_upload_gets_more_time_and_waits_for_its_turn(monkeypatch, size,
     timeouts = []
     uplink = Lock()
     monkeypatch.setattr(upload_timeouts, "Lock", lambda: uplink)
-    watchdog._patch_supernode(None)
+    flower_patches.patch_supernode(None)
     client = FleetHttpClient("http://127.0.0.1", verify=False)
     client._client = httpx.Client(transport=httpx.MockTransport(answer), timeout=30)
     client.PushObject(PushObjectRequest(object_content=bytes(size)))
@@ -121,7 +121,7 @@ def test_a_dead_connection_is_retried_but_a_slow_or_unconfirmed_upload_is_not(
 
     requests = []
     monkeypatch.setattr(upload_timeouts, "monotonic", iter(seconds).__next__)
-    watchdog._patch_supernode(None)
+    flower_patches.patch_supernode(None)
     retries = fleet_http_connection.make_simple_http_retry_invoker()
     retries.wait_function = lambda _: None
     client = FleetHttpClient("http://127.0.0.1", verify=False, retry_invoker=retries)
@@ -149,7 +149,7 @@ def test_a_waiting_chunk_is_abandoned_too_but_the_next_reply_is_sent(monkeypatch
 
 @pytest.mark.extended
 def test_a_connection_without_progress_is_closed_sooner(superlink_like):
-    watchdog._patch_supernode(None)
+    flower_patches.patch_supernode(None)
     client = FleetHttpClient("http://127.0.0.1", verify=False)
     client._client = httpx.Client(verify=False, trust_env=False)
     with superlink_like() as port, client:
@@ -167,7 +167,7 @@ def test_a_task_wakes_the_launcher_and_a_closed_pipe_does_not(monkeypatch):
     node._pull_and_store_message = lambda **_: 1
     reader, writer = os.pipe()
     with open(reader, "rb"), open(writer, "wb") as pipe:
-        watchdog._patch_supernode(SimpleNamespace(stdin=pipe))
+        flower_patches.patch_supernode(SimpleNamespace(stdin=pipe))
         node._pull_and_store_message(receive=None, pull_object=None, confirm_message_received=None)
         pipe.close()
         assert task_signal.wait_for_task_signal(reader, 3)
@@ -186,7 +186,7 @@ def test_a_task_wakes_the_launcher_and_a_closed_pipe_does_not(monkeypatch):
 )
 def test_a_missing_target_skips_only_its_patches(monkeypatch, capsys, name, skipped):
     monkeypatch.delattr(TARGETS[name], name)
-    watchdog._patch_supernode(None)
+    flower_patches.patch_supernode(None)
     notices = capsys.readouterr().err.splitlines()
     assert [line.partition("patch for ")[2].partition(":")[0] for line in notices] == skipped
     assert not hasattr(TARGETS[name], name)
@@ -195,5 +195,5 @@ def test_a_missing_target_skips_only_its_patches(monkeypatch, capsys, name, skip
 def test_a_missing_module_skips_its_patch(monkeypatch, capsys):
     monkeypatch.delitem(sys.modules, upload_timeouts.__name__)
     monkeypatch.setitem(sys.modules, FleetHttpClient.__module__, None)
-    watchdog._patch_supernode(None)
+    flower_patches.patch_supernode(None)
     assert "patch for slow uploads" in capsys.readouterr().err

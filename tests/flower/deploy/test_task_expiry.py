@@ -2,7 +2,7 @@
 
 from flwr.supercore.corestate.sql_corestate import SqlCoreState
 
-from fedlocal.flower.deploy import task_expiry, watchdog
+from fedlocal.flower.deploy import flower_patches, task_expiry
 
 TARGET = "_cleanup_expired_task_tokens"
 
@@ -10,7 +10,7 @@ TARGET = "_cleanup_expired_task_tokens"
 def test_frequent_requests_neither_repeat_nor_postpone_the_search(monkeypatch):
     searches = []
     monkeypatch.setattr(SqlCoreState, TARGET, searches.append)
-    watchdog._patch_superlink()
+    flower_patches.patch_superlink()
     for now in (0, 0.25, 0.75, 1, 1.5, 2.25, 9):
         monkeypatch.setattr(task_expiry, "monotonic", lambda now=now: now)
         getattr(SqlCoreState, TARGET)(now)
@@ -19,6 +19,6 @@ def test_frequent_requests_neither_repeat_nor_postpone_the_search(monkeypatch):
 
 def test_a_missing_target_skips_the_patch(monkeypatch, capsys):
     monkeypatch.delattr(SqlCoreState, TARGET)
-    watchdog._patch_superlink()
+    flower_patches.patch_superlink()
     assert "runs without fedlocal's patch" in capsys.readouterr().err
     assert not hasattr(SqlCoreState, TARGET)
