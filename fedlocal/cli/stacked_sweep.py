@@ -22,21 +22,6 @@ MUST_MATCH = (
     "model", "loss", "dataset", "augment", "precision", "clip_norm", "dtype", "device", "runtime",
     "accumulate",
 )  # fmt: skip
-# All other top-level keys and groups.
-MAY_DIFFER = (
-    # These give components or examples, which `SweepBatcher` compares itself.
-    "strategy", "uplink", "downlink", "period", "rate", "outer_rate", "inner", "correction",
-    "mixing", "sampling", "companion", "lr", "H", "attack", "partition", "redundancy", "seed",
-    # `enable_cross_job_batching` and the stacked launcher compare these.
-    "privacy", "deterministic",
-    # Each run plans its own cohorts and mini-batches.
-    "K", "steps", "rounds", "batch_size", "participation", "clock", "faults", "deadline",
-    "stop_at_steps",
-    "availability", "batch_order",
-    # Local steps do not read these.
-    "guard", "evaluate", "metrics", "diagnostics", "goal", "checkpoint", "spill", "tracking",
-    "callbacks", "name", "baselines", "experiment",
-)  # fmt: skip
 
 
 def enable_cross_job_batching(job: Job, config: Mapping[str, Any], folder_name: str) -> Job:

@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from fedlocal.cli.stacked_sweep import MAY_DIFFER, MUST_MATCH
+from fedlocal.cli.stacked_sweep import MUST_MATCH
 from fedlocal.config.known_keys import read_top_level_names
 from tests.support.paths import ROOT
 
@@ -18,12 +18,27 @@ COPYING = [
     "loaders/vision/scaling.py",
     "tables/unprepared.py",
 ]
+# The top-level keys and groups in which the runs of a stacked batch may differ.
+MAY_DIFFER = (
+    # These give components or examples, which `SweepBatcher` compares itself.
+    "strategy", "uplink", "downlink", "period", "rate", "outer_rate", "inner", "correction",
+    "mixing", "sampling", "companion", "lr", "H", "attack", "partition", "redundancy", "seed",
+    # `enable_cross_job_batching` and the stacked launcher compare these.
+    "privacy", "deterministic",
+    # Each run plans its own cohorts and mini-batches.
+    "K", "steps", "rounds", "batch_size", "participation", "clock", "faults", "deadline",
+    "stop_at_steps",
+    "availability", "batch_order",
+    # Local steps do not read these.
+    "guard", "evaluate", "metrics", "diagnostics", "goal", "checkpoint", "spill", "tracking",
+    "callbacks", "name", "baselines", "experiment",
+)  # fmt: skip
 
 
 def test_every_top_level_key_is_classified_for_stacked_sweeps():
     keys, groups = read_top_level_names()
     unclassified = {*keys, *groups} - {*MUST_MATCH, *MAY_DIFFER}
-    assert not unclassified, f"add {unclassified} to SAME or MAY_DIFFER in stacked_sweep.py"
+    assert not unclassified, f"add {unclassified} to MUST_MATCH or MAY_DIFFER"
     assert sorted([*MUST_MATCH, *MAY_DIFFER]) == sorted({*keys, *groups})
 
 

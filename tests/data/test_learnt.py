@@ -11,9 +11,9 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.stratified_split import split_off_validation_set
 from fedlocal.data.tables.machines.agreement import build_data_format_json, parse_data_format_json
-from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.data.tables.preparation import read_table_preprocessing
+from tests.support.data.descriptions import describe_table
 
 NUMBERS, TEXTS = "means, deviations and medians of numbers", "categories of texts"
 ALWAYS = "the choice of columns"

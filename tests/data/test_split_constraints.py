@@ -11,8 +11,8 @@ from fedlocal.config.compose import compose
 from fedlocal.data import csv, on_nodes, read_table
 from fedlocal.data.clients import Clients
 from fedlocal.data.held_out import hold_out_client_examples
-from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
+from tests.support.data.descriptions import describe_table
 
 KNOWN = '{"columns": {"who": {"mean": 0, "scale": 1}}, "target": {"outcome": [0, 1]}}'
 

@@ -17,7 +17,6 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.flower import FedLocal
 from fedlocal.flower.client_app import app as client_app
@@ -28,6 +27,7 @@ from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.record.description import digest_settings_and_model
 from tests.support.choices import sample
+from tests.support.data.descriptions import describe_table
 from tests.support.flower.site_files import (
     COMMON,
     SIZES,

@@ -3,10 +3,10 @@
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.flower.deploy.allow.targets import is_defined_in_app
 from fedlocal.flower.transport import NodesMissing
+from tests.support.data.descriptions import describe_table
 from tests.support.flower.ruled_lab import PRIVATE, RuledLab, write_budget
 from tests.support.model_metrics import count_hits
 from tests.support.prices import write_prices

@@ -20,6 +20,7 @@ from drawing import draw, figures, label_of, split_across
 from drift_study.tables import PARTS as STUDY_PARTS
 from experiment import Experiment
 from findings import EXPERIMENTS
+from means_table import build_table_from_means
 from result_table import (
     HERE,
     chosen,
@@ -36,7 +37,6 @@ from verdicts import describe_criterion, format_value
 
 from fedlocal.report.analysis.series import COSTS
 from fedlocal.report.printing import get_metric_label
-from fedlocal.report.tabular.paper_table import build_table_from_means
 from fedlocal.report.tabular.ranked_tables import UNRANKED_COLUMNS
 
 # The marker names the experiment, unless the page has the same name.

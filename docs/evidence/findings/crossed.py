@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
+from means_table import build_table_from_means
 
 from fedlocal.report.printing import get_metric_label
-from fedlocal.report.tabular.paper_table import build_table_from_means
 
 
 def crossed_table(ends: pd.DataFrame, rows: list[str], columns: list[str], metric: str) -> str:

@@ -1,6 +1,6 @@
 """Table of a sweep for a paper: the settings that vary, and results with the best ones in bold."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from math import isfinite, nan
 from pathlib import Path
 from typing import NamedTuple
@@ -12,7 +12,6 @@ from fedlocal.report.analysis.comparison_keys import (
     Settings,
     describe_repeated_groups,
     get_row_values,
-    split_comparison_keys,
 )
 from fedlocal.report.analysis.final_metrics import FinalResults, get_metric_direction
 from fedlocal.report.analysis.series import describe_seeds_and_folds
@@ -100,40 +99,6 @@ def check_table_suffix(file: Path) -> None:
     """Raise ValueError unless the name of a table's output file ends in .md or .tex."""
     if file.suffix not in (".md", ".tex"):
         raise ValueError(f"a table is a file ending in .md or .tex, got {file.name}")
-
-
-def build_table_from_means(
-    settings: Sequence[Mapping[str, str]],
-    results: Mapping[str, Sequence[tuple[float, ...] | MetricSample]],
-    unranked: Sequence[str] = (),
-    compared_keys: Sequence[str] = (),
-) -> PaperTable:
-    """Build a table of "mean ± deviation" cells from precomputed statistics, the best in bold.
-
-    Args:
-        settings: Values of the settings in each row.
-        results: For each metric, a tuple per row: (mean, deviation), (mean, deviation, seed
-            count), or a sample with the value of each seed.
-        unranked: Metrics in which no value is marked as the best, such as theoretical predictions.
-        compared_keys: Settings that identify a method; see `split_comparison_keys`.
-    """
-    rows = [dict(row) for row in settings]
-    blocks = split_comparison_keys(rows, compared_keys).group_by_condition(rows)
-    samples = {key: [MetricSample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
-    signs = {key: 0 if key in unranked else get_metric_direction(key) for key in samples}
-    columns = [
-        build_result_column(
-            choose_heading_and_unit(key, some, DEFAULT_NAMES),
-            signs[key],
-            some,
-            blocks,
-            key in UNITS,
-        )
-        for key, some in samples.items()
-    ]
-    keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
-    table = assemble_table([*keys, *columns])
-    return table._replace(notes=explain_daggers(table.texts))
 
 
 def build_sweep_table(

@@ -6,8 +6,8 @@ import pytest
 
 from fedlocal.data import csv, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
+from tests.support.data.descriptions import describe_table
 
 RNG = np.random.default_rng(0)
 BASE = pd.DataFrame({"age": RNG.normal(50, 9, 60).round(1), "outcome": ["ill", "well"] * 30})

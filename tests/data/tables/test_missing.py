@@ -6,8 +6,8 @@ import pytest
 
 from fedlocal.data import csv, on_nodes, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
-from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
+from tests.support.data.descriptions import describe_table
 
 RNG = np.random.default_rng(0)
 CHOL = RNG.normal(240, 40, 200).round()

@@ -10,11 +10,11 @@ from fedlocal.data import csv, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.tables.differences import list_client_column_warnings
 from fedlocal.data.tables.machines.agreement import build_data_format_json, check_data_formats_match
-from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public_file import read_public_column_metadata
 from tests.support.choices import sample
+from tests.support.data.descriptions import describe_table
 
 RNG = np.random.default_rng(0)
 VALUES = RNG.normal(70, 5, 40).round()

@@ -1,18 +1,23 @@
 import csv
 import json
 import re
+import runpy
 from itertools import product
 
 import pytest
 
 from fedlocal.report.command import main as report
 from fedlocal.report.printing import DEFAULT_NAMES, read_strategy_display_names
-from fedlocal.report.tabular.paper_table import build_setting_columns, build_table_from_means
+from fedlocal.report.tabular.paper_table import build_setting_columns
+from tests.support.paths import ROOT
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.report.folders import amended, cells, method_folder, run_folder
 from tests.support.strategies_in_conf import FILES
 
 pytestmark = pytest.mark.usefixtures("no_drawing")
+# The findings' tables are ranked and marked by the same code as a report's.
+MEANS_TABLE = runpy.run_path(str(ROOT / "docs/evidence/findings/means_table.py"))
+build_table_from_means = MEANS_TABLE["build_table_from_means"]
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
+from tests.support.data.descriptions import describe_table
 from tests.support.flower.lab import NAMES, ROWS, write_table
 
 LINK, ADDRESS = "link", "10.77.0.1"

@@ -10,7 +10,6 @@ import numpy as np
 import pandas as pd
 from safetensors.torch import load_file
 
-from fedlocal.data.tables.machines.description import describe_table
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.flower.client.node_build import clear_node_caches
 from fedlocal.flower.client_app import app as client_app
@@ -26,6 +25,7 @@ from fedlocal.flower.inprocess_node import create_context
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 from fedlocal.report.runs import read_rows
+from tests.support.data.descriptions import describe_table
 
 ROWS = {"north": 40, "south": 30, "west": 20}
 NAMES = [*ROWS]

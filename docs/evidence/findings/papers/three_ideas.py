@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pandas as pd
 from experiment import Experiment, Finding, select
+from means_table import build_table_from_means
 from measures import measure_megabytes
 from seed_values import read_sample
 
@@ -11,7 +12,6 @@ from fedlocal.report.analysis.series import Series
 from fedlocal.report.figures.lines import FigureOptions
 from fedlocal.report.figures.panels import Curve, Plot, draw_panels
 from fedlocal.report.printing import get_metric_label
-from fedlocal.report.tabular.paper_table import build_table_from_means
 
 COMBINED = "Two-bit VRL-SGD"
 HARDEST = select(K=8, H=20, partition__alpha=0.1)

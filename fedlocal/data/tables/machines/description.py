@@ -49,16 +49,6 @@ KEYS_BY_KIND = {
 WITHHELD = "withheld"
 
 
-def describe_table(path: str | Path, *args: Any, **kwargs: Any) -> dict[str, Any]:
-    """Read a table file, and return the summary statistics that its site may share.
-
-    The coordinator of a deployment merges these JSON-compatible statistics into one preprocessing
-    for all sites. Further arguments, such as `target` and `drop`, are passed to
-    `describe_table_with_overview`.
-    """
-    return describe_table_with_overview(path, *args, **kwargs)[0]
-
-
 def describe_table_with_overview(
     path: str | Path,
     target: str | None = None,
@@ -73,6 +63,8 @@ def describe_table_with_overview(
     indicators: bool = False,
 ) -> tuple[dict[str, Any], Overview]:
     """Return a table's shareable summary statistics, and an overview for local display only.
+
+    A deployment's coordinator merges the JSON-compatible statistics into one preprocessing.
 
     Args:
         path: The table file.

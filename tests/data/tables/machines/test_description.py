@@ -15,9 +15,10 @@ from fedlocal.data.tables.machines.agreement import (
     check_data_formats_match,
     warn_of_data_format_differences,
 )
-from fedlocal.data.tables.machines.description import describe_table, read_table_statistics
+from fedlocal.data.tables.machines.description import read_table_statistics
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.data.tables.preparation import read_table_preprocessing
+from tests.support.data.descriptions import describe_table
 
 
 def patients(rows, cities, seed):

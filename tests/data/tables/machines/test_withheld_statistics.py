@@ -4,8 +4,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.machines.description import describe_disclosed_statistics, describe_table
+from fedlocal.data.tables.machines.description import describe_disclosed_statistics
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
+from tests.support.data.descriptions import describe_table
 
 
 @pytest.fixture
