@@ -1,1 +1,1 @@
-"""Construction of a run from its configuration, with one-line errors."""
+"""Composition of the Hydra configuration, and construction of a run from it."""

@@ -190,10 +190,13 @@ def test_commands_and_files(state):
             assert [one for one in was if one not in now.get(name, ())] == [], name
 
 
-def test_every_module_path_of_the_last_release_imports():
-    # A run's origin lists the source files of its release.
-    origin = json.loads(find_stored("409c62e/folders/finished/origin.json").read_text())
-    moved = [file for file in origin["code"] if not (ROOT / file).exists()]
+def test_released_aliases_of_module_paths_stay():
+    # A run's origin lists the source files of its release. Up to 0.9, each move got an alias.
+    earlier, later = (
+        json.loads(find_stored(f"{release}/folders/finished/origin.json").read_text())["code"]
+        for release in ("409c62e", "20b5654")
+    )
+    moved = [file for file in earlier if file not in later]
     assert "fedlocal/cli/run.py" in moved
     for file in moved:
         name = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
