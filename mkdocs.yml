@@ -13,7 +13,7 @@ exclude_docs: |
   evidence/findings/results
   start/tutorial.ipynb
 hooks: [docs/contributing/site/hooks.py]
-watch: [README.md, CONTRIBUTING.md, CHANGELOG.md, SECURITY.md, benchmarks, examples, fedlocal, strategies, partitions]
+watch: [README.md, CONTRIBUTING.md, CHANGELOG.md, SECURITY.md, benchmarks, conf, examples, fedlocal, strategies, partitions]
 
 theme:
   name: material
@@ -88,6 +88,7 @@ nav:
       - methods/robust.md
       - methods/privacy.md
       - methods/availability.md
+      - methods/schedules.md
       - methods/extending.md
       - methods/training-code.md
       - methods/slots.md
@@ -150,19 +151,23 @@ nav:
       - evidence/security.md
   - Reference:
       - reference/settings.md
+      - reference/keys.md
       - reference/methods.md
-      - reference/conventions.md
-      - reference/formats.md
-      - reference/limits.md
-      - reference/upgrading.md
-      - reference/changelog.md
-      - Rules and special cases:
+      - Start:
+          - reference/conventions.md
+          - reference/gallery.md
+          - reference/examples.md
+          - reference/upgrading.md
+          - reference/changelog.md
+      - Sweeps:
           - reference/sweep-rules.md
           - reference/metric-rules.md
+          - reference/formats.md
           - reference/run-record.md
           - reference/reports.md
           - reference/report-rules.md
           - reference/recipes.md
+      - Data and models:
           - reference/tables.md
           - reference/datasets.md
           - reference/batch-rules.md
@@ -170,20 +175,22 @@ nav:
           - reference/scoring.md
           - reference/model-checks.md
           - reference/language-data.md
+      - Methods:
           - reference/client-optimizers.md
           - reference/stability.md
           - reference/attacks.md
           - reference/privacy-accounting.md
           - reference/round-times.md
           - reference/method-rules.md
-          - reference/gallery.md
           - reference/components.md
-          - reference/examples.md
+      - Run:
+          - reference/limits.md
           - reference/execution.md
           - reference/flower-rules.md
           - reference/distributed-runs.md
           - reference/synchronize.md
           - reference/real-savings.md
+      - Deploy:
           - reference/deployment-details.md
           - reference/deployment-failures.md
           - reference/allow.md

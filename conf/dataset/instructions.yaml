@@ -25,13 +25,13 @@ dataset:
   template: null
   test_windows: 256   # maximum number of test examples, evenly spaced; null uses all
   fields:             # the names of these keys in your file; null uses the standard names
-    messages: null
-    role: null
-    content: null
-    system: null
-    instruction: null
-    input: null
-    output: null
+    messages: null    # the list of a conversation's messages
+    role: null        # who wrote a message
+    content: null     # the text of a message
+    system: null      # the system prompt
+    instruction: null # the request
+    input: null       # the request's context
+    output: null      # the answer
   reading: 2          # parser version; runs of fedlocal 0.4 keep 1 (docs/reference/upgrading.md)
 
 # A conversation costs as much to evaluate as many ordinary examples, so evaluate less.

@@ -4,12 +4,12 @@ _target_: fedlocal.models.causal_lm
 _partial_: true
 name: ???         # Hugging Face name, such as distilbert/distilgpt2, or a folder
 lora:             # LoRA adapters; model.lora=null fine-tunes all parameters
-  r: 8
+  r: 8            # rank of the adapters
   alpha: null     # the adapters are scaled by alpha / r; null means 2 r
   # Layers to adapt, such as [q_proj,v_proj] or all-linear; null takes peft's default for the
   # architecture.
   targets: null
-  dropout: 0.0
+  dropout: 0.0    # dropout probability of the adapters' inputs
 # bfloat16 or float16 keeps the frozen base model in 16 bits; null keeps it in float32. Adapters and
 # messages stay in float32.
 frozen_dtype: null

@@ -8,3 +8,5 @@ groups: 2 # number of groups per GroupNorm, for norm=group
 # Height and width to which images are resized. null takes the size that pretrained weights or a
 # transformer expect, and else keeps the size of the images.
 image_size: null
+# Optional: +model.scaling.mean=[0.5,0.5,0.5] states the mean that was subtracted from the images.
+# Optional: +model.scaling.std=[0.5,0.5,0.5] states the deviation by which they were divided.

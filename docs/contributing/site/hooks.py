@@ -1,4 +1,4 @@
-"""Hooks of the site: add pages from outside docs/, the notebook and the Python reference."""
+"""Hooks of the site: add pages from outside docs/, the notebook, the keys and the Python API."""
 
 import json
 import posixpath
@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+from keys_page import insert_keys
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
@@ -58,12 +59,14 @@ def _generate_files() -> Iterator[tuple[str, str]]:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
-    """Expand the Python reference, convert links, and hide contributors' pages from the search."""
+    """Expand the generated lists, convert links, and hide contributors' pages from the search."""
     path = page.file.src_uri
     if path.startswith("contributing/"):
         page.meta["search"] = {"exclude": True}
     if path.startswith("api/"):
         markdown = expanded(markdown)
+    if path == "reference/keys.md":
+        markdown = insert_keys(markdown)
     return LINKED_FILE.sub(lambda link: _convert_link(link[0], path), markdown)
 
 
