@@ -30,6 +30,13 @@ def shell(lines, folder):
     assert done.returncode == 0, (done.stdout + done.stderr).decode()[-2000:]
 
 
+def quote_notes(text):
+    """Set a table's notes apart from the text of the guide."""
+    table, _, notes = text.partition("\n\n")
+    quoted = "".join(f"> {line}".rstrip() + "\n" for line in notes.splitlines())
+    return f"{table}\n\n{quoted}\n"
+
+
 def run_page(name, folder, tables, *more, heading=""):
     """Run the commands from a heading on, also for Markdown and SVG, and compare the tables."""
     page = (DOCS / name).read_text()
@@ -39,10 +46,10 @@ def run_page(name, folder, tables, *more, heading=""):
     others = [line.replace(".tex", ".md").replace(".pdf", ".svg") for line in again]
     shell([*lines, *others, *more], folder)
     for mark, file in tables.items():
-        block = f"<!-- {mark} -->\n{(folder / file).read_text()}<!-- end -->"
+        block = f"<!-- {mark} -->\n{quote_notes((folder / file).read_text())}<!-- end -->"
         renewed = re.sub(f"<!-- {mark} -->.*?<!-- end -->", lambda _, b=block: b, page, flags=re.S)
         # Another processor may decide on a test example otherwise.
-        shapes = [re.sub(r"†: .*|[\d*†\s:-]", "", text) for text in (renewed, page)]
+        shapes = [re.sub(r"†: .*|[\d*†\s:>-]", "", text) for text in (renewed, page)]
         assert WRITE or shapes[0] == shapes[1]
         page = renewed
     if WRITE:
