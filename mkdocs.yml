@@ -157,8 +157,6 @@ nav:
           - reference/conventions.md
           - reference/gallery.md
           - reference/examples.md
-          - reference/upgrading.md
-          - reference/changelog.md
       - Sweeps:
           - reference/sweep-rules.md
           - reference/metric-rules.md
@@ -194,6 +192,8 @@ nav:
           - reference/deployment-details.md
           - reference/deployment-failures.md
           - reference/allow.md
+      - reference/upgrading.md
+      - reference/changelog.md
   - Python API:
       - api/index.md
       - api/simulate.md

@@ -5,5 +5,6 @@ inner:
   _target_: fedlocal.config.client_optimizer.adamw
   betas: null   # null: the strategy's if it uses AdamW, and otherwise [0.9, 0.999]
   eps: null     # null: the strategy's if it uses AdamW, and otherwise 1e-8
-  # all, or matrices: no weight decay on biases and normalization gains
-  decayed: null # null: the strategy's if it uses AdamW, and otherwise all
+  # all, or matrices: no weight decay on biases and normalization gains; null: the strategy's if it
+  # uses AdamW, and otherwise all.
+  decayed: null

@@ -73,7 +73,8 @@ class ConfFile:
             if not _to_dict(value):
                 yield Key(name, self._read_value(value), comment or documented.get(key.value, ""))
                 continue
-            if comment:
+            # The keys of a mapping on one line show its comment themselves.
+            if comment and value.end_mark.line > key.start_mark.line:
                 yield Key(name, "", comment)
             yield from self._walk_mapping(value, f"{name}.")
 
@@ -117,5 +118,9 @@ def _read_docstring(target: str) -> dict[str, str]:
     for owner in reversed(owners):
         for section in griffe.Docstring(owner.__doc__ or "").parse("google", warnings=False):
             if section.kind.value in ("parameters", "attributes"):
-                meanings |= {one.name: " ".join(one.description.split()) for one in section.value}
+                meanings |= {one.name: _adapt_to_yaml(one.description) for one in section.value}
     return meanings
+
+
+def _adapt_to_yaml(description: str) -> str:
+    return re.sub(r"\bNone\b", "null", " ".join(description.split()))

@@ -27,12 +27,14 @@ def insert_keys(markdown: str) -> str:
         elif prefix not in sections:
             main_keys.append(key)
     introduction = markdown.partition(MARKER)[0]
-    contents = " · ".join(f"[{name}](#{name})" for name in sorted(sections))
+    # Experiments only repeat other keys, so a search in the page should reach them last.
+    names = sorted(sections, key=lambda name: (name == "experiment", name))
+    contents = " · ".join(f"[{name}](#{name})" for name in names)
     parts = [introduction, _format_header(config.header), contents]
     parts += ["## Main keys", _format_table(main_keys)]
-    known = {key.name: key.meaning for keys in [main_keys, *sections.values()] for key in keys}
-    for name, keys in sorted(sections.items()):
-        parts += [f"## {name}", _format_table(keys), *_describe_options(name, known)]
+    known = {key.name: key.meaning for key in config.list_keys() if key.value is not None}
+    for name in names:
+        parts += [f"## {name}", _format_table(sections[name]), *_describe_options(name, known)]
     return "\n\n".join(parts)
 
 
