@@ -156,6 +156,22 @@ class GridSweeper(BasicSweeper):
         self._checked_overrides = set[str]()
         self._pending_messages = list[str]()
 
+    def sweep(self, arguments: list[str]) -> Any:
+        """Run the sweep. If its settings are refused, `resume=` keeps the earlier ones."""
+        from fedlocal.config.errors import ConfigError
+        from fedlocal.utils.run_layout import SWEEP
+
+        assert self.config is not None
+        record = Path(self.config.hydra.sweep.dir, SWEEP).absolute()
+        earlier = record.read_bytes() if record.is_file() else None
+        try:
+            return super().sweep(arguments)
+        except ConfigError:
+            # Hydra replaces its record before it validates the jobs.
+            if earlier is not None:
+                record.write_bytes(earlier)
+            raise
+
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """Expand a sweep into job batches: add baselines, drop duplicates and assign folders."""
         from fedlocal.cli.sweep_jobs import assign_job_folders, list_overrides_exempt_from_rounding

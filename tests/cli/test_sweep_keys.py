@@ -208,3 +208,12 @@ def test_the_table_names_an_option_without_a_key_of_the_experiment(cli, here):
 def test_a_typed_nested_choice_that_no_option_has_is_an_error(plan):
     outcome, _ = plan(f"experiment=nested partition=iid {BASE}=shards,dirichlet")
     assert outcome.code == 2 and BASE in outcome.err
+
+
+def test_a_refused_key_does_not_spoil_later_resumes(cli, here):
+    assert cli(*QUICK, "strategy=fedavg,vrl_sgd").code == 0
+    record = (here / "s/multirun.yaml").read_bytes()
+    refused = cli("resume=s", "evaluate.evry=3")
+    assert refused.code == 2 and "there is no key evaluate.evry" in refused.err
+    assert (here / "s/multirun.yaml").read_bytes() == record
+    assert cli("resume=s").code == 0
