@@ -50,7 +50,6 @@ def test_the_columns_are_those_of_the_default_run(cli, here):
 
 
 @pytest.mark.integration
-@pytest.mark.slow
 def test_the_readmes_sweep(cli, here):
     page = (ROOT / "README.md").read_text()
     words = re.search(r"^    fedlocal (-m .*)", page, re.M)[1].split()

@@ -10,6 +10,8 @@ from pathlib import Path
 import pandas as pd
 import psutil
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from fedlocal.flower.deploy import command, demo
 from tests.support.run_folders import find_warnings
@@ -83,20 +85,39 @@ def test_a_service_whose_program_hangs_can_clean_up(tmp_path, monkeypatch):
     assert (tmp_path / "cleaned").exists()
 
 
+def run_demo(place, *flags):
+    """Run the whole demo, check that its sites required masks, and return its output."""
+    with start_demo(place, *flags) as process:
+        out = process.communicate(timeout=900)[0]
+    assert process.returncode == 0, out
+    assert find_warnings(place) == []
+    (summary,) = place.glob("**/runs/1/summary.json")
+    assert json.loads(summary.read_text())["secure_aggregation"]
+    for site in demo.SITES:
+        assert "secure aggregation required" in (summary.parents[2] / f"{site}.log").read_text()
+    return out
+
+
+@pytest.mark.integration
+def test_the_readmes_demo_trains_with_tls_rules_and_masks(place):
+    out = run_demo(place)
+    assert "round 3/3" in out and "healthy" in out.partition("fedlocal.predict")[2]
+    (folder,) = place.glob("outputs/demo-*")
+    assert "--insecure" not in out and (folder / "north/ca.crt").is_file()
+    models = [folder / "runs/1", *(folder / f"{site}/models/1" for site in demo.SITES)]
+    first, *others = (load_file(model / "model.safetensors") for model in models)
+    for other in others:
+        torch.testing.assert_close(other, first, rtol=0, atol=0)
+
+
 @pytest.mark.slow
 def test_the_demo_trains_on_the_users_tables(place):
     names = [f"{site}'s $rows.csv" for site in demo.SITES]
     for site, name in zip(demo.SITES, names, strict=True):
         table = pd.read_csv(place / demo.write_synthetic_table(place, site)).head(50)
         table.rename(columns={"outcome": "a b"}).iloc[:, ::-1].to_csv(place / name, index=False)
-    with start_demo(place, "--data", *names, "--target", "a b", "--folder", "d") as process:
-        out = process.communicate(timeout=900)[0]
-    assert process.returncode == 0, out
-    assert find_warnings(place) == []
+    out = run_demo(place, "--data", *names, "--target", "a b", "--folder", "d")
     assert "a b" in out.partition("fedlocal.predict")[2]
-    assert json.loads((place / "d/runs/1/summary.json").read_text())["secure_aggregation"]
-    for site in demo.SITES:
-        assert "secure aggregation required" in (place / f"d/{site}.log").read_text()
 
 
 @pytest.mark.slow

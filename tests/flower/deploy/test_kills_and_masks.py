@@ -44,7 +44,6 @@ def await_run(deployment, folder, rounds=float("inf")):
     return load()
 
 
-@pytest.mark.slow
 def test_a_run_resumes_by_itself_after_the_superlink_and_its_node_are_killed(place, capsys):
     # The node keeps the drift corrections, so a lost or repeated round changes the model.
     overrides = "strategy=vrl_sgd dataset=synthetic model=logistic K=2 H=3 rounds=4 device=cpu"
@@ -69,7 +68,7 @@ def test_a_run_resumes_by_itself_after_the_superlink_and_its_node_are_killed(pla
     assert_bits_of_simulation(folder, overrides)
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # CI's demo has rules and masks too
 def test_sites_that_require_masks_refuse_a_plain_run_and_train_in_a_secure_run(place, capsys):
     (lab := Lab(place)).pin_keys()
     sites = [place / name for name in NAMES]
