@@ -159,22 +159,25 @@ def megabytes(hosts, host):
     return memory / 1e6, disk / 1e6
 
 
-def test_300_rounds_of_a_megabyte_fill_neither_memory_nor_disk(place, monkeypatch):
-    """Compares the medians of rounds 51 to 100 and 251 to 300, which are 200 rounds apart."""
+def test_600_rounds_of_a_megabyte_fill_neither_memory_nor_disk(place, monkeypatch):
+    """Compares the medians of rounds 351 to 400 and 551 to 600, which are 200 rounds apart.
+
+    Before that, the free space that a SuperNode keeps in its heap still grows, by up to 50 MB.
+    """
     # The hosts must collect garbage as users' processes do, not as `sitecustomize.py` sets it.
     paths = [
         one for one in os.environ["PYTHONPATH"].split(os.pathsep) if not one.endswith("startup")
     ]
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(paths))
-    overrides = "strategy=vrl_sgd K=3 H=1 model.hidden=[3400] rounds=301 device=cpu".split()
+    overrides = "strategy=vrl_sgd K=3 H=1 model.hidden=[3400] rounds=601 device=cpu".split()
     with deployed_hosts(place, has_tables=False) as hosts:
         hosts.start(LINK, *NAMES)
         hosts.until(lambda: "node west: registered" in hosts.log(LINK))
         assert hosts.call("run", "superlink", "--detach", "--folder", "1", *overrides)[0] == 0
         samples = []
-        for number in range(1, 301):
+        for number in range(1, 601):
             hosts.until(lambda number=number: hosts.rounds_done("1") >= number)
             samples.append([megabytes(hosts, host) for host in (LINK, *NAMES)])
-    growth = (np.median(samples[250:], axis=0) - np.median(samples[50:100], axis=0)) / 2
+    growth = (np.median(samples[550:], axis=0) - np.median(samples[350:400], axis=0)) / 2
     print(pd.DataFrame(growth, [LINK, *NAMES], ["memory", "disk"]))
     assert (growth < 5).all()
