@@ -18,7 +18,8 @@ watch: [README.md, CONTRIBUTING.md, CHANGELOG.md, SECURITY.md, benchmarks, conf,
 theme:
   name: material
   font: false   # nothing is fetched from elsewhere
-  features: [navigation.indexes, navigation.top, content.code.copy]
+  # Without pruning, the menu adds 100 kB to every page.
+  features: [navigation.indexes, navigation.prune, navigation.top, content.code.copy]
 
 extra_css: [contributing/site/tables.css]
 
