@@ -114,26 +114,29 @@ def answers(lines):
     return sorted(line for line in lines if line.startswith("answer"))
 
 
-# One deployment for all of this, since its programs take ten seconds to start, and a run as long.
-def test_a_run_with_tls_and_authentication(tmp_path, place):
-    config = {key: str(place / key) for key in ("worker", "state")}
-    with LocalDeployment(tmp_path / "d", 1, [config]) as deployment:
+def test_a_superlink_with_tls_admits_only_its_own_node(tmp_path):
+    with LocalDeployment(tmp_path / "d", 1) as deployment:
         mark = deployment.mark
         with expect_refusal_of_strangers(deployment, tmp_path):
             only_this_machine_gets_beyond_the_nodes_interface(deployment)
             assert all(check.ok for check in diagnose_folder(deployment.folder / "superlink"))
             assert all(check.ok for check in examine_node(deployment))
             assert "/v1/fleet/activate-node" in deployment.logs()
-
-            # The run is that in one process.
-            folder = tmp_path / "a run"
-            app = parity.app(folder, parity.FEW)
-            elsewhere = tmp_path / "elsewhere and apart"
-            lines = list(deployment.run(app, {"folder": str(elsewhere)}))
-            assert f"run folder: {elsewhere}" in lines
-            expected = parity.here(tmp_path, "vmapped", parity.FEW)
-            parity.assert_same(parity.there(elsewhere, parity.FEW), expected, parity.FEW)
         assert find_processes_by_env_tag(mark)
+    assert find_processes_by_env_tag(mark) == []
+
+
+@pytest.mark.slow  # CI's demo and its killed deployment train with TLS and authentication too
+def test_a_run_with_tls_and_authentication(tmp_path, place):
+    config = {key: str(place / key) for key in ("worker", "state")}
+    with LocalDeployment(tmp_path / "d", 1, [config]) as deployment:
+        mark = deployment.mark
+        app = parity.app(tmp_path / "a run", parity.FEW)
+        elsewhere = tmp_path / "elsewhere and apart"
+        lines = list(deployment.run(app, {"folder": str(elsewhere)}))
+        assert f"run folder: {elsewhere}" in lines
+        expected = parity.here(tmp_path, "vmapped", parity.FEW)
+        parity.assert_same(parity.there(elsewhere, parity.FEW), expected, parity.FEW)
         if PROC.is_dir():
             a_node_ends_gracefully_with_its_worker(deployment, config["worker"])
     assert find_processes_by_env_tag(mark) == []
