@@ -67,6 +67,8 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
         markdown = expanded(markdown)
     if path == "reference/keys.md":
         markdown = insert_keys(markdown)
+        # The search ranks long sections low, and so would hide a key behind its mentions.
+        page.meta["search"] = {"boost": 2}
     return LINKED_FILE.sub(lambda link: _convert_link(link[0], path), markdown)
 
 
