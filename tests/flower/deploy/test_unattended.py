@@ -160,9 +160,10 @@ def megabytes(hosts, host):
 
 
 def test_600_rounds_of_a_megabyte_fill_neither_memory_nor_disk(place, monkeypatch):
-    """Compares the medians of rounds 351 to 400 and 551 to 600, which are 200 rounds apart.
+    """Compares the 90th percentiles of rounds 301 to 400 and 501 to 600, which are 200 apart.
 
-    Before that, the free space that a SuperNode keeps in its heap still grows, by up to 50 MB.
+    Before that, the free space that a SuperNode keeps in its heap still grows, by up to 50 MB. The
+    processes release that space once a minute, so a median would depend on when they do.
     """
     # The hosts must collect garbage as users' processes do, not as `sitecustomize.py` sets it.
     paths = [
@@ -178,6 +179,7 @@ def test_600_rounds_of_a_megabyte_fill_neither_memory_nor_disk(place, monkeypatc
         for number in range(1, 601):
             hosts.until(lambda number=number: hosts.rounds_done("1") >= number)
             samples.append([megabytes(hosts, host) for host in (LINK, *NAMES)])
-    growth = (np.median(samples[550:], axis=0) - np.median(samples[350:400], axis=0)) / 2
+    earlier, later = np.percentile([samples[300:400], samples[500:]], 90, axis=1)
+    growth = (later - earlier) / 2
     print(pd.DataFrame(growth, [LINK, *NAMES], ["memory", "disk"]))
     assert (growth < 5).all()
