@@ -66,10 +66,10 @@ class ConfFile:
         target = _to_dict(mapping).get("_target_")
         documented = _read_docstring(target.value) if target else {}
         for key, value in mapping.value if mapping else ():
-            name = f"{prefix}{key.value}"
-            comment = self._read_comment(key, value)
             if key.value in HYDRA_KEYS:
                 continue
+            name = f"{prefix}{key.value}"
+            comment = self._read_comment(key, value)
             if not _to_dict(value):
                 yield Key(name, self._read_value(value), comment or documented.get(key.value, ""))
                 continue

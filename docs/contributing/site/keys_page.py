@@ -20,7 +20,8 @@ def insert_keys(markdown: str) -> str:
     groups = [choice for choice in config.list_choices() if choice.name]
     sections = {group.name: [group] for group in groups}
     main_keys: list[Key] = []
-    for key in config.list_keys():
+    config_keys = config.list_keys()
+    for key in config_keys:
         prefix, dot, _ = key.name.partition(".")
         if dot:
             sections.setdefault(prefix, []).append(key)
@@ -32,7 +33,7 @@ def insert_keys(markdown: str) -> str:
     contents = " · ".join(f"[{name}](#{name})" for name in names)
     parts = [introduction, _format_header(config.header), contents]
     parts += ["## Main keys", _format_table(main_keys)]
-    known = {key.name: key.meaning for key in config.list_keys() if key.value is not None}
+    known = {key.name: key.meaning for key in config_keys if key.value is not None}
     for name in names:
         parts += [f"## {name}", _format_table(sections[name]), *_describe_options(name, known)]
     return "\n\n".join(parts)

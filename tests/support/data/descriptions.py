@@ -1,4 +1,4 @@
-"""What a site shares of its table."""
+"""Compute the summary statistics that a site shares of its table."""
 
 from fedlocal.data.tables.machines.description import describe_table_with_overview
 
