@@ -158,19 +158,19 @@ class GridSweeper(BasicSweeper):
 
     def sweep(self, arguments: list[str]) -> Any:
         """Run the sweep. If its settings are refused, `resume=` keeps the earlier ones."""
+        from fedlocal.cli.sweep_record import SweepRecord
         from fedlocal.config.errors import ConfigError
-        from fedlocal.utils.run_layout import SWEEP
 
         assert self.config is not None
-        record = Path(self.config.hydra.sweep.dir, SWEEP).absolute()
-        earlier = record.read_bytes() if record.is_file() else None
+        record = SweepRecord(Path(self.config.hydra.sweep.dir))
         try:
-            return super().sweep(arguments)
+            batches = super().sweep(arguments)
         except ConfigError:
-            # Hydra replaces its record before it validates the jobs.
-            if earlier is not None:
-                record.write_bytes(earlier)
+            record.restore_unless_trained()
             raise
+        if record.count_failed_jobs() >= sum(map(len, batches)):
+            record.restore_unless_trained()
+        return batches
 
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """Expand a sweep into job batches: add baselines, drop duplicates and assign folders."""

@@ -28,6 +28,14 @@ class Pulled(fedlocal.Method):
 class Renamed(fedlocal.Method):
     prox_mu: float = 0.0
 """
+STOPPER = """
+import os
+
+class Stopper:
+    def on_round(self, snapshot):
+        if snapshot.round == 3 and os.path.exists("stop"):
+            raise LookupError("no tea")
+"""
 EXPERIMENTS = {
     "grid": "hydra: {sweeper: {params: {partition.alpha: '1,2'}}}",
     "typo": "hydra: {sweeper: {params: {partition.alpah: '1,2'}}}",
@@ -210,10 +218,22 @@ def test_a_typed_nested_choice_that_no_option_has_is_an_error(plan):
     assert outcome.code == 2 and BASE in outcome.err
 
 
-def test_a_refused_key_does_not_spoil_later_resumes(cli, here):
+def test_a_refused_setting_does_not_spoil_later_resumes(cli, here):
     assert cli(*QUICK, "strategy=fedavg,vrl_sgd").code == 0
     record = (here / "s/multirun.yaml").read_bytes()
-    refused = cli("resume=s", "evaluate.evry=3")
-    assert refused.code == 2 and "there is no key evaluate.evry" in refused.err
-    assert (here / "s/multirun.yaml").read_bytes() == record
+    for setting, message in ("evaluate.evry=3", "no key"), ("evaluate.every=-3", "must be >= 1"):
+        refused = cli("resume=s", setting)
+        assert refused.code == 2 and message in refused.err
+        assert (here / "s/multirun.yaml").read_bytes() == record
     assert cli("resume=s").code == 0
+
+
+def test_a_sweep_keeps_the_settings_that_its_failed_jobs_trained_with(cli, here):
+    (here / "stopper.py").write_text(STOPPER)
+    assert cli(*QUICK, "seed=0,1", "+callbacks.own._target_=stopper.Stopper").code == 0
+    (here / "stop").touch()
+    failed = cli("resume=s", "rounds=4")
+    assert all(f"job {job} (seed={job}): LookupError: no tea" in failed.err for job in (0, 1))
+    (here / "stop").unlink()
+    assert cli("resume=s").code == 0
+    assert [run.summary["round"] for run in read_runs([here / "s"])] == [4, 4]
