@@ -12,7 +12,7 @@ from typing import Any
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.escaping import escape_control_characters, is_number
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.outputs import escape_unencodable_output
+from fedlocal.utils.outputs import ignore_stdio_errors
 from fedlocal.utils.spelling import ALIAS_PATTERN, match_spelling
 from fedlocal.utils.units import parse_bandwidth, parse_seconds
 
@@ -73,7 +73,7 @@ def main(arguments: list[str] | None = None) -> None:
 
     It exits with status 2 if there is no run or an option is invalid.
     """
-    escape_unencodable_output()
+    ignore_stdio_errors(BrokenPipeError)
     options = _build_parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
     from fedlocal.report.analysis.final_metrics import (

@@ -15,7 +15,7 @@ import yaml
 
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked
-from fedlocal.utils.outputs import escape_unencodable_output
+from fedlocal.utils.outputs import ignore_stdio_errors
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, METRICS_CSV, ORIGIN, SUMMARY
 from fedlocal.utils.used_settings import read_effective_setting_changes, to_effective_overrides
@@ -60,7 +60,7 @@ class RunEntry(NamedTuple):
 
 def main(arguments: list[str] | None = None) -> None:
     """Run `fedlocal-runs`: print a line per run, newest first; exit with status 2 if none."""
-    escape_unencodable_output()
+    ignore_stdio_errors(BrokenPipeError)
     parser = argparse.ArgumentParser(
         prog="fedlocal-runs",
         description="List the runs in or below the given folders, newest first, with their"
@@ -83,11 +83,7 @@ def main(arguments: list[str] | None = None) -> None:
         searched = ", ".join(map(str, folders))
         print(escape_control_characters(f"fedlocal-runs: no run in {searched}"), file=sys.stderr)
         sys.exit(2)
-    try:
-        print("\n".join(format_run_list(runs)), flush=True)
-    except BrokenPipeError:
-        # The reader closed the pipe, as `head` does; Python would flush again at exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    print("\n".join(format_run_list(runs)), flush=True)
 
 
 def find_run_folders(folder: Path) -> Iterator[Path]:

@@ -16,11 +16,13 @@ from fedlocal.utils.systems import is_windows
 class ErrorIgnoringFile(io.FileIO):
     """File that ignores write errors and discards the unwritten data."""
 
+    ignored: type[OSError] = OSError
+
     def write(self, data: Any) -> int:
         """Write data, and report all bytes as written if that fails."""
         try:
             return super().write(data)
-        except OSError:
+        except self.ignored:
             return memoryview(data).nbytes
 
 
@@ -78,11 +80,12 @@ def escape_unencodable_output() -> None:
         stream.reconfigure(errors="backslashreplace")
 
 
-def ignore_stdio_errors() -> None:
+def ignore_stdio_errors(ignored: type[OSError] = OSError) -> None:
     """Replace `sys.stdout` and `sys.stderr` with streams that ignore write errors.
 
     A run then survives a closed terminal or pipe. A stream that another program has already
-    replaced, as notebooks do, is left alone.
+    replaced, as notebooks do, is left alone. A command whose output is its result ignores only
+    `BrokenPipeError`, so that it still reports a full disk.
     """
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
@@ -93,6 +96,7 @@ def ignore_stdio_errors() -> None:
                 continue
             stream.flush()
             file = ErrorIgnoringFile(stream.fileno(), "w", closefd=False)
+            file.ignored = ignored
             tolerant_stream = io.TextIOWrapper(
                 file if stream.write_through else io.BufferedWriter(file),
                 stream.encoding,

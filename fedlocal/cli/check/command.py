@@ -4,7 +4,7 @@ import argparse
 import sys
 
 from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.outputs import escape_unencodable_output
+from fedlocal.utils.outputs import ignore_stdio_errors
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -12,7 +12,7 @@ def main(arguments: list[str] | None = None) -> None:
 
     The exit code is 1 if a check fails, and 2 for an unknown device.
     """
-    escape_unencodable_output()
+    ignore_stdio_errors(BrokenPipeError)
     parser = argparse.ArgumentParser(
         prog="fedlocal-check",
         description="Run every method and option on a device and compare the results with"
