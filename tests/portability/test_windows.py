@@ -1,7 +1,6 @@
 """Windows as Linux can imitate it: calls that it lacks, busy files, and its quotes."""
 
 import ctypes
-import io
 import os
 import re
 import sys
@@ -213,12 +212,13 @@ SCRIPTS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["
 
 
 @pytest.mark.parametrize("name", sorted({*SCRIPTS} - {"fedlocal"}))
-def test_redirected_output_escapes_what_its_code_page_lacks(monkeypatch, name):
-    with io.TextIOWrapper(io.BytesIO(), "cp1252") as stream, monkeypatch.context() as patch:
+def test_redirected_output_escapes_what_its_code_page_lacks(monkeypatch, tmp_path, name):
+    file = tmp_path / "output.txt"
+    with file.open("w", encoding="cp1252", newline="") as stream, monkeypatch.context() as patch:
         patch.setattr(sys, "stdout", stream)
         patch.setattr(sys, "__stdout__", stream)
         patch.setattr(sys, "argv", [name, "--help"])
         with pytest.raises(SystemExit):
             resolve_name(SCRIPTS[name])()
         print("Łódź", flush=True)
-        assert stream.buffer.getvalue().endswith(b"\\u0141\xf3d\\u017a\n")
+        assert file.read_bytes().endswith(b"\\u0141\xf3d\\u017a\n")
