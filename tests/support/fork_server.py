@@ -3,7 +3,6 @@
 The forks share the import of a few slow libraries. Never import fedlocal or the tests here.
 """
 
-import atexit
 import gc
 import json
 import os
@@ -26,13 +25,13 @@ def run_script(argv, folder, logs, env):
 
 
 if __name__ == "__main__":
+    import matplotlib.figure  # noqa: F401
     import pandas  # noqa: F401
     import sklearn  # noqa: F401
     import torch._dynamo  # noqa: F401
 
+    # The libraries' objects stay frozen at a script's exit too, which saves a second.
     gc.freeze()
-    # Otherwise extension modules report their frozen objects as leaks when a program exits.
-    atexit.register(gc.unfreeze)
     for request in sys.stdin:
         if not (child := os.fork()):
             run_script(*json.loads(request))

@@ -11,6 +11,9 @@ import pytest
 
 from tests.support.paths import ROOT
 
+# After Python has ended, Triton reports the objects that the server froze.
+LEAK_REPORT = "nanobind: leaked"
+
 
 @contextmanager
 def serve_scripts(
@@ -24,7 +27,8 @@ def serve_scripts(
         logs = tmp_path_factory.mktemp("command")
         print(json.dumps([argv, str(folder), str(logs), variables]), file=server.stdin, flush=True)
         code = int(server.stdout.readline())
-        return code, *((logs / name).read_text(encoding="utf-8") for name in ("out", "err"))
+        out, err = ((logs / name).read_text(encoding="utf-8") for name in ("out", "err"))
+        return code, out, err.partition(LEAK_REPORT)[0]
 
     command, pipe = [sys.executable, "-P", ROOT / "tests/support/fork_server.py"], subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=env, text=True) as server:
