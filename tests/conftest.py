@@ -92,6 +92,15 @@ def pytest_runtest_setup() -> None:
     pop_pre_run_warnings()
 
 
-def pytest_unconfigure() -> None:
-    # Libraries report what is left at the end.
-    gc.unfreeze()
+def pytest_unconfigure(config: pytest.Config) -> None:
+    if hasattr(config, "workerinput"):
+        gc.callbacks.append(exit_before_teardown)
+    else:
+        # Libraries report what is left at the end.
+        gc.unfreeze()
+
+
+def exit_before_teardown(*_: object) -> None:
+    """End a worker after its exit handlers, since destroying its objects takes seconds."""
+    if sys.is_finalizing():
+        os._exit(0)
