@@ -312,7 +312,8 @@ class LocalLauncher(BasicLauncher):
         from fedlocal.config.errors import ConfigError
 
         super().setup(config=config, **others)
-        is_typed = any("launcher.n_jobs=" in one for one in config.hydra.overrides.hydra)
+        overrides: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
+        is_typed = any("launcher.n_jobs=" in one for one in overrides)
         if self._lacks_processes and is_typed:
             raise ConfigError(
                 "hydra.launcher.n_jobs needs Linux; use hydra/launcher=joblib, or WSL 2 on Windows"

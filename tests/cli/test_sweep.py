@@ -268,3 +268,12 @@ def test_another_clock_gives_the_seconds_of_a_run_under_it(cli, here):
     kept = json.loads((here / "kept/summary.json").read_text())["sim_seconds"]
     assert float(table_of(here / "out")[0]["sim_seconds"]) == pytest.approx(wanted, rel=1e-14)
     assert wanted > 2 * kept
+
+
+@pytest.mark.extended
+def test_settings_of_hydra_may_refer_to_the_job(cli, here):
+    references = "+hydra.job.env_set.JOB=${hydra.job.num}", "hydra.sweep.subdir=job${hydra.job.num}"
+    outcome = cli("-m", *QUICK, "seed=0,1", "hydra.sweep.dir=s", *references)
+    assert outcome.code == 0, outcome.err
+    assert sorted(path.parent.name for path in here.glob("s/*/summary.json")) == ["job0", "job1"]
+    assert cli("resume=s").out.count("(finished before)") == 2
