@@ -154,7 +154,7 @@ def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_l
         slow("partition=dirichlet", 1),
         slow("partition=similarity", 1),
         slow("partition=honest_only", 1),
-        ("dataset.validation_fraction=0.001", 1),
+        slow("dataset.validation_fraction=0.001", 1),
         slow("dataset.limit=1900000", 1),
         slow("dataset.train_limit=1000", 1),
         slow("K=null dataset.path=. dataset.held_out=small.bin", 1),

@@ -239,7 +239,7 @@ GIVEN = {
 @pytest.mark.parametrize(
     "option",
     [
-        *sample(options(*(group for group in BUILT if group != "strategy")), 3),
+        *sample(options(*(group for group in BUILT if group != "strategy")), 4),
         # The golden runs build every strategy.
         *sample(options("strategy"), 12),
     ],

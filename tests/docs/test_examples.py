@@ -108,7 +108,7 @@ INTENDED_WARNINGS = {
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", sample(NAMES, 3))
+@pytest.mark.parametrize("name", sample(NAMES, 5))
 def test_an_example_learns(name, run_as_user, tmp_path):
     shutil.copytree(FOLDER, tmp_path / "examples")
     commands = [run_as_user(line) for line in read_commands(name)]

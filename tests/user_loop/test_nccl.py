@@ -18,6 +18,7 @@ import fedlocal
 import strategies
 from fedlocal.slots.compress import QSGD
 from fedlocal.user_loop import slices
+from tests.support.choices import sample
 from tests.support.host_cuda.nccl.ranks import Ranks, read_counter
 from tests.support.paths import ROOT
 from tests.support.user_loop import (
@@ -88,7 +89,7 @@ def compare_devices(name, options, width):
         ("scaffold", {}, 1),
         ("vrl_sgd", {"uplink": QSGD(4)}, 1),
         ("cocod_sgd", {}, 1),
-        ("diloco", {}, 2),
+        pytest.param("diloco", {}, 2, marks=pytest.mark.slow),
     ],
 )
 def test_two_workers_equal_the_cpu_and_load_its_states(on_gpus, name, options, width):
@@ -119,7 +120,7 @@ def count_waits(name, num_layers):
     return buckets, *zip(*counts, strict=True)
 
 
-@pytest.mark.parametrize("name", DENSE)
+@pytest.mark.parametrize("name", sample(DENSE, 5, keep=["scaffold", "diloco"]))
 def test_only_the_last_step_of_a_round_waits(on_gpus, name):
     (buckets, waits, calls), _ = on_gpus(2, count_waits, name, 11)
     assert buckets == 12

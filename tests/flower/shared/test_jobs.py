@@ -49,6 +49,7 @@ def sweep(cli, here, engines):
     return run
 
 
+@pytest.mark.slow  # CI's sweep on the real engine compares the bits of its jobs too
 def test_every_job_equals_the_job_alone_in_any_order(sweep, engines):
     model = "model=own", "model._target_=nets.build", "+model.tag=${strategy._target_}"
     common = *model, "uplink=topk", "rounds=2"

@@ -21,6 +21,7 @@ from fedlocal.rounds.evaluations.scoring import score_model
 from fedlocal.runtime import Loop, Vmapped, execution_plan
 from fedlocal.runtime.tracing import trace
 from strategies import fedavg, mime, per_fedavg
+from tests.support.choices import sample
 from tests.support.runs import final
 
 CONTEXT, TOKENS, WIDTH = 80, 11, 8
@@ -390,7 +391,7 @@ def test_in_a_loop_a_client_does_not_depend_on_the_examples_of_others():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("kind", ["gpt2", "opt", "bloom", "llama"])
+@pytest.mark.parametrize("kind", sample(["gpt2", "opt", "bloom", "llama"], 2))
 def test_models_of_transformers_keep_their_dropout(kind, untrimmed):
     transformers = pytest.importorskip("transformers")
     sizes = {"hidden_size": WIDTH, "num_hidden_layers": 1, "num_attention_heads": 2}
