@@ -103,18 +103,22 @@ def test_spilled_and_killed_it_goes_on_to_the_same_bits(cli, here, dying):
 # tests/runs/checkpoints/test_checkpoint.py brings back the states of other strategies.
 @pytest.mark.extended
 @pytest.mark.parametrize("settings", sample(SEVERAL, 3))
-def test_a_killed_run_goes_on_to_the_same_bits(cli, here, dying, settings):
+def test_a_killed_run_goes_on_to_the_same_bits(cli, here, dying, capsys, settings):
     overrides = (*QUICK, "model=logistic", *settings.split())
-    assert cli(*overrides, "hydra.run.dir=whole").code == 0
+    whole = cli(*overrides, "hydra.run.dir=whole")
+    # Only VRL-SGD has a notice, of the drift rate that it chooses for a compressed uplink.
+    assert whole.code == 0 and bool(whole.err) == ("vrl_sgd" in settings)
     dying(5)
     with pytest.raises(Killed):
         cli(*overrides, "hydra.run.dir=cut")
+    capsys.readouterr()
     # Two rounds are gone with the process.
     assert len(read_rows(here / "cut")) == 5 and not (here / "cut/summary.json").exists()
     assert load_checkpoint(here / "cut/checkpoint", torch.device("cpu")).progress.state[0] == 3
     dying(-1)
     outcome = cli("resume=cut")
-    assert (outcome.code, outcome.err) == (0, "") and "resuming after round 3\n" in outcome.out
+    assert (outcome.code, outcome.err) == (0, whole.err)
+    assert "resuming after round 3\n" in outcome.out
     assert results(here / "cut") == results(here / "whole")
 
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import sysconfig
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple
 
@@ -71,6 +72,9 @@ def cli(here, monkeypatch, capsys):
             main()
         except SystemExit as stop:
             code = stop.code
+        if "hydra/launcher=joblib" in arguments:
+            # The next command would get these workers, with their folder and imported modules.
+            import_module("joblib.externals.loky").get_reusable_executor().shutdown()
         return Outcome(code, *capsys.readouterr())
 
     yield call
