@@ -93,6 +93,8 @@ def ignore_stdio_errors(ignored: type[OSError] = OSError) -> None:
         if stream is not None and stream is getattr(sys, f"__{name}__"):
             # Only Python's own stream can write Unicode to a console of Windows.
             if is_windows() and stream.isatty():
+                # The device NUL counts as a console too, but has a code page.
+                escape_unencodable_output()
                 continue
             stream.flush()
             file = ErrorIgnoringFile(stream.fileno(), "w", closefd=False)

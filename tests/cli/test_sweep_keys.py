@@ -221,7 +221,11 @@ def test_a_typed_nested_choice_that_no_option_has_is_an_error(plan):
 def test_a_refused_setting_does_not_spoil_later_resumes(cli, here):
     assert cli(*QUICK, "strategy=fedavg,vrl_sgd").code == 0
     record = (here / "s/multirun.yaml").read_bytes()
-    for setting, message in ("evaluate.evry=3", "no key"), ("evaluate.every=-3", "must be >= 1"):
+    messages = {
+        "evaluate.evry=3": "there is no key evaluate.evry",
+        "evaluate.every=-3": "evaluate.every and evaluate.batch_size must be >= 1",
+    }
+    for setting, message in messages.items():
         refused = cli("resume=s", setting)
         assert refused.code == 2 and message in refused.err
         assert (here / "s/multirun.yaml").read_bytes() == record

@@ -21,7 +21,7 @@ from fedlocal.config.arguments import quote_for_hydra
 from fedlocal.flower.deploy.command import main as deploy
 from fedlocal.runs import loop
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.utils import busy_files, memory, systems
+from fedlocal.utils import busy_files, memory, outputs, systems
 from fedlocal.utils.atomic import write_atomically
 from strategies import fedavg
 from tests.support.paths import ROOT
@@ -222,3 +222,14 @@ def test_redirected_output_escapes_what_its_code_page_lacks(monkeypatch, tmp_pat
             resolve_name(SCRIPTS[name])()
         print("Łódź", flush=True)
         assert file.read_bytes().endswith(b"\\u0141\xf3d\\u017a\n")
+
+
+def test_the_null_device_escapes_too_although_it_counts_as_a_terminal(monkeypatch):
+    with open(os.devnull, "w", encoding="cp1252") as stream, monkeypatch.context() as patch:
+        patch.setattr(stream, "isatty", lambda: True)
+        patch.setattr(outputs, "is_windows", lambda: True)
+        patch.setattr(sys, "stdout", stream)
+        patch.setattr(sys, "__stdout__", stream)
+        patch.setattr(sys, "__stderr__", None)
+        outputs.ignore_stdio_errors(BrokenPipeError)
+        assert sys.stdout is stream and stream.write("Łódź") == 4
