@@ -17,7 +17,8 @@ from fedlocal.config.named_clients import temporary_default_client_count
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.user_modules import (
     get_import_rng_states,
-    list_loaded_third_party_modules,
+    has_new_third_party_module,
+    list_library_modules,
     restore_independent_modules,
     restore_modules,
     track_imports,
@@ -141,7 +142,7 @@ class DataFunction:
         """Run the data's files anew under a seed; return the generators' states afterwards."""
         with _LOCK, use_global_seed(seed):
             start = get_global_rng_states()
-        libraries = list_loaded_third_party_modules()
+        libraries = list_library_modules()
         with _use_global_rng_states(start):
             if failure := self._reload(start):
                 log.warning(
@@ -149,7 +150,7 @@ class DataFunction:
                     " in it. Let the file run more than once in a process",
                     failure.replace("cannot be imported", "cannot be imported again"),
                 )
-            elif get_changed_rng_states(start) and list_loaded_third_party_modules() - libraries:
+            elif get_changed_rng_states(start) and has_new_third_party_module(libraries):
                 # The first import of a library may draw numbers, which later jobs would not.
                 self._reload(start)
             return get_global_rng_states()

@@ -86,12 +86,14 @@ def get_import_rng_states(import_path: str) -> dict[str, Any]:
     return _import_states.get(get_top_level_package(import_path), {})
 
 
-def list_loaded_third_party_modules() -> set[str]:
-    """Return the names of the loaded third-party modules.
+def list_library_modules() -> set[str]:
+    """Return the names of the loaded modules, except the user's that a job may reload."""
+    return sys.modules.keys() - _tracked
 
-    This excludes the standard library, fedlocal, and the user's modules that a job may reload.
-    """
-    return {name for name in sys.modules.keys() - _tracked if _is_external_module(name)}
+
+def has_new_third_party_module(known: set[str]) -> bool:
+    """Return whether a third-party module was loaded since `list_library_modules` gave `known`."""
+    return any(map(_is_external_module, list_library_modules() - known))
 
 
 def unload_user_modules(target: str) -> dict[str, ModuleType]:
