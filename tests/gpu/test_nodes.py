@@ -32,13 +32,15 @@ pytestmark = pytest.mark.extended
 RECORDED = Vmapped(program="recorded")
 WIDTHS = pytest.mark.parametrize("float64", [True, False], ids=["float64", "no_float64"])
 
-# The methods have a test of their own. Nodes keep no files of states, and do not start an engine.
+# The methods and mixed precision have tests of their own. Nodes keep no files of states, and do
+# not start an engine.
 OPTIONS = {
     case.name: case
     for case in list_all_cases()
     if case.name.removeprefix("strategy=") not in NAMES
     and not case.name.startswith(("spill=", "runtime=flower", AUTOCAST))
 }
+MIXED_PRECISION = OPTIONS.pop("precision=bf16")
 
 
 def quick(cases, *chosen):
@@ -113,6 +115,22 @@ def test_every_option(line, float64, here):
         write_language_model(here)
     with fake_cuda.present(float64=float64):
         assert_as_on_the_cpu(option_run(line, "gpu"), lambda: option_on_the_cpu(line))
+
+
+@pytest.mark.slow
+@WIDTHS
+@pytest.mark.parametrize("program", ["direct", "recorded"])
+def test_mixed_precision_differs_from_float32_by_rounding(program, float64, here):
+    """A group of one client runs without vmap, and so rounds to bfloat16 at other points."""
+    write_synthetic_data_files(here)
+    cfg = compose(f"runtime.program={program} {MIXED_PRECISION.overrides} device=cpu").cfg
+    cfg.precision = "full"
+    expected = in_process(build(cfg).simulation)[1].server.anchor
+    cfg.precision, cfg.device = "bf16", "gpu"
+    with fake_cuda.present(float64=float64):
+        state, _ = over_nodes(build(cfg).simulation)
+        error = (state.server.anchor.cpu() - expected).abs().max()
+    assert 1e-5 < error < torch.finfo(torch.bfloat16).eps * expected.abs().max()
 
 
 def test_a_compressed_downlink_to_clients_without_a_state(gpu):

@@ -15,7 +15,7 @@ It has another name because autograd asks the driver about tensors on `cuda`. It
 - With `reordered=True`, matrix products add in reverse, and top-k breaks ties the other way.
 - With `atomic=True`, `index_add` and `NLLLoss` on masks add in a new order at every call.
 - With `float64=False` it refuses float64, as Apple's GPUs (MPS) do.
-- Autocast lowers the precision of linear layers only.
+- Autocast lowers the precision of linear layers and matrix products only.
 
 It knows nothing of time, cuDNN (workspaces, its LSTM), fused attention, Triton and NCCL.
 """
@@ -633,13 +633,15 @@ def _register():
         kernels.impl(name, partial(_made, operation), "PrivateUse1")
     # `torch.tensor(..., device=...)` copies past `__torch_dispatch__`.
     kernels.impl("_copy_from", _copied, "PrivateUse1")
-    kernels.impl("linear", _linear_in_autocast, "AutocastPrivateUse1")
+    # vmap turns a linear layer into matrix products before autocast sees it.
+    for name in ("linear", "matmul", "mm", "bmm"):
+        kernels.impl(name, partial(_call_in_autocast, name), "AutocastPrivateUse1")
     others = torch.library.Library("_", "IMPL")
     others.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     return kernels, others
 
 
-def _linear_in_autocast(*tensors):
+def _call_in_autocast(name, *tensors):
     lowered = _each(lambda t: t.to(torch.get_autocast_dtype(NAME)), tensors)
     with torch.autocast(NAME, enabled=False):
-        return nn.functional.linear(*lowered)
+        return getattr(torch.ops.aten, name)(*lowered)
