@@ -21,8 +21,8 @@ from .statistics import (
     sizes,
 )
 
-# File format version, the same as in `fedlocal.utils.formats`.
-FORMAT = 7
+# File format version, the same as in `fedlocal.migrations`.
+FORMAT = 8
 # Number of clients above which a matrix of all pairs is large.
 _MAX_CLIENTS_FOR_DIAGONAL_OVERLAP = 1000
 

@@ -1,4 +1,4 @@
-_target_: fedlocal.rounds.attacks.SignFlip
+_target_: fedlocal.SignFlip
 clients: null   # ids of the Byzantine clients, such as [0, 1]
 share: null     # or the fraction of the clients that is Byzantine; 0.2 if neither key is set
 from_round: 0   # first round of the attack

@@ -1,4 +1,4 @@
-_target_: fedlocal.objective.augment.CropFlip
+_target_: fedlocal.CropFlip
 padding: 4   # pixels of padding on each side, added before the random crop
 flip: true   # flip each image horizontally with probability 1/2
 padding_mode: constant   # constant pads with `fill`; reflect mirrors the image at its border

@@ -1,4 +1,4 @@
-_target_: fedlocal.objective.augment.ResizedCrop
+_target_: fedlocal.ResizedCrop
 # Smallest crop, as a fraction of the image's area; for small images use a larger value, such as
 # 0.25.
 least_area: 0.08

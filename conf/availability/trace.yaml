@@ -1,4 +1,4 @@
-_target_: fedlocal.rounds.extensions.availability_trace.read_trace
+_target_: fedlocal.read_availability
 # Table with the columns client, start and end (in seconds), or a trace in FedScale's format.
 path: ???
 # Time after which the trace repeats; null takes the period from the file, and a table has no

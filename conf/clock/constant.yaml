@@ -1,4 +1,4 @@
-_target_: fedlocal.rounds.clock.Clock
+_target_: fedlocal.Clock
 _convert_: all
 law: constant
 # Time of a local step; for the times and the bandwidth, a list gives client i the entry i modulo

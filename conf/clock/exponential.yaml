@@ -1,4 +1,4 @@
-_target_: fedlocal.rounds.clock.Clock
+_target_: fedlocal.Clock
 _convert_: all
 law: exponential
 seconds_per_step: 0.01      # mean time of a local step

@@ -1,7 +1,7 @@
-_target_: fedlocal.rounds.clock.Clock
+_target_: fedlocal.Clock
 _convert_: all
 law:
-  _target_: fedlocal.rounds.clock.Pareto
+  _target_: fedlocal.Pareto
   shape: 2.5                # must exceed 1; up to 2, the variance is infinite
 seconds_per_step: 0.01      # mean time of a local step
 # Time that each example adds to a step; with null, a step on more than batch_size examples takes

@@ -1,5 +1,5 @@
 # For hierarchical methods. With any other clock, the regions' links have the defaults below.
-_target_: fedlocal.rounds.clock.RegionClock
+_target_: fedlocal.RegionClock
 _convert_: all
 law: constant               # distribution of the step times: constant or exponential
 # Time of a local step; for the times and the bandwidth, a list gives client i the entry i modulo

@@ -1,7 +1,7 @@
-_target_: fedlocal.rounds.clock.Clock
+_target_: fedlocal.Clock
 _convert_: all
 law:
-  _target_: fedlocal.rounds.clock.ShiftedExponential
+  _target_: fedlocal.ShiftedExponential
   shift: 0.5                # minimum time of a step, as a fraction of the mean
 seconds_per_step: 0.01      # mean time of a local step
 # Time that each example adds to a step; with null, a step on more than batch_size examples takes

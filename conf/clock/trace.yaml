@@ -1,8 +1,8 @@
 # Step times from a measured trace. In a Flower run, every process reads the file.
-_target_: fedlocal.rounds.clock.Clock
+_target_: fedlocal.Clock
 _convert_: all
 law:
-  _target_: fedlocal.rounds.clock.read_trace
+  _target_: fedlocal.read_step_times
   # .csv or .npy file with one row per round and one column per client; rows and columns repeat
   # cyclically.
   path: ???

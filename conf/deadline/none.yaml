@@ -1,3 +1,3 @@
-_target_: fedlocal.rounds.extensions.deadline.Deadline
+_target_: fedlocal.Deadline
 seconds: null   # no time limit: a round waits for all sampled clients
 late: partial

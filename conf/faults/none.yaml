@@ -1,4 +1,4 @@
-_target_: fedlocal.rounds.extensions.faults.DropOut
+_target_: fedlocal.DropOut
 _convert_: all
 probability: 0.0   # probability that a sampled client drops out of a round
 # [[client, first round of the outage, round of return], ...]; an outage without a round of return

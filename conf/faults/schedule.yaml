@@ -1,4 +1,4 @@
-_target_: fedlocal.rounds.extensions.faults.DropOut
+_target_: fedlocal.DropOut
 _convert_: all
 probability: 0.0
 outages: [[3, 10, 40]]   # client 3 drops out in rounds 10 to 39

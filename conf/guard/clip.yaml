@@ -1,4 +1,4 @@
-_target_: fedlocal.rounds.extensions.guard.Guard
+_target_: fedlocal.Guard
 mode: clip      # clip updates to `norm`, and discard updates that are not finite
 norm: 10.0      # maximum norm of an update
 factor: null    # also discard updates whose norm exceeds this multiple of the cohort's median

@@ -1,4 +1,4 @@
-_target_: fedlocal.rounds.extensions.guard.Guard
+_target_: fedlocal.Guard
 # Discard bad (non-finite) updates as if their clients had not responded; the column left_out counts
 # them.
 mode: skip

@@ -1,4 +1,4 @@
-_target_: fedlocal.objective.losses.CrossEntropy
+_target_: fedlocal.CrossEntropy
 # One weight per class, or balanced for the inverse class frequencies of the training labels.
 class_weights: null
 label_smoothing: 0.0

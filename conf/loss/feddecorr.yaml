@@ -1,5 +1,5 @@
 # FedDecorr penalizes correlations between the features within a batch.
-_target_: fedlocal.objective.losses.FedDecorr
+_target_: fedlocal.FedDecorr
 beta: 0.1             # weight of the decorrelation term
 layer: null           # layer whose output is the features; null takes the input of the last layer
 ignore_index: null    # target value that the loss ignores

@@ -1,5 +1,5 @@
 # FedLC (logit calibration) lowers the logits of classes of which the client has few examples.
-_target_: fedlocal.objective.losses.FedLC
+_target_: fedlocal.FedLC
 tau: 1.0
 logit_adjustment: false   # true adds tau log(n_c / n) to the logits instead
 ignore_index: null    # target value that the loss ignores

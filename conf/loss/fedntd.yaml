@@ -1,6 +1,6 @@
 # FedNTD (not-true distillation) preserves the global model's predictions for the classes other than
 # an example's true class.
-_target_: fedlocal.objective.losses.FedNTD
+_target_: fedlocal.FedNTD
 beta: 1.0             # weight of the distillation term
 temperature: 1.0
 ignore_index: null    # target value that the loss ignores

@@ -1,2 +1,2 @@
-_target_: fedlocal.objective.losses.Huber
+_target_: fedlocal.Huber
 delta: 1.0   # error at which the loss changes from quadratic to linear

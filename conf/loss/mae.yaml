@@ -1,1 +1,1 @@
-_target_: fedlocal.objective.losses.MAE
+_target_: fedlocal.MAE

@@ -1,2 +1,2 @@
 auroc:
-  _target_: fedlocal.objective.metrics.AUROC
+  _target_: fedlocal.AUROC

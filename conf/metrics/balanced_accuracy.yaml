@@ -1,2 +1,2 @@
 balanced_accuracy:
-  _target_: fedlocal.objective.metrics.BalancedAccuracy
+  _target_: fedlocal.BalancedAccuracy

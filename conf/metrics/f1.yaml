@@ -1,3 +1,3 @@
 # Scores the positive one of two classes; macro_f1 averages over any number of classes.
 f1:
-  _target_: fedlocal.objective.metrics.F1
+  _target_: fedlocal.F1

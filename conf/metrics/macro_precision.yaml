@@ -1,2 +1,2 @@
 macro_precision:
-  _target_: fedlocal.objective.metrics.MacroPrecision
+  _target_: fedlocal.MacroPrecision

@@ -1,2 +1,2 @@
 macro_recall:
-  _target_: fedlocal.objective.metrics.MacroRecall
+  _target_: fedlocal.MacroRecall

@@ -1,5 +1,5 @@
 # Client-level differential privacy (DP-FedAvg).
-_target_: fedlocal.rounds.privacy.ClientPrivacy
+_target_: fedlocal.ClientPrivacy
 clip: 1.0       # clipping norm of a client's update; adaptive tracks the median norm of the updates
 # Noise multiplier: standard deviation of the noise on the sum of updates, divided by clip; null
 # derives it from epsilon, or uses 1.

@@ -1,5 +1,5 @@
 # Example-level differential privacy (DP-SGD).
-_target_: fedlocal.rounds.privacy.ExamplePrivacy
+_target_: fedlocal.ExamplePrivacy
 clip: 1.0       # clipping norm of each per-example gradient
 # Noise multiplier: standard deviation of the noise on the sum of gradients, divided by clip; null
 # derives it from epsilon, or uses 1.

@@ -1,5 +1,5 @@
 # Client-level differential privacy with tree aggregation (DP-FTRL).
-_target_: fedlocal.rounds.privacy.TreePrivacy
+_target_: fedlocal.TreePrivacy
 clip: 1.0       # clipping norm of a client's update
 # Noise multiplier: standard deviation of the noise at each node of the tree, divided by clip; null
 # derives it from epsilon, or uses 1.

@@ -1,4 +1,4 @@
-_target_: fedlocal.slots.inner.lr_schedules.CosineRate
+_target_: fedlocal.slots.inner.CosineRate
 lr: ${strategy.lr}
 rounds: ${rounds}
 last: 0.0             # learning rate after the last step

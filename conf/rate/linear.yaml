@@ -1,4 +1,4 @@
-_target_: fedlocal.slots.inner.lr_schedules.LinearRate
+_target_: fedlocal.slots.inner.LinearRate
 lr: ${strategy.lr}
 rounds: ${rounds}
 last: 0.0             # learning rate after the last step

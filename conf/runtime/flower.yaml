@@ -1,4 +1,4 @@
-_target_: fedlocal.flower.runtime.FlowerEngine
+_target_: fedlocal.flower.FlowerEngine
 supernodes: 2           # number of SuperNodes; each runs K / supernodes clients
 cpus: 1                 # CPU cores per SuperNode
 # GPUs per SuperNode; with 0.5, two SuperNodes share a GPU; null divides `device` equally.
@@ -18,7 +18,7 @@ arrivals: simulated
 # Let consecutive jobs of a sweep share a running engine; false starts a new one for each job.
 reuse: true
 inner:
-  _target_: fedlocal.runtime.Vmapped
+  _target_: fedlocal.Vmapped
   executor: auto
   clients_per_batch: null
   program: auto

@@ -1,1 +1,1 @@
-_target_: fedlocal.runtime.Loop
+_target_: fedlocal.Loop

@@ -1,4 +1,4 @@
-_target_: fedlocal.runtime.Vmapped
+_target_: fedlocal.Vmapped
 # auto, vectorized (the whole cohort at once), chunked (groups of clients that fit in memory) or
 # sequential.
 executor: auto

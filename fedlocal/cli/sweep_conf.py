@@ -12,9 +12,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.cli.failures import report_user_error
 from fedlocal.config.arguments import quote_for_hydra
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX, save_config_snapshot
-from fedlocal.jobs.start_version import record_sweep_start_version
 from fedlocal.utils.run_layout import STORED_CONF
-from fedlocal.utils.version import __version__
 
 
 class SweepConf(Callback):
@@ -29,7 +27,7 @@ class SweepConf(Callback):
             path = Path(config.hydra.sweep.dir, STORED_CONF).absolute()
             if not path.exists():
                 path.parent.mkdir(parents=True, exist_ok=True)
-                save_config_snapshot(path, record_sweep_start_version(path.parent) or __version__)
+                save_config_snapshot(path)
             given: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
             if not any(one.startswith(STORED_CONF_PREFIX) for one in given):
                 config.hydra.overrides.hydra.append(STORED_CONF_PREFIX + quote_for_hydra(path))

@@ -13,8 +13,8 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.models.image_input import ImageInput
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 
 _CHANNELS = (), (1,), (3,)

@@ -47,7 +47,7 @@ CONDITIONAL_SETTINGS = {
         "b": ("staleness", ("hinge",)),
     },
     "strategies.per_fedavg": {"delta": ("form", ("difference",))},
-    "fedlocal.rounds.privacy.ClientPrivacy": {
+    "fedlocal.ClientPrivacy": {
         "first_clip": ("clip", ("adaptive",)),
         "quantile": ("clip", ("adaptive",)),
         "clip_rate": ("clip", ("adaptive",)),

@@ -68,7 +68,7 @@ def _handle_message(kind: str, message: Message, context: Context) -> Message:
             folder, HANDLER_ENTRY_POINT, request, site, read_privacy_limits(context.node_config)
         )
     if collected.messages and (outbox := find_warnings_folder(context)):
-        from fedlocal.utils.warnings_file import append_warnings
+        from fedlocal.runs.warnings_file import append_warnings
 
         append_warnings(outbox, collected.messages, owner_only=True)
     context.state = RecordDict(dict(stored_records))

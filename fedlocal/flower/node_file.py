@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import FileRefused, wrap_parse_errors
 
 # The archive's JSON member with the config records.

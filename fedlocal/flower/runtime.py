@@ -31,6 +31,7 @@ from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.results.devices import NODE_DEVICES_PATTERN, DevicePlanner, describe_devices
+from fedlocal.runs.warnings_file import append_warnings, read_warnings
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.stability_notes import DRIFT_RATE_PREFIX
 from fedlocal.tracking.stdout import ROUND
@@ -42,7 +43,6 @@ from fedlocal.utils.plurals import format_count
 from fedlocal.utils.reading import read_modification_time
 from fedlocal.utils.run_layout import CHECKPOINT, METRICS_CSV, NODE_STATES
 from fedlocal.utils.run_warnings import get_warning_log
-from fedlocal.utils.warnings_file import append_warnings, read_warnings
 
 # First line of an EngineError whose ServerApp has explained its failure.
 _EXPLAINED_FAILURE = re.compile(r"the Flower run has failed: (?:ConfigError|NodesMissing): (.*)")

@@ -10,8 +10,8 @@ from datetime import UTC, datetime
 from operator import index
 from pathlib import Path
 
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import SITES
 

@@ -12,12 +12,11 @@ from fedlocal.config.protocol import complete_paper_comparison
 from fedlocal.data.folds import Fold, Site
 from fedlocal.jobs.provenance import Origin, compute_code_sha256
 from fedlocal.methods.simulation import AnySimulation
+from fedlocal.migrations import FORMAT
 from fedlocal.report.figures.curves import draw_training_curves
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.record.corrected_rules import list_corrected_rules
-from fedlocal.runs.record.record import CORRECTED_RULES
 from fedlocal.runs.results.client_names import write_client_names
 from fedlocal.runs.results.coefficients import fit_coefficient_table
 from fedlocal.runs.results.devices import get_node_devices
@@ -35,7 +34,6 @@ from fedlocal.runs.results.training_protocol import get_optimization_settings
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_layout import (
     CLIENT_TEST,
@@ -143,8 +141,6 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         "code_sha256": compute_code_sha256(origin),
         "versions": origin.versions,
     }
-    if rules := list_corrected_rules(sim):
-        summary[CORRECTED_RULES] = rules
     if job.compute_data_digest is not None:
         summary[DATA_DIGEST_KEY] = job.compute_data_digest()
     if isinstance(job.test_part, Site):

@@ -9,7 +9,6 @@ from fedlocal.config.baselines import override_key
 from fedlocal.config.per_strategy import PER_STRATEGY, StrategySetting, parse_strategy_setting
 from fedlocal.config.rounding import remove_float_noise, remove_float_noise_from_override
 from fedlocal.report.runs import FinishedRun
-from fedlocal.runs.record.record import CORRECTED_RULES
 from fedlocal.utils.escaping import escape_surrogates, is_number
 from fedlocal.utils.flat_config import flatten
 
@@ -22,6 +21,7 @@ NAME = "name"
 # an extended run was made for, and the corrected defaults that a run used. No name stands for them.
 UNFINISHED = "unfinished"
 SCHEDULED_FOR = "scheduled_for"
+CORRECTED_RULES = "superseded_rules"
 REPORT_KEYS = (UNFINISHED, SCHEDULED_FOR, CORRECTED_RULES)
 # With more than `FEW_ROWS` rows, labels omit a value that at least the fraction
 # `MAJORITY_FRACTION` of rows have.

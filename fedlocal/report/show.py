@@ -145,7 +145,7 @@ def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
 
     The prefix is left out for a single run. The result is "" if there is nothing to show.
 
-    >>> _describe_shared_settings({"metrics": "{mae:{_target_:fedlocal.objective.metrics.MAE}}"}, 1)
+    >>> _describe_shared_settings({"metrics": "{mae:{_target_:fedlocal.MeanAbsoluteError}}"}, 1)
     'metrics=[mae]'
     """
     if "metrics" in shared:

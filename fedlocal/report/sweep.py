@@ -9,8 +9,8 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.search import tolerate_failed_last_grid_trial
+from fedlocal.migrations import FORMAT
 from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.run_layout import FAILED, SUMMARY, SWEEP
 from fedlocal.utils.secret_files import SUBMITIT, protect_seed_files, uses_differential_privacy
 
@@ -31,7 +31,7 @@ class SweepReport(Callback):
     needs_failure_list: ClassVar[bool] = False
 
     def __init__(self, format: int = FORMAT) -> None:
-        assert format == FORMAT, "conf/config.yaml names another format than fedlocal.utils.formats"
+        assert format == FORMAT, "conf/config.yaml names another format than fedlocal.migrations"
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Remember the folder, and delete the list of failures of an earlier start."""

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.formats import FORMAT, check_format_version
 
 Array = NDArray[Any]
 

@@ -15,7 +15,11 @@ from time import perf_counter
 import numpy as np
 from torch import Tensor
 
-from fedlocal.rounds.asynchronous import Exchange, apply_async_update, run_round_of_async_updates
+from fedlocal.rounds.asynchronous import (
+    ClientExchange,
+    apply_async_update,
+    run_round_of_async_updates,
+)
 from fedlocal.rounds.clock.arrivals import Event, EventKind, StoredClock
 from fedlocal.rounds.cohort import plan_local_steps
 from fedlocal.rounds.in_flight import (
@@ -129,7 +133,9 @@ def _warn_of_size_mismatch(sim: Simulation) -> None:
             return
 
 
-def _apply_events_until_arrival(sim: Simulation, state: RunState) -> tuple[RunState, Exchange]:
+def _apply_events_until_arrival(
+    sim: Simulation, state: RunState
+) -> tuple[RunState, ClientExchange]:
     """Process an asynchronous run's events until a client's update arrives, and apply that update.
 
     The events before the arrival send or abandon training requests.

@@ -57,8 +57,8 @@ def bound_rounds_after_checkpoint(
     Raises:
         ValueError: The run's settings may differ, which would invalidate the privacy accounting.
     """
-    identity, progress = checkpoint
-    if not settings_verified and identity.run != compute_run_identity(sim, identity).run:
+    identity, progress, _ = checkpoint
+    if not settings_verified and identity.run != compute_run_identity(sim).run:
         raise ValueError(
             f"fedlocal {identity.version} began this run, and its privacy,"
             " method, model or seed cannot be shown to be the same, so its rounds cannot be"

@@ -20,9 +20,9 @@ from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, RoundLoopSettings, Trainer
+from fedlocal.runs.warnings_file import start_saving_warnings
 from fedlocal.utils.run_layout import CHECKPOINT
 from fedlocal.utils.run_warnings import record_warning, show_warnings_once
-from fedlocal.utils.warnings_file import start_saving_warnings
 
 
 @show_warnings_once()

@@ -5,11 +5,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.settings import Scoring, describe_scoring
 from fedlocal.runs.results.result import Result
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import SCORING
 from fedlocal.utils.run_warnings import get_logger
@@ -41,7 +41,7 @@ class ScoringRecord:
 def read_scoring_record(folder: Path) -> ScoringRecord | None:
     """Read from a run folder how its metrics interpret the model's outputs.
 
-    Returns None if the file is missing, as with versions up to 0.7.
+    Returns None if the file is missing.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.
@@ -50,8 +50,7 @@ def read_scoring_record(folder: Path) -> ScoringRecord | None:
     if not path.is_file():
         return None
     with wrap_parse_errors(path, "the scoring of a run", "remove the file"):
-        content = json.loads(path.read_bytes())
-        check_format_version(path, content["format"])
+        content = upgrade("scoring", json.loads(path.read_bytes()), path)
         scoring = Scoring(content["task"], content["outputs"], content["ignore_index"])
         return ScoringRecord(scoring, int(content["first_round"]))
 
@@ -107,12 +106,10 @@ def _describe_scoring_change(
     """Describe how the metrics' interpretation of model outputs has changed; "" if it has not.
 
     `output_interpretation` holds the current interpretation, and `stored_record` the one in the run
-    folder, which is None for runs of versions before 0.8.
+    folder, if it has one.
     """
-    current = f"the scoring is now {describe_scoring(output_interpretation.scoring)}"
-    if stored_record is None:
-        cause = "versions before 0.8 read its outputs or targets differently"
-        return f"{current}, and {cause}" if output_interpretation.corrects_0_7 else ""
-    if stored_record.scoring == output_interpretation.scoring:
+    scoring = output_interpretation.scoring
+    if stored_record is None or stored_record.scoring == scoring:
         return ""
-    return f"{current}, and was {describe_scoring(stored_record.scoring)}"
+    was = describe_scoring(stored_record.scoring)
+    return f"the scoring is now {describe_scoring(scoring)}, and was {was}"

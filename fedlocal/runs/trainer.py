@@ -1,7 +1,6 @@
 """The interface between a run's life cycle and the code that computes its rounds."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -104,8 +103,8 @@ class Trainer(ABC):
         """Return the result of a run that ends with this progress, with the models to save."""
 
     @abstractmethod
-    def identify(self, saved: Identity | None = None) -> Identity:
-        """Return the digests of the settings and the data, in a form comparable with `saved`."""
+    def identify(self) -> Identity:
+        """Return the digests of the settings and the data."""
 
     def build_model(self, progress: Progress) -> nn.Module:
         """Return the global model; override this if a whole result is expensive."""
@@ -119,13 +118,8 @@ class Trainer(ABC):
         """Return the final progress, after gathering any remote state that `build_result` needs."""
         return progress
 
-    def begin(self, stored: Progress | None = None, version: str | None = None) -> "ActiveRun":
-        """Return the run at its start or at a checkpoint; override this to migrate stored states.
-
-        Args:
-            stored: Progress of the checkpoint, if there is one.
-            version: Version of fedlocal that wrote the checkpoint, or that began the run's sweep.
-        """
+    def begin(self, stored: Progress | None = None) -> "ActiveRun":
+        """Return the run at its start, or at the progress of a checkpoint."""
         return ActiveRun(self, stored or Progress(self.create_state(), history=[], records=[]))
 
 
@@ -139,10 +133,7 @@ class ActiveRun:
     Attributes:
         trainer: The trainer.
         progress: Progress after the last completed round.
-        warnings: Messages on how a fedlocal upgrade affects a resumed run. They are logged once the
-            checkpoint has passed its checks.
     """
 
     trainer: Trainer
     progress: Progress
-    warnings: Sequence[str] = ()

@@ -3,4 +3,4 @@
 The metadata of an editable install keep their version after `git pull`, so they are not read.
 """
 
-__version__ = "0.10.0.dev0"
+__version__ = "0.11.0.dev0"

@@ -219,9 +219,9 @@ GIVEN = {
     "companion=own": ["companion._target_=strategies.ditto"],
     "correction=own": ["correction._target_=fedlocal.slots.correction.NoCorrection"],
     "mixing=own": ["mixing._target_=fedlocal.slots.mixing.Median"],
-    "attack=own": ["attack._target_=fedlocal.rounds.attacks.SignFlip"],
+    "attack=own": ["attack._target_=fedlocal.SignFlip"],
     "sampling=own": ["sampling._target_=fedlocal.slots.sampling.RoundRobin"],
-    "availability=own": ["availability._target_=fedlocal.rounds.extensions.availability.Markov"],
+    "availability=own": ["availability._target_=fedlocal.Markov"],
     "strategy=fedbn": ["dataset=digits", "model.batch_norm=true"],
     **{f"strategy={name}": ["dataset=digits"] for name in LAYERED},
     "strategy=own": ["strategy._target_=strategies.local_sgd"],
@@ -231,7 +231,7 @@ GIVEN = {
     "model=torchvision": ["model.name=squeezenet1_1"],
     "model=own": ["model._target_=fedlocal.models.mlp"],
     "dataset=own": ["dataset._target_=fedlocal.data.digits"],
-    "metrics=own": ["metrics.own._target_=fedlocal.objective.metrics.MSE"],
+    "metrics=own": ["metrics.own._target_=fedlocal.MeanSquaredError"],
 }
 
 

@@ -32,7 +32,7 @@ def configure(scheme="dirichlet", **keys):
         *map(configure, LABEL_SCHEMES),
         configure("redundant", base={"_target_": "partitions.shards"}),
         configure(
-            _target_="fedlocal.data.flwr_partitioner.flwr_partition", name="ShardPartitioner"
+            _target_="fedlocal.data.flwr_partition", name="ShardPartitioner"
         ),
     ],
 )

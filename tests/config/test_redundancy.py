@@ -12,7 +12,7 @@ from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.redundancy import describe_partition, read_redundancy
 from fedlocal.config.stored_conf import save_config_snapshot
-from fedlocal.utils.formats import apply_legacy_settings
+from fedlocal.migrations import apply_legacy_settings
 from fedlocal.utils.run_warnings import collect_warnings
 from tests.support.deploy.overrides import check
 

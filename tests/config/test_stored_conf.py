@@ -11,7 +11,7 @@ from fedlocal.config.compose import compose
 from fedlocal.config.stored_conf import STORED_CONF_PREFIX, save_config_snapshot
 from fedlocal.flower.runtime import FlowerEngine
 from fedlocal.jobs.job_names import format_job_log_label
-from fedlocal.utils.formats import FORMAT
+from fedlocal.migrations import FORMAT
 from fedlocal.utils.version import __version__
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
@@ -132,7 +132,7 @@ def test_only_changed_files_that_a_job_uses_are_named(earlier, caplog):
 
 
 def test_a_setting_that_an_option_gained_has_its_former_value(earlier):
-    earlier["files"]["rate/cosine.yaml"] = "_target_: fedlocal.slots.inner.lr_schedules.CosineRate"
+    earlier["files"]["rate/cosine.yaml"] = "_target_: fedlocal.slots.inner.CosineRate"
     COPY.write_text(json.dumps(earlier | {"fedlocal": "0.3.0"}))
     assert compose(f"{STORED_CONF_PREFIX}{COPY} rate=cosine").cfg.rate.after == 0
 

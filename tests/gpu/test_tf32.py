@@ -88,7 +88,7 @@ def test_sequences_are_scored_in_parts(monkeypatch):
     monkeypatch.setattr(batching, "MAX_OUTPUT_ELEMENTS", 100)
     x = torch.randint(5, (300, 4), generator=DRAWS)
     model = RoundsLargeBatches(nn.Embedding(5, 5), 2)
-    loss = fedlocal.objective.losses.CrossEntropy(class_dim=-1)
+    loss = fedlocal.CrossEntropy(class_dim=-1)
     assert largest_batch(model, x, x, loss=loss) <= 8
 
 

@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.utils.warnings_file import read_warnings
+from fedlocal.runs.warnings_file import read_warnings
 from tests.support.methods.plain_loop import average_states
 from tests.support.methods.problem import (
     TEST,

@@ -167,6 +167,18 @@ INTERRUPTED_RUNS_SINCE_0_9 = {
     "redundancy": f"{_SYNTHETIC} strategy=scaffold redundancy=0.25",
     "unequal_rounds": f"{_SYNTHETIC} strategy=post_local_sgd rate=cosine",
 }
+INTERRUPTED_RUNS_SINCE_0_10 = {
+    "own_tests": f"{_SYNTHETIC} strategy=ditto redundancy=0.25 evaluate.clients=true",
+    "damped_scaffold": f"{_SYNTHETIC} strategy=scaffold uplink=topk participation=0.5",
+    "stated_drift_rate": f"{_SYNTHETIC} strategy=vrl_sgd uplink=topk strategy.drift_rate=0.3",
+    "buffered": f"{_SYNTHETIC} strategy=fedbuff strategy.buffer_size=2 clock=pareto",
+    "extensions": (
+        f"{_SYNTHETIC} strategy=fedavg attack=sign_flip availability=markov faults=dropout"
+        " checkpoint.best=train_loss"
+    ),
+    "prototypes": f"{_SYNTHETIC} strategy=fedproto model=mlp model.hidden=[4]",
+    "engine": f"{_SYNTHETIC} strategy=scaffold participation=0.5 uplink=topk runtime=flower",
+}
 STUDY = """import torch
 from torch.utils.data import TensorDataset
 
@@ -289,6 +301,49 @@ def simulate(folder, epsilon=8, **options):
         privacy=ClientPrivacy(epsilon=epsilon), checkpoint=fedlocal.Checkpointing(4), **options
     )
 """
+# Three sites with tables of their own. Each run has its own deployment, in a folder of its name.
+SITE_RUNS = {
+    "finished": "strategy=fedper",
+    "states": "strategy=scaffold uplink=topk uplink.error_feedback=true",
+    "private": "privacy=example privacy.noise=2",
+}
+DEPLOY = """
+from pathlib import Path
+from tests.support.flower.lab import Lab
+
+Lab(Path({!r})).run({!r})
+"""
+# Calls of `simulate` whose settings have other classes or defaults in other releases.
+SIMULATE_MORE = """
+import torch
+from torch import nn
+import fedlocal, strategies
+from fedlocal.slots.compress import ErrorFeedback, TopK
+
+CALLS = {
+    "damped": dict(strategy=strategies.vrl_sgd(0.05, 2, uplink=ErrorFeedback(TopK(0.25)))),
+    "stated_rate": dict(strategy=strategies.vrl_sgd(0.05, 2, uplink=TopK(0.25), drift_rate=0.5)),
+    "personal": dict(strategy=strategies.ditto(0.05, 2), participation=0.5),
+    "prototypes": dict(strategy=strategies.fedproto(0.05, 2)),
+    "guarded": dict(strategy=strategies.fedavg(0.05, 2), guard=fedlocal.Guard(), l2=0.1),
+    "method": dict(strategy=fedlocal.Method(lr=0.05, period=2)),
+}
+
+def build_model():
+    model = nn.Sequential(nn.Linear(2, 4), nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, 3)).double()
+    with torch.no_grad():
+        for tensor in model.parameters():
+            tensor.copy_(torch.arange(tensor.numel()).reshape(tensor.shape) * 7 % 11 / 8 - 0.5)
+    return model
+
+def simulate(name, rounds, folder):
+    x = (torch.arange(96, dtype=torch.float64).square() % 37 / 16 - 1).reshape(4, 12, 2)
+    clients = [(part, (torch.arange(12) + k) % 3) for k, part in enumerate(x)]
+    return fedlocal.simulate(
+        build_model(), clients, rounds=rounds, batch_size=4, device="cpu", resume=folder,
+        **CALLS[name]
+    )
+"""
 
 
 def store(target: Path, tree: Path) -> None:
@@ -324,6 +379,10 @@ def store(target: Path, tree: Path) -> None:
             ends |= store_baselines(tree, here)
         if (tree / "conf/privacy").exists():
             store_private_runs(tree, here)
+        if (tree / "fedlocal/flower/shared").exists():
+            ends |= store_deployments(tree, here)
+            calls = "for name in CALLS: simulate(name, 3, f'calls/{name}')"
+            _finish(_python(tree, here, SIMULATE_MORE + calls))
         (here / "ends.json").write_text(json.dumps(ends, indent=1) + "\n")
         for picture in PICTURES:
             for path in here.rglob(picture):
@@ -374,6 +433,8 @@ def store_interrupted_runs(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
         runs = runs | INTERRUPTED_RUNS_SINCE_0_8
     if (tree / "fedlocal/user_loop").exists():
         runs = runs | INTERRUPTED_RUNS_SINCE_0_9
+    if (tree / "fedlocal/flower/shared").exists():
+        runs = runs | INTERRUPTED_RUNS_SINCE_0_10
     for name, settings in runs.items():
         run, folder = f"{settings} {INTERRUPTED_LENGTH}".split(), f"unfinished/{name}"
         _finish(_start(tree, here, *run, "hydra.run.dir=whole"))
@@ -403,6 +464,20 @@ def store_private_runs(tree: Path, here: Path) -> None:
     _finish(
         _python(tree, here, f"{KILL_SERVER}{SERVE}serve({PRIVATE_ON_NODES!r}, 'private/nodes')")
     )
+
+
+def store_deployments(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
+    """Store `SITE_RUNS` with their sites' folders, and return the end of the one with states.
+
+    The server of an unfinished run is killed when the sites have computed round 4.
+    """
+    for name, settings in SITE_RUNS.items():
+        kill = "" if name == "finished" else KILL_SERVER.replace("== 7", "== 4")
+        _finish(_python(tree, here, kill + DEPLOY.format(f"deployed/{name}", settings)))
+    _finish(_python(tree, here, DEPLOY.format("whole", SITE_RUNS["states"])))
+    end = end_of(here / "whole/runs/first")
+    shutil.rmtree(here / "whole")
+    return {"deployed/states": end}
 
 
 def end_of(run: Path, keys: Sequence[str] = ENDS) -> dict[str, Any]:

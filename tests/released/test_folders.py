@@ -16,7 +16,7 @@ from fedlocal.report.command import main as report
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.results.result_files import write_checksums_and_summary
-from fedlocal.utils.formats import FORMAT, apply_legacy_settings
+from fedlocal.migrations import FORMAT, apply_legacy_settings
 from partitions import storage
 from tests.released.stored import (
     DATA_LENGTH,

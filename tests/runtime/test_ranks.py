@@ -33,7 +33,7 @@ from fedlocal.slots.mixing import MeanOfNoisyChanges, Median, PrivateMean
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Oort, PowerOfChoice
 from fedlocal.utils.run_warnings import record_warning
-from fedlocal.utils.warnings_file import read_warnings
+from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
 from tests.support.data.streamed_sets import Noisy

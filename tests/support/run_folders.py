@@ -7,7 +7,7 @@ from pathlib import Path
 
 from safetensors.torch import load_file
 
-from fedlocal.utils.warnings_file import read_warnings
+from fedlocal.runs.warnings_file import read_warnings
 from tests.support.runs import MEASURED
 
 

@@ -19,7 +19,7 @@ from fedlocal.utils.run_warnings import (
     suppress_warnings,
     warn,
 )
-from fedlocal.utils.warnings_file import UNREADABLE_MESSAGE, read_warnings, start_saving_warnings
+from fedlocal.runs.warnings_file import UNREADABLE_MESSAGE, read_warnings, start_saving_warnings
 
 log = logging.getLogger("fedlocal.somewhere")
 

@@ -39,7 +39,7 @@ _MIXED_TOLERANCES = {
 }
 
 
-class Outcome(NamedTuple):
+class RunOutcome(NamedTuple):
     """The result of comparing a case on the device with its reference run on the CPU.
 
     Attributes:
@@ -85,10 +85,10 @@ def compute_tolerance(dtype: str) -> float:
     return torch.finfo(getattr(torch, dtype)).eps ** 0.5
 
 
-def compare_with_cpu(case: DeviceTestCase, device: torch.device) -> Outcome:
+def compare_with_cpu(case: DeviceTestCase, device: torch.device) -> RunOutcome:
     """Compare a case on the device with a full-precision `runtime=loop` run on the CPU."""
     if case.skip_reason:
-        return Outcome(case, "skipped", case.skip_reason)
+        return RunOutcome(case, "skipped", case.skip_reason)
     dtype = "float32" if "dtype=float32" in case.needs else choose_comparison_dtype(device)
     line = f"{case.overrides} dtype={dtype}"
     reference_line = " ".join(
@@ -102,19 +102,21 @@ def compare_with_cpu(case: DeviceTestCase, device: torch.device) -> Outcome:
             actual = run_case(f"{line} device={device}")
         difference = max(starmap(_compute_relative_error, _pair_results(actual, expected, dtype)))
     except Exception as error:
-        return Outcome(case, "failed", describe_error(error))
+        return RunOutcome(case, "failed", describe_error(error))
     tolerance = _MIXED_TOLERANCES.get(case.name, compute_tolerance(dtype))
     if difference > tolerance:
-        return Outcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
+        return RunOutcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
     reason = actual.executor.partition("run eagerly, as ")[2]
     if reason and not reason.startswith("they cannot be recorded"):
         # Eager steps have replaced a trace that is wrong on this device.
-        return Outcome(case, "failed", reason)
+        return RunOutcome(case, "failed", reason)
     if case.name == "runtime.program=compiled" and "steps compiled" not in actual.executor:
         # The run has continued without the compiler, and so has not tested it.
         reason = compiler_warnings[0].getMessage() if compiler_warnings else actual.executor
-        return Outcome(case, "skipped" if "could not be compiled" in reason else "failed", reason)
-    return Outcome(case, "passed", actual.executor, difference / tolerance)
+        return RunOutcome(
+            case, "skipped" if "could not be compiled" in reason else "failed", reason
+        )
+    return RunOutcome(case, "passed", actual.executor, difference / tolerance)
 
 
 def is_reproducible(case: DeviceTestCase, device: torch.device) -> bool:

@@ -14,7 +14,7 @@ import torch
 
 from fedlocal.cli.check.cases import DeviceTestCase, list_all_cases, list_quick_cases
 from fedlocal.cli.check.comparison import (
-    Outcome,
+    RunOutcome,
     choose_comparison_dtype,
     compare_with_cpu,
     compute_tolerance,
@@ -108,7 +108,7 @@ def _run_and_print_cpu_comparisons(
     return count
 
 
-def _compare_cases(cases: Sequence[DeviceTestCase], device: torch.device) -> Iterator[Outcome]:
+def _compare_cases(cases: Sequence[DeviceTestCase], device: torch.device) -> Iterator[RunOutcome]:
     """Yield the outcome of each case against its CPU reference, and print the progress."""
     for done, case in enumerate(cases):
         if done % _PROGRESS_INTERVAL == 0:

@@ -31,7 +31,7 @@ _Examples = tuple[Tensor, Tensor]
 _Rounds = Iterator[str]
 
 
-class Workload(NamedTuple):
+class TimedCase(NamedTuple):
     """A model to benchmark on random examples.
 
     Attributes:
@@ -48,9 +48,9 @@ class Workload(NamedTuple):
 
 
 WORKLOADS = (
-    Workload("LeNet-5", partial(models.lenet5, (1, 28, 28), 10), (1, 28, 28), 32),
-    Workload("ResNet-18", partial(models.resnet18_gn, (3, 32, 32), 10), (3, 32, 32), 50),
-    Workload(
+    TimedCase("LeNet-5", partial(models.lenet5, (1, 28, 28), 10), (1, 28, 28), 32),
+    TimedCase("ResNet-18", partial(models.resnet18_gn, (3, 32, 32), 10), (3, 32, 32), 50),
+    TimedCase(
         "GPT", partial(models.gpt, (128,), _VOCABULARY_SIZE, _VOCABULARY_SIZE, "mini"), (128,), 8
     ),
 )
@@ -85,7 +85,7 @@ class BenchmarkMeasurement(NamedTuple):
 
 
 def benchmark_workload(
-    workload: Workload, size: BenchmarkSize, device: torch.device
+    workload: TimedCase, size: BenchmarkSize, device: torch.device
 ) -> tuple[BenchmarkMeasurement, BenchmarkMeasurement]:
     """Measure time and memory; return (fedlocal's cost, the plain PyTorch loop's cost)."""
     clients = [_generate_examples(workload, size.steps) for _ in range(size.clients)]
@@ -116,7 +116,7 @@ def _measure_rounds(
         )
 
 
-def _generate_examples(workload: Workload, steps: int) -> _Examples:
+def _generate_examples(workload: TimedCase, steps: int) -> _Examples:
     """Generate one client's random (inputs, targets) for this number of local steps."""
     shape = steps * workload.batch, *workload.shape
     if len(workload.shape) == 1:
@@ -125,7 +125,7 @@ def _generate_examples(workload: Workload, steps: int) -> _Examples:
 
 
 def _run_fedlocal_rounds(
-    workload: Workload, clients: list[_Examples], steps: int, device: torch.device
+    workload: TimedCase, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
     """Run one FedAvg round in fedlocal each time that this endless generator is advanced.
 
@@ -145,7 +145,7 @@ def _run_fedlocal_rounds(
 
 
 def _run_pytorch_rounds(
-    workload: Workload, clients: list[_Examples], steps: int, device: torch.device
+    workload: TimedCase, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
     """Run one FedAvg round in plain PyTorch each time that this endless generator is advanced.
 

@@ -31,8 +31,8 @@ from fedlocal.data.tables.sheets import check_required_columns, frame_to_sheet
 from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.data.terms import Term
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 
 # Name of the shared preprocessing file, which lies next to each machine's data.

@@ -30,9 +30,9 @@ from fedlocal.data.loaders.nodes.site_part import local_dataset_cache_scope
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.handshake import is_new_site, read_run_token
 from fedlocal.flower.split_status import RECORDED, SPLIT, TOO_FEW, UNPROVEN, UNRECORDED
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.cache_folder import find_cache_folder
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import FileRefused, wrap_parse_errors
 
 

@@ -14,10 +14,10 @@ from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
 from fedlocal.flower.roster import Roster
 from fedlocal.flower.secure.lost_sites import has_full_batch_client
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 

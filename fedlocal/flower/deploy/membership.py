@@ -33,8 +33,8 @@ from fedlocal.flower.roster import (
     parse_public_key,
     save_roster,
 )
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
 
 REVOKED = "revoked"

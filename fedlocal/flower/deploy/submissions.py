@@ -15,9 +15,9 @@ from pathlib import Path
 from time import time
 from typing import Literal
 
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import escape_control_characters
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 

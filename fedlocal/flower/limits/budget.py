@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.refusals import BudgetSpent, Declined
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
 

@@ -18,6 +18,7 @@ from fedlocal.flower.noise_reports import read_dp_settings_from_summary
 from fedlocal.flower.refusals import BudgetSpent
 from fedlocal.flower.server.site_noise import fit_noise_to_budgets, replace_noise_multipliers
 from fedlocal.flower.sites import Site
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.accounting import Account
 from fedlocal.rounds.privacy.restarts import (
@@ -33,7 +34,6 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.private_resume import list_dp_noise_restarts
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import REQUESTED_STEPS, SUMMARY
 from fedlocal.utils.run_warnings import get_logger

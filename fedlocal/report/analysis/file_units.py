@@ -13,9 +13,7 @@ from fedlocal.utils.run_layout import PREPARATION
 
 # The power of the target's scale in each built-in error, by `_target_`.
 _POWERS = {
-    "fedlocal.objective.metrics.MAE": 1,
     "fedlocal.MeanAbsoluteError": 1,
-    "fedlocal.objective.metrics.MSE": 2,
     "fedlocal.MeanSquaredError": 2,
 }
 

@@ -18,7 +18,7 @@ from fedlocal.utils.systems import format_command
 
 # Keys that belong to one job of a sweep.
 _JOB_KEYS = ("seed", "hydra", MATCHED_JOBS)
-_REGION_CLOCK = "clock._target_=fedlocal.rounds.clock.RegionClock"
+_REGION_CLOCK = "clock._target_=fedlocal.RegionClock"
 
 
 def format_winner_command(report: Report) -> str:

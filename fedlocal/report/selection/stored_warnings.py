@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 
 from fedlocal.report.runs import FinishedRun
+from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import WARNINGS
 from fedlocal.utils.run_warnings import LOG_CATEGORY
 from fedlocal.utils.secret_files import uses_differential_privacy
-from fedlocal.utils.warnings_file import read_warnings
 
 # The ending of a message on the speed of a stacked sweep, which says nothing of its results.
 _UNSHARED_BATCH = " do not share a batch"

@@ -4,6 +4,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
+from fedlocal.migrations import upgrade
 from fedlocal.report.overrides import UNFINISHED, add_setting, is_unfinished
 from fedlocal.report.runs import (
     FinishedRun,
@@ -16,9 +17,7 @@ from fedlocal.report.runs import (
     upgrade_summary_settings,
 )
 from fedlocal.report.selection.hydra_records import read_hydra_yaml
-from fedlocal.runs.record.record import CORRECTED_RULES, load_record, read_corrected_rules
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.formats import check_format_version
 from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
 
@@ -78,8 +77,6 @@ def _read_unfinished_run(folder: Path) -> FinishedRun | None:
     metrics = {key: value for key, value in last.items() if isfinite(value) or key == "epsilon"}
     with wrap_parse_errors(folder / ORIGIN, "the origin of a run"):
         summary = upgrade_summary_settings(metrics | _rebuild_summary_settings(folder))
-    if record := load_record(folder):
-        summary[CORRECTED_RULES] = read_corrected_rules(record)
     run = FinishedRun(folder, folder.name, rows, summary)
     return add_setting(run, UNFINISHED, f"round {rows[-1]['round']}")
 
@@ -89,8 +86,7 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
 
     They are read from the files that the run wrote at its start.
     """
-    origin = read_json(folder / ORIGIN)
-    check_format_version(folder / ORIGIN, origin.get("format", 0))
+    origin = upgrade("origin", read_json(folder / ORIGIN), folder / ORIGIN)
     config = origin["config"]
     overrides = [*map(str, origin["overrides"])]
     folds, fold, site = (config["dataset"].get(key) for key in ("folds", "fold", "held_out"))

@@ -7,12 +7,12 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.rounds.clock.clock import Clock
 from fedlocal.rounds.clock.workload import PROCESS_NAMES, RoundLoad, Workload, count_round_load
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 
 # The keys of the file besides its format.

@@ -48,7 +48,7 @@ class Checkpoints(Callback):
         self._pending_signals = held
 
     def on_round(self, run: Snapshot) -> None:
-        saves_end = self._schedule.every > 0 and has_ended_with_budget(run)
+        saves_end = bool(self._schedule.every) and has_ended_with_budget(run)
         if self._pending_signals or self._schedule.due(run.round) or saves_end:
             save_checkpoint(self._folder, Checkpoint(self._identity, get_unexpanded_progress(run)))
 

@@ -36,7 +36,7 @@ class RankCheckpoints(Callback):
         flags = trainer.flags
         self._get_signal = flags.add(lambda: pending_signals[0] if pending_signals else 0)
         self._has_folder = flags.add(lambda: has_folder)
-        self._has_schedule = flags.add(lambda: has_folder and schedule.every > 0)
+        self._has_schedule = flags.add(lambda: has_folder and bool(schedule.every))
         self._is_due = flags.add(lambda: has_folder and schedule.due(self._next_round))
 
     def on_start(self, run: Snapshot) -> None:

@@ -6,12 +6,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fedlocal.migrations.releases import parse_release
 from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import ClientState, RunState, ServerState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.formats import parse_major_minor
 from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 
@@ -20,7 +20,7 @@ def migrate_progress(sim: Simulation, progress: Progress, saved_version: str | N
 
     `saved_version` is the version that wrote the checkpoint or began the run's sweep, or None.
     """
-    if saved_version is None or parse_major_minor(saved_version) >= (0, 7):
+    if saved_version is None or parse_release(saved_version) >= (0, 7):
         return progress
     if sim.objective.task or not isinstance(progress.state.server, ServerState):
         return progress

@@ -10,12 +10,10 @@ from fedlocal.methods.method import Method
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.runs.record.code import digest_user_code
-from fedlocal.runs.record.corrected_rules import list_corrected_rules
 from fedlocal.runs.record.data import digest_run_data
 from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.names import get_full_name, get_module_name
 from fedlocal.runs.record.record import (
-    CORRECTED_RULES,
     INITIAL_MODEL,
     VARIABLE_PREFIX,
     RunRecord,
@@ -54,8 +52,6 @@ def create_run_record(
         settings = SettingsFlattener().read(get_settings_fixed_on_resume(sim)) | {
             INITIAL_MODEL: _digest_initial_model(sim)
         }
-    if rules := list_corrected_rules(sim):
-        settings[CORRECTED_RULES] = " ".join(rules)
     packages = _list_algorithm_packages(reader.definitions) | {
         get_top_level_package(strategy_import_path)
     }
@@ -84,8 +80,7 @@ def digest_settings_and_model(sim: AnySimulation, model_digest: str = "") -> str
     if not isinstance(sim, MethodSimulation):
         settings["extensions"] = [one for one in sim.extensions if not isinstance(one, Diagnostics)]
     # Equal chunks may have different caps, so the digest of the data does not cover the cap.
-    if "batch_cap" in list_corrected_rules(sim):
-        settings["replication"] = get_replication(sim.clients)
+    settings["replication"] = get_replication(sim.clients)
     return digest_values(settings)
 
 

@@ -1,13 +1,14 @@
 """The record of a run, and its file. Reports import this module, so it needs no torch."""
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import RECORD
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
@@ -22,8 +23,6 @@ MODEL_CONSTANTS = "model constants"
 ARRAY_PREFIX = "array"
 # Prefix of an entry of the code that holds a variable.
 VARIABLE_PREFIX = "the value of"
-# Key in the settings and in a summary; absent unless the run follows a corrected default rule.
-CORRECTED_RULES = "corrected_rules"
 _CHECKSUM = "checksum"
 
 
@@ -42,6 +41,7 @@ class RunRecord:
         libraries: The versions of the libraries that define the layers.
         code: A digest of each of the user's files, and of each definition in a script.
         edits: The first affected round of each item that had changed when the run was resumed.
+        superseded_rules: Names of the rules of `migrations.rules` that the run may have kept.
     """
 
     version: str
@@ -52,6 +52,7 @@ class RunRecord:
     libraries: dict[str, str]
     code: dict[str, str]
     edits: dict[str, int] = field(default_factory=dict)
+    superseded_rules: Sequence[str] = ()
 
 
 def save_record(folder: Path, record: RunRecord) -> None:
@@ -61,13 +62,8 @@ def save_record(folder: Path, record: RunRecord) -> None:
     write_atomically(folder / RECORD, text + "\n", OWNER_ONLY_MODE if record.is_private else None)
 
 
-def read_corrected_rules(record: RunRecord) -> list[str]:
-    """Return the names of the corrected default rules that the recorded run follows."""
-    return record.settings.get(CORRECTED_RULES, "").split()
-
-
 def load_record(folder: Path) -> RunRecord | None:
-    """Read the run record in a folder; None if there is none, as with versions up to 0.7.
+    """Read the run record in a folder; None if there is none.
 
     Raises:
         FileRefused: The file is damaged, or a later version has written it.
@@ -78,11 +74,11 @@ def load_record(folder: Path) -> RunRecord | None:
     with wrap_parse_errors(
         path, "the record of a run", "restore it, or remove it to skip its comparison"
     ):
-        content = json.loads(path.read_bytes())
-        check_format_version(path, content["format"])
-        if content.pop(_CHECKSUM) != _compute_record_checksum(content):
+        stored = json.loads(path.read_bytes())
+        checksum = stored.pop(_CHECKSUM)
+        content = upgrade("record", stored, path)
+        if checksum != _compute_record_checksum(stored):
             raise ValueError("its checksum is wrong")
-        del content["format"]
         return RunRecord(**content)
 
 

@@ -4,10 +4,10 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.checksums import verify_checksum
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import CLIENT_NAMES
 

@@ -18,9 +18,7 @@ from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.record import (
-    CORRECTED_RULES,
     RunRecord,
-    read_corrected_rules,
     save_record,
 )
 from fedlocal.runs.results.model_files import export_pretrained, save_models
@@ -49,11 +47,11 @@ from fedlocal.runs.results.summary_metrics import (
     summarize_latest_evaluation,
 )
 from fedlocal.runs.results.trained_models import Separate, TrainedModels
+from fedlocal.runs.warnings_file import write_warnings
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import get_gpu_name
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_logger, get_warning_log
-from fedlocal.utils.warnings_file import write_warnings
 from fedlocal.vectors.lazy_rows import LazyAttribute, materialize_rows
 from fedlocal.vectors.shared_rows import materialize_shared_rows
 from fedlocal.vectors.trees import Tree, is_absent, is_present
@@ -331,8 +329,6 @@ class Result:
         if record_fields := vars(self).get("record"):
             record = RunRecord(**record_fields)
             save_record(folder, record)
-            if rules := read_corrected_rules(record):
-                summary[CORRECTED_RULES] = rules
         save_metrics_and_summary(self.history, summary, settings, folder)
         return folder
 

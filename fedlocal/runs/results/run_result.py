@@ -80,13 +80,8 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
 
 
 def _build_ledger(sim: Simulation, progress: Progress) -> Ledger:
-    """Return the run's ledger, the log of bytes sent and local steps taken in each round.
-
-    It includes the clients' batch sizes, unless the run keeps an older version's timing model.
-    """
+    """Return the run's ledger, the log of bytes sent and local steps taken in each round."""
     records = tuple(progress.records)
-    if not progress.state.present_clock:
-        return Ledger(records)
     return Ledger(records, sim.widths, find_smallest_batch_size(sim.batch_size))
 
 

@@ -8,7 +8,7 @@ import torch
 
 from fedlocal.data import huggingface
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_misjudged_id_columns
-from fedlocal.utils.formats import apply_legacy_settings
+from fedlocal.migrations import apply_legacy_settings
 from tests.support.data.huggingface import table
 
 pytestmark = pytest.mark.skipif(find_spec("datasets") is None, reason="an extra")

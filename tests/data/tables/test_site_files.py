@@ -10,7 +10,7 @@ import torch
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv
-from fedlocal.utils.formats import apply_legacy_settings
+from fedlocal.migrations import apply_legacy_settings
 
 pytestmark = pytest.mark.extended
 

@@ -191,7 +191,7 @@ def test_a_method_without_h_is_compared_at_each(tmp_path):
 
 def test_a_moved_target_makes_no_other_setting(tmp_path):
     for seed, target in enumerate(
-        ("fedlocal.rounds.options.goal.Goal", "fedlocal.rounds.goal.Goal")
+        ("fedlocal.rounds.options.goal.Goal", "fedlocal.Goal")
     ):
         method_folder(tmp_path, "a", f"seed={seed}", config={"goal": {"_target_": target}})
     report([str(tmp_path)])

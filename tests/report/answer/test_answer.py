@@ -218,6 +218,6 @@ def test_a_fitted_clock_is_not_called_assumed(tmp_path, show):
     path.write_text(json.dumps({"seconds_per_step": 0.015, "bandwidth_bytes": 1.25e7}))
     add_runs(tmp_path, "a", [2])
     config = json.loads((tmp_path / "0/summary.json").read_text())["config"]
-    clock = {"_target_": "fedlocal.rounds.clock.read_clock", "path": str(path)}
+    clock = {"_target_": "fedlocal.read_clock", "path": str(path)}
     amended(tmp_path / "0", config=config | {"clock": clock})
     assert f"Clock: 100 Mbit/s, 15 ms per step; fitted in {path}." in show()

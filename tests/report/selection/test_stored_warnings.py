@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from fedlocal.report import command, write
-from fedlocal.utils.warnings_file import write_warnings
+from fedlocal.runs.warnings_file import write_warnings
 from tests.support.report.folders import amended, run_folder
 
 pytestmark = pytest.mark.extended

@@ -19,7 +19,7 @@ from fedlocal.objective.metrics import (
     TopK,
 )
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
-from fedlocal.utils.formats import apply_legacy_settings
+from fedlocal.migrations import apply_legacy_settings
 from strategies import local_sgd
 from tests.support.rounds.evaluated import evaluated
 

@@ -22,7 +22,7 @@ CONFIG: dict[str, Any] = {
     "partition": {"_target_": "partitions.dirichlet", "alpha": 0.1},
     "strategy": {"_target_": "strategies.local_sgd", "lr": 0.1, "period": 10},
     "clock": {
-        "_target_": "fedlocal.rounds.clock.Clock",
+        "_target_": "fedlocal.Clock",
         "law": "constant",
         "seconds_per_step": 0.01,
         "latency_seconds": 0.05,

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import VOCABULARY
 

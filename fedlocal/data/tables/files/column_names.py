@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from fedlocal.data.tables.files.examples import format_count_note
-from fedlocal.data.tables.files.layout import Layout
+from fedlocal.data.tables.files.layout import TextLayout
 from fedlocal.data.tables.files.malformed_rows import (
     check_not_truncated,
     check_row_widths,
@@ -18,7 +18,7 @@ from fedlocal.data.tables.files.packing import Source
 
 
 def match_columns_to_header(
-    source: Source, layout: Layout, frame: Any
+    source: Source, layout: TextLayout, frame: Any
 ) -> tuple[Any, dict[int, str], str]:
     """Match a parsed frame's columns to the header, and drop those that are unnamed and empty.
 

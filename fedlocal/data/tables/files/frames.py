@@ -29,7 +29,7 @@ from fedlocal.data.tables.files.label_columns import (
     parse_if_numeric,
     replace_na_words_with_missing,
 )
-from fedlocal.data.tables.files.layout import Layout, detect_table_layout
+from fedlocal.data.tables.files.layout import TextLayout, detect_table_layout
 from fedlocal.data.tables.files.malformed_rows import find_line_numbers
 from fedlocal.data.tables.files.packing import (
     Source,
@@ -180,7 +180,7 @@ def _read_delimited_table(source: Source, options: ReadOptions) -> Sheet:
         raise
 
 
-def _parse_table_with_layout(source: Source, layout: Layout, options: ReadOptions) -> Sheet:
+def _parse_table_with_layout(source: Source, layout: TextLayout, options: ReadOptions) -> Sheet:
     """Parse a text table of known layout, drop non-data rows, and infer the column types."""
     frame, text_positions = _parse_rows(source, layout, options)
     frame, header_names, column_note = match_columns_to_header(source, layout, frame)
@@ -225,7 +225,7 @@ def _parse_table_with_layout(source: Source, layout: Layout, options: ReadOption
     )
 
 
-def _parse_rows(source: Source, layout: Layout, options: ReadOptions) -> tuple[Any, list[int]]:
+def _parse_rows(source: Source, layout: TextLayout, options: ReadOptions) -> tuple[Any, list[int]]:
     """Parse a delimited file's rows into a data frame, keeping class and client names intact.
 
     `options` identifies the class and client columns. Words such as NA in these columns become
@@ -284,7 +284,7 @@ def _convert_table_dtypes(
 
 
 def _find_row_line_number(
-    path: Path, sheet: str | None, layout: Layout, row_positions: Any, row: int
+    path: Path, sheet: str | None, layout: TextLayout, row_positions: Any, row: int
 ) -> int:
     """Reopen a table file to find the line number of a data frame row, for an error message.
 

@@ -33,7 +33,7 @@ MIN_SAMPLE_LINES = 20
 MAX_SAMPLE_LINES = 500
 
 
-class Layout(NamedTuple):
+class TextLayout(NamedTuple):
     """The format of a delimited text file, as given or inferred from a sample of its first lines.
 
     Attributes:
@@ -69,7 +69,7 @@ class Layout(NamedTuple):
 
 def detect_table_layout(
     source: Source, bom_length: int, encoding: str, options: ReadOptions
-) -> Layout:
+) -> TextLayout:
     """Infer a text table's separator, header and decimal sign from its first lines.
 
     Entries of `options` override what would be inferred. `bom_length` is the length in bytes of the
@@ -102,7 +102,7 @@ def detect_table_layout(
     last = rows[num_titles + units]
     skipped_lines = last.last_line if header else first.line - 1
     dialect: dict[str, Any] = {"encoding": encoding, "separator": separator, "decimal": decimal}
-    return Layout(
+    return TextLayout(
         **dialect,
         body_offset=bom_length + len("".join(lines[:skipped_lines]).encode(encoding)),
         skipped_lines=skipped_lines,

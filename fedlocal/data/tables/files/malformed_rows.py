@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, TextIO
 
 from fedlocal.data.tables.files.cells import is_number
-from fedlocal.data.tables.files.layout import Layout
+from fedlocal.data.tables.files.layout import TextLayout
 from fedlocal.data.tables.files.packing import Source
 from fedlocal.data.tables.files.separator import Row, parse_delimited_rows
 from fedlocal.utils.reading import FileRefused
@@ -20,7 +20,7 @@ _TRUNCATION_ADVICE = "if the file is cut off here, copy it again, else "
 
 
 @contextmanager
-def open_table_body(source: Source, layout: Layout) -> Iterator[TextIO]:
+def open_table_body(source: Source, layout: TextLayout) -> Iterator[TextIO]:
     """Open a table file as a text stream that starts at the first data row, below any header."""
     source.file.seek(layout.body_offset)
     text = io.TextIOWrapper(source.file, layout.encoding, newline="")
@@ -30,13 +30,13 @@ def open_table_body(source: Source, layout: Layout) -> Iterator[TextIO]:
         text.detach()
 
 
-def iterate_table_body_bytes(source: Source, layout: Layout) -> Iterator[bytes]:
+def iterate_table_body_bytes(source: Source, layout: TextLayout) -> Iterator[bytes]:
     """Iterate over a table file's bytes in 1 MiB blocks, starting at the first data row."""
     source.file.seek(layout.body_offset)
     return iter(partial(source.file.read, 1 << 20), b"")
 
 
-def find_line_numbers(source: Source, layout: Layout, rows: Collection[int]) -> list[int]:
+def find_line_numbers(source: Source, layout: TextLayout, rows: Collection[int]) -> list[int]:
     """Return the line number at which each of the given data rows starts in the original file.
 
     `rows` holds 0-based indices among the non-blank rows below the header.
@@ -47,7 +47,7 @@ def find_line_numbers(source: Source, layout: Layout, rows: Collection[int]) -> 
     return [source.to_original_line(layout.skipped_lines + first_lines[row]) for row in rows]
 
 
-def passes_fast_row_width_check(source: Source, layout: Layout, num_columns: int) -> bool:
+def passes_fast_row_width_check(source: Source, layout: TextLayout, num_columns: int) -> bool:
     """Return True if a fast count of separators proves that all rows have equally many cells.
 
     The expected number is `num_columns`, or the layout's typical width if that is larger. False is
@@ -78,7 +78,7 @@ def passes_fast_row_width_check(source: Source, layout: Layout, num_columns: int
     return pending == (0 if last_byte == ord("\n") else expected)
 
 
-def check_row_widths(source: Source, layout: Layout, width: int) -> None:
+def check_row_widths(source: Source, layout: TextLayout, width: int) -> None:
     """Raise FileRefused for a row with more than `width` cells, or with fewer than other rows.
 
     A short row cannot be padded, since any of its cells may be the missing one. A single text cell
@@ -107,7 +107,7 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
         raise make_error(short_row, typical_width, _TRUNCATION_ADVICE + _SHORT_ROW_ADVICE)
 
 
-def check_not_truncated(source: Source, layout: Layout, last_column: Any) -> None:
+def check_not_truncated(source: Source, layout: TextLayout, last_column: Any) -> None:
     """Raise FileRefused if a table file seems to be cut off in the middle of its last cell.
 
     A file counts as cut off if it lacks a final line break, and its last cell occurs nowhere else
@@ -125,7 +125,7 @@ def check_not_truncated(source: Source, layout: Layout, last_column: Any) -> Non
         raise FileRefused(f"{source.path}, line {line}: {cause}; {_TRUNCATION_ADVICE}end the line")
 
 
-def check_quotes(source: Source, layout: Layout) -> None:
+def check_quotes(source: Source, layout: TextLayout) -> None:
     """Raise FileRefused if a table has an unmatched quote, which would merge lines into a cell."""
     last = 0
     with open_table_body(source, layout) as text:

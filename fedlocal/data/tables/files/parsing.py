@@ -9,7 +9,7 @@ import numpy as np
 
 from fedlocal.data.tables.files.cells import MAX_EXACT_INTEGER, MISSING_WORDS
 from fedlocal.data.tables.files.column_types import iterate_float_blocks
-from fedlocal.data.tables.files.layout import Layout
+from fedlocal.data.tables.files.layout import TextLayout
 from fedlocal.data.tables.files.malformed_rows import (
     check_quotes,
     check_row_widths,
@@ -28,7 +28,9 @@ WIDE_TABLE_COLUMNS = 1000
 MAX_UNCHUNKED_BYTES = 1 << 28
 
 
-def parse_table_body(source: Source, layout: Layout, verbatim_positions: Collection[int]) -> Any:
+def parse_table_body(
+    source: Source, layout: TextLayout, verbatim_positions: Collection[int]
+) -> Any:
     """Parse the data rows of a delimited text file into a pandas data frame.
 
     Columns are labeled by position. The frame has one spare column beyond `layout.width`, so that
@@ -98,7 +100,7 @@ def _may_have_lost_integer_digits(column: Any) -> bool:
     return long and (column.hasnans or (column % 1 == 0).all())
 
 
-def _read_csv(source: Source, layout: Layout, texts: Collection[int], **options: Any) -> Any:
+def _read_csv(source: Source, layout: TextLayout, texts: Collection[int], **options: Any) -> Any:
     """Run `pandas.read_csv` on a table file's data rows, labeling the columns by position.
 
     The columns at the positions `texts` are read as strings, and `options` are passed on to pandas.

@@ -25,7 +25,7 @@ from fedlocal.data.tables.rows import ColumnRoles, check_units_and_values, read_
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.splits import build_split_constraints
 from fedlocal.data.tables.target import Target, infer_target_encoding
-from fedlocal.utils.formats import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 
 # Rows that must share a text before a description names it: few rows may be one person.

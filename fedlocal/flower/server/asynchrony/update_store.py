@@ -11,9 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.migrations import FORMAT, check_format_version
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.utils.atomic import fsync_folder, write_atomically
-from fedlocal.utils.formats import FORMAT, check_format_version
 from fedlocal.utils.reading import wrap_parse_errors
 from fedlocal.utils.run_layout import UPDATE_PREFIX
 

@@ -11,7 +11,7 @@ from PIL import Image
 from fedlocal.config.data import build_dataset
 from fedlocal.data import imagefolder
 from fedlocal.data.lazy.inputs import materialize_if_streamed
-from fedlocal.utils.formats import apply_legacy_settings
+from fedlocal.migrations import apply_legacy_settings
 from tests.support.strategies_in_conf import composed
 
 pytestmark = pytest.mark.extended

@@ -1,1 +1,0 @@
-"""Code that keeps the programs and stored data of earlier releases working."""

@@ -1,0 +1,3 @@
+"""Migrate the files that describe data: preparations, vocabularies and image formats."""
+
+STEPS = ()

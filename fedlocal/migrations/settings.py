@@ -1,0 +1,182 @@
+"""Migrate stored settings: configurations, overrides, a sweep's copy of conf/, and records."""
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from fedlocal.migrations.names import translate_target
+from fedlocal.migrations.releases import Release, infer_writer_version, parse_release
+from fedlocal.migrations.rules import (
+    KEPT_UNLESS_LISTED,
+    RULES,
+    has_default_drift_rate,
+    list_superseded_rules,
+)
+from fedlocal.utils.flat_config import flatten
+
+Content = dict[str, Any]
+
+# Top-level keys that a configuration may lack, with the value that describes its run.
+# `deterministic` only chooses among kernels that cuDNN was free to take before.
+_ADDED_KEYS = {
+    "deterministic": True,
+    "stop_at_steps": False,
+    "batch_order": "round",
+    "redundancy": 0,
+}
+# The settings that do what a component did before a release gave it that key.
+_ADDED_SETTINGS: Mapping[Release, Mapping[str, Content]] = {
+    (0, 4): {
+        "fedlocal.slots.inner.CosineRate": {"after": 0},
+        "fedlocal.MacroF1": {"absent": 0.0},
+        "fedlocal.R2": {"constant": True},
+    },
+    (0, 6): {
+        "partitions.dirichlet_prior": {"per_example": False},
+        "strategies.fedadam": {"bias_correction": False},
+        "strategies.fedala": {"weight_steps": 1},
+        "strategies.fednova": {"form": "paper"},
+        "strategies.fedsmoo": {"decay_in_sam": True},
+        "strategies.fedyogi": {"bias_correction": False},
+        "strategies.scaffold": {"form": "paper"},
+    },
+    (0, 10): {"fedlocal.flower.FlowerEngine": {"reuse": True}},
+}
+# Keys that selected a superseded rule, parser or recipe.
+_RETIRED_KEYS = (
+    "_own_redundancy_",
+    "_recipes_",
+    "dataset._replay_",
+    "dataset.reading",
+    "loss._context_by_name_",
+    "partition._copied_client_tests_",
+    "partition._former_client_tests_",
+    "strategy.by_steps",
+)
+_TARGET = re.compile(r"(_target_(?:=|: +))([\w.]+)")
+
+
+def _translate_targets(value: Any, added: Mapping[str, Content]) -> Any:
+    """Return a copy of a configuration with present targets, and with their added settings."""
+    if isinstance(value, list):
+        return [_translate_targets(item, added) for item in value]
+    if not isinstance(value, dict):
+        return value
+    group = {key: _translate_targets(item, added) for key, item in value.items()}
+    if isinstance(group.get("_target_"), str):
+        group["_target_"] = translate_target(group["_target_"])
+        for key, setting in added.get(group["_target_"], {}).items():
+            group.setdefault(key, setting)
+    return group
+
+
+def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[str]]:
+    """Return a resolved configuration in its present form, and its superseded rules."""
+    added = dict[str, Content]()
+    for added_in, settings in _ADDED_SETTINGS.items():
+        if release < added_in:
+            added |= settings
+    config = _translate_targets(stored, added)
+    if release < (0, 9):
+        if has_default_drift_rate(flatten(config)):
+            config["strategy"]["drift_rate"] = 1.0
+        if "redundancy" in config:
+            config["_own_redundancy_"] = True
+    rules = list_superseded_rules(config, release)
+    if "_own_redundancy_" in config:
+        # The variable was the user's, and added no copies.
+        config["redundancy"] = 0
+    for key in _RETIRED_KEYS:
+        group, _, name = key.rpartition(".")
+        owner = config.get(group) if group else config
+        if isinstance(owner, dict) and (name[0] == "_" or _is_built_in(owner)):
+            owner.pop(name, None)
+    return config | {key: value for key, value in _ADDED_KEYS.items() if key not in config}, rules
+
+
+def _is_built_in(group: Content) -> bool:
+    return str(group.get("_target_")).startswith(("fedlocal.", "strategies."))
+
+
+def _migrate_overrides(overrides: Iterable[str]) -> list[str]:
+    """Return overrides with present targets, and without retired keys."""
+    return [
+        _TARGET.sub(lambda match: match[1] + translate_target(match[2]), override)
+        for override in overrides
+        if override.lstrip("+").partition("=")[0] not in _RETIRED_KEYS
+    ]
+
+
+def _migrate_command(overrides: Iterable[str]) -> list[str]:
+    """Return the overrides with which a stored run or sweep is composed again.
+
+    An earlier form of a recipe becomes the present one. A run that has started keeps its settings.
+    """
+    return [
+        re.sub(r"legacy/(\w+?)(_v5)?\b", r"\1", one) if "experiment=" in one else one
+        for one in _migrate_overrides(overrides)
+    ]
+
+
+def _migrate_origin(origin: Content) -> Content:
+    version = infer_writer_version(origin["versions"]["fedlocal"], origin["format"])
+    config, rules = _migrate_config(origin["config"], parse_release(version))
+    settings = flatten(config)
+    overrides = list[str]()
+    for override in _migrate_command(origin["overrides"]):
+        # A null that a sweep had resolved was stored as Python prints it.
+        key, _, value = override.partition("=")
+        is_null = value == "None" and settings.get(key.lstrip("+"), "") is None
+        overrides.append(f"{key}=null" if is_null else override)
+    return origin | {
+        "overrides": overrides,
+        "config": config,
+        "versions": origin["versions"] | {"fedlocal": version},
+        "superseded_rules": rules,
+    }
+
+
+def _migrate_summary(summary: Content) -> Content:
+    listed = summary.get("corrected_rules", ())
+    summary = {key: value for key, value in summary.items() if key != "corrected_rules"}
+    if "overrides" in summary:
+        summary["overrides"] = _migrate_overrides(summary["overrides"])
+    if "config" not in summary:
+        return summary
+    stated = summary.get("versions", {}).get("fedlocal", "0.1.0")
+    release = parse_release(infer_writer_version(stated, summary["format"]))
+    config, rules = _migrate_config(summary["config"], release)
+    kept = [name for name in KEPT_UNLESS_LISTED if name not in (*listed, *rules)]
+    rules += [name for name in kept if RULES[name].may_apply(flatten(config))]
+    # The summary's digest of the data shows whether the parser made a difference.
+    return summary | {"config": config, "superseded_rules": [r for r in rules if r != "parser"]}
+
+
+def _migrate_record(record: Content) -> Content:
+    settings = dict(record["settings"])
+    listed = settings.pop("corrected_rules", "").split()
+    kept = [name for name in KEPT_UNLESS_LISTED if name not in listed]
+    return record | {"settings": settings, "superseded_rules": kept}
+
+
+def _migrate_stored_conf(stored: Content) -> Content:
+    """Migrate the text of each file in a sweep's copy of conf/."""
+    files = dict[str, str]()
+    for name, text in stored["files"].items():
+        text = _TARGET.sub(lambda match: match[1] + translate_target(match[2]), text)
+        for group, _, key in (one.partition(".") for one in _RETIRED_KEYS):
+            if name.startswith(f"{group}/"):
+                text = re.sub(rf"(?m)^ *{key}: .*\n", "", text)
+        files[name] = text
+    return stored | {"files": files}
+
+
+STEPS = (
+    # Format 1 has no checksum, and format 2 no number.
+    ("origin", 3, lambda origin: {"sha256": None} | origin),
+    ("origin", 8, _migrate_origin),
+    ("summary", 8, _migrate_summary),
+    ("record", 8, _migrate_record),
+    ("command", 8, lambda command: command | {"overrides": _migrate_command(command["overrides"])}),
+    ("stored_conf", 8, _migrate_stored_conf),
+)

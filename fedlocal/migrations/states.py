@@ -1,0 +1,3 @@
+"""Migrate the states of a `Method` and of `synchronize`."""
+
+STEPS = ()
