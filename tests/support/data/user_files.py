@@ -12,7 +12,7 @@ import numpy as np
 from PIL import Image
 
 from fedlocal import data
-from fedlocal.data.loaders.nodes.local_files import load_local_tensors
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.report.command import main
 from fedlocal.report.figures.graphs import rebuild_communication_graphs
@@ -131,10 +131,10 @@ KINDS = {
     "npz": Kind(examples, lambda at: data.npz(at / "d.npz")),
     "own npz": Kind(
         lambda at: arrays(at / "d.npz", x=np.eye(12), y=LABELS),
-        lambda at: load_local_tensors(at / "d.npz"),
+        lambda at: read_local_dataset(at / "d.npz"),
     ),
-    "own csv": Kind(text("d.csv", CSV), lambda at: load_local_tensors(at / "d.csv")),
-    "own pictures": Kind(pictures, load_local_tensors),
+    "own csv": Kind(text("d.csv", CSV), lambda at: read_local_dataset(at / "d.csv")),
+    "own pictures": Kind(pictures, read_local_dataset),
     "libsvm": Kind(text("d.txt", SPARSE), lambda at: data.libsvm(at / "d.txt")),
     "libsvm gz": Kind(text("d.gz", SPARSE, True), lambda at: data.libsvm(at / "d.gz")),
     "text": Kind(text("d.txt", PLAY), lambda at: data.text(at / "d.txt", 10, 3)),
