@@ -12,7 +12,6 @@ from fedlocal.objective.network.forward import Task
 from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.privacy.example import ExamplePrivacy
 from fedlocal.slots import Timing
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
 
 
@@ -60,15 +59,15 @@ def _map_features_needing_xy_batches(algorithm: Algorithm, data: RunData) -> dic
 
     The keys describe the features for an error message.
     """
-    hooks = Hooks(algorithm.full_strategy)
-    mixing = type(algorithm.full_strategy.mixing).__name__
+    mixing = algorithm.full_strategy.mixing
+    name = type(mixing).__name__
     return {
         "augment (transform the examples in their Dataset)": (
             algorithm.steps.augment != NoAugment() and isinstance(data.clients.x, CollatedInputs)
         ),
         "privacy=example": isinstance(algorithm.privacy, ExamplePrivacy),
-        f"this method's class prototypes ({mixing})": hooks.exchanges is not None,
-        f"training on the server ({mixing})": hooks.learns_from is not None,
+        f"this method's class prototypes ({name})": mixing.exchanges is not None,
+        f"training on the server ({name})": mixing.learns_from is not None,
     }
 
 
@@ -82,7 +81,7 @@ def _check_per_client_batch_sizes(algorithm: Algorithm) -> None:
     needs_one_size = {
         "privacy": algorithm.privacy is not None,
         "an asynchronous method": strategy.timing is Timing.ASYNCHRONOUS,
-        f"training on the server ({mixing})": Hooks(strategy).learns_from is not None,
+        f"training on the server ({mixing})": strategy.mixing.learns_from is not None,
     }
     if setting := next(filter(needs_one_size.get, needs_one_size), None):
         raise ValueError(

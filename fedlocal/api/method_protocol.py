@@ -21,7 +21,6 @@ from fedlocal.rounds.extensions.attack import assign_byzantine_clients, poison_e
 from fedlocal.slots import Compressor, InnerOptimiser, Rate
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.correction import decay_of
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy, check_compressor_formats
@@ -90,7 +89,7 @@ def complete_method_run_settings(
     )
     fedavg = _build_fedavg_for_checks(protocol)
     attack = assign_byzantine_clients(environment.attack, clients, fedavg, algorithm.seed)
-    check_cohort_size(Hooks(fedavg), num_clients, algorithm.participation, attack)
+    check_cohort_size(fedavg, num_clients, algorithm.participation, attack)
     protocol.availability.check(fedavg, num_clients)
     return replace(protocol, attack=attack)
 

@@ -19,7 +19,6 @@ from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import check_model, copy_model_to_device, parse_dtype
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.rounds.cohort_runner import tune_malloc_for_large_models
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.device import pick_device
 
@@ -54,7 +53,7 @@ def build_run_objective(
         steps=algorithm.steps,
         device=pick_device(environment.device),
         dtype=environment.dtype,
-        exchanged=Hooks(strategy).exchanges,
+        exchanged=strategy.mixing.exchanges,
         adapters=strategy.adapters,
         copies_frozen=problem.copies_frozen,
         task=task,

@@ -62,7 +62,7 @@ def exchange_gradients(
         stack = gradients
         blocks = split_row_indices(len(members), len(sim.start))
         gradients = accumulate_weighted_sum(((rows, stack[rows]) for rows in blocks), info.weights)
-    gradients = sim.hooks.screen_reports(gradients, info)
+    gradients = sim.strategy.mixing.screen_reports(gradients, info)
     control = correction.combine_gradients(state.server.correction, gradients, info.weights)
     return state._replace(server=state.server._replace(correction=control)), plan
 

@@ -21,7 +21,6 @@ from fedlocal.slots.correction.after_step import (
     has_post_step_correction,
 )
 from fedlocal.slots.correction.base import NoCorrection
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec, Tree, is_absent, is_present, select
 
@@ -32,13 +31,11 @@ class LocalStep:
 
     Attributes:
         strategy: The run's strategy, bound to the model's layers.
-        hooks: Access to the optional methods and flags of the strategy's components.
         gradients: Functions that compute the gradient and the loss of a mini-batch.
         personal_spec: Layout of the parameters that stay on the client; None if there are none.
     """
 
     strategy: Strategy
-    hooks: Hooks
     gradients: Gradients
     personal_spec: ParamSpec | None
 
@@ -67,9 +64,9 @@ class LocalStep:
 
         x, optimizer_state, sent, loss = self._step_shared(local, grad, direction, batch, lr)
         if self._has_post_step_shift:
-            state = correction if self.hooks.updates_state else at_start.correction
+            state = correction if self.strategy.correction.updates_state else at_start.correction
             x = apply_post_step_corrections(self.strategy.correction, x, state, control, lr)
-        if self.hooks.delay:
+        if self.strategy.delay:
             sent = _track_model_until_upload(local.sent, x)
         personal = self._step_personal(local.personal, grad, lr)
         after = LocalState(
@@ -118,7 +115,7 @@ class LocalStep:
         if self.personal_spec is None:
             return before if is_absent(grad.buffers) else before._replace(buffers=grad.buffers)
         optimizer: InnerOptimiser = self.strategy.inner.bind(self.personal_spec)
-        direction = self.hooks.personal_direction(grad.personal, before.params)
+        direction = self.strategy.correction.personal_direction(grad.personal, before.params)
         params, optimizer_state = optimizer.step(before.params, direction, before.inner, lr)
         return PersonalState(params, optimizer_state, grad.buffers)
 
@@ -127,7 +124,7 @@ class LocalStep:
     ) -> tuple[Tensor, Tree]:
         """Return the corrected gradient and the correction's next state; () if that is constant."""
         correction = self.strategy.correction
-        updates_state = self.hooks.updates_state
+        updates_state = correction.updates_state
         state = local.correction if updates_state else at_start.correction
         corrected = correction.correct(grad, local.x, state, view)
         if corrected is None:
@@ -157,7 +154,7 @@ class LocalStep:
             control=control,
             gradient=gradient,
             lr=lr,
-            weight_decay=self.hooks.decay_of_loss,
+            weight_decay=self.strategy.inner.decay_of_loss,
         )
         if not self._draws_pairs:
             return view
@@ -209,8 +206,7 @@ class LocalStep:
     @cached_property
     def _sums_features(self) -> bool:
         """True if the shared vector accumulates sums of features instead of optimizer steps."""
-        sums = self.hooks.exchanges
-        return sums is not None and not sums.by_steps
+        return self.strategy.mixing.exchanges is not None
 
     @cached_property
     def _uses_raw_gradient(self) -> bool:

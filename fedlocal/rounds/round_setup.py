@@ -9,7 +9,6 @@ from torch import Tensor
 from fedlocal.rounds.component_watch import MutationMonitor
 from fedlocal.rounds.messages.formats import MessageFormats
 from fedlocal.rounds.run_state import RoundPlan
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 
@@ -24,8 +23,6 @@ class RoundSetup(Protocol):
 
     @property
     def strategy(self) -> Strategy: ...
-    @cached_property
-    def hooks(self) -> Hooks: ...
     @cached_property
     def watch(self) -> MutationMonitor: ...
     @cached_property

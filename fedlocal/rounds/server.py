@@ -19,7 +19,6 @@ from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState,
 from fedlocal.slots import Compressor, Round, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, RunsOnClients, TracksDirection
 from fedlocal.slots.correction.mean_drift import MeanDriftState, encode_without_mean_drift
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
@@ -186,9 +185,8 @@ def _aggregate_and_step(
         The server's next state, and the encoded change of the global models. The change is () if
         the server takes no step yet, or clients must receive the full model.
     """
-    hooks = Hooks(strategy)
-    updates, mixing_state = hooks.screen(state.mixing, updates, info)
-    info = hooks.screen_info(info)
+    updates, mixing_state = strategy.mixing.screen(state.mixing, updates, info)
+    info = strategy.mixing.screen_info(info)
     received = updates.changes
     delta, mixing_state = _check_aggregation_result(
         mix(mixing_state, state.anchor, received, clients, info), strategy, info

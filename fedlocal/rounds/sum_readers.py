@@ -7,10 +7,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.run_state import ServerState
-from fedlocal.slots import Correction, InnerOptimiser, Round, Strategy
+from fedlocal.slots import Correction, InnerOptimiser, Mixing, Round, Strategy
 from fedlocal.slots.capabilities import Delegates, ForwardsUpdates
 from fedlocal.slots.component import Component
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.reads_sums import ReadsClippedSum, ReadsSums
 from fedlocal.utils.opt_in import find_method_owner_with_mixin
 from fedlocal.vectors.trees import Tree, is_absent
@@ -23,7 +22,8 @@ def list_components_needing_each_update(strategy: Strategy) -> list[str]:
     none, the server can sum the updates as they arrive instead of stacking them in memory.
     """
     screening_hooks = ("screen", "screen_info", "screen_reports")
-    screens = any(map(Hooks(strategy).has_mixing_override, screening_hooks))
+    kind = type(strategy.mixing)
+    screens = any(getattr(kind, name) is not getattr(Mixing, name) for name in screening_hooks)
     readers = [
         (slot, component)
         for slot, component, hook in _list_upload_readers(strategy)

@@ -2,7 +2,6 @@
 
 from fedlocal.slots.correction import Chain, decay_of
 from fedlocal.slots.custom import is_shipped_with_fedlocal
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.slots.inner.base import InnerOptimiser
 from fedlocal.slots.inner.lars import LARS
@@ -19,7 +18,7 @@ def sum_l2_weight_decay(strategy: Strategy) -> float:
     corrections = (
         part for part in Chain(strategy.correction).parts if is_shipped_with_fedlocal(type(part))
     )
-    optimizer_decay = Hooks(strategy).decay_of_loss or _get_lars_weight_decay(strategy.inner)
+    optimizer_decay = strategy.inner.decay_of_loss or _get_lars_weight_decay(strategy.inner)
     return optimizer_decay + sum(map(decay_of, corrections))
 
 

@@ -14,7 +14,6 @@ from fedlocal.rounds.component_watch import MutationMonitor
 from fedlocal.rounds.messages.formats import MessageFormats, build_message_formats
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.run_state import RoundPlan, init_server
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.trees import Tree, tree_map
@@ -44,10 +43,6 @@ class BucketSetup:
         if tree_map(len, buffers) != tree_map(len, self._buffers):
             self._buffers = buffers
             vars(self).pop("messages", None)
-
-    @cached_property
-    def hooks(self) -> Hooks:
-        return Hooks(self.strategy)
 
     @cached_property
     def watch(self) -> MutationMonitor:

@@ -9,7 +9,6 @@ from torch.optim import Optimizer
 from fedlocal.objective.gradients import Gradients
 from fedlocal.slots import Guarantee, Timing
 from fedlocal.slots.correction.after_step import has_post_step_correction
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.batch_weights import is_weighted_by_batch_size
 from fedlocal.slots.strategy import Strategy
 
@@ -37,7 +36,6 @@ def check_runs_in_user_loop(strategy: Strategy, on_client: str, on_server: str) 
 
 
 def _list_obstacles(strategy: Strategy, on_client: str, on_server: str) -> Iterator[str]:
-    hooks = Hooks(strategy)
     mixing = strategy.mixing
     correction = strategy.correction
     if strategy.companion is not None:
@@ -45,26 +43,26 @@ def _list_obstacles(strategy: Strategy, on_client: str, on_server: str) -> Itera
             f"{strategy.companion} trains or evaluates a personalized model on each client, which"
             f" your training loop does not support; use {on_client}"
         )
-    if hooks.reads_losses or hooks.clients_choose:
+    if mixing.reads_losses or mixing.clients_choose:
         yield f"{mixing} needs the loss over all examples of a client; use {on_client}"
     if is_weighted_by_batch_size(mixing):
         yield (
             "weights=batch_size needs the batch sizes, which your loop does not report; use"
             f" weights=examples, or {on_client}"
         )
-    if hooks.delay:
+    if strategy.delay:
         yield (
-            f"with delay={hooks.delay} clients send before their last step, and fedlocal cannot"
+            f"with delay={strategy.delay} clients send before their last step, and fedlocal cannot"
             f" tell which step of your loop is the last; use delay=0, or {on_client}"
         )
     if strategy.sends_gradients:
         yield f"with {mixing} clients send gradients, and your loop takes steps; use {on_client}"
-    if hooks.exchanges is not None:
+    if mixing.exchanges is not None:
         yield (
             f"with {mixing} clients exchange features in place of their models, which your loop"
             f" does not collect; use {on_client}"
         )
-    if hooks.learns_from is not None:
+    if mixing.learns_from is not None:
         yield (
             f"with {mixing} the server trains on server-side examples, which your app does not"
             f" provide; use {on_server}"
@@ -76,7 +74,7 @@ def _list_obstacles(strategy: Strategy, on_client: str, on_server: str) -> Itera
             f"{correction} moves the model after each step, and in your loop fedlocal corrects only"
             f" gradients; use form='paper', or {on_client}"
         )
-    if hooks.updates_state:
+    if correction.updates_state:
         yield (
             f"{correction} learns from earlier steps or rounds, and your loop does not report them;"
             f" use {on_client}"

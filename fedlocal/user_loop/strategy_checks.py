@@ -6,7 +6,6 @@ import torch
 from fedlocal.slots import Component, Guarantee
 from fedlocal.slots.capabilities import Elementwise, MatchesTorchOptimizer
 from fedlocal.slots.custom import walk_fields
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.period import Period
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.slots.strategy import Strategy
@@ -19,7 +18,7 @@ SIMULATE = "fedlocal.simulate with runtime='distributed'"
 def check_strategy(strategy: Strategy, examples: float | None) -> None:
     """Raise ValueError if workers that step together in a user's loop cannot run the strategy."""
     check_runs_in_user_loop(strategy, on_client=SIMULATE, on_server=SIMULATE)
-    if strategy.suits_clients or Hooks(strategy).keeps_buffers:
+    if strategy.suits_clients or strategy.mixing.keeps_buffers:
         raise ValueError(f"{strategy.mixing} trains personalized models; use {SIMULATE}")
     if strategy.adapters is not None:
         raise ValueError(

@@ -62,7 +62,7 @@ class Worker:
                 ranks=groups.workers, threads=groups.threads, flags=RoundFlags()
             )
             setup = BucketSetup(strategy.bind(slices.spec), slices.like, seed, population, examples)
-            setup.hooks.check_cohort(len(examples), 0)
+            setup.strategy.mixing.check_cohort(len(examples), 0)
             check_compressor_formats(setup.strategy, slices.like)
             check_uplink_density(setup.strategy, slices.like)
             self.buckets.append(Bucket(setup, slices, model.trained, optimizer))

@@ -1,7 +1,6 @@
 """The round names no concrete component, and holds no code for users' name clashes."""
 
 import ast
-import re
 from importlib import import_module
 from inspect import isabstract, isclass
 from pathlib import Path
@@ -45,18 +44,3 @@ def test_the_round_tests_for_no_concrete_component():
 
 def is_concrete(kind):
     return not (isabstract(kind) or kind in DEFAULTS or Component in kind.__bases__)
-
-
-def test_the_core_reads_later_members_from_its_hooks():
-    """Only components that wrap others, and parts that are in no strategy, resolve their own."""
-    root = PACKAGE.parent
-    paths = [path for name in ("fedlocal", "strategies") for path in (root / name).rglob("*.py")]
-    calls = {path: len(re.findall(r"\bview_as_base\(", path.read_text())) for path in paths}
-    outside = {path.name: n for path, n in calls.items() if n and "slots" not in path.parts}
-    assert {name: n for name, n in outside.items() if name != "member_clashes.py"} == {
-        "components.py": 1,
-        # The sampling of a `Method`, which has no strategy.
-        "epoch_steps.py": 1,
-        "round.py": 1,
-        "run_checks.py": 1,
-    }

@@ -83,7 +83,7 @@ def _find_secure_aggregation_conflicts(sim: Simulation) -> Iterator[str]:
         yield f"{readers[0]} reads each client's update"
     if type(strategy.uplink) is not Identity:
         yield f"uplink={type(strategy.uplink).__name__} compresses updates, but masks are dense"
-    if sim.hooks.reads_losses:
+    if sim.strategy.mixing.reads_losses:
         yield f"{mixing} reads each client's loss"
     if has_per_client_models(sim):
         yield "the evaluation reads each client's model"

@@ -155,7 +155,7 @@ def _build_method_delivery_requests(
 
 def is_personalized(sim: Simulation, state: RunState) -> bool:
     """Return whether the run's result is a personalized model per client, not one global model."""
-    is_separate = can_client_models_differ(sim, state) and sim.hooks.suits_clients
+    is_separate = can_client_models_differ(sim, state) and sim.strategy.mixing.suits_clients
     return sim.has_personal or sim.strategy.companion is not None or is_separate
 
 

@@ -51,7 +51,7 @@ def _list_simulated_time_savings(sim: Simulation) -> Iterator[str]:
     """Yield a phrase for each feature of the run that saves time in simulation, not on Flower."""
     if not has_synchronous_rounds(sim) and not uses_real_arrival_order(sim):
         yield "asynchrony (sites wait for the simulated order; see runtime.arrivals=real)"
-    if sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay:
+    if sim.strategy.timing is Timing.OVERLAPPED or sim.strategy.delay:
         yield "overlap (sites send after their local steps)"
     if sim.find(DeadlineCutoff) or sim.find(QuorumCutoff):
         yield "not waiting for stragglers (a round waits up to runtime.timeout_seconds)"

@@ -12,7 +12,6 @@ from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
 from fedlocal.slots.correction.example_weights import is_example_weighted
 from fedlocal.slots.custom import find_custom_components
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.mixing.per_client_controls import has_per_client_control
@@ -47,7 +46,7 @@ def check_supports_user_loop(strategy: Strategy) -> None:
             " app does not know; use weights='uniform', or fedlocal's ServerApp"
             " (fedlocal.flower.server_app)"
         )
-    if next(leaves(Hooks(strategy).init_sampling(1)), None) is not None:
+    if next(leaves(strategy.sampling.init(1)), None) is not None:
         raise ValueError(
             f"{strategy.sampling} learns from earlier steps or rounds, and your own app does not"
             " report them; use fedlocal's ServerApp and ClientApp (fedlocal.flower.server_app,"

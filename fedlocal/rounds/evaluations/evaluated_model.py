@@ -110,7 +110,7 @@ def _find_global_model_indices(sim: Simulation, state: RunState) -> Tensor:
     client's training data. Otherwise it is the client's own id.
     """
     everyone = np.arange(len(sim.clients))
-    if not sim.hooks.clients_choose:
+    if not sim.strategy.mixing.clients_choose:
         return torch.from_numpy(everyone).to(sim.start.device)
     parts = sim.population.collect_personal_parts(sim, state)
 
@@ -215,4 +215,6 @@ def has_per_client_models(sim: Simulation) -> bool:
     """
     mixing = sim.strategy.mixing
     inner = sim.strategy.inner
-    return sim.hooks.clients_choose or is_present(mixing.memory(sim.start)) or inner.averages
+    return (
+        sim.strategy.mixing.clients_choose or is_present(mixing.memory(sim.start)) or inner.averages
+    )

@@ -34,7 +34,7 @@ def check_flower_supports_strategy(sim: Simulation) -> None:
             f"{strategy.mixing} requests models in the middle of a round, which is not supported on"
             " Flower; use runtime=vmapped or runtime=loop"
         )
-    if sim.hooks.polls_losses:
+    if sim.strategy.sampling.polls:
         raise ValueError(
             f"{strategy.sampling} asks clients for a loss before the round, which is not supported"
             " on Flower; use sampling.losses=last, or runtime=vmapped"

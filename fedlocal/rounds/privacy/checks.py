@@ -17,7 +17,6 @@ from fedlocal.rounds.privacy.secrecy import is_unmodified_sampler
 from fedlocal.rounds.run_state import init_server
 from fedlocal.slots import Timing
 from fedlocal.slots.adapters.stacks import OwnFactors
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing import Screening, WeightedMean
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.slots.strategy import Strategy
@@ -66,8 +65,7 @@ def check_no_gradient_or_loss_readers(strategy: Strategy) -> None:
         _reject_unaccounted_leak(
             f"period={period}", f"the clients' {period.column}", "a period that reads no loss"
         )
-    hooks = Hooks(strategy)
-    if hooks.polls_losses or _has_leaves(hooks.init_sampling(1)):
+    if sampling.polls or _has_leaves(sampling.init(1)):
         _reject_unaccounted_leak(f"sampling={sampling}", "what clients report", "sampling=poisson")
 
 
@@ -164,7 +162,7 @@ def check_one_gradient_per_step(sim: "Simulation") -> None:
     advance.
     """
     strategy = sim.strategy
-    if strategy.reads_all_data or sim.hooks.clients_choose:
+    if strategy.reads_all_data or sim.strategy.mixing.clients_choose:
         parts = "correction", "companion"
         readers = (part for part in parts if getattr(getattr(strategy, part), "reads_all_data", 0))
         part = next(readers, "mixing")

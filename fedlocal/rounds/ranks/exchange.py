@@ -78,7 +78,7 @@ def find_overlap_obstacle(sim: RoundSetup) -> str:
     is_known = hook is not None and hook.sends_start_model(mixing)  # type: ignore[arg-type]
     if not is_known or strategy.sends_gradients:
         return f"mixing={type(mixing).__name__} has its messages only after the local steps"
-    if sim.hooks.reads_losses:
+    if sim.strategy.mixing.reads_losses:
         return f"mixing={type(mixing).__name__} reads the clients' losses"
     if strategy.companion is not None:
         return "a personalized model may change the start of the local steps"

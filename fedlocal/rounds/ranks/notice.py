@@ -81,7 +81,7 @@ def _list_simulated_time_savings(sim: Simulation, exchange: Exchange) -> Iterato
     """
     if not has_synchronous_rounds(sim):
         yield "asynchrony (ranks follow the simulated order of arrivals)"
-    is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay
+    is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.strategy.delay
     if is_overlapped and not exchange.overlaps:
         yield f"overlap ({find_overlap_obstacle(sim) or 'updates travel with the states'})"
     if sim.find(DeadlineCutoff) or sim.find(QuorumCutoff):

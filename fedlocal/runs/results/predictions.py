@@ -69,7 +69,7 @@ def compute_test_predictions(
     else:
         return None
     models = {"": main_models}
-    train_alone = result.separate == "instead" and not sim.hooks.clients_choose
+    train_alone = result.separate == "instead" and not sim.strategy.mixing.clients_choose
     if train_alone and len(names) <= MAX_LISTED_CLIENTS:
         for client, name in enumerate(names):
             client_model = take(result.evaluated_models(np.array([client])), 0)

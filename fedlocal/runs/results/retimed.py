@@ -16,7 +16,9 @@ from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.order import list_custom_extensions
 from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.slots import Timing
+from fedlocal.slots import Sampling, Timing
+from fedlocal.slots.capabilities import IgnoresSeconds
+from fedlocal.utils.opt_in import find_method_owner_with_mixin
 
 
 def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
@@ -62,10 +64,16 @@ def explain_clock_dependence(sim: AnySimulation) -> str:
         return "a deadline decided which clients replied, and after how many steps"
     if sim.strategy.period.reads_clock:
         return "the number of local steps depended on the simulated time"
-    if sim.hooks.sampling_reads_seconds:
+    if _may_read_seconds(sim.strategy.sampling):
         return "client selection used the simulated seconds of each client"
     # The last hook, `measure`, cannot affect the training.
     hooks = RoundHooks._fields[:-1]
     if any(list_overridden_hooks(extension, *hooks) for extension in list_custom_extensions(sim)):
         return "an extension could read the simulated time"
     return ""
+
+
+def _may_read_seconds(sampling: Sampling) -> bool:
+    """Return whether a sampling may learn from the simulated seconds of a round."""
+    observes = type(sampling).observe is not Sampling.observe
+    return observes and find_method_owner_with_mixin(sampling, "observe", IgnoresSeconds) is None

@@ -88,7 +88,7 @@ def _build_ledger(sim: Simulation, progress: Progress) -> Ledger:
 def copy_initial_model(sim: Simulation) -> nn.Module:
     """Return the initial model in eval mode, as a copy that shares the run's frozen parameters."""
     model = copy_sharing_frozen(sim.objective.evaluated)
-    if sim.hooks.exchanges is not None:
+    if sim.strategy.mixing.exchanges is not None:
         model = remove_class_means(model)
     for name in sim.objective.spec.held:
         model.get_parameter(name).requires_grad_(False)
@@ -102,7 +102,7 @@ def build_global_or_mean_model(sim: Simulation, state: RunState) -> nn.Module:
     """
     model = copy_initial_model(sim)
     with use_train_mode(model):
-        if sim.hooks.exchanges is None:
+        if sim.strategy.mixing.exchanges is None:
             load_flat_vector(model, compute_consensus_model(sim, state), sim.objective.spec)
         if is_present(sim.averaged_buffers):
             load_flat_vector(model, state.server.buffers, sim.objective.layout.buffers)
@@ -118,7 +118,7 @@ def _classify_model_sharing(sim: Simulation, state: RunState) -> Separate:
     """
     if not can_client_models_differ(sim, state):
         return ""
-    return "instead" if sim.hooks.suits_clients else "beside"
+    return "instead" if sim.strategy.mixing.suits_clients else "beside"
 
 
 def _build_result_at_past_round(sim: Simulation, progress: Progress, state: RunState) -> Result:
@@ -149,7 +149,7 @@ def _list_client_scores(
         scores = sim.population.compute_scores(sim, state, sim.client_ids)
     names = sim.clients.names
     sites = get_client_sites(sim)
-    has_clusters = sim.hooks.clients_choose
+    has_clusters = sim.strategy.mixing.clients_choose
     metrics = list_score_names(scores.values())
     rows = list[dict[str, Any]]()
     for client, score in sorted(scores.items()):

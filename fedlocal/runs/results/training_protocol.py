@@ -11,7 +11,6 @@ from fedlocal.runs.results.result import Result
 from fedlocal.slots import Guarantee, InnerOptimiser, Mixing
 from fedlocal.slots.correction import Chain, decay_of
 from fedlocal.slots.custom import is_shipped_with_fedlocal
-from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.inner.around import OptimizerWrapper
 
@@ -42,7 +41,7 @@ def describe_optimization_settings(sim: AnySimulation) -> dict[str, Any]:
         if is_shipped_with_fedlocal(type(part)) and (decay := decay_of(part)):
             protocol["weight_decay"] = protocol.get("weight_decay", 0) + decay
     clipping = {"clip_norm": float(sim.objective.clip_norm or 0)}
-    weights = _describe_client_weighting(sim.strategy.mixing, Hooks(sim.strategy).reads_losses)
+    weights = _describe_client_weighting(sim.strategy.mixing, sim.strategy.mixing.reads_losses)
     return protocol | clipping | weights
 
 
