@@ -31,6 +31,8 @@ _ADDED_SETTINGS: Mapping[Release, Mapping[str, Content]] = {
         "fedlocal.MacroF1": {"absent": 0.0},
         "fedlocal.R2": {"constant": True},
     },
+    # Some recipes have set the key since.
+    (0, 5): {f"fedlocal.data.{name}": {"normalize": None} for name in ("cifar10", "npz")},
     (0, 6): {
         "partitions.dirichlet_prior": {"per_example": False},
         "strategies.fedadam": {"bias_correction": False},
@@ -155,8 +157,11 @@ def _migrate_summary(summary: Content) -> Content:
 def _migrate_record(record: Content) -> Content:
     settings = dict(record["settings"])
     listed = settings.pop("corrected_rules", "").split()
-    kept = [name for name in KEPT_UNLESS_LISTED if name not in listed]
-    return record | {"settings": settings, "superseded_rules": kept}
+    rules = [name for name in KEPT_UNLESS_LISTED if name not in listed]
+    is_method_by_epochs = "keeps_models" in settings and settings["batch_order"] == "'epoch'"
+    if is_method_by_epochs and parse_release(record["version"]) < (0, 9):
+        rules.append("loader_passes")
+    return record | {"settings": settings, "superseded_rules": rules}
 
 
 def _migrate_stored_conf(stored: Content) -> Content:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from math import isclose, isfinite, isnan
+from math import isfinite
 
 import numpy as np
 
@@ -32,7 +32,7 @@ _SCORE_PREFIXES = ("train_", "test_", "validation_", "client_", "personal_")
 def find_superseded_rule(
     sim: AnySimulation, saved: Checkpoint | None, suspects: Collection[str]
 ) -> str:
-    """Return how the stored rounds of a run differ from today's; "" if they do not.
+    """Return why the stored rounds of a run may differ from today's; "" if they do not.
 
     Args:
         sim: The run as it is built today. The caller has compared the digest of its data.
@@ -44,18 +44,24 @@ def find_superseded_rule(
         "data": can_replay or (saved is not None and saved.identity.data != ""),
         "replay": can_replay,
     }
-    for name in suspects:
-        rule = RULES[name]
+    rules = {name: rule for name, rule in RULES.items() if name in suspects}
+    for name, rule in rules.items():
         if rule.evidence == "run":
             if _MEETS_RULE[name](sim, saved and saved.progress):
-                return rule.cause
+                return f"it follows a superseded rule: {rule.cause}"
         elif not has_evidence[rule.evidence]:
-            return f"{rule.cause}, and this run cannot be shown to be unaffected"
-    if saved is None or not can_replay:
-        return ""
-    # The settings cannot show all that a replay does, such as the layers of a model.
-    is_replay_due = any(RULES[name].evidence == "replay" for name in saved.superseded_rules)
-    return _replay_first_rounds(sim, saved.progress.history) if is_replay_due else ""
+            return f"it cannot be checked for a superseded rule: {rule.cause}"
+    # Any such rule of its release asks for a replay, which shows more than the settings do.
+    if saved and can_replay and any(map(_needs_replay, saved.superseded_rules)):
+        if change := _find_changed_value(sim, saved.progress):
+            names = ", ".join(filter(_needs_replay, rules))
+            cause = f"a superseded rule ({names})" if names else "a correction"
+            return f"{change}, because of {cause} or of other settings"
+    return ""
+
+
+def _needs_replay(name: str) -> bool:
+    return RULES[name].evidence == "replay"
 
 
 def _can_replay(sim: AnySimulation) -> bool:
@@ -65,29 +71,43 @@ def _can_replay(sim: AnySimulation) -> bool:
     return sim.account is None and not runs_on_flower_nodes(sim) and not has_multiple_ranks(sim)
 
 
-def _replay_first_rounds(sim: AnySimulation, history: list[Row]) -> str:
-    """Compute the stored rounds up to the first with scores, and name the first changed value."""
+def _find_changed_value(sim: AnySimulation, stored: Progress) -> str:
+    """Compute the rounds up to the first with scores, and the last scores; name a changed value."""
     if not isinstance(sim, MethodSimulation):
         # The other runs of a stack do not wait for these rounds.
         sim = replace(sim, runtime=getattr(sim.runtime, "alone", sim.runtime))
-    scored = (count for count, row in enumerate(history, 1) if row.get("train_loss") is not None)
+    rows = stored.history
+    first_scored = next((number for number, row in enumerate(rows, 1) if _has_scores(row)), 0)
     trainer = create_trainer(sim)
     with suppress_warnings():
         progress = trainer.begin().progress
-        for stored in history[: max(next(scored, 0), _MIN_REPLAYED_ROUNDS)]:
+        for stored_row in rows[: max(first_scored, _MIN_REPLAYED_ROUNDS)]:
             state, row, record, _ = trainer.step(progress, release=False)
             progress = Progress(state, [*progress.history, row], [*progress.records, record])
-            for column, old in stored.items():
-                is_compared = column in _TRAINING_COLUMNS or column.startswith(_SCORE_PREFIXES)
-                if is_compared and _has_changed(old, new := row.get(column)):
-                    return f"{column} of round {stored['round']} was {old:.6g}, and is {new:.6g}"
+            if change := _compare_rows(stored_row, row):
+                return change
+        if len(rows) > len(progress.history) and _has_scores(rows[-1]):
+            # An untrained model may have the same accuracy under two rules.
+            return _compare_rows(rows[-1], rows[-1] | trainer.evaluate(stored.state))
     return ""
 
 
-def _has_changed(old: float | None, new: float | None) -> bool:
-    if old is None or new is None or (isnan(old) and isnan(new)):
-        return False
-    return not isclose(old, new, rel_tol=_REPLAY_TOLERANCE, abs_tol=1e-12)
+def _has_scores(row: Row) -> bool:
+    return any(row[column] is not None for column in row if column.startswith(_SCORE_PREFIXES))
+
+
+def _compare_rows(stored: Row, replayed: Row) -> str:
+    """Name the first stored value of a round that its replay does not have; "" if there is none."""
+    # The last round of a run has scores, which it lacks once the run is longer.
+    prefixes = _SCORE_PREFIXES if _has_scores(replayed) else ()
+    for column, old in stored.items():
+        if old is None or not (column in _TRAINING_COLUMNS or column.startswith(prefixes)):
+            continue
+        new = replayed.get(column)
+        if new is None or not np.isclose(old, new, _REPLAY_TOLERANCE, 1e-12, equal_nan=True):
+            now = "empty" if new is None else f"{new:.6g}"
+            return f"{column} of round {stored['round']} was {old:.6g}, and is now {now}"
+    return ""
 
 
 def _has_capped_batches(sim: AnySimulation, progress: Progress | None) -> bool:
