@@ -9,8 +9,6 @@ function, like `partitions.statistics`, stay modules. Helper modules start with 
 from importlib import import_module
 from pkgutil import iter_modules
 
-import fedlocal  # noqa: F401 - forwards former names
-
 from .partition import Partition as Partition
 
 for _name in [_info.name for _info in iter_modules(__path__) if _info.name[0] != "_"]:

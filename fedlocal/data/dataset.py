@@ -13,6 +13,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import as_tensor, check_finite, format_dtype
+from fedlocal.data.lazy.sources import DataOrigin
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.terms import Term
@@ -83,6 +85,16 @@ class Dataset:
         ties: Groups and times of the training examples, which splits respect; or None.
         overview: Descriptive statistics of the columns of a deployment site's table; or None.
         terms: Source column and encoding of each feature of a table that has no `preparation`.
+        vocabulary: The characters, words or class names that the indices stand for; or None. An
+            empty vocabulary becomes None.
+        scaling: The mean and std by which floating-point images were normalized, on the scale of 0
+            to 1; None if they are unknown.
+        categories: A label of each training example that is not its target, such as a topic, by
+            which partitions split, int64 [n]; or None.
+        origin: How the examples are read, such as lazily or with random transforms.
+        has_optional_ids: Whether the client ids are present only because the run's settings ask for
+            them, such as `partition=natural`. Folds and size limits ignore such ids, so that they
+            select the same examples under every partition.
 
     Raises:
         ValueError: NaN or inf, lengths or shapes that do not fit, a label or token out of range,
@@ -111,6 +123,11 @@ class Dataset:
     ties: Ties | None = None
     overview: Overview | None = None
     terms: Sequence[Term] = ()
+    vocabulary: Vocabulary | None = None
+    scaling: Pixels | None = None
+    categories: NDArray[np.int64] | None = None
+    origin: DataOrigin = dataclasses.field(default_factory=DataOrigin)
+    has_optional_ids: bool = False
 
     def __post_init__(self) -> None:
         for part in ("test", "val"):
@@ -131,6 +148,8 @@ class Dataset:
                 object.__setattr__(
                     self, ids, _convert_client_ids(self.name, ids, getattr(self, ids))
                 )
+        if self.vocabulary == Vocabulary():
+            object.__setattr__(self, "vocabulary", None)
         self.validate()
 
     def _get_split_tensor(self, kind: str, part: str) -> Tensor | None:
@@ -343,20 +362,9 @@ class Dataset:
         )
 
 
-@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
-class CategorizedDataset(Dataset):
-    """A dataset whose examples may have a category, such as a topic, that is not their target.
-
-    Attributes:
-        categories: The label by which partitions split each training example, int64 [n], or None.
-    """
-
-    categories: NDArray[np.int64] | None = None
-
-
 def get_example_categories(dataset: Dataset) -> NDArray[np.int64] | None:
     """Return the non-target labels (such as topics) to partition the training set by, or None."""
-    return dataset.categories if isinstance(dataset, CategorizedDataset) else None
+    return dataset.categories
 
 
 def coerce_loader_result(loader_result: object, loader_name: str) -> Dataset:

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.dataset import Dataset, get_example_categories
+from fedlocal.data.dataset import Dataset
 from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import (
@@ -176,7 +176,7 @@ def build_train_subset_fields(dataset: Dataset, rows: Rows) -> dict[str, Any]:
     The dict holds the inputs, the targets, and any client ids, categories and example groups, as
     keyword arguments for `dataclasses.replace`.
     """
-    columns = {"client_ids": dataset.client_ids, "categories": get_example_categories(dataset)}
+    columns = {"client_ids": dataset.client_ids, "categories": dataset.categories}
     return {
         "x_train": select_rows_keeping_lazy(dataset.x_train, rows),
         "y_train": select_rows_keeping_lazy(dataset.y_train, rows),

@@ -1,7 +1,7 @@
 """The assignment of examples to clients.
 
-`Clients` is defined here because pickles store its module path. `chunks.py` checks its indices, and
-`batches.py`, `sequences.py` and `poisson.py` draw its mini-batches.
+`chunks.py` checks the indices of `Clients`, and `batches.py`, `sequences.py` and `poisson.py` draw
+its mini-batches.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import check_finite
-from fedlocal.data.clients.batch_cap import compute_batch_cap
+from fedlocal.data.clients.batch_cap import compute_batch_cap, compute_replication
 from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
 from fedlocal.data.clients.batches import compute_batch_quotas, draw_batch_pairs, draw_batches
 from fedlocal.data.clients.chunks import (
@@ -129,6 +129,11 @@ class Clients:
             learnt=clients.learnt if isinstance(clients, PreparedClients) else (),
             ties=clients.ties if isinstance(clients, PreparedClients) else None,
         )
+
+    @cached_property
+    def replication(self) -> float | None:
+        """1 + mu K for clients that hold copies, which caps their batches; otherwise None."""
+        return compute_replication(self)
 
     def __len__(self) -> int:
         """K, the number of clients."""

@@ -26,15 +26,17 @@ class DataOrigin:
         lazy: The lazily read datasets by role: "clients", "client_test", "validation" or "test".
         is_random: Whether the training examples have random transforms.
         is_redrawn: Whether loading consumed random numbers, so the loaded values depend on the
-            seed. Releases before 0.7 seeded such loading differently.
+            seed.
         is_structured: Whether this is a deployment with `dataset.structured=true`, whose examples
             may have any structure (dicts, graphs, ...) that the server does not know.
+        is_opened: Whether a data function has returned `Dataset`s or `DataLoader`s, and not arrays.
     """
 
     lazy: Mapping[str, LazyExamples] = field(default_factory=dict)
     is_random: bool = False
     is_redrawn: bool = False
     is_structured: bool = False
+    is_opened: bool = False
 
 
 @dataclass(frozen=True, eq=False)

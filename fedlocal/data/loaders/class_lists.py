@@ -126,9 +126,9 @@ def _read_class_numbering(dataset_name: str, dataset: Any) -> ClassNumbering:
 
     The source is a Hugging Face `ClassLabel`, or the attribute `class_to_idx` or `classes`.
 
-    Two mappings that are both marked `is_strict` must use the same class names. For compatibility
-    with release 0.7, only two sources get that mark: a `ClassLabel`, and a `class_to_idx` that
-    counts 0, 1, 2, ... and does not belong to a wrapper such as `Subset`.
+    Two mappings that are both marked `is_strict` must use the same class names. Only two sources
+    get that mark: a `ClassLabel`, and a `class_to_idx` that counts 0, 1, 2, ... and does not belong
+    to a wrapper such as `Subset`.
     """
     if is_hf_dataset(dataset):
         is_transformed = dataset.format["type"] == "custom"

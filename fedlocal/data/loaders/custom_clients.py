@@ -96,7 +96,7 @@ def infer_client_id_kwargs(
         splits: The training examples, and the test examples if there are any.
         dataset_name: The name of the dataset.
         needs_client_ids: Returns whether the run's settings ask for client ids. Only then is the
-            attribute `client_ids` read, because earlier releases ignored it under other settings.
+            attribute `client_ids` read; other runs partition the pooled examples.
 
     Returns:
         Keyword arguments for the dataset's constructor, such as `client_ids` and `client_names`;

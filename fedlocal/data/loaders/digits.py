@@ -8,7 +8,6 @@ import numpy as np
 import torch
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.vision.scaling import ScaledImages
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.stratified_split import stratified_split
 
@@ -41,7 +40,7 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
     y = torch.from_numpy(labels)
     train, test = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
     scaling = None if flat else Pixels((_MEAN,), (_STD,))
-    return ScaledImages(
+    return Dataset(
         "digits",
         x[train],
         y[train],

@@ -99,7 +99,7 @@ def _read_local_table(name: str, path: Path, columns: Sequence[str]) -> Any:
 
     file = path if path.is_file() else path / f"{name}.csv"
     if not file.is_file():
-        return _get_only_split(str(path), load_folder_splits(name, path))
+        return _get_only_split(str(path), load_folder_splits(name, path, is_flwrlabs=True))
     with wrap_parse_errors(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
         return csv.read_csv(
             require_regular_file(file),

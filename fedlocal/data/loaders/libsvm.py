@@ -16,7 +16,7 @@ import torch
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import format_name_list
 from fedlocal.utils.reading import check_unpacked_size, read_text, wrap_memory_errors
@@ -93,7 +93,7 @@ def libsvm(
     column = targets.astype(np.float32)[:, None] if is_regression else labels.astype(np.int64)
     inputs = torch.from_numpy(x)
     y = torch.from_numpy(column)
-    return DatasetWithVocabulary(
+    return Dataset(
         "libsvm",
         inputs[train_rows],
         y[train_rows],

@@ -47,19 +47,17 @@ def map_to_canonical_spellings(spellings: Iterable[str], location: str) -> dict[
     return names
 
 
-def factorize_names(
-    values: NDArray[Any], location: str, merges_spellings: bool = True
-) -> tuple[list[str], NDArray[np.int64]]:
+def factorize_names(values: NDArray[Any], location: str) -> tuple[list[str], NDArray[np.int64]]:
     """Encode client or class names as integers; return the sorted distinct names and the codes.
+
+    Names that differ only in spaces or Unicode form are merged.
 
     Args:
         values: One name per example, as strings or numbers, [n].
         location: The file and column that the names come from, for warnings.
-        merges_spellings: Whether to merge names that differ only in spaces or Unicode form. False
-            keeps them apart, as fedlocal 0.4 did.
     """
     distinct, indices = np.unique(values, return_inverse=True)
-    if merges_spellings and distinct.dtype.kind == "U":
+    if distinct.dtype.kind == "U":
         names = [*map_to_canonical_spellings(distinct.tolist(), location).values()]
         distinct, merged_indices = np.unique(names, return_inverse=True)
         indices = merged_indices[indices]

@@ -5,7 +5,6 @@ when a run begins, and applied to any rows with the same columns.
 """
 
 import json
-import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -31,7 +30,7 @@ from fedlocal.data.tables.sheets import check_required_columns, frame_to_sheet
 from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.units import resolve_unit
 from fedlocal.data.terms import Term
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 
@@ -161,19 +160,16 @@ class Preparation:
         columns = tuple(map(column_rule_from_json, stored["columns"]))
         class_names = None if classes is None else tuple(classes)
         target = Target(**stored["target"] | {"classes": class_names})
-        # Format 3 has none of the further keys, and always took from the rows what it could.
         return cls(
             target,
             columns,
             stored["left_out"],
             stored["source"],
-            tuple(stored.get("learnt", list_fitted_statistic_names(target, columns))),
-            Notation.from_settings(
-                **stored.get("notation") or {"units": _parse_legacy_units(stored)}
-            ),
-            tuple(stored.get("marked", ())),
-            stored.get("group"),
-            stored.get("layouts", {}),
+            tuple(stored["learnt"]),
+            Notation.from_settings(**stored["notation"]),
+            tuple(stored["marked"]),
+            stored["group"],
+            stored["layouts"],
         )
 
     def lines(self) -> list[str]:
@@ -221,15 +217,6 @@ class Preparation:
         ]
 
 
-def _parse_legacy_units(file_content: Mapping[str, Any]) -> dict[str, str]:
-    """Return {column: unit} from the JSON content of a preprocessing file in the old format 3.
-
-    That format records units only in the free text of its `source` entry: `t.csv (dose in mg)`.
-    """
-    notes = re.findall(r"(?:\(|[,;] )(.+?) in (\S+?)(?=[,;] |\)$)", file_content["source"])
-    return {name.rpartition(", ")[2]: unit for name, unit in reversed(notes)}
-
-
 def describe_excluded_columns_and_rows(reasons: Mapping[str, str]) -> list[str]:
     """Return a log line that lists the excluded columns and rows with reasons; [] for none."""
     named = [f"{name} ({reason})" for name, reason in reasons.items()]
@@ -270,10 +257,9 @@ def parse_table_preprocessing(path: Path, file_content: Mapping[str, Any]) -> Pr
         ValueError: The content is not a preprocessing in a supported format.
     """
     with wrap_parse_errors(path, "the preparation of a table"):
-        check_format_version(path, file_content["format"])
         if "rows" in file_content:
             raise FileRefused(
                 f"{path} describes one table; join those of all machines with `fedlocal-deploy"
                 f" describe {path.name} OTHER.json > {COLUMNS_FILE}`"
             )
-        return Preparation.from_json(file_content)
+        return Preparation.from_json(upgrade("preparation", dict(file_content), path))

@@ -30,7 +30,7 @@ from fedlocal.utils.systems import quote_argument, sort_paths
 log = get_logger(__name__)
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".data", ".arff", ".gz", ".xlsx", ".parquet")
-# File names that denote splits of one table rather than clients. Releases took "val" for a client.
+# File names that denote splits of one table rather than clients; "val" may name a client.
 SPLIT_NAMES = {*TRAIN_NAMES, *TEST_NAMES, *VALIDATION_NAMES} - {"val"}
 LAYOUTS = (
     "a folder has SITE.csv for each client, or SITE_train.csv and SITE_test.csv, or SITE/train.csv"

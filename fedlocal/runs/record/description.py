@@ -5,7 +5,6 @@ from hashlib import sha256
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from fedlocal.data.clients.batch_cap import get_replication
 from fedlocal.methods.method import Method
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
@@ -80,7 +79,7 @@ def digest_settings_and_model(sim: AnySimulation, model_digest: str = "") -> str
     if not isinstance(sim, MethodSimulation):
         settings["extensions"] = [one for one in sim.extensions if not isinstance(one, Diagnostics)]
     # Equal chunks may have different caps, so the digest of the data does not cover the cap.
-    settings["replication"] = get_replication(sim.clients)
+    settings["replication"] = sim.clients.replication
     return digest_values(settings)
 
 

@@ -14,7 +14,6 @@ from fedlocal.data.loaders.class_lists import SHARED_CLASSES_ADVICE, list_class_
 from fedlocal.data.loaders.custom_arrays import ARRAY_FIELDS
 from fedlocal.data.loaders.custom_clients import is_dataset_or_loader
 from fedlocal.data.loaders.nodes.node_dataset import get_schema
-from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import format_name_list
@@ -78,7 +77,7 @@ def build_custom_data_schema(
 
 def _list_recorded_class_names(data: Dataset) -> Sequence[str]:
     """Return the class names recorded in a dataset's preprocessing or vocabulary; () if none."""
-    holder = data.preparation.target if data.preparation else get_vocabulary(data)
+    holder = data.preparation.target if data.preparation else data.vocabulary
     return getattr(holder, "classes", None) or ()
 
 

@@ -11,15 +11,13 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.loaders.custom import OpenedDataset
-from fedlocal.data.loaders.vision.scaling import ScaledImages
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.machines.schema import Schema
 from fedlocal.utils.arrays import IntArray
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class NodeDataset(ScaledImages, OpenedDataset):
+class NodeDataset(Dataset):
     """The dataset as one machine of a deployment sees it; remote examples are placeholders.
 
     Attributes:
@@ -63,7 +61,7 @@ class FunctionDataset(NodeDataset):
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class FolderDataset(ScaledImages):
+class FolderDataset(Dataset):
     """The dataset in a site's image folder.
 
     Attributes:

@@ -18,7 +18,7 @@ from fedlocal.data.lazy.examples import BatchRequest, LazyExamples
 from fedlocal.data.lazy.inputs import StreamedInputs, materialize_if_streamed
 from fedlocal.data.lazy.stream import PairBatch, Stream, concat_pair_batches
 from fedlocal.data.lazy.structures import hash_nested_values
-from fedlocal.data.loaders.custom import as_dataset, get_data_origin
+from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.loaders.nodes.local_schema import (
     build_custom_data_schema,
     find_class_numberings,
@@ -78,11 +78,10 @@ def load_from_function(
             _store_example_digests(x.stream)
     # Keep only the classes of a table's preprocessing: the handshake would send its statistics.
     target = Target("class", _list_class_names(numberings, dataset))
-    field_values |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
+    field_values |= {"preparation": Preparation(target, (), {}, name)}
+    field_values |= {"pixels": None, "scaling": get_image_normalization(dataset)}
     return FunctionDataset(
         **field_values,
-        scaling=get_image_normalization(dataset),
-        origin=get_data_origin(dataset),
         stated_shape=dataset.input_shape,
         schema=build_custom_data_schema(dataset, numberings, columns, num_classes),
         columns=columns,
@@ -97,7 +96,7 @@ def _list_source_datasets(loader_result: Any, dataset: Dataset) -> list[Any]:
     form. A `DataLoader` is replaced by the examples that it selects. The list is empty if either
     set is of another kind, such as plain arrays or a `TensorDataset`.
     """
-    lazy = get_data_origin(dataset).lazy
+    lazy = dataset.origin.lazy
     elements = loader_result if isinstance(loader_result, tuple) else (loader_result,)
     roles = zip(("clients", "test"), elements, strict=False)
     sets = [lazy[role].sets[0].items if role in lazy else one for role, one in roles]

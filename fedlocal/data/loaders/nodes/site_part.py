@@ -8,7 +8,6 @@ from dataclasses import replace
 import numpy as np
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.custom import get_data_origin
 from fedlocal.data.loaders.nodes.local_schema import infer_schema
 from fedlocal.data.loaders.nodes.node_dataset import NodeDataset, pad_with_placeholders
 from fedlocal.data.loaders.nodes.setup_checks import (
@@ -104,7 +103,7 @@ def build_site_dataset(
     if x_test is None and shared_test is not None:
         x_test, y_test = shared_test.x_train, shared_test.y_train
     preprocessing, learnt = merge_learnt(data.preparation, [*learnt, *data.learnt])
-    origin = get_data_origin(data)
+    origin = data.origin
     lazy = {"client_test" if role == "test" else role: one for role, one in origin.lazy.items()}
     return NodeDataset(
         "on_nodes",

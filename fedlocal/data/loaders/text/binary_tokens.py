@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from errno import ENOMEM
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -32,18 +32,6 @@ _SAMPLE_BYTES = 1 << 16
 _SAME_DISTRIBUTION_THRESHOLD = 0.2
 
 
-class BinaryFormat(NamedTuple):
-    """Options for reading .bin files that hold token ids.
-
-    Attributes:
-        token_dtype: dtype of the files without a header; None assumes uint16.
-        detects_npy: Whether a .bin that `numpy.save` has written is read as a .npy.
-    """
-
-    token_dtype: str | None = None
-    detects_npy: bool = True
-
-
 def check_token_dtype(token_dtype: str | None) -> None:
     """Raise ValueError unless `token_dtype` is None or an integer dtype such as "uint16"."""
     if token_dtype is not None and token_dtype not in _DTYPES:
@@ -52,19 +40,19 @@ def check_token_dtype(token_dtype: str | None) -> None:
         )
 
 
-def memmap_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat) -> TokenStream:
+def memmap_tokens(path: Path, max_tokens: int | None, token_dtype: str | None) -> TokenStream:
     """Memory-map the first `max_tokens` tokens of a .bin or .npy file; None maps all tokens.
 
-    A file header takes precedence over the dtype in `file_format`.
+    A file header takes precedence over `token_dtype`, for which None assumes uint16.
 
     Raises:
         ValueError: The file does not hold tokens of its dtype.
     """
     first_bytes = _read_first_bytes(path)
-    if _is_npy(path, first_bytes, file_format):
+    if _is_npy(path, first_bytes):
         return open_mapped_stream(path, max_tokens, "npy", partial(_memmap_npy, path))
     header_dtype = _detect_llmc_dtype(first_bytes)
-    dtype_name = header_dtype or file_format.token_dtype or "uint16"
+    dtype_name = header_dtype or token_dtype or "uint16"
     offset = _LLMC_HEADER_BYTES if header_dtype else 0
     dtype = np.dtype(dtype_name).newbyteorder("<")
     advice = "set dataset.token_dtype to the dtype that the tokens were written with, such as uint8"
@@ -77,17 +65,17 @@ def memmap_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat)
             )
         map_file = partial(_memmap_raw_tokens, path, dtype, offset, max_tokens)
         stream = open_mapped_stream(path, max_tokens, f"{dtype_name} from byte {offset}", map_file)
-    if not (header_dtype or file_format.token_dtype):
+    if not (header_dtype or token_dtype):
         _reject_32_or_64_bit_tokens(path, first_bytes)
     return stream
 
 
-def warn_of_assumed_dtype(paths: Sequence[Path], file_format: BinaryFormat) -> None:
+def warn_of_assumed_dtype(paths: Sequence[Path], token_dtype: str | None) -> None:
     """Warn if the dtype of .bin token files is only assumed, or if a stated dtype has no effect.
 
-    If `file_format` states no dtype, one warning says that files without a header are read as
-    uint16, and another names those that do not look like uint16. If it states a dtype, the only
-    warning is for the case that every file has a header, which takes precedence.
+    If `token_dtype` is None, one warning says that files without a header are read as uint16, and
+    another names those that do not look like uint16. Otherwise the only warning is for the case
+    that every file has a header, which takes precedence.
     """
     headerless = list[str]()
     files_by_reason = defaultdict[str, list[str]](list)
@@ -95,10 +83,10 @@ def warn_of_assumed_dtype(paths: Sequence[Path], file_format: BinaryFormat) -> N
         if path.suffix != ".bin":
             continue
         first_bytes = _read_first_bytes(path)
-        if not (_is_npy(path, first_bytes, file_format) or _detect_llmc_dtype(first_bytes)):
+        if not (_is_npy(path, first_bytes) or _detect_llmc_dtype(first_bytes)):
             headerless.append(path.name)
             files_by_reason[_explain_not_uint16(first_bytes)].append(str(path))
-    if file_format.token_dtype is not None:
+    if token_dtype is not None:
         if not headerless:
             log.warning("dataset.token_dtype has no effect: no file is a .bin without a header")
     elif headerless:
@@ -117,9 +105,9 @@ def _read_first_bytes(path: Path) -> bytes:
         return file.read(_SAMPLE_BYTES)
 
 
-def _is_npy(path: Path, first_bytes: bytes, file_format: BinaryFormat) -> bool:
-    """Return whether a file is in .npy format, by its suffix or, if enabled, its magic bytes."""
-    return path.suffix == ".npy" or (file_format.detects_npy and first_bytes.startswith(_NPY_MAGIC))
+def _is_npy(path: Path, first_bytes: bytes) -> bool:
+    """Return whether a file is in .npy format, by its suffix or its magic bytes."""
+    return path.suffix == ".npy" or first_bytes.startswith(_NPY_MAGIC)
 
 
 def _detect_llmc_dtype(first_bytes: bytes) -> str | None:
@@ -144,8 +132,6 @@ def _reject_32_or_64_bit_tokens(path: Path, first_bytes: bytes) -> None:
 
 def _explain_not_uint16(first_bytes: bytes) -> str:
     """Return why the start of a file does not look like uint16 tokens; "" if it does."""
-    if first_bytes.startswith(_NPY_MAGIC):
-        return "numpy.save has written a header; rename the file to .npy"
     if first_bytes.startswith((b"PK\3\4", b"\x1f\x8b\x08")):
         return "this is an archive, as from torch.save or gzip; write the tokens with numpy.save"
     values = np.frombuffer(first_bytes, "<u2", len(first_bytes) // 2)

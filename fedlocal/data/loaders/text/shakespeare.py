@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.flwrlabs import UnsplitTable, load_flwrlabs_table
 from fedlocal.data.loaders.leaf import SHAKESPEARE_ALPHABET
-from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
 from fedlocal.data.stratified_split import check_test_fraction
 from fedlocal.data.windows.lazy_windows import (
     create_lazy_next_token_examples,
@@ -77,7 +77,7 @@ def shakespeare(
     span = TokenSpan(split.source, TokenStream(text), 0, len(text))
     x = create_lazy_next_token_examples(WindowSource((span,), _WINDOW_LENGTH))[0]
     y = torch.from_numpy(targets).long()
-    return DatasetWithVocabulary(
+    return Dataset(
         "shakespeare",
         select_rows_keeping_lazy(x, train),
         y[train],

@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from fedlocal.data.dataset import Dataset
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import VOCABULARY
 
@@ -44,18 +43,9 @@ class Vocabulary:
         return json.dumps({"format": FORMAT, "vocabulary": fields}) + "\n"
 
 
-@dataclass(frozen=True, eq=False, repr=False)
-class DatasetWithVocabulary(Dataset):
-    """A dataset with the characters, words or class names that its indices stand for."""
-
-    vocabulary: Vocabulary = Vocabulary()
-
-
-def get_vocabulary(dataset: Dataset) -> Vocabulary | None:
-    """Return the vocabulary of a dataset; None if it has none."""
-    if isinstance(dataset, DatasetWithVocabulary) and dataset.vocabulary != Vocabulary():
-        return dataset.vocabulary
-    return None
+def get_vocabulary(dataset):  # STOPGAP
+    """Return the vocabulary of a dataset."""
+    return dataset.vocabulary
 
 
 def is_vocabulary_file(path: str | Path | None) -> bool:
@@ -64,7 +54,7 @@ def is_vocabulary_file(path: str | Path | None) -> bool:
 
 
 def read_vocabulary(path: str | Path, required_field: str = "") -> Vocabulary:
-    """Read the vocabulary.json in which an earlier run saved its tokens and class names.
+    """Read the vocabulary.json in which a run saved its tokens and class names.
 
     Args:
         path: The file.
@@ -77,7 +67,7 @@ def read_vocabulary(path: str | Path, required_field: str = "") -> Vocabulary:
     path = Path(path).expanduser()
     content = read_json(path)
     with wrap_parse_errors(path, "the vocabulary of a run", "give the file that the run wrote"):
-        check_format_version(path, content["format"])
+        content = upgrade("vocabulary", content, path)
         vocabulary = Vocabulary(**content["vocabulary"])
         for key, value in content["vocabulary"].items():
             kind = list if key in ("words", "classes") else str

@@ -6,11 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.loaders.text.binary_tokens import (
-    TOKEN_FILE_SUFFIXES,
-    BinaryFormat,
-    memmap_tokens,
-)
+from fedlocal.data.loaders.text.binary_tokens import TOKEN_FILE_SUFFIXES, memmap_tokens
 from fedlocal.data.loaders.text.corpus import read_json_corpus, warn_if_not_plain_text
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import (
@@ -33,24 +29,19 @@ _TOKENIZER_BYTES_PER_CHARACTER = 250
 
 
 def read_token_streams(
-    paths: Sequence[Path],
-    tokenizer: str | None,
-    most: int | None,
-    form: BinaryFormat,
-    extracts_json_text: bool,
+    paths: Sequence[Path], tokenizer: str | None, most: int | None, token_dtype: str | None
 ) -> tuple[list[TokenStream], int | None, Vocabulary]:
     """Return each file's token stream, the vocabulary size (None if unknown) and the vocabulary.
 
-    .bin and .npy files are memory-mapped instead of being loaded.
+    .bin and .npy files are memory-mapped instead of being loaded. A JSON file stands for the text
+    fields of its records.
 
     Args:
         paths: The files.
         tokenizer: How text files are tokenized: "characters" (also for None), "bytes", a Hugging
-            Face tokenizer's name or path, or the vocabulary.json of an earlier run.
+            Face tokenizer's name or path, or the vocabulary.json of another run.
         most: Number of tokens that are taken from the start of each file; None for all.
-        form: Options for reading .bin files.
-        extracts_json_text: Whether to extract the text field of each record from a JSON file,
-            instead of reading the raw file.
+        token_dtype: dtype of the .bin files without a header; None assumes uint16.
 
     Raises:
         ImportError: The tokenizer needs a package that is missing.
@@ -58,27 +49,20 @@ def read_token_streams(
     """
     text_paths = [path for path in paths if path.suffix not in TOKEN_FILE_SUFFIXES]
     if tokenizer == "bytes":
-        token_arrays = [
-            np.frombuffer(_read_corpus_bytes(path, extracts_json_text), np.uint8)
-            for path in text_paths
-        ]
+        token_arrays = [np.frombuffer(_read_corpus_bytes(path), np.uint8) for path in text_paths]
         size = 256
         vocabulary = Vocabulary.from_tokenizer(tokenizer, {})
     elif tokenizer is not None and is_vocabulary_file(tokenizer):
-        token_arrays, size, vocabulary = _encode_characters(
-            text_paths, most, extracts_json_text, Path(tokenizer)
-        )
+        token_arrays, size, vocabulary = _encode_characters(text_paths, most, Path(tokenizer))
     elif tokenizer not in (None, "characters"):
-        token_arrays, size, vocabulary = _encode_with_tokenizer(
-            text_paths, tokenizer, extracts_json_text
-        )
+        token_arrays, size, vocabulary = _encode_with_tokenizer(text_paths, tokenizer)
     elif 0 < len(text_paths) < len(paths):
         raise ValueError(
             f"{text_paths[0]} is text and another file has numbers; name the dataset.tokenizer that"
             " produced these token ids, or give all files in one form"
         )
     elif text_paths:
-        token_arrays, size, vocabulary = _encode_characters(text_paths, most, extracts_json_text)
+        token_arrays, size, vocabulary = _encode_characters(text_paths, most)
     else:
         token_arrays = []
         size = None
@@ -88,19 +72,18 @@ def read_token_streams(
         for path, tokens in zip(text_paths, token_arrays, strict=True)
     }
     streams = [
-        text_streams[path] if path in text_streams else memmap_tokens(path, most, form)
+        text_streams[path] if path in text_streams else memmap_tokens(path, most, token_dtype)
         for path in paths
     ]
     return streams, size, vocabulary
 
 
-def _read_corpus_bytes(path: Path, extracts_json_text: bool) -> bytes:
+def _read_corpus_bytes(path: Path) -> bytes:
     """Read a corpus file as bytes, for byte-level tokenization.
 
-    If `extracts_json_text` is true and the file holds JSON records, only their text fields are
-    returned, joined and encoded as UTF-8.
+    If the file holds JSON records, only their text fields are returned, joined and as UTF-8.
     """
-    if extracts_json_text and (text := read_json_corpus(path)) is not None:
+    if (text := read_json_corpus(path)) is not None:
         return text.encode()
     content = read_decompressed_bytes(path)
     warn_if_not_plain_text(path, content)
@@ -108,21 +91,16 @@ def _read_corpus_bytes(path: Path, extracts_json_text: bool) -> bytes:
 
 
 def _read_corpus_text(
-    path: Path,
-    extracts_json_text: bool,
-    bytes_per_character: int,
-    max_characters: int | None = None,
+    path: Path, bytes_per_character: int, max_characters: int | None = None
 ) -> str:
     """Read a whole text; raise FileRefused if tokenizing it would exceed the free memory.
 
     Args:
         path: The file.
-        extracts_json_text: Whether to extract the text field of each record from a JSON file,
-            instead of reading the raw file.
         bytes_per_character: Memory that tokenization needs per character.
         max_characters: Number of characters that will be tokenized; None for all.
     """
-    if not extracts_json_text or (text := read_json_corpus(path)) is None:
+    if (text := read_json_corpus(path)) is None:
         text = read_text(path, zeros_are_text=True)
         warn_if_not_plain_text(path, text)
     count = min(len(text), max_characters or len(text))
@@ -137,28 +115,20 @@ def _read_corpus_text(
 
 
 def _encode_characters(
-    paths: Sequence[Path],
-    max_tokens: int | None,
-    extracts_json_text: bool,
-    vocabulary_path: Path | None = None,
+    paths: Sequence[Path], max_tokens: int | None, vocabulary_path: Path | None = None
 ) -> tuple[list[Tokens], int, Vocabulary]:
     """Tokenize text files with one token per character.
 
     Args:
         paths: The files.
         max_tokens: Number of characters to encode from the start of each file; None for all.
-        extracts_json_text: Whether to extract the text field of each record from a JSON file,
-            instead of reading the raw file.
-        vocabulary_path: An earlier run's vocabulary.json, which fixes the token ids. None numbers
+        vocabulary_path: Another run's vocabulary.json, which fixes the token ids. None numbers
             all characters of the whole files in code point order.
 
     Returns:
         The tokens of each file, the vocabulary size, and the vocabulary.
     """
-    texts = [
-        _read_corpus_text(path, extracts_json_text, _BUILTIN_BYTES_PER_CHARACTER, max_tokens)
-        for path in paths
-    ]
+    texts = [_read_corpus_text(path, _BUILTIN_BYTES_PER_CHARACTER, max_tokens) for path in paths]
     if vocabulary_path is None:
         alphabet = "".join(sorted(set[str]().union(*texts)))
     else:
@@ -176,20 +146,15 @@ def _encode_characters(
 
 
 def _encode_with_tokenizer(
-    paths: Sequence[Path], tokenizer_name: str, extracts_json_text: bool
+    paths: Sequence[Path], tokenizer_name: str
 ) -> tuple[list[Tokens], int, Vocabulary]:
     """Tokenize text files with the Hugging Face tokenizer whose name or path is `tokenizer_name`.
-
-    If `extracts_json_text` is true, only the text fields of a JSON file's records are tokenized.
 
     Returns:
         The tokens of each file, the vocabulary size, and a record of the tokenizer.
     """
     tokenizer = _load_tokenizer(tokenizer_name)
-    texts = (
-        _read_corpus_text(path, extracts_json_text, _TOKENIZER_BYTES_PER_CHARACTER)
-        for path in paths
-    )
+    texts = (_read_corpus_text(path, _TOKENIZER_BYTES_PER_CHARACTER) for path in paths)
     encodings = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
     streams: list[Tokens] = [np.array(one.ids, np.int32) for one in encodings]
     indices = tokenizer.get_vocab()

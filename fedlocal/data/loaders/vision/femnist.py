@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.flwrlabs import UnsplitTable, load_flwrlabs_table
-from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
 from fedlocal.data.loaders.vision.image_cache import has_high_bit_depth
 from fedlocal.data.loaders.vision.scaling import (
     UNIT_SCALING,
@@ -75,7 +75,7 @@ def femnist(
     ):
         y = torch.tensor(split.table["character"].cast("int64").to_numpy())
         x = torch.from_numpy(_decode_images(split))
-    data = DatasetWithVocabulary(
+    data = Dataset(
         "femnist",
         x[train],
         y[train],

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import require_file
-from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary
 from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.imagefolder import is_hidden
@@ -133,7 +133,7 @@ def _load_imagenet_folder(
         else:
             x = read_images(dataset_name, files, size, crop, cache)
         parts += [x, y]
-    return DatasetWithVocabulary(
+    return Dataset(
         dataset_name,
         *parts,
         num_classes=len(classes),

@@ -1,7 +1,7 @@
 """Normalize a dataset's images according to `dataset.normalize`, and record the mean and std."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import isfinite
 from numbers import Real
 
@@ -10,7 +10,6 @@ from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.inputs import materialize_if_streamed
-from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary
 from fedlocal.data.pixels import IMAGENET, Pixels, standardize_in_place
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger
@@ -33,20 +32,9 @@ _EXAMPLE_SETTING = quote_argument("dataset.normalize={mean:[0.5],std:[0.25]}")
 FITTED_STATISTICS = "means and deviations of the images' channels"
 
 
-@dataclass(frozen=True, eq=False, repr=False)
-class ScaledImages(DatasetWithVocabulary):
-    """A dataset of normalized floating-point images: (value on the 0..1 scale - mean) / std.
-
-    Attributes:
-        scaling: The mean and std that were applied; None if they are unknown.
-    """
-
-    scaling: Pixels | None = None
-
-
 def get_image_normalization(dataset: Dataset) -> Pixels | None:
     """Return the mean and std by which a model's input images are scaled; None if unknown."""
-    return dataset.scaling if isinstance(dataset, ScaledImages) else dataset.pixels
+    return dataset.scaling or dataset.pixels
 
 
 def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
@@ -71,7 +59,7 @@ def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
         if normalize is None:
             return data
         if normalize == "standard":
-            return _standardize_as_legacy_fallback(data, parts)
+            return _standardize_any_range(data, parts)
         raise ValueError(f"dataset.normalize is for images, but the inputs of {problem}")
     parts = [x if x.dim() == 4 else x[:, None] for x in parts]
     pixels = resolve_mean_std("unit" if normalize is None else normalize, parts[0].shape[1])
@@ -82,7 +70,7 @@ def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
         return replace(data, pixels=pixels)
     for x in parts:
         standardize_in_place(x, pixels.mean, pixels.std)
-    return _attach_normalization_stats(data, pixels)
+    return replace(data, scaling=pixels)
 
 
 def open_normalized_image_stream(
@@ -99,22 +87,16 @@ def open_normalized_image_stream(
     fixed = resolve_mean_std(normalize, channels)
     pixels = fixed or _measure_mean_std(open_dataset(UNIT_SCALING).x_train)
     data = open_dataset(pixels)
-    return _attach_normalization_stats(
-        data if fixed else replace(data, learnt=(*data.learnt, FITTED_STATISTICS)), pixels
+    return replace(
+        data, scaling=pixels, learnt=data.learnt if fixed else (*data.learnt, FITTED_STATISTICS)
     )
 
 
-def _attach_normalization_stats(data: Dataset, normalization: Pixels) -> Dataset:
-    """Return the dataset as `ScaledImages`, with the mean and std that were applied to it."""
-    return ScaledImages(**vars(data), scaling=normalization)
-
-
-def _standardize_as_legacy_fallback(data: Dataset, inputs_by_split: Sequence[Tensor]) -> Dataset:
+def _standardize_any_range(data: Dataset, inputs_by_split: Sequence[Tensor]) -> Dataset:
     """Standardize images in place with the training set's per-channel mean and std.
 
-    Regular normalization rejects inputs that lie outside 0 to 1 or are not shaped like images. This
-    fallback accepts both for `normalize="standard"`, which two released experiment recipes apply to
-    any data. Images of any range are standardized; other inputs stay unchanged, with a warning.
+    Unlike the other scalings, `normalize="standard"` does not depend on the range of the inputs, so
+    a recipe can apply it to any data. Inputs that are not images stay unchanged, with a warning.
 
     Args:
         data: The dataset.

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import download_with_torchvision, read_idx
 from fedlocal.data.loaders.merging import merge_test_into_train
-from fedlocal.data.loaders.vision.scaling import Normalize, ScaledImages, resolve_mean_std
+from fedlocal.data.loaders.vision.scaling import Normalize, resolve_mean_std
 from fedlocal.data.pixels import Pixels, standardize_uint8_images
 from fedlocal.utils.checks import check_integer
 
@@ -192,7 +192,7 @@ def _build_dataset(
         (standardize_uint8_images(x, pixels.mean, pixels.std), torch.from_numpy(y))
         for x, y in splits
     )
-    data = ScaledImages(
+    data = Dataset(
         dataset_name, *train, *test, num_classes, scaling=pixels, learnt=(), set_aside=()
     )
     return merge_test_into_train(data) if merge_test else data

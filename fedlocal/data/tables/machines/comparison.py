@@ -154,7 +154,7 @@ def build_joint_overview(stats_by_file: Descriptions, preprocessing: Preparation
     counts: dict[tuple[str, str], Any] = {ROWS: rows}
     if preprocessing.group is not None:
         counts[COUNT, GROUPS_PREFIX + preprocessing.group] = [
-            e.get("groups") or e["rows"] for e in tables
+            e["groups"] or e["rows"] for e in tables
         ]
     if all("mean" in stats and not has_withheld_statistics(stats) for stats in target_stats):
         counts[SUM, f"mean of {target.name}"] = rows * [stats["mean"] for stats in target_stats]

@@ -25,7 +25,7 @@ from fedlocal.data.tables.rows import ColumnRoles, check_units_and_values, read_
 from fedlocal.data.tables.sheets import add_location_to_cell_errors
 from fedlocal.data.tables.splits import build_split_constraints
 from fedlocal.data.tables.target import Target, infer_target_encoding
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 
 # Rows that must share a text before a description names it: few rows may be one person.
@@ -293,7 +293,7 @@ def read_table_statistics(path: Path) -> dict[str, Any]:
     with wrap_parse_errors(
         path, "the description of a table", "`fedlocal-deploy describe TABLE` makes one"
     ):
-        check_format_version(path, stored["format"])
+        stored = upgrade("table_description", stored, path)
         if "columns" not in stored:
             raise ValueError("it describes no columns")
         if "rows" not in stored:
@@ -301,5 +301,5 @@ def read_table_statistics(path: Path) -> dict[str, Any]:
         for part in (stored["target"], *stored["columns"]):
             for key in ("name", "known", *KEYS_BY_KIND[part["kind"]]):
                 part[key]
-        Notation.from_settings(**stored.get("notation", {}))
+        Notation.from_settings(**stored["notation"])
     return stored

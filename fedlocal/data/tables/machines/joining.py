@@ -84,9 +84,7 @@ def build_shared_preprocessing(
     for line in list_table_mismatch_warnings(columns):
         log.warning("%s", line)
     if positive is None:
-        positive = _require_consistent_setting(
-            "positive", (each.get("positive") for each in tables)
-        )
+        positive = _require_consistent_setting("positive", (each["positive"] for each in tables))
     target = _build_target_from_statistics(target_name, columns.pop(target_name)).with_positive(
         positive
     )
@@ -95,7 +93,7 @@ def build_shared_preprocessing(
         name: _derive_column_preprocessing(name, parts, rows) for name, parts in columns.items()
     }
     inputs, left_out = separate_unusable_columns(fitted, target_name, left_out)
-    add_indicators = indicators or any(each.get("indicators") for each in tables)
+    add_indicators = indicators or any(each["indicators"] for each in tables)
     return Preparation(
         target,
         inputs,
@@ -108,7 +106,7 @@ def build_shared_preprocessing(
             for each in inputs
             if add_indicators and isinstance(each, Number) and each.missing
         ),
-        _require_consistent_setting("group", (each.get("group") for each in tables)),
+        _require_consistent_setting("group", (each["group"] for each in tables)),
     )
 
 
@@ -177,8 +175,7 @@ def _merge_missing_codes_and_units(
         ValueError: The machines disagree on a column's unit.
     """
     notations = {
-        file: Notation.from_settings(**each.get("notation", {}))
-        for file, each in stats_by_file.items()
+        file: Notation.from_settings(**each["notation"]) for file, each in stats_by_file.items()
     }
     if len({frozenset(each.missing) for each in notations.values()}) > 1:
         log.warning(

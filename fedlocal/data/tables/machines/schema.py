@@ -71,7 +71,7 @@ def add_schema_to_summary(summary_json: str, schema: Schema | None) -> str:
 def read_schema(summary_json: str) -> Schema | None:
     """Read the classes and columns from `summary_json`, the JSON data summary in a handshake.
 
-    Returns None without a schema entry: versions up to 0.7 and sites with a privacy budget omit it.
+    Returns None without a schema entry, which a site with a privacy budget omits.
 
     Raises:
         ValueError: The entry is not a schema.
