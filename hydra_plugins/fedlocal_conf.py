@@ -15,8 +15,7 @@ class ConfDetector(SearchPathPlugin):
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
         """Extend Hydra if fedlocal's conf/ is the main path; runs before the loader is created."""
         entries = (one.path for one in search_path.get_path() if one.provider == "main")
-        # Hydra also finds this plugin if a checkout of an earlier version comes first on the path.
-        if any(map(_is_bundled_conf, entries)) and find_spec("fedlocal.config.hydra_state"):
+        if any(map(_is_bundled_conf, entries)):
             from fedlocal.config.hydra_state import extend_hydra
 
             extend_hydra()

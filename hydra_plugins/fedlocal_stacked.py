@@ -54,9 +54,7 @@ class StackedLauncher(LocalLauncher):
     def _deterministic(self) -> bool | None:
         """The sweep's `deterministic` setting; a job with another value is not interleaved."""
         assert self.config is not None
-        from fedlocal.config.keys import read_deterministic_flag
-
-        return read_deterministic_flag(self.config)
+        return self.config.deterministic
 
     def _run_stacked_job(
         self, number: int, overrides: Sequence[str], signals: list[int]

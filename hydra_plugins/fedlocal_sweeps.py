@@ -137,9 +137,6 @@ def _insert_placeholders(
     marked = [*overrides]
     numbers = dict[int, tuple[str, str]]()
     for index, override in enumerate(overrides):
-        # Composition takes a `redundancy` that is no fraction for a variable of the user's.
-        if override.startswith("redundancy="):
-            continue
         if match := NUMERIC_OVERRIDE.fullmatch(override):
             numbers[FIRST_PLACEHOLDER + index] = match[1][:-1], match[2]
             marked[index] = f"{match[1]}{FIRST_PLACEHOLDER + index}"
@@ -174,27 +171,20 @@ class GridSweeper(BasicSweeper):
 
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """Expand a sweep into job batches: add baselines, drop duplicates and assign folders."""
-        from fedlocal.cli.sweep_jobs import assign_job_folders, list_overrides_exempt_from_rounding
+        from fedlocal.cli.sweep_jobs import assign_job_folders
         from fedlocal.cli.sweep_keys import SweepOverrideRouter
         from fedlocal.cli.sweep_ranges import round_ranges
         from fedlocal.cli.sweep_size import check_sweep_size
         from fedlocal.config.arguments import drop_target_from_builtin_jobs
         from fedlocal.config.early_warnings import COMMAND_WARNINGS
-        from fedlocal.config.per_strategy import (
-            drop_other_strategies_overrides,
-            has_per_strategy_reference,
-        )
+        from fedlocal.config.per_strategy import drop_other_strategies_overrides
         from fedlocal.utils.escaping import escape_control_characters
         from fedlocal.utils.run_warnings import LOG_CATEGORY
 
         assert self.config is not None
         check_sweep_size(overrides)
         (jobs,) = BasicSweeper.split_arguments(overrides, None)
-        sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)
-        folder = Path(self.config.hydra.sweep.dir)
-        is_numbered = sweep["subdir"] == "${hydra.job.num}"
-        kept_overrides = list_overrides_exempt_from_rounding(folder, is_numbered)
-        jobs = drop_target_from_builtin_jobs(round_ranges(jobs, overrides, kept_overrides))
+        jobs = drop_target_from_builtin_jobs(round_ranges(jobs, overrides))
         cli_keys = {one.get_key_element() for one in overrides[len(self.params) :]}
         router = SweepOverrideRouter(
             self.config, self._compose_job, self._list_planned_jobs(overrides), cli_keys
@@ -207,13 +197,13 @@ class GridSweeper(BasicSweeper):
 
             jobs = [[x for x in job if x.lower() != BASELINES_OVERRIDE] for job in jobs]
             jobs, notes = add_baselines(jobs, self.config, self._try_compose_job)
+        jobs, unused = drop_other_strategies_overrides(jobs)
+        COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOG_CATEGORY))
         lines = list[str]()
-        unused = list[str]()
-        if not has_per_strategy_reference(OmegaConf.to_container(self.config)):
-            jobs, unused = drop_other_strategies_overrides(jobs)
-            COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOG_CATEGORY))
+        sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)
         # Folders that the user names stay as they are named.
-        if is_numbered:
+        if sweep["subdir"] == "${hydra.job.num}":
+            folder = Path(self.config.hydra.sweep.dir)
             numbered, lines = assign_job_folders(jobs, folder, self._try_compose_job)
             pairs = enumerate(numbered.items())
             jobs = [[*job, *[f"{SUBDIR_PREFIX}{n}"] * (n != at)] for at, (n, job) in pairs]

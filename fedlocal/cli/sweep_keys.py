@@ -22,7 +22,6 @@ from fedlocal.config.missing_keys import (
     is_plain_dotted_override,
 )
 from fedlocal.config.per_strategy import (
-    has_per_strategy_reference,
     parse_strategy_setting,
     select_strategy_overrides,
 )
@@ -96,7 +95,6 @@ class SweepOverrideRouter:
         self._load = load
         self._experiment_jobs = planned
         self._command_line_keys = typed
-        self._applies_per_strategy = not has_per_strategy_reference(OmegaConf.to_container(sweep))
         launcher = sweep.hydra.launcher
         is_parallel = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1
         self._forks = is_parallel and sys.platform == "linux"
@@ -206,7 +204,7 @@ class SweepOverrideRouter:
     def _read_keys(self, job: Job) -> _JobKeys:
         """Compose a job to find which keys it has, sets and lacks."""
         strategies = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
-        if strategies and self._applies_per_strategy:
+        if strategies:
             job = select_strategy_overrides(job, strategies[-1])
         cfg, missing = compose_skipping_unknown_keys(self._load, job, job)
         unresolved: Any = OmegaConf.to_container(cfg, resolve=False)

@@ -10,7 +10,7 @@ from typing import Any
 from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.setting_synonyms import find_setting_hint
-from fedlocal.config.users_names import BUILTIN_PROVIDERS
+from fedlocal.config.user_options import BUILTIN_PROVIDERS
 from fedlocal.utils.escaping import is_number
 
 # Settings whose values are names or paths, for every option of their group.

@@ -95,16 +95,13 @@ def _select_baseline_overrides(job: Sequence[str]) -> list[str]:
     """Return the overrides of a sweep job that its centralized and local-only baselines inherit.
 
     Settings of the federated algorithm are left out. So is `clock=arrivals`, the replay of an
-    asynchronous run, because the baselines are synchronous. `+redundancy` is a user's variable.
+    asynchronous run, because the baselines are synchronous.
     """
     arrival_keys = ("clock", "clock.path") if "clock=arrivals" in job else ()
     keys = map(override_key, job)
     pairs = zip(keys, job, strict=True)
     return [
-        one
-        for key, one in pairs
-        if one.startswith("+redundancy")
-        or not (is_federated_only_config_key(key) or key in arrival_keys)
+        one for key, one in pairs if not (is_federated_only_config_key(key) or key in arrival_keys)
     ]
 
 

@@ -323,7 +323,7 @@ def fit_table_preprocessing(cfg: DictConfig, dataset: Dataset, partition: Partit
     raw_table = (dataset.unprepared or dataset) if holds_out_tests else dataset
     if not isinstance(raw_table, RawTableDataset):
         return dataset
-    clients = build_clients(cfg, raw_table, partition)
+    clients = build_clients(raw_table, partition)
     if holds_out_tests:
         clients, _ = hold_out_client_examples(clients, cfg.evaluate.client_fraction, cfg.seed)
     key = f"{id(raw_table)} trained on {sha256(clients.held.tobytes()).hexdigest()}"

@@ -56,7 +56,7 @@ def drop_inapplicable_experiment_keys(
         _list_keys_rejected_by_component(cfg, overrides, files),
     ):
         delete_key(cfg, key)
-        # Released sweeps run without these keys of recipes, and must not be refused.
+        # These keys describe the paper's own component, so a sweep seeks no similar key elsewhere.
         record_dropped_experiment_keys(cfg, [key], check_in_sweep=False)
     keys = _list_orphaned_experiment_keys(cfg, files)
     refused = {key: part for key in keys if (part := _find_rejected_prefix(cfg, key))}

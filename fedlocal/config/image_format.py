@@ -13,7 +13,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.models.image_input import ImageInput
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 
@@ -129,8 +129,7 @@ def read_image_format(path: Path) -> ImageFormat:
     """
     content = read_json(path)
     with wrap_parse_errors(path, "the image format of a run", "restore the file, or remove it"):
-        check_format_version(path, content["format"])
-        images = content["images"]
+        images = upgrade("image_format", content, path)["images"]
         size = tuple(map(int, images["size"]))
         scaling = images["scaling"]
         pretrained = images["pretrained"]

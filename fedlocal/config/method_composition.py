@@ -18,7 +18,6 @@ from fedlocal.config.per_strategy import (
     collect_strategy_settings,
     describe_unused_setting,
     drop_per_strategy_overrides,
-    has_per_strategy_reference,
     parse_strategy_setting,
     select_strategy_overrides,
 )
@@ -47,10 +46,6 @@ def compose_with_strategy_overrides(
     if ordinary == [*overrides] and PER_STRATEGY not in cfg.keys():
         return cfg
     unresolved: Any = OmegaConf.to_container(cfg, resolve=False)
-    # A stored run has values in place of the references to a variable.
-    is_scalar = ordinary == [*overrides] and not isinstance(unresolved[PER_STRATEGY], dict)
-    if is_scalar or has_per_strategy_reference(unresolved, *overrides):
-        return compose_config([*overrides])
     settings = collect_strategy_settings(
         overrides, unresolved.get(PER_STRATEGY, {}), list_strategies()
     )

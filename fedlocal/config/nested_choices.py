@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from hydra.errors import ConfigCompositionException
 
-from fedlocal.config.users_names import UserFirstRepository
+from fedlocal.config.user_options import UserFirstRepository
 
 T = TypeVar("T")
 # Hydra's message, with the experiment and the choice.

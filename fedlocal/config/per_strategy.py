@@ -87,14 +87,6 @@ def drop_per_strategy_overrides(overrides: Sequence[str]) -> list[str]:
     return [one for one in overrides if parse_strategy_setting(one) is None]
 
 
-def has_per_strategy_reference(*texts: object) -> bool:
-    """Return whether any of these overrides or configs, as text, interpolates `${per_strategy}`.
-
-    If so, `per_strategy` is the user's own variable, and not a block of strategy-specific settings.
-    """
-    return any(re.search(rf"\$\\?\{{\s*\.*{PER_STRATEGY}\b", str(text)) for text in texts)
-
-
 def collect_strategy_settings(
     overrides: Sequence[str], per_strategy_block: Any, strategy_names: Collection[str]
 ) -> list[StrategySetting]:

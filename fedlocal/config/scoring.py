@@ -1,8 +1,9 @@
 """Read the optional keys `scoring.*`."""
 
+from collections.abc import Mapping
 from dataclasses import fields
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.utils.checks import did_you_mean
@@ -13,31 +14,16 @@ log = get_logger(__name__)
 _KEYS = [field.name for field in fields(Scoring)]
 
 
-def has_scoring_settings(cfg: DictConfig) -> bool:
-    """Return whether `cfg.scoring` holds fedlocal's settings for scoring model outputs.
-
-    It does if it is a mapping without `_target_`. Anything else is a user's own key of that name.
-    """
-    given = cfg.get("scoring")
-    return isinstance(given, DictConfig) and "_target_" not in given
-
-
 def build_scoring(cfg: DictConfig) -> Scoring:
     """Build the settings for scoring model outputs against targets, from the keys `scoring.*`.
 
     Raises:
-        ValueError: A value is invalid. If another setting interpolates `${scoring...}`, the keys
-            are instead taken as the user's own variables, and the defaults are returned.
+        ValueError: A value is invalid.
     """
-    if not has_scoring_settings(cfg):
-        return Scoring()
-    is_variable = "${scoring" in str(OmegaConf.to_container(cfg, resolve=False))
-    for key in cfg.scoring:
-        if key not in _KEYS and not is_variable:
+    given = cfg.get("scoring") or {}
+    if not isinstance(given, Mapping):
+        raise ValueError(f"scoring must have keys, as in scoring.task=binary; got {given!r}")
+    for key in given:
+        if key not in _KEYS:
             log.warning("nothing reads the key scoring.%s%s", key, did_you_mean(str(key), _KEYS))
-    try:
-        return Scoring(**{key: cfg.scoring.get(key) for key in _KEYS})
-    except ValueError:
-        if is_variable:
-            return Scoring()
-        raise
+    return Scoring(**{key: given.get(key) for key in _KEYS})

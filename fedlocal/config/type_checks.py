@@ -43,6 +43,8 @@ TYPES = {
     "spill": str | None,
     "stop_at_steps": bool,
     "clip_norm": float | None,
+    # Privacy accounting reads the stored number.
+    "checkpoint.every": int,
 }
 # Options of the local steps, which personalized models share by default.
 SGD_KEYS = ("momentum", "nesterov", "weight_decay")
@@ -74,7 +76,7 @@ def check_config_keys_and_types(cfg: DictConfig) -> None:
     check_seed(cfg.seed)
     convert_clock_units(cfg)
     for key, kind in TYPES.items():
-        _check_type(key, cfg[key], kind)
+        _check_type(key, OmegaConf.select(cfg, key, throw_on_missing=True), kind)
     for key in sorted(OmegaConf.missing_keys(cfg)):
         raise ValueError(f"{key} must be given; add {key}=... to the command line")
     for key, value in cfg.items():
@@ -172,7 +174,7 @@ def is_accepted_key(group_key: str, group: DictConfig, key: str) -> bool:
     It is if the node's `_target_` accepts it, or if fedlocal offers it for every option of the
     group, as it does `dataset.limit`.
     """
-    hints = _collect_setting_types(group_key, group)
+    hints = _collect_accepted_types(group_key, group)
     return key in hints or Parameter.VAR_KEYWORD in hints.values()
 
 

@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 
 from fedlocal.config.dotted_strategy import parse_strategy_import_path
 from fedlocal.config.yaml_files import to_fedlocal_config_source
-from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.run_warnings import get_logger, log_warning_once
 
 log = get_logger(__name__)
 
@@ -20,9 +20,7 @@ CONF = "pkg://fedlocal.conf"
 
 
 class UserFirstRepository(ConfigRepository):
-    """A Hydra config repository that prefers a user's YAML file to a newer built-in namesake.
-
-    Options that fedlocal added after its first release thus cannot hide a user's existing files.
+    """A Hydra config repository that prefers a user's YAML file to a built-in namesake.
 
     Attributes:
         overrides: The parsed overrides of the composition.
@@ -44,7 +42,7 @@ class UserFirstRepository(ConfigRepository):
         self.sources = [*map(to_fedlocal_config_source, self.sources)]
 
     def load_config(self, config_path: str) -> Any:
-        """Load a config file, handling legacy recipes, dotted strategies and user variables."""
+        """Load a config file, or create the option for a path strategy/module.Name."""
         if (target := parse_strategy_import_path(config_path)) and not super().config_exists(
             config_path
         ):
@@ -67,8 +65,15 @@ class UserFirstRepository(ConfigRepository):
         return loaded
 
     def _find_object_source(self, config_path: str, object_type: ObjectType | None) -> Any:
-        for source in self.sources if object_type == ObjectType.CONFIG else ():
-            is_option = "/" in config_path and source.provider not in BUILTIN_PROVIDERS
-            if is_option and source.is_config(config_path):
+        first = super()._find_object_source(config_path, object_type)
+        is_option = object_type == ObjectType.CONFIG and "/" in config_path
+        if not is_option or first is None or first.full_path() != CONF:
+            return first
+        for source in self.sources:
+            if source.provider not in BUILTIN_PROVIDERS and source.is_config(config_path):
+                group, _, name = config_path.rpartition("/")
+                log_warning_once(
+                    log, f"{group}={name} is {source.path}/{config_path}.yaml, not fedlocal's"
+                )
                 return source
-        return super()._find_object_source(config_path, object_type)
+        return first
