@@ -24,8 +24,6 @@ Many strategies share these arguments:
 from importlib import import_module
 from pkgutil import iter_modules
 
-import fedlocal  # noqa: F401 - forwards former names
-
 for _module in iter_modules(__path__):
     if not (_name := _module.name).startswith("_"):
         globals()[_name] = getattr(import_module(f"{__name__}.{_name}"), _name)

@@ -47,14 +47,12 @@ class MeanOfClasses(Mixing):
         weights: Weights of the clients in a prototype: "uniform", or "examples" of the class.
         shape: Shape of the prototype table; set by `bind`. It has a row per class, a column per
             feature, and a last column that marks the classes with a prototype.
-        by_steps: Weight features and clients by learning rate and momentum, as fedlocal 0.3 did.
     """
 
     ld: float = 1.0
     layer: str | None = None
     weights: Weights = "uniform"
     shape: tuple[int, ...] = ()
-    by_steps: bool = False
     suits_clients: ClassVar[bool] = True
     keeps_buffers: ClassVar[bool] = True
 
@@ -74,13 +72,13 @@ class MeanOfClasses(Mixing):
 
     @property
     def exchanges(self) -> ClassMeans:
-        return ClassMeans(self.ld, self.layer, self.by_steps)
+        return ClassMeans(self.ld, self.layer)
 
     def bind(self, spec: ParamSpec) -> "MeanOfClasses":
         return replace(self, shape=spec.shapes[0])
 
     def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:
-        return WeightedMean("uniform" if self.by_steps else self.weights).weigh(counts, steps)
+        return WeightedMean(self.weights).weigh(counts, steps)
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
@@ -92,7 +90,7 @@ class MeanOfClasses(Mixing):
         if self.weights == "examples":
             # A client's mini-batches give its class proportions, but not its dataset size.
             weight_per_example = info.weights.view(-1, 1, 1) / counts.sum(1, keepdim=True)
-            shares = counts if self.by_steps else counts * weight_per_example
+            shares = counts * weight_per_example
         total = shares.sum(0)
         mean = (shares * means).sum(0) / torch.where(total > 0, total, 1.0)
         new_prototypes = torch.cat([mean, torch.ones_like(total)], 1)
@@ -111,7 +109,6 @@ def fedproto(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
-    by_steps: bool = False,
 ) -> Strategy:
     """Return FedProto, in which clients share class prototypes (mean features) instead of models.
 
@@ -129,11 +126,9 @@ def fedproto(
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        by_steps: Whether the features of each local step are weighted by the learning rate and the
-            momentum, as in fedlocal 0.3. If False, all features count equally.
     """
     return Strategy(
         inner=sgd(lr, "reset", momentum, nesterov, weight_decay),
         period=period_of(period, epochs),
-        mixing=MeanOfClasses(ld, layer, weights, by_steps=by_steps),
+        mixing=MeanOfClasses(ld, layer, weights),
     )

@@ -30,7 +30,7 @@ from fedlocal.slots import Compressor, Field, Rate, Round
 from fedlocal.slots.capabilities import LocalRound, SharesNoise
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, as_graph, check_graph
-from fedlocal.slots.mixing.graph import GraphLike, get_sparse_mixing_matrix
+from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, maybe_move_gossip_to_clients
 from fedlocal.slots.mixing.on_graph import (
     MESSAGE_STREAM,
@@ -200,7 +200,7 @@ def _iter_neighbors_and_weights(
         round_info: The current round, whose index selects the mixing matrix.
         like: Tensor with one row per client. Only its length, dtype and device are used.
     """
-    matrix = get_sparse_mixing_matrix(graph, round_info.round_index, len(like))
+    matrix = graph.sparse_matrix(round_info.round_index, len(like))
     nodes = torch.from_numpy(matrix.indices).to(like.device, torch.int64)
     weights = torch.from_numpy(matrix.data).to(like)
     for first, last in pairwise(matrix.indptr):

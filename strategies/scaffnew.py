@@ -26,9 +26,10 @@ The paper has no momentum, so setting `momentum` raises an error.
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
+import torch
 from torch import Tensor
 
-from fedlocal.slots import Rate, View
+from fedlocal.slots import Correction, Guarantee, Rate, View
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing import WeightedMean, Weights
@@ -37,7 +38,7 @@ from fedlocal.slots.stability import HasInstabilities, Instability, amplifies_up
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree
 
-from .vrl_sgd import DriftCorrection
+from .vrl_sgd import DriftCorrection, update_drift
 
 
 class SkipState(NamedTuple):
@@ -58,7 +59,7 @@ class SkipState(NamedTuple):
 
 
 @dataclass(frozen=True)
-class SkipCorrection(DriftCorrection, HasInstabilities):
+class SkipCorrection(Correction, HasInstabilities):
     """Scaffnew's gradient correction, which subtracts a control variate from each local gradient.
 
     After a round, the client's control variate grows by (global model - local
@@ -72,13 +73,21 @@ class SkipCorrection(DriftCorrection, HasInstabilities):
     period: float
     updates_state: ClassVar[bool] = True
 
+    @property
+    def requires(self) -> frozenset[Guarantee]:
+        """Require VRL-SGD's guarantees, under which the mean of the control variates stays zero."""
+        return DriftCorrection().requires
+
     def list_instabilities(self) -> list[Instability]:
         cause = "it mistakes compression errors for drift"
         remedy = "use uplink=two_bit, or strategy=vrl_sgd"
         return [Instability("uplink", amplifies_updates, cause, remedy)]
 
     def init(self, x: Tensor) -> Tree:
-        return SkipState(*super().init(x), x.new_zeros(()))
+        return SkipState(torch.zeros_like(x), torch.zeros_like(x), x.new_zeros(()), x.new_zeros(()))
+
+    def begin(self, state: Tree, start: Tensor, control: Tree, full_gradient: Tree) -> Tree:
+        return state._replace(drift=update_drift(state, start))
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tree:
         return grad - state.drift, state._replace(steps=state.steps + 1)

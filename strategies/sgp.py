@@ -30,7 +30,6 @@ from fedlocal.slots.mixing.graph import (
     GraphLike,
     apply_mixing_matrix,
     build_adjacency,
-    get_sparse_mixing_matrix,
 )
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
@@ -78,7 +77,7 @@ class PushSum(OwnModels):
     def init(self, x: Tensor, num_clients: int) -> PushSumState:
         check_graph(self.graph, num_clients, rows=False, nonnegative=True)
         rounds = range(self.graph.rounds(num_clients))
-        matrices = (get_sparse_mixing_matrix(self.graph, t, num_clients) for t in rounds)
+        matrices = (self.graph.sparse_matrix(t, num_clients) for t in rounds)
         if not all((matrix.diagonal() > 0).all() for matrix in matrices):
             raise ValueError(
                 f"graph={self.graph}: a node that keeps no share of its own model may lose all its"
@@ -89,7 +88,7 @@ class PushSum(OwnModels):
     def mix(
         self, state: PushSumState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, PushSumState]:
-        shares = get_sparse_mixing_matrix(self.graph, info.round_index, len(anchor))
+        shares = self.graph.sparse_matrix(info.round_index, len(anchor))
         numerators = apply_mixing_matrix(shares, state.numerators.index_add(0, clients, received))
         weights = apply_mixing_matrix(shares, state.weights[:, None])[:, 0]
         return numerators / weights.unsqueeze(1) - anchor, PushSumState(numerators, weights)

@@ -42,10 +42,10 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Compressor, Correction, Guarantee, Rate, View
+from fedlocal.slots import Compressor, Guarantee, Rate, View
 from fedlocal.slots.capabilities import Elementwise
 from fedlocal.slots.compress.base import Identity
-from fedlocal.slots.correction.damping import Damped, build_with_rate, register_variant_of
+from fedlocal.slots.correction.damping import Damped
 from fedlocal.slots.inner import Buffers, sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import SwitchPeriod
@@ -67,9 +67,19 @@ class DriftState(NamedTuple):
     step_sum: Tensor
 
 
+def update_drift(state: DriftState, start: Tensor, rate: float = 1.0) -> Tensor:
+    """Return a client's next drift [P], given the global model `start` that it has received."""
+    # Masked, not branched: step_sum is one number per client under vmap.
+    ready = state.step_sum > 0
+    scale = torch.where(ready, 1.0 / torch.where(ready, state.step_sum / rate, 1.0), 0.0)
+    return state.drift + scale * (start - state.local)
+
+
 @dataclass(frozen=True)
-class DriftCorrection(Correction, Elementwise):
+class DriftCorrection(Damped, Elementwise):
     """Subtract from each local gradient the client's estimated deviation from the mean gradient."""
+
+    learns_from_broadcast: ClassVar[bool] = True
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -87,10 +97,7 @@ class DriftCorrection(Correction, Elementwise):
     def begin(
         self, state: DriftState, start: Tensor, control: Tree, full_gradient: Tree
     ) -> DriftState:
-        # Masked, not branched: step_sum is one number per client under vmap.
-        ready = state.step_sum > 0
-        scale = torch.where(ready, 1.0 / torch.where(ready, state.step_sum, 1.0), 0.0)
-        return state._replace(drift=state.drift + scale * (start - state.local))
+        return state._replace(drift=update_drift(state, start, self.applied_rate))
 
     def correct(self, grad: Tensor, x: Tensor, state: DriftState, view: View) -> Tensor:
         return grad - state.drift
@@ -100,20 +107,6 @@ class DriftCorrection(Correction, Elementwise):
     ) -> tuple[DriftState, Tree]:
         # The public copy and not x: behind a lossy uplink the decoded model enters the mean.
         return DriftState(state.drift, public_copy, step_sum), ()
-
-
-@register_variant_of(DriftCorrection)
-@dataclass(frozen=True)
-class _DampedDriftCorrection(Damped, DriftCorrection, Elementwise):
-    """VRL-SGD's correction with a factor on the update of the drift."""
-
-    learns_from_broadcast: ClassVar[bool] = True
-
-    def begin(
-        self, state: DriftState, start: Tensor, control: Tree, full_gradient: Tree
-    ) -> DriftState:
-        scaled = state._replace(step_sum=state.step_sum / self.drift_rate)
-        return state._replace(drift=super().begin(scaled, start, control, full_gradient).drift)
 
 
 def vrl_sgd(
@@ -151,11 +144,11 @@ def vrl_sgd(
 
     >>> strategy = vrl_sgd(lr=0.05, period=10, warmup=True)
     >>> strategy.correction, strategy.period
-    (DriftCorrection(), SwitchPeriod(before=1, after=10, at=1))
+    (DriftCorrection(drift_rate=None), SwitchPeriod(before=1, after=10, at=1))
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),
-        correction=build_with_rate(DriftCorrection, drift_rate),
+        correction=DriftCorrection(drift_rate=drift_rate),
         period=SwitchPeriod(before=1, after=period, at=int(warmup)),
         uplink=uplink,
         downlink=downlink,

@@ -10,4 +10,3 @@ epochs: null        # local epochs per round; overrides period unless null
 momentum: 0.0
 nesterov: false
 weight_decay: 0.0
-by_steps: false     # true: weight the features by learning rate and momentum, as fedlocal 0.3 did

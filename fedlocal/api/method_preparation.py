@@ -22,7 +22,6 @@ from fedlocal.api.method_protocol import (
 from fedlocal.api.model_warnings import (
     warn_of_ignored_lightning_hooks,
     warn_of_lost_eval_mode,
-    warn_of_unused_l2,
 )
 from fedlocal.api.run_checks import adapt_fitted_clock_to_run, check_clock_fits_client_count
 from fedlocal.api.run_data import open_run_datasets
@@ -99,7 +98,6 @@ def prepare_method_simulation(
     create_model = partial(_create_model, problem, pick_device(environment.device), seed)
     first_model = create_model(parse_dtype(environment.dtype), 0)
     like = create_template_tensor(first_model, pick_device(environment.device))
-    warn_of_unused_l2(first_model)
     warn_of_ignored_lightning_hooks(first_model, problem.forward, method)
 
     poisons_data = isinstance(environment.attack, DataAttack)
@@ -130,7 +128,6 @@ def prepare_method_simulation(
         problem=problem,
         observation=observation,
         has_hooks=has_hooks,
-        is_method=True,
     )
     task = replace(task, micro_batches=algorithm.steps.accumulate)
     augment = algorithm.steps.augment

@@ -51,16 +51,6 @@ def warn_of_decay_without_grad(sim: Simulation) -> None:
         )
 
 
-def warn_of_unused_l2(model: nn.Module) -> None:
-    """Warn if the model has a positive `l2` attribute, which a `fedlocal.Method` ignores."""
-    if isinstance(value := getattr(model, "l2", None), float) and value > 0:
-        warn(
-            f"the model's attribute l2={value} adds a penalty only under built-in methods; a"
-            " fedlocal.Method must add it in its train hook",
-            stacklevel=2,
-        )
-
-
 def warn_of_lost_eval_mode(user_model: object, get_training_model: Callable[[], nn.Module]) -> None:
     """Warn if training switches a BatchNorm layer that the user put in eval mode to train mode.
 

@@ -23,7 +23,6 @@ from fedlocal.objective.checks.trial_memory import (
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.randomness.seeded_random import use_seeded_global_generators
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.earlier_versions import is_scored_differently_in_0_7
 from fedlocal.objective.scoring.evidence import (
     ScoringEvidence,
     compute_perturbed_outputs,
@@ -97,9 +96,6 @@ class ScoringDryRun:
             if (evidence := self._collect_evidence(size)) is None:
                 return Decision(user_scoring, is_open=True)
             decision = infer_scoring(user_scoring, evidence)
-            decision = replace(
-                decision, corrects_0_7=is_scored_differently_in_0_7(decision, evidence)
-            )
         # Placeholders for the examples of other machines would raise false alarms.
         if not self._select_local_rows():
             return replace(decision, conflicts=())

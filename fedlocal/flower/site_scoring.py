@@ -27,7 +27,7 @@ def encode_inferred_scoring(sim: AnySimulation) -> dict[str, Any]:
     decision = get_scoring_settings(sim)
     if decision.is_open:
         return {}
-    return {"settings": asdict(decision.scoring), "corrects_0_7": decision.corrects_0_7}
+    return {"settings": asdict(decision.scoring)}
 
 
 def decode_inferred_scoring(data_summary_json: str) -> Decision | None:
@@ -42,7 +42,7 @@ def decode_inferred_scoring(data_summary_json: str) -> Decision | None:
     if not (entry := parse_data_format_json(data_summary_json).get("scoring")):
         return None
     try:
-        return Decision(Scoring(**entry["settings"]), corrects_0_7=bool(entry["corrects_0_7"]))
+        return Decision(Scoring(**entry["settings"]))
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError("the scoring in its handshake cannot be read") from error
 

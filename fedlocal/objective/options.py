@@ -24,8 +24,7 @@ class ModelOptions:
         buffers: Treatment of buffers that `forward` changes, such as running statistics: "average"
             averages them with the models (uncompressed), "personal" leaves them with their client,
             "frozen" keeps their values (their layers are in eval mode throughout).
-        l2: Coefficient of the term l2 / 2 |parameters|^2 of the objective. 0 uses the model's own
-            attribute `l2`, if that is a positive number.
+        l2: Coefficient of the term l2 / 2 |parameters|^2 of the objective.
         personal_steps: Number of local steps at the start of each round that train only the
             personal parameters; the remaining steps train only the shared parameters, as in FedRep.
             0 trains both in every step, as in FedPer.

@@ -76,6 +76,6 @@ def build_exchanged_bytes_summary(total_bytes: int, first_round: int) -> dict[st
     """
     entries = {EXCHANGED_BYTES: total_bytes}
     if first_round > 1:
-        # The run began in one process, or with a version that did not count.
+        # The run began without a measurement, as in one process.
         entries[EXCHANGED_FROM_ROUND] = first_round
     return entries

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.arrays import IntArray
 
 Array = NDArray[Any]
@@ -87,8 +87,7 @@ class Ledger:
 
     Attributes:
         records: One record per round.
-        examples: Number of examples in a mini-batch of each client, [K]; None in ledgers written
-            before version 0.4.
+        examples: Number of examples in a mini-batch of each client, [K]; None if unknown.
         batch_size: The run's batch size, or the smallest one of a list; 0 for full batches.
     """
 
@@ -131,17 +130,15 @@ def load_ledger(path: Path) -> Ledger:
         path: Path of the file, usually `ledger.npz` in a run folder.
 
     Raises:
-        ValueError: The file is not a ledger, or has an unsupported format version.
+        ValueError: The file is not a ledger, or a later version has written it.
     """
     with np.load(path) as file:
-        check_format_version(path, int(file["format"]) if "format" in file else 0)
-        missing = {*build_round_columns([]), *PER_CLIENT_FIELDS} - set(file)
-        if missing:
-            raise ValueError(
-                f"{path} is not a ledger: it has no {', '.join(sorted(missing))}; a run's ledger"
-                " is ledger.npz in its folder"
-            )
-        columns = {key: file[key] for key in file}
+        columns = upgrade("ledger", dict(file) | {"format": int(file.get("format", 1))}, path)
+    if missing := {*build_round_columns([]), *PER_CLIENT_FIELDS} - columns.keys():
+        raise ValueError(
+            f"{path} is not a ledger: it has no {', '.join(sorted(missing))}; a run's ledger is"
+            " ledger.npz in its folder"
+        )
     members = [_split_by_lengths(columns[key], columns["members"]) for key in PER_CLIENT_FIELDS]
     batch_size = int(columns.get("batch_size", 0))
     return Ledger(tuple(_iterate_records(columns, members)), columns.get("examples"), batch_size)

@@ -1,7 +1,7 @@
 """Optimizer state that every round resets to zero, which training therefore need not store.
 
-A simulation stores it for its result, unless it is large. Large simulations, Flower nodes and
-the checkpoints of version 0.5 have () in its place. A state keeps its form from round to round.
+A simulation stores it for its result, unless it is large. Large simulations and Flower nodes
+have () in its place. A state keeps its form from round to round.
 """
 
 import torch

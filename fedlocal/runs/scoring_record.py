@@ -83,7 +83,7 @@ def update_scoring_record(
 def attach_scoring_record(result: Result, record: ScoringRecord) -> None:
     """Store on `result` and `result.best` how metrics interpret outputs, for their summaries."""
     for final_or_best in (result, result.best or result):
-        vars(final_or_best)["scoring_record"] = record.to_dict()
+        object.__setattr__(final_or_best, "scoring_record", record.to_dict())
 
 
 def warn_of_outdated_scoring(folder: Path, output_interpretation: Decision) -> None:

@@ -1,7 +1,6 @@
 """Mixins with which a component opts into optional features of the round.
 
-The round tests for these classes, and never for a concrete component. A class that does not inherit
-from a mixin may use that mixin's member names for any other purpose.
+The round tests for these classes, and never for a concrete component.
 """
 
 from abc import ABC, abstractmethod

@@ -4,21 +4,6 @@ from fedlocal.slots.component import Component
 from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.guarantees import Guarantee
 
-# Wordings that replace the values of the enum, which checkpoints store.
-_WORDINGS = {
-    Guarantee.PLAIN_MEAN: "the next global model is the weighted mean of the clients' models",
-    Guarantee.LOSSLESS_DOWNLINK: "every client receives the global model exactly",
-    Guarantee.AVERAGING_SERVER: (
-        "a server averages the models of clients that all start from its global model"
-    ),
-    Guarantee.SCREENED_UPDATES: "every component reads the same updates as the aggregation rule",
-}
-
-
-def describe_run_requirement(guarantee: Guarantee) -> str:
-    """Return the phrase with which error messages explain a required property of a run."""
-    return _WORDINGS.get(guarantee, guarantee.value)
-
 
 def format_inherited_conflict_hint(
     violated_guarantee: Guarantee,

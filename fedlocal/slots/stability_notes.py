@@ -39,17 +39,17 @@ def advise_on_divergence(strategy: Strategy, size: int, usual_advice: str) -> st
 def _describe_drift_rate(strategy: Strategy) -> str:
     """Return the line that states a bound strategy's drift rate; "" unless it is below 1."""
     damped = find_damped_form(strategy.correction)
-    if damped is None or damped.drift_rate == 1:
+    if damped is None or damped.applied_rate == 1:
         return ""
     origin = ", chosen for the uplink" if damped.is_default else ""
-    return f"{DRIFT_RATE_PREFIX}{damped.drift_rate:.3g}{origin}; the paper's rule has 1"
+    return f"{DRIFT_RATE_PREFIX}{damped.applied_rate:.3g}{origin}; the paper's rule has 1"
 
 
 def describe_unstable_pairs(strategy: Strategy, size: int) -> list[str]:
     """Return a warning for each link with which a strategy, bound to `size` parameters, fails."""
     instabilities = [
         instability
-        for part in (find_damped_form(strategy.correction), *walk_fields(strategy))
+        for part in walk_fields(strategy)
         if isinstance(part, HasInstabilities) and is_shipped_with_fedlocal(type(part))
         for instability in part.list_instabilities()
     ]

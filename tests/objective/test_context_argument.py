@@ -1,6 +1,5 @@
 """A loss may have a setting `context` of its own, and asks for what its client knows otherwise."""
 
-import json
 from functools import partial
 from typing import Any, Optional
 
@@ -9,21 +8,12 @@ import torch
 from torch.nn import functional as F
 
 from fedlocal import simulate
-from fedlocal.jobs.provenance import load_origin, save_origin
-from fedlocal.objective.context_argument import CONTEXT_BY_NAME_ATTRIBUTE, takes_context
+from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.loss_context import LossContext
 from fedlocal.objective.losses import MOON
 from strategies import fedproto, local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.context import RUNTIMES, Net, clients
-
-OWN = """
-from torch.nn import functional as F
-
-def loss(output, target, context=None):
-    plain = F.cross_entropy(output, target)
-    return plain if context is None else plain + output.square().mean()
-"""
 
 
 def own(output, target, context=None):
@@ -76,25 +66,3 @@ def test_who_asks():
         ValueError, match=r"other_place has its LossContext in a position other than"
     ):
         takes_context(other_place)
-
-
-@pytest.mark.extended
-def test_a_run_that_began_with_a_context_keeps_it(here, cli):
-    (here / "own_loss.py").write_text(OWN)
-    command = "dataset=synthetic K=2 H=2 model=logistic device=cpu dtype=float64 loss=own".split()
-    command += ["loss._target_=own_loss.loss", "checkpoint.keep=true"]
-    former = f"+loss.{CONTEXT_BY_NAME_ATTRIBUTE}=true"
-
-    def end(folder):
-        return json.loads((here / folder / "summary.json").read_text())["params_sha256"]
-
-    for folder, *given in (("began", former, "rounds=1"), ("then", former), ("now",)):
-        assert cli(*command, "rounds=3", *given, f"hydra.run.dir={folder}").code == 0
-    # As fedlocal 0.3 stored it.
-    origin = load_origin(here / "began")
-    origin.config["loss"].pop(CONTEXT_BY_NAME_ATTRIBUTE)
-    given = [one for one in origin.overrides if one != former]
-    versions = origin.versions | {"fedlocal": "0.3.0"}
-    save_origin(here / "began", origin._replace(overrides=given, versions=versions))
-    assert cli("resume=began", "rounds=3").code == 0
-    assert end("began") == end("then") != end("now")

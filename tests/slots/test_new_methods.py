@@ -16,11 +16,9 @@ from torch import Tensor
 from fedlocal.slots import Correction, Guarantee, InnerOptimiser, Mixing, View
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner.sgd import Momentum
-from fedlocal.slots.mixing import WeightedMean
-from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
-from strategies import local_sgd, vrl_sgd
+from strategies import vrl_sgd
 from tests.support.choices import sample
 from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
@@ -109,18 +107,6 @@ def test_shipped_pieces_fill_its_other_slots(runtime):
 def test_its_guarantees_are_checked_like_any_others():
     with pytest.raises(ValueError, match="every client takes part"):
         simulate(PROBLEM, MEDIAN, 1, participation=0.5)
-
-
-def test_former_names_of_members_count():
-    with pytest.warns(FutureWarning, match="Half.told is now transmitted_model; rename it"):
-
-        class Half(WeightedMean):
-            def told(self, start, x):
-                return super().told(start, start + 0.5 * (x - start))
-
-    result = simulate(PROBLEM, replace(local_sgd(LR, H), mixing=Half()), 2)
-    plain = simulate(PROBLEM, replace(local_sgd(LR, H), outer=OuterSGD(0.5)), 2)
-    assert distance(result.params, plain.params) < 1e-12
 
 
 def test_an_optimiser_that_does_not_say_what_it_breaks():

@@ -29,7 +29,7 @@ def test_drift_correction_refuses_what_breaks_its_sum(slot, piece, reason):
         replace(vrl_sgd(0.1, 5), **{slot: piece})
     # Both pieces are named, so that the reader knows what to change.
     assert repr(piece) in str(refusal.value)
-    assert "DriftCorrection()" in str(refusal.value)
+    assert "DriftCorrection(drift_rate=None)" in str(refusal.value)
 
 
 def test_drift_correction_allows_what_does_not():

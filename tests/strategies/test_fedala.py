@@ -134,19 +134,6 @@ def test_evaluation_scores_the_adapted_models_and_does_not_change_training():
 
 
 @pytest.mark.extended
-def test_a_call_of_release_5_resumes_with_single_steps(tmp_path, monkeypatch):
-    former = fedala(0.05, 4, weight_steps=1)
-    with monkeypatch.context() as patch:
-        patch.setattr(
-            "fedlocal.runs.checkpoints.identity.get_version_with_source_hash", lambda: "0.5.0"
-        )
-        simulate(PROBLEM, former, 2, resume=tmp_path)
-    for rounds in (3, 4):
-        resumed = simulate(PROBLEM, fedala(0.05, 4), rounds, resume=tmp_path)
-        assert torch.equal(resumed.params, simulate(PROBLEM, former, rounds).params)
-
-
-@pytest.mark.extended
 def test_without_steps_of_the_weights_it_is_fedavg():
     # Batched products round otherwise where clients share their start.
     options = {"participation": 0.6, "batch_size": 3, "runtime": Loop()}

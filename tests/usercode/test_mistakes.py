@@ -639,7 +639,7 @@ MISTAKES = {
         command=own("strategy", "no_strategy"),
     ),
     "strategy: VRL-SGD with sampling": Mistake(
-        "correction=DriftCorrection() needs: every client takes part in every round;"
+        "correction=DriftCorrection(drift_rate=None) needs: every client takes part in every round;"
         " participation is 0.5, including client dropout. Use participation=1 without faults, or a"
         " method that allows sampling: scaffold, which corrects drift too, local_sgd,"
         " fedavg, fedprox or slowmo",

@@ -85,19 +85,13 @@ def test_neither_model_nor_loss_writes_into_the_data(runtime):
 
 
 class Regularised(nn.Linear):
-    """Has the attribute by which a model asked for the term in earlier releases."""
+    """Has an attribute with the name of a setting, which its forward pass never reads."""
 
     l2 = 5.0
 
 
-def test_l2_is_given_or_else_that_of_the_model():
+def test_only_the_setting_l2_adds_a_penalty():
     model, pairs = plain.seeded(lambda: Regularised(4, 3)), clients(4)
-    with pytest.warns(
-        FutureWarning, match=r"the model's attribute l2=5.0 adds .* simulate\(l2=5.0"
-    ):
-        ours = trained(model, pairs, "loop")
-    model.l2 = "its own affair"
-    assert torch.equal(ours.params, trained(model, pairs, "loop", l2=5.0).params)
     expected = plain.local_sgd(model, pairs, LOSS)
     ours = trained(model, pairs, "loop")
     assert plain.largest(dict(ours.model.state_dict()), expected.tensors) <= 1e-12

@@ -91,7 +91,7 @@ def infer_loss_input_kind(evidence: ScoringEvidence, negative_label: int) -> Los
     if evidence.is_bounded:
         # As logits, 0 and 1 are too close for the loss to fall to a small part of its value.
         return "logits" if 0 < 0.05 * wrong < right else "probabilities"
-    if is_decision_threshold(probe, 0.0, negative_label):
+    if _is_decision_threshold(probe, 0.0, negative_label):
         overshoots = negative_label < 0 and is_loss_lower(cost(-1, 1), cost(-1.25, 1.25))
         return "numbers" if overshoots else "logits"
     if is_loss_lower(cost(-0.25, 1), cost(0, 1)):
@@ -99,7 +99,7 @@ def infer_loss_input_kind(evidence: ScoringEvidence, negative_label: int) -> Los
     return "numbers" if is_loss_lower(cost(0, 1), cost(-0.25, 1)) else "unknown"
 
 
-def is_decision_threshold(probe: LossProbe, score: float, negative_label: int = 0) -> bool:
+def _is_decision_threshold(probe: LossProbe, score: float, negative_label: int = 0) -> bool:
     """Return whether the model output `score` has the same loss for both binary labels.
 
     Such an output is the decision threshold, for example 0 for logits. `probe` evaluates the loss,
@@ -118,4 +118,4 @@ def _is_distance_loss(probe: LossProbe) -> bool:
     """
     negative = probe.compute_alternating((0.25, 0.25), (0, 0))
     positive = probe.compute_alternating((0.75, 0.75), (1, 1))
-    return are_losses_equal(negative, positive) and is_decision_threshold(probe, 0.5)
+    return are_losses_equal(negative, positive) and _is_decision_threshold(probe, 0.5)

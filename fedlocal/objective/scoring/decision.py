@@ -25,7 +25,6 @@ class Decision:
         conflicts: A warning for each observation that contradicts the decision.
         is_open: Whether inference is still pending because no model output was available. `scoring`
             then holds only the user's settings.
-        corrects_0_7: Whether fedlocal 0.7 and earlier scored such outputs and targets differently.
     """
 
     scoring: Scoring = field(default_factory=Scoring)
@@ -34,7 +33,6 @@ class Decision:
     is_one_hot: bool = False
     conflicts: tuple[str, ...] = ()
     is_open: bool = False
-    corrects_0_7: bool = False
 
     @property
     def has_classes(self) -> bool:

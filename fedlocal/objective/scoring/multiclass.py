@@ -29,7 +29,7 @@ def infer_class_index_scoring(
     are logits or probabilities, and the ignored target. The result has no task if the targets turn
     out not to be class indices.
     """
-    candidate_class_axes = rank_class_axes(evidence, candidate_class_axes)
+    candidate_class_axes = _rank_class_axes(evidence, candidate_class_axes)
     declared = get_ignore_index(evidence.loss)
     if is_standard_cross_entropy(evidence.loss) or isinstance(evidence.loss, Classes):
         return _build_multiclass_scoring(settings, evidence, candidate_class_axes[0], declared)
@@ -67,7 +67,7 @@ def infer_one_hot_scoring(settings: Scoring, evidence: ScoringEvidence, axis: in
     return replace(_build_multiclass_scoring(settings, evidence, axis, None), is_one_hot=True)
 
 
-def rank_class_axes(evidence: ScoringEvidence, axes: list[int]) -> list[int]:
+def _rank_class_axes(evidence: ScoringEvidence, axes: list[int]) -> list[int]:
     """Sort the candidates for the output's class axis so that the most likely one is first.
 
     The last axis is preferred for fedlocal's `cross_entropy` and for a loss with `class_dim=-1`.

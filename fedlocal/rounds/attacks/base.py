@@ -9,7 +9,6 @@ import numpy as np
 from torch import Tensor
 
 from fedlocal.slots import Guarantee
-from fedlocal.slots.conflicts import describe_run_requirement
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
@@ -129,7 +128,7 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         for slot, part, breaks in [*parts, ("timing", timing.value, timing.breaks)]:
             for broken in sorted(self.requires & breaks, key=str):
                 raise ValueError(
-                    f"attack={type(self).__name__} needs: {describe_run_requirement(broken)};"
+                    f"attack={type(self).__name__} needs: {broken.value};"
                     f" {slot}={part} breaks that. Use attack=label_flip, which works with every"
                     " method, or another method"
                 )

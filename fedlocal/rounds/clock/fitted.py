@@ -7,7 +7,7 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.rounds.clock.clock import Clock
 from fedlocal.rounds.clock.workload import PROCESS_NAMES, RoundLoad, Workload, count_round_load
 from fedlocal.rounds.ledger import RoundRecord
@@ -153,9 +153,9 @@ def read_clock(path: str | Path, bandwidth_bytes: float | None = None) -> Fitted
     with wrap_parse_errors(file, "a fitted clock", "write it with fedlocal-clock"):
         if not isinstance(entries, dict):
             raise ValueError("it is not a JSON object")
-        if not _is_non_bool_instance(number := entries.pop("format", FORMAT), int):
+        if not _is_non_bool_instance(number := entries.get("format", FORMAT), int):
             raise ValueError(f"format is {number!r}")
-        check_format_version(file, number)
+        entries = upgrade("clock", entries, file)
         for key, kind in _FIELD_TYPES.items():
             if not _is_non_bool_instance(entries.get(key), kind):
                 raise ValueError(f"{key} is {repr(entries[key]) if key in entries else 'missing'}")

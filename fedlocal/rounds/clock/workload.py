@@ -89,7 +89,7 @@ def read_workload(summary: dict[str, Any]) -> Workload:
     if isinstance(entry, str):
         raise ValueError(entry)
     if not isinstance(entry, dict) or not entry.keys() >= {*Workload._fields}:
-        raise ValueError("the summary has no workload; repeat the run with this version")
+        raise ValueError("the summary has no workload; repeat the run")
     return Workload(*(entry[name] for name in Workload._fields))
 
 

@@ -30,7 +30,7 @@ class TrainedTokens(Extension):
         before = self.kept(now.before)
         record = now.record
         if isinstance(before, tuple):
-            # The run began in a version that did not count.
+            # The checkpoint has no count, so the total is unknown.
             return now
         windows = int(np.dot(record.steps, sim.widths[record.clients]))
         total = before + windows * sim.objective.y.shape[1]

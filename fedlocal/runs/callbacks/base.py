@@ -11,10 +11,8 @@ from torch import nn
 
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress, expand_deduplicated_tensors, is_finished
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.sites import fetch_remote_client_params
-from fedlocal.runs.slot_trainer import ensure_trainer
 from fedlocal.runs.trainer import Trainer
 from fedlocal.utils.run_warnings import get_logger
 
@@ -32,8 +30,8 @@ class Snapshot:
         rounds: Total number of rounds of the run.
     """
 
-    def __init__(self, sim: Simulation | Trainer, progress: Progress) -> None:
-        self._trainer = ensure_trainer(sim)
+    def __init__(self, trainer: Trainer, progress: Progress) -> None:
+        self._trainer = trainer
         self._progress = progress
         self.round = progress.state.round_index
         self.rounds = self._trainer.settings.rounds
@@ -148,10 +146,8 @@ class Callbacks:
     As a context manager it calls `on_start` on entry, and `on_end` on exit, even after an error.
     """
 
-    def __init__(
-        self, sim: Simulation | Trainer, progress: Progress, callbacks: Iterable[Any]
-    ) -> None:
-        self._trainer = ensure_trainer(sim)
+    def __init__(self, trainer: Trainer, progress: Progress, callbacks: Iterable[Any]) -> None:
+        self._trainer = trainer
         self._progress = progress
         self._callbacks = [*callbacks]
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.checksums import verify_checksum
@@ -32,9 +32,7 @@ def read_client_names(folder: Path, expected_count: int) -> list[str] | None:
         return None
     verify_checksum(path)
     with wrap_parse_errors(path, "the names of a run's clients"):
-        content = read_json(path)
-        check_format_version(path, content["format"])
-        names = content["names"]
+        names = upgrade("client_names", read_json(path), path)["names"]
         if not isinstance(names, list) or [*map(type, names)] != [str] * expected_count:
             raise ValueError(f"it does not list {expected_count} names")
         return names

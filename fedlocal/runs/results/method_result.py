@@ -24,10 +24,11 @@ from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
 from fedlocal.runs.results.method_files import export_method_models, save_method_models
-from fedlocal.runs.results.result import Result, attach_warnings
+from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_folder import save_ledger_and_client_scores
 from fedlocal.runs.results.sites import get_client_sites
-from fedlocal.runs.results.training_protocol import attach_optimization_settings
+from fedlocal.runs.results.training_protocol import describe_optimization_settings
+from fedlocal.utils.run_warnings import get_warning_log
 
 # Returns a client's model and state, which the next call may overwrite.
 LoadClient = Callable[[int], tuple[nn.Module, dict[Any, Any]]]
@@ -163,7 +164,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
     params = sim.like if model is None else _flatten_parameters(model.eval(), sim.like)
     seconds = {"training": state.training_seconds, "evaluation": state.evaluation_seconds}
     unused: Any = None
-    result = MethodResult(
+    return MethodResult(
         history=progress.history,
         model=unused if model is None else model,
         params=params,
@@ -182,10 +183,10 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         best=progress.best and build_method_result(sim, server, _rewind_to_best(progress)),
         client_scores=_list_client_scores(sim, state),
         seconds=seconds | {"other": max(0.0, state.wall_seconds - sum(seconds.values()))},
+        training_protocol=describe_optimization_settings(sim),
+        budget=summarize_budget(sim.goal),
+        stored_warnings=get_warning_log().messages,
     )
-    vars(result)["budget"] = summarize_budget(sim.goal)
-    attach_warnings(result)
-    return attach_optimization_settings(result, sim)
 
 
 def _build_final_client_loader(

@@ -17,10 +17,7 @@ from fedlocal.rounds.optimizer_reset import zero_fill_optimizer_states
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
-from fedlocal.runs.record.record import (
-    RunRecord,
-    save_record,
-)
+from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.model_files import export_pretrained, save_models
 from fedlocal.runs.results.model_privacy import get_dp_guarantee
 from fedlocal.runs.results.personalized_models import copy_model_with_params, fine_tune_model_copy
@@ -51,7 +48,7 @@ from fedlocal.runs.warnings_file import write_warnings
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import get_gpu_name
-from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_logger, get_warning_log
+from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_logger
 from fedlocal.vectors.lazy_rows import LazyAttribute, materialize_rows
 from fedlocal.vectors.shared_rows import materialize_shared_rows
 from fedlocal.vectors.trees import Tree, is_absent, is_present
@@ -105,6 +102,13 @@ class Result:
             "beside" if the run also has a global model, as with gossip, or "instead" if it has
             none, as with `local_only`.
         merged: The weight delta that `flora` merged into each layer of `model`, [outputs, inputs].
+        training_protocol: The client optimizer, clipping and weights, which reports compare.
+        budget: The summary's entries for the run's cost budget, if it has one.
+        stored_warnings: The category of each warning of the run, by its text.
+        exchanged: The summary's entries for the bytes that the run's processes really exchanged.
+        workload: The summary's entry from which `fedlocal-clock` fits a clock to such a run.
+        scoring_record: How the metrics interpret the model's outputs, and since which round.
+        record: The content of `record.json`, which describes settings, data, layers and code.
     """
 
     history: list[Row]
@@ -128,6 +132,13 @@ class Result:
     sim: Simulation | None = None
     separate: Separate = ""
     merged: dict[str, Tensor] = field(default_factory=dict)
+    training_protocol: dict[str, Any] = field(default_factory=dict)
+    budget: dict[str, Any] = field(default_factory=dict)
+    stored_warnings: dict[str, str] = field(default_factory=dict)
+    exchanged: dict[str, int] | None = None
+    workload: dict[str, Any] | None = None
+    scoring_record: dict[str, Any] | None = None
+    record: dict[str, Any] | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the simulation when pickling: its functions and examples may not transfer."""
@@ -143,8 +154,7 @@ class Result:
             params=self.params,
             client_params=vars(self)["client_params"],
             averaged_buffers=get_averaged_buffers(self),
-            # Results that 0.3 pickled lack this field.
-            merged=vars(self).get("merged", {}),
+            merged=self.merged,
             clients=self.clients,
             companion=self.companion,
             separate=self.separate,
@@ -244,10 +254,10 @@ class Result:
     def summary(self) -> dict[str, Any]:
         """Return the last defined value of each metric, and metadata of the run."""
         summary = {key: find_latest_metric_value(self.history, key) for key in self.history[-1]}
-        summary |= summarize_latest_evaluation(vars(self).get("scoring_record"), self.history)
-        summary |= vars(self).get("exchanged", {})
+        summary |= summarize_latest_evaluation(self.scoring_record, self.history)
+        summary |= self.exchanged or {}
         summary |= self.to_target
-        summary |= vars(self).get("budget", {})
+        summary |= self.budget
         if self.best is not None:
             summary |= summarize_best_round(self.best.history[-1])
         summary |= {f"{part}_seconds": seconds for part, seconds in self.seconds.items()}
@@ -321,14 +331,13 @@ class Result:
         folder = Path(folder)
         adapter_only = bool(settings.pop("adapter_only", False))
         prepare_result_folder(folder, _get_model_without_copy(self))
-        with collect_warnings(WarningLog(vars(self).get("stored_warnings"))) as collected:
+        with collect_warnings(WarningLog(self.stored_warnings)) as collected:
             self.save_files(folder, adapter_only)
         write_warnings(folder, collected.messages, owner_only=bool(self.privacy))
-        summary = self.summary() | {"protocol": vars(self).get("training_protocol", {})}
-        summary |= vars(self).get("workload", {})
-        if record_fields := vars(self).get("record"):
-            record = RunRecord(**record_fields)
-            save_record(folder, record)
+        summary = self.summary() | {"protocol": self.training_protocol}
+        summary |= self.workload or {}
+        if self.record is not None:
+            save_record(folder, RunRecord(**self.record))
         save_metrics_and_summary(self.history, summary, settings, folder)
         return folder
 
@@ -344,7 +353,7 @@ class Result:
 
         Optimizer state that is reset in every round has its values after each client's last
         round. It is not stored if the K models have more than 2^22 trained parameters in total,
-        or if version 0.5 began the run. It is then zeros, with a warning, and () in a pickled
+        or if the run's checkpoint had none. It is then zeros, with a warning, and () in a pickled
         result.
         """
         table = self.clients
@@ -357,7 +366,7 @@ class Result:
         if is_present(states.inner) and is_absent(stored.inner):
             log.warning(
                 "client_states.inner is zero: buffers that rounds reset are not stored if the"
-                " clients have more than 2^22 parameters in total, or if version 0.5 began the run"
+                " clients have more than 2^22 parameters in total, or if its checkpoint had none"
             )
         return states
 
@@ -367,11 +376,6 @@ class Result:
         return (
             f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{metrics}{ended})"
         )
-
-
-def attach_warnings(result: Result) -> None:
-    """Attach the run's live collection of warnings to a result, so that `save` can write them."""
-    vars(result)["stored_warnings"] = get_warning_log().messages
 
 
 def _get_model_without_copy(result: Result) -> nn.Module:

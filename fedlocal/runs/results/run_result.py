@@ -24,12 +24,13 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import EPSILON_OF_RUN
 from fedlocal.runs.results.personalized_models import drop_unneeded_datasets
 from fedlocal.runs.results.pretrained import compute_merged_lora_deltas
-from fedlocal.runs.results.result import Result, attach_warnings
+from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.shared_model import DeferredModelCopy
 from fedlocal.runs.results.sites import get_client_sites, get_lazy_client_params
 from fedlocal.runs.results.trained_models import Separate
-from fedlocal.runs.results.training_protocol import attach_optimization_settings
+from fedlocal.runs.results.training_protocol import describe_optimization_settings
 from fedlocal.runs.results.workload import summarize_workload
+from fedlocal.utils.run_warnings import get_warning_log
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.trees import is_present, load_flat_vector
 
@@ -47,7 +48,8 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
     best = progress.best
     models = get_lazy_client_params(sim, state)
     params = compute_consensus_model(sim, state)
-    result = Result(
+    has_finished = is_finished(sim, progress)
+    return Result(
         history=history,
         model=DeferredModelCopy(build_global_or_mean_model(sim, state)),  # type: ignore[arg-type]
         params=params,
@@ -59,7 +61,7 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
         executor=progress.executor,
         seed=sim.seed,
         to_target=sim.goal.summary(history),
-        is_finished=is_finished(sim, progress),
+        is_finished=has_finished,
         divergence=state.divergence,
         best=None if best is None else _build_result_at_past_round(sim, progress, best.state),
         client_scores=_list_client_scores(sim, state, models, evaluate),
@@ -69,20 +71,17 @@ def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True)
         sim=drop_unneeded_datasets(sim),
         separate=_classify_model_sharing(sim, state),
         merged=compute_merged_lora_deltas(sim.objective.spec, sim.start, params),
+        training_protocol=describe_optimization_settings(sim),
+        budget=summarize_budget(sim.goal),
+        stored_warnings=get_warning_log().messages,
+        exchanged=summarize_exchanged_bytes(state),
+        workload=summarize_workload(sim) if has_exchanged_bytes(state) and has_finished else None,
     )
-    vars(result)["exchanged"] = summarize_exchanged_bytes(state)
-    if has_exchanged_bytes(state) and result.is_finished:
-        # A clock can be fitted to the folder of `Result.save`.
-        vars(result)["workload"] = summarize_workload(sim)
-    vars(result)["budget"] = summarize_budget(sim.goal)
-    attach_warnings(result)
-    return attach_optimization_settings(result, sim)
 
 
 def _build_ledger(sim: Simulation, progress: Progress) -> Ledger:
     """Return the run's ledger, the log of bytes sent and local steps taken in each round."""
-    records = tuple(progress.records)
-    return Ledger(records, sim.widths, find_smallest_batch_size(sim.batch_size))
+    return Ledger(tuple(progress.records), sim.widths, find_smallest_batch_size(sim.batch_size))
 
 
 def copy_initial_model(sim: Simulation) -> nn.Module:

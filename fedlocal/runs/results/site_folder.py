@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.model_privacy import Guarantee
 from fedlocal.runs.results.pretrained import save_pretrained
@@ -95,6 +95,4 @@ def read_site_model_info(folder: Path) -> SiteModelInfo | None:
     if not path.is_file():
         return None
     with wrap_parse_errors(path, "the description of a site's model"):
-        content = read_json(path)
-        check_format_version(path, content.pop("format"))
-        return SiteModelInfo(**content)
+        return SiteModelInfo(**upgrade("site_model", read_json(path), path))

@@ -15,18 +15,9 @@ from fedlocal.slots.inner import SGD
 from fedlocal.slots.inner.around import OptimizerWrapper
 
 
-def attach_optimization_settings(result: Result, sim: AnySimulation) -> Result:
-    """Attach the run's optimizer, clipping and aggregation settings to a result, and return it.
-
-    `Result.save` writes them to the summary as "protocol".
-    """
-    vars(result)["training_protocol"] = describe_optimization_settings(sim)
-    return result
-
-
 def get_optimization_settings(result: Result) -> dict[str, Any]:
     """Return a result's training protocol: its optimizer, clipping and aggregation settings."""
-    return vars(result)["training_protocol"]
+    return result.training_protocol
 
 
 def describe_optimization_settings(sim: AnySimulation) -> dict[str, Any]:

@@ -70,5 +70,5 @@ def encode_without_mean_drift(
     message, compressor, decoded = encode(state.compressor, update - step_sum * state.drift)
     # Clients learn nothing from steps at a learning rate of 0.
     divisor = torch.where(step_sum > 0, step_sum, torch.inf)
-    drift = state.drift + damped.drift_rate * (decoded - update) / divisor
+    drift = state.drift + damped.applied_rate * (decoded - update) / divisor
     return message, MeanDriftState(drift, compressor), decoded

@@ -23,7 +23,6 @@ from fedlocal.slots.mixing.graph import (
     check_graph,
     compute_gossip_update,
     describe,
-    get_sparse_mixing_matrix,
 )
 from fedlocal.slots.mixing.graph_kinds import Graph
 from fedlocal.utils.checks import check_integer
@@ -135,10 +134,7 @@ def _check_equal_stationary_weights(graph: Graph, num_nodes: int, num_clients: i
     the columns of W sum to 1; only other matrices need a computation of cubic time.
     """
     turns = range(graph.rounds(num_nodes))
-    if all(
-        np.allclose(get_sparse_mixing_matrix(graph, t, num_nodes).sum(0), 1, 0, TOLERANCE)
-        for t in turns
-    ):
+    if all(np.allclose(graph.sparse_matrix(t, num_nodes).sum(0), 1, 0, TOLERANCE) for t in turns):
         return
     matrices = graph.cycle(num_nodes)
     system = np.vstack([matrices.mean(0).T - np.eye(num_nodes), np.ones(num_nodes)])

@@ -13,12 +13,8 @@ from fedlocal.data.clients import Clients
 from fedlocal.rounds.clock import Pareto, ShiftedExponential, Trace
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ledger import Ledger, load_ledger, save_ledger
-from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.results.retimed import replay
-from fedlocal.runs.slot_trainer import run_to_completion
-from fedlocal.slots import Timing
 from strategies import async_local_sgd, local_sgd
-from tests.support.problems import ragged
 
 pytestmark = pytest.mark.extended
 
@@ -102,30 +98,5 @@ def test_a_replayed_run_takes_as_long_as_one_under_that_clock(tmp_path):
     for clock in (FREE, Clock("exponential", 0.3), replace(FREE, seconds_per_example=0.01)):
         there = seconds(simulate(clock))
         assert replay(ledger, clock, 0) == pytest.approx(there, rel=1e-12)
-    with pytest.raises(ValueError, match="number of examples in each step, which is unknown here"):
+    with pytest.raises(ValueError, match="examples in each step, which the ledger does not"):
         replay(Ledger(ledger.records), replace(FREE, seconds_per_example=0.01), 0)
-
-
-def test_a_run_that_an_earlier_version_began_keeps_its_clock(caplog):
-    sim = replace(ragged.simulation(local_sgd(0.1, 5)), clients=copies(), clock=FREE, batch_size=4)
-    new, before = initial_progress(sim), initial_progress(sim)
-    before = before._replace(state=before.state._replace(present_clock=False))
-    ends = [run_to_completion(sim, progress).state for progress in (new, before)]
-    assert [end.sim_seconds for end in ends] == pytest.approx([4 * 1.5, 4 * 0.5])
-    assert [end.present_clock for end in ends] == [True, False]
-    (line,) = caplog.messages
-    assert line.startswith("the resumed run keeps the timing rules of the earlier version")
-
-
-def test_rounds_that_an_earlier_version_overlapped_stay_so():
-    clock = replace(FREE, latency_seconds=0.25)
-    sim = replace(ragged.simulation(local_sgd(0.1, 5), rounds=2), clock=clock)
-    first = run_to_completion(replace(sim, rounds=1), initial_progress(sim))
-    assert run_to_completion(sim, first).state.sim_seconds == pytest.approx(2.0)
-    former = first._replace(
-        state=first.state._replace(present_clock=False, sim_seconds=0.5),
-        records=[first.records[0]._replace(overlapped=True)],
-        history=first.history[:1],
-    )
-    assert run_to_completion(sim, former).state.sim_seconds == pytest.approx(1.0)
-    assert sim.strategy.timing is Timing.BARRIER

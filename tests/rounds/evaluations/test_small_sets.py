@@ -10,6 +10,7 @@ from torchmetrics.regression import R2Score
 
 import fedlocal
 from fedlocal import Evaluate
+from fedlocal.migrations import upgrade
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.metrics import (
     AUROC,
@@ -19,7 +20,6 @@ from fedlocal.objective.metrics import (
     TopK,
 )
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
-from fedlocal.migrations import apply_legacy_settings
 from strategies import local_sgd
 from tests.support.rounds.evaluated import evaluated
 
@@ -100,7 +100,7 @@ def test_r2_is_that_of_targets_that_vary():
     assert row["client_r2_mean"] == pytest.approx(expected, abs=1e-5) and row["client_r2_n"] == 1
 
 
-def test_runs_of_earlier_versions_keep_their_metrics():
+def test_runs_of_earlier_versions_keep_their_metrics(tmp_path):
     right, scores = rng.integers(0, 2, (20, 3)), rng.normal(size=(20, 3))
     right[:, 1], scores[:, 1] = 0, -1
     wanted, numbers = rng.normal(size=(9, 2)), rng.normal(size=(9, 2))
@@ -114,7 +114,9 @@ def test_runs_of_earlier_versions_keep_their_metrics():
         (R2, (numbers, wanted, nn.MSELoss()), sk.r2_score(wanted, numbers)),
     ):
         stored = {"_target_": f"fedlocal.objective.metrics.{metric.__name__}"}
-        settings = {k: v for k, v in apply_legacy_settings(stored, "0.3.0").items() if k[0] != "_"}
+        origin = {"format": 3, "versions": {"fedlocal": "0.3.0"}, "overrides": []}
+        config = upgrade("origin", origin | {"config": {"metric": stored}}, tmp_path)["config"]
+        settings = {key: value for key, value in config["metric"].items() if key != "_target_"}
         assert compute_metric(metric(**settings), evaluated(*given)) == pytest.approx(expected)
         assert compute_metric(metric(), evaluated(*given)) != pytest.approx(expected)
 

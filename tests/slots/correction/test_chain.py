@@ -168,7 +168,7 @@ def test_a_part_may_update_its_state_in_every_step(runtime):
 
 def test_it_is_a_value_that_shows_its_call():
     chain = Chain(Proximal(0.1), Chain(ControlVariates()))
-    assert repr(chain) == "Chain(Proximal(mu=0.1), ControlVariates())"
+    assert repr(chain) == "Chain(Proximal(mu=0.1), ControlVariates(drift_rate=None))"
     assert chain == Chain(Proximal(0.1), ControlVariates()) != Chain(ControlVariates())
     assert chain.requires == ControlVariates().requires
     assert Chain().requires == Chain(Proximal(0.1)).requires == frozenset()
@@ -176,12 +176,15 @@ def test_it_is_a_value_that_shows_its_call():
 
 def test_a_strategy_checks_what_the_parts_need():
     kept = local_sgd(LR, H, momentum=0.5, buffers="keep")
-    with pytest.raises(ValueError, match=r"Chain\(.*ControlVariates\(\)\) needs: clients' buffers"):
+    with pytest.raises(ValueError, match=r"Chain\(.*ControlVariates.*\) needs: clients' buffers"):
         replace(kept, correction=Chain(Proximal(0.1), ControlVariates()))
 
 
 def test_what_cannot_be_combined_is_refused_by_name():
-    with pytest.raises(ValueError, match=r"ControlVariates\(\) and DriftCorrection\(\) both learn"):
+    with pytest.raises(
+        ValueError,
+        match=r"ControlVariates.* and DriftCorrection.* both learn",
+    ):
         Chain(ControlVariates(), Proximal(0.1), DriftCorrection())
     with pytest.raises(ValueError, match="both learn from the rounds"):
         Chain(mime().correction, mime().correction)

@@ -30,7 +30,7 @@ class OwnVariates(ControlVariates):
 
 
 def get_rate(strategy):
-    return find_damped_form(strategy.bind(SPEC).correction).drift_rate
+    return find_damped_form(strategy.bind(SPEC).correction).applied_rate
 
 
 @pytest.mark.parametrize(
@@ -60,6 +60,13 @@ def test_a_stated_rate_stays(build, rate):
 def test_a_rate_of_one_has_the_bits_of_a_users_subclass(build, own):
     stated = replace(build(0.05, 2, drift_rate=1), uplink=SPARSE)
     subclassed = replace(stated, correction=own())
+    assert torch.equal(simulate(PROBLEM, stated, 4).params, simulate(PROBLEM, subclassed, 4).params)
+
+
+@pytest.mark.parametrize(("build", "own"), [(vrl_sgd, OwnDrift), (scaffold, OwnVariates)])
+def test_a_users_subclass_follows_a_stated_rate(build, own):
+    stated = replace(build(0.05, 2, drift_rate=0.5), uplink=SPARSE)
+    subclassed = replace(stated, correction=own(drift_rate=0.5))
     assert torch.equal(simulate(PROBLEM, stated, 4).params, simulate(PROBLEM, subclassed, 4).params)
 
 

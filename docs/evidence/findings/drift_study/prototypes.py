@@ -10,7 +10,7 @@ from fedlocal.rounds import server
 from fedlocal.slots import Correction, Strategy
 from fedlocal.slots.correction.mean_drift import MeanDriftState, encode_without_mean_drift
 from fedlocal.vectors.trees import Tree
-from strategies.vrl_sgd import DriftState, _DampedDriftCorrection, vrl_sgd
+from strategies.vrl_sgd import DriftCorrection, DriftState, vrl_sgd
 
 
 def small_cnn(input_shape: tuple[int, ...], num_outputs: int, norm: bool = False) -> nn.Module:
@@ -28,7 +28,7 @@ def small_cnn(input_shape: tuple[int, ...], num_outputs: int, norm: bool = False
 
 
 @dataclass(frozen=True)
-class LeakyDrift(_DampedDriftCorrection):
+class LeakyDrift(DriftCorrection):
     """VRL-SGD's correction, whose updated drift is multiplied by `keep` in each round."""
 
     keep: float = 1.0
@@ -44,7 +44,7 @@ def leaky_vrl_sgd(keep: float, drift_rate: float | None = None, **options: Any) 
     """Build VRL-SGD with a leak, for runs in this process."""
     # The server's mean drift must leak too, and the product has no hook for that.
     server.encode_without_mean_drift = encode_and_leak
-    return replace(vrl_sgd(**options), correction=LeakyDrift(drift_rate or 1.0, keep=keep))
+    return replace(vrl_sgd(**options), correction=LeakyDrift(keep, drift_rate=drift_rate or 1.0))
 
 
 def encode_and_leak(
