@@ -47,10 +47,10 @@ def test_tables_of_nodes(table, tmp_path):
     assert on_nodes(2, [3], 2).learnt == ()
 
 
-def test_files_of_earlier_versions(table, tmp_path):
+def test_a_preparation_of_format_3_took_all_statistics(table, tmp_path):
     stored = json.loads(data.csv(table).preparation.to_json())
     del stored["learnt"]
-    (tmp_path / "old.json").write_text(json.dumps(stored))
+    (tmp_path / "old.json").write_text(json.dumps(stored | {"format": 3}))
     assert read_table_preprocessing(tmp_path / "old.json").learnt == data.csv(table).learnt
 
 

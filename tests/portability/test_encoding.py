@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from fedlocal.data.loaders.nodes.local_files import load_local_tensors
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from tests.support.paths import ROOT
 
 FILES = [path for package in ("fedlocal", "partitions") for path in (ROOT / package).rglob("*.py")]
@@ -51,14 +51,14 @@ def table(tmp_path):
 
 
 def test_names_of_classes(table):
-    assert load_local_tensors(table)[1].tolist() == [1, 0]
+    assert read_local_dataset(table).y_train.tolist() == [1, 0]
 
 
 @pytest.mark.slow  # a missing encoding is found above
 def test_names_of_classes_in_another_locale(table):
     code = (
-        "import sys; from fedlocal.data.loaders.nodes.local_files import load_local_tensors as f;"
-        " print(f(sys.argv[1])[1])"
+        "import sys; from fedlocal.data.loaders.nodes.local_files import read_local_dataset as f;"
+        " print(f(sys.argv[1]).y_train)"
     )
     locale = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     command = [sys.executable, "-c", code, table]

@@ -11,12 +11,7 @@ import pytest
 import torch
 
 from fedlocal import Clients, Method, simulate
-from fedlocal.data.clients.batch_cap import (
-    compute_batch_cap,
-    has_capped_batches,
-    is_batch_cap_in_force,
-    remove_batch_cap,
-)
+from fedlocal.data.clients.batch_cap import compute_batch_cap, has_capped_batches
 from fedlocal.data.clients.batches import plan_batch_pairs, plan_batches
 from fedlocal.data.clients.loaders import LoaderClients, draw_client_batches
 from fedlocal.data.clients.sequences import BatchSequences
@@ -34,6 +29,12 @@ SPLINTERED = (*[2] * 12, *[72] * 8)
 
 def split_rows(sizes):
     return np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])
+
+
+def remove_batch_cap(clients):
+    uncapped = replace(clients)
+    vars(uncapped)["replication"] = None
+    return uncapped
 
 
 def build_clients(sizes, mu):
@@ -147,25 +148,15 @@ def test_batches_within_the_cap_and_full_batches_keep_their_draws(way):
     assert draw(uncapped, way, 0, 4, 1).size == (50 if "pairs" in way else 101)
 
 
-def test_a_removed_cap_stays_removed():
+def test_the_cap_acts_only_on_skewed_mini_batches_with_copies():
     clients = build_clients(SKEWED, 0.25)
-    assert has_capped_batches(clients, 4)
-    old = remove_batch_cap(clients)
-    trained, _ = hold_out_client_examples(old, 0.2, 0)
-    for one in (deepcopy(old), pickle.loads(pickle.dumps(old)), replace(old, names=None), trained):
-        assert one.widths(4).max() > 15
-        assert not is_batch_cap_in_force(one, 4) and not has_capped_batches(one, 4)
+    assert has_capped_batches(clients, 4) and not has_capped_batches(clients, None)
     assert hold_out_client_examples(clients, 0.2, 0)[0].widths(4).max() == 15
-
-
-def test_the_cap_is_in_force_for_mini_batches_with_copies():
     equal = build_clients([50] * 8, 0.25)
-    assert is_batch_cap_in_force(equal, 4) and not has_capped_batches(equal, 4)
-    assert not is_batch_cap_in_force(equal, None)
-    assert not is_batch_cap_in_force(build_clients(SKEWED, 0), 4)
-    assert not is_batch_cap_in_force(build_clients([400], 0.25), 4)
+    assert equal.replication == 3 and not has_capped_batches(equal, 4)
     disjoint = Clients(equal.x, equal.y, (tuple(split_rows([1, 399])),), np.ones(1))
-    assert not is_batch_cap_in_force(disjoint, 4)
+    for one in (build_clients(SKEWED, 0), build_clients([400], 0.25), disjoint):
+        assert one.replication is None and not has_capped_batches(one, 4)
 
 
 @pytest.mark.extended

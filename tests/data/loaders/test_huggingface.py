@@ -204,7 +204,7 @@ def test_parquet_files_of_the_hub(tmp_path):
     (tmp_path / "other").mkdir()
     (tmp_path / "data/test-00000-of-00001.parquet").rename(tmp_path / "other/train.parquet")
     with pytest.raises(ValueError, match="give one of the folders"):
-        huggingface(tmp_path, reading=2)
+        huggingface(tmp_path)
 
 
 def pictures(picture, mode=None):

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from fedlocal.data import huggingface, shakespeare
+from fedlocal.data.loaders.huggingface_folders import load_folder_splits
 from tests.support.data.hub import hub, speech, windows_of, write_shakespeare  # noqa: F401
 from tests.support.data.huggingface import (  # noqa: F401
     CARD,
@@ -56,8 +57,6 @@ def test_shards_are_joined_by_class_name(tmp_path, caplog):
     data = huggingface(write_shards(tmp_path), test_fraction=0)
     assert data.y_train.tolist() == data.x_train.flatten().tolist() == [0, 1, 2, 1, 2]
     assert [*data.vocabulary.classes] == PETS and "joined by class name" in caplog.text
-    assert huggingface(tmp_path, test_fraction=0, reading=4).y_train.tolist() == [0, 1, 2, 0, 1]
-    assert "but are joined by class number" in caplog.text
 
 
 def test_splits_are_joined_by_class_name(tmp_path):
@@ -155,3 +154,8 @@ def test_a_snapshot_of_shakespeare_equals_its_folder(hub, tmp_path):  # noqa: F8
     folder = write_shakespeare(tmp_path / "plays", windows_of({"ANNA": speech(100, 0)}))
     as_snapshot(hub.cache, "flwrlabs/shakespeare", folder)
     assert torch.equal(shakespeare().x_train[:], shakespeare(folder).x_train[:])
+
+
+def test_shards_of_a_flower_labs_dataset_keep_their_class_numbers(tmp_path, caplog):
+    (table,) = load_folder_splits("femnist", write_shards(tmp_path), is_flwrlabs=True).values()
+    assert [*table["label"]] == [0, 1, 2, 0, 1] and "joined by class number" in caplog.text

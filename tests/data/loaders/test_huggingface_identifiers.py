@@ -8,7 +8,6 @@ import torch
 
 from fedlocal.data import huggingface
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_misjudged_id_columns
-from fedlocal.migrations import apply_legacy_settings
 from tests.support.data.huggingface import table
 
 pytestmark = pytest.mark.skipif(find_spec("datasets") is None, reason="an extra")
@@ -28,7 +27,7 @@ def save(folder, train, test=None):
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("name", "values", "width", "former_width", "warns"),
+    ("name", "values", "width", "width_by_name", "warns"),
     [
         ("Unnamed: 0", ROWS * 3, 1, 2, True),
         ("row", ROWS, 1, 2, True),
@@ -43,20 +42,21 @@ def save(folder, train, test=None):
         ("income", ROWS * 7, 2, 2, False),
     ],
 )
-def test_identifiers(tmp_path, caplog, name, values, width, former_width, warns):
+def test_identifiers(tmp_path, caplog, name, values, width, width_by_name, warns):
     whole = table(**BASE, **{name: values})
     data = huggingface(save(tmp_path, whole))
     assert data.x_train.shape == (20, width) and data.x_test.shape == (10, width)
     assert data.x_train[:, 0].tolist() == (ORDER[:20] / 4).tolist()
     assert (f"dataset.keep=[{name}]" in caplog.text) == warns
-    assert huggingface(tmp_path, reading=5).x_train.shape == (20, former_width)
     if values[0] is not None:
         assert huggingface(tmp_path, keep=[name]).x_train.shape == (20, 2)
     caplog.clear()
     *clients, test = (whole.select(ORDER[k::3]) for k in range(3))
     warn_of_misjudged_id_columns(clients, [test, None])
-    remedy = f".remove_columns({name!r})" if former_width == 2 else f".rename_column({name!r}"
-    assert [remedy in line for line in caplog.messages] == [True] * (warns or width != former_width)
+    remedy = f".remove_columns({name!r})" if width_by_name == 2 else f".rename_column({name!r}"
+    assert [remedy in line for line in caplog.messages] == [True] * (
+        warns or width != width_by_name
+    )
 
 
 def test_counter_of_clients_is_found_beside_an_overlapping_test_set(caplog):
@@ -89,11 +89,6 @@ def test_single_input_is_kept(tmp_path, caplog, columns):
 def test_table_of_only_indices_keeps_them(tmp_path):
     whole = table(pain_index=ROWS % 4, heat_index=ROWS / 8, label=ROWS % 3)
     assert huggingface(save(tmp_path, whole)).x_train.shape == (20, 2)
-
-
-def test_stored_runs_keep_their_reading():
-    config = {"_target_": "fedlocal.data.huggingface", "reading": 6}
-    assert apply_legacy_settings(config, "0.6.0")["reading"] == 5
 
 
 @pytest.mark.parametrize("last", [None, False, True])

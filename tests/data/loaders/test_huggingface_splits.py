@@ -57,7 +57,7 @@ def test_splits_are_those_of_datasets(tmp_path, names, card):
     folder = write(tmp_path / "d", names)
     (folder / "README.md").write_text(card or "Words.")
     right = load_dataset(str(folder), cache_dir=str(tmp_path / "cache"))
-    found = assign_files_to_splits(folder, sorted(folder.rglob("*.parquet")), 3)
+    found = assign_files_to_splits(folder, sorted(folder.rglob("*.parquet")))
     assert {
         split: sorted(pd.concat(map(pd.read_parquet, files)).x)
         for split, files in found.items()
@@ -77,7 +77,6 @@ def test_several_candidates_ask_for_a_choice(tmp_path, caplog, folder):
     given = {"train_split": "train_r2", "test_split": "test_r1", "validation_split": "dev_r2"}
     assert places(huggingface(tmp_path, **given)) == [[1], [2], [5]]
     assert "splits not used: dev_r1, test_r2, train_r1" in caplog.text
-    assert places(huggingface(tmp_path, reading=2)) == [[0, 1], [2, 3], [4, 5]]
 
 
 @pytest.mark.parametrize(
@@ -115,7 +114,6 @@ def test_saved_splits_as_in_mnli(tmp_path, caplog):
         huggingface(path)
     assert places(huggingface(path, test_split="validation_mismatched")) == [[0], [2]]
     assert "not used: validation_matched, test_matched (no targets)" in caplog.text
-    assert places(huggingface(path, reading=2)) == [[0], [0]]
 
 
 @pytest.mark.parametrize(
@@ -151,4 +149,3 @@ def test_escaped_breaks(tmp_path):
     part = table(text=["good\\nbad", "bad good"], label=[0, 1])
     path = saved(tmp_path / "d", train=part, test=part)
     assert huggingface(path, length=2).x_train.tolist() == [[3, 2], [2, 3]]
-    assert huggingface(path, length=2, reading=2).x_train.tolist() == [[2, 1], [1, 2]]

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedlocal.data import libsvm, npz
-from fedlocal.data.loaders.nodes.local_files import load_local_tensors
+from tests.support.data.local_files import load_local_tensors
 from tests.support.real_data import find_real_data
 
 GOOD = """\

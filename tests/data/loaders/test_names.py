@@ -22,7 +22,6 @@ def test_npz(tmp_path, caplog):
     assert found.client_ids is not None and found.client_names == ["Bern", NAME]
     assert found.y_train.tolist() == found.client_ids.tolist() == IDS
     assert f"several spellings are read as one name: {NAME}" in caplog.text
-    assert npz(tmp_path / "a.npz", reading=2).num_classes == 6
 
 
 def test_names_that_differ_in_case_stay_apart_with_a_warning(tmp_path, caplog):
@@ -40,7 +39,6 @@ def test_huggingface(tmp_path, encoded):
     table.save_to_disk(tmp_path)
     found = huggingface(tmp_path, client="site", test_fraction=0)
     assert (found.y_train.tolist(), found.client_names) == (IDS, ["Bern", NAME])
-    assert huggingface(tmp_path, client="site", test_fraction=0, reading=3).num_classes == 6
 
 
 def test_leaf(tmp_path, caplog):
@@ -53,7 +51,6 @@ def test_leaf(tmp_path, caplog):
     assert found.test_client_ids is not None and found.test_client_ids.tolist() == [0, 0]
     assert found.client_names == [NAME, "Bern"]
     assert "val is not read" in caplog.text and "and not read: Chur" in caplog.text
-    assert leaf(tmp_path, reading=1).client_names == SPELLINGS
 
 
 def test_imagefolder(tmp_path):
@@ -62,7 +59,6 @@ def test_imagefolder(tmp_path):
         Image.new("RGB", (2, 2)).save(tmp_path / name / name / "a.png")
     found = imagefolder(tmp_path, 2, 0, clients=True)
     assert (found.num_classes, found.client_names) == (2, ["Bern", NAME])
-    assert imagefolder(tmp_path, 2, 0, clients=True, reading=2).num_classes == 5
 
 
 @pytest.mark.parametrize("classes", [None, ["Bern", NAME]])
@@ -112,8 +108,7 @@ def test_a_folder_of_tables_and_the_runs_that_read_it(tmp_path, caplog):
     content = json.loads(found.preparation.to_json())
     stored.write_text(json.dumps(content))
     assert csv(folder, stored=str(stored)).client_names == ("Bern", NAME)
-    assert len(csv(folder, reading=1).client_names or ()) == len({*folder.iterdir()})
-    # As fedlocal 0.4 stored it.
+    # A stored layout without an owner keeps its file a client of its own.
     for layout in content["layouts"].values():
         layout.pop("owner", None)
     stored.write_text(json.dumps(content))

@@ -100,8 +100,8 @@ def test_test_files_and_machines_have_the_codes(saved, tmp_path, caplog):
     )
     assert read_local_dataset(other).x_train[0, 0] == pytest.approx(median)
     assert "9999 to 9999 in" in caplog.text
-    found = on_nodes(1, own=str(other), missing=[9999], reading=1).x_train
-    assert found[:, 0].tolist() == pytest.approx([median] * 2)
+    with pytest.raises(ValueError, match=r"computed without this dataset\.missing"):
+        on_nodes(1, own=str(other), missing=[9999])
 
 
 @pytest.mark.extended

@@ -10,7 +10,6 @@ import torch
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import csv
-from fedlocal.migrations import apply_legacy_settings
 
 pytestmark = pytest.mark.extended
 
@@ -81,12 +80,6 @@ def test_a_client_that_ends_in_a_split_warns(tmp_path, caplog, name, warns):
     (tmp_path / "north.csv").rename(tmp_path / f"{name}.csv")
     assert name in csv(tmp_path).client_names
     assert [f"as clients: {name}.csv" in line for line in caplog.messages] == [True] * warns
-
-
-def test_a_stored_run_keeps_its_clients_and_warns(tmp_path, caplog):
-    stored = apply_legacy_settings({"_target_": "fedlocal.data.csv"}, "0.9.0")
-    data = csv(write_tables(tmp_path, "{site}_{split}.csv"), reading=stored["reading"])
-    assert len(data.client_names) == 6 and "north_test.csv" in caplog.text
 
 
 def test_other_splits_replace_the_validation_files(tmp_path, caplog):

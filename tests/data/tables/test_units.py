@@ -1,6 +1,7 @@
 """A column has one unit: another one is refused, or converted as its user says."""
 
 import json
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -11,7 +12,7 @@ from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.tables.differences import list_client_column_warnings
 from fedlocal.data.tables.machines.agreement import build_data_format_json, check_data_formats_match
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
-from fedlocal.data.tables.preparation import Preparation
+from fedlocal.data.tables.preparation import Preparation, parse_table_preprocessing
 from fedlocal.data.tables.public_file import read_public_column_metadata
 from tests.support.choices import sample
 from tests.support.data.descriptions import describe_table
@@ -120,7 +121,8 @@ def test_a_preparation_of_format_3_has_its_units_in_words(saved):
     stored = json.loads(read_table(saved(people(VALUES, "kg"))).preparation.to_json())
     del stored["notation"]
     stored["source"] = "t.csv (separated by tabs, size in kg, time in bed in h)"
-    assert Preparation.from_json(stored).notation.units == {"size": "kg", "time in bed": "h"}
+    found = parse_table_preprocessing(Path("preparation.json"), stored | {"format": 3})
+    assert found.notation.units == {"size": "kg", "time in bed": "h"}
 
 
 def test_two_units_in_one_file(saved, caplog):

@@ -8,9 +8,9 @@ import pytest
 import torch
 from PIL import Image
 
-from fedlocal.data.loaders.nodes.local_files import load_local_tensors
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
 from fedlocal.data.loaders.vision.imagefolder import imagefolder
+from tests.support.data.local_files import load_local_tensors
 
 
 def write(path, text):
@@ -349,8 +349,6 @@ def test_a_class_list_of_another_length_is_refused_unless_the_run_is_stored(
     (tmp_path / "site.csv").write_text("a,label\n0.5,0\n1.5,1\n")
     (tmp_path / "classes.txt").write_text(names)
     site = {"input_shape": [1], "num_classes": 3, "own": str(tmp_path / "site.csv")}
-    problem = "classes.txt has [24] lines, from .* but dataset.num_classes is 3"
+    problem = "classes.txt has [24] lines, from .* but dataset.num_classes is 3; .* without a title"
     with pytest.raises(ValueError, match=problem):
         on_nodes(1, **site)
-    assert on_nodes(1, **site, reading=2).y_train.tolist() == [0, 1]
-    assert "without a title or comment" in caplog.text

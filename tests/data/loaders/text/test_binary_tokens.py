@@ -75,8 +75,6 @@ def test_a_bin_from_numpy_save_is_read_by_its_header(caplog):
     assert stream() == EIGHT.tolist() and not caplog.text
     assert stream(token_dtype="uint8") == EIGHT.tolist()
     assert "dataset.token_dtype has no effect" in caplog.text
-    assert stream(reading=2) == np.fromfile("a.bin", "<u2").tolist()
-    assert "numpy.save has written a header" in caplog.text
 
 
 def test_errors_name_the_setting():

@@ -168,3 +168,9 @@ def test_a_million_paragraphs_of_a_speaker_take_seconds():
     )
     ended = subprocess.run([sys.executable, "-c", call], capture_output=True, text=True)
     assert ended.stdout.strip() == str(2 * 10**6), ended.returncode
+
+
+def test_tiny_shakespeare_does_not_warn_of_its_two_spellings_of_all(tmp_path, caplog):
+    play = tmp_path / "input.txt"
+    play.write_text("All:\nSpeak, speak.\n\nALL:\nWe hear you.\n")
+    assert tiny_shakespeare(play, 2, 1).client_names == ["All", "ALL"] and not caplog.messages

@@ -128,16 +128,6 @@ def test_other_keys_of_a_message_are_named(at, key, value, targets, caplog):
     assert f"train.jsonl: keys of messages that are not read: {key}" in caplog.messages
 
 
-def test_reading_1_ignores_what_version_0_4_ignored(targets):
-    record = marked(1, loss_mask=0) | {"system": "S"}
-    record["messages"][3]["reasoning_content"] = "Three pairs."
-    former = read(record, template=THINKING, reading=1)
-    assert torch.equal(former.x_train, read(marked(1), template=THINKING).x_train)
-    assert targets(record, reading=1) == "Nine.<end>Six.<end>"
-    former = read({"instruction": "q", "context": "c", "output": "a"}, reading=1)
-    assert torch.equal(former.x_train, read(chat("q", "a")).x_train)
-
-
 @pytest.mark.extended
 @pytest.mark.parametrize("template", [THINKING, TURNS, TRIMMING])
 def test_a_think_block_is_trained_on(template, targets, caplog):
@@ -182,7 +172,6 @@ def test_client_names_that_are_the_same_text_are_one_client():
     data = read(*records, client="site", test=write("other.jsonl", records[1:2]))
     assert data.client_names == ["Bern", "Zürich 1"] and data.client_ids.tolist() == [1, 1, 1, 0]
     assert data.test_client_ids.tolist() == [1]
-    assert len(read(*records, client="site", reading=1).client_names) == 4
 
 
 def test_a_test_file_that_is_not_given_is_named(caplog):

@@ -134,8 +134,3 @@ def test_breaks_as_yelp_writes_them(read):
 def test_breaks_as_ag_news_writes_them(read):
     lone = "1,dwindling\\band of\\the\n2,a\\new\n1,new\\plays\n"
     assert read(lone, length=4) == read(lone.replace("\\", " "), length=4)
-
-
-def test_the_reading_of_version_0_3(read):
-    content = "text,label\na\\nb,x\nb,\nb,x\n"
-    assert read(content, reading=2) == ([[3, 4], [0, 2], [0, 2]], [1, 0, 1])

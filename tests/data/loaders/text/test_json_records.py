@@ -33,8 +33,6 @@ def test_the_texts_are_trained_on(name, tokenizer, caplog):
     assert caplog.messages == [
         f"{name}: reading the key text of 2 JSON records; keys that are not read: id"
     ]
-    assert trained_on(name, LINES, tokenizer, reading=2) == LINES
-    assert "is JSON but is read as plain text" in caplog.text
 
 
 def test_records_without_a_text_are_counted(caplog):

@@ -47,13 +47,10 @@ def decoded(data):
     return [" ".join(names[token] for token in row if token) for row in data.x_train.tolist()]
 
 
-@pytest.mark.parametrize(("load", "former"), [(from_csv, 5), (from_parquet, 4), (from_leaf, 2)])
-def test_chinese_is_split_into_characters(load, former, caplog):
+@pytest.mark.parametrize("load", [from_csv, from_parquet, from_leaf])
+def test_chinese_is_split_into_characters(load, caplog):
     assert decoded(load(REVIEWS)) == [" ".join(text) for text in REVIEWS]
     assert "unknown" not in caplog.text
-    repeated = [*REVIEWS[:-1], REVIEWS[0]]
-    assert decoded(load(repeated, reading=former)) == [REVIEWS[0], *"?" * 38, REVIEWS[0]]
-    assert "unknown tokens are 95% of the training texts" in caplog.text
 
 
 def test_characters_keep_their_marks_and_other_scripts_their_words():

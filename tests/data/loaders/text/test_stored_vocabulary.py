@@ -7,7 +7,8 @@ import torch
 
 from fedlocal.config.initial_vocabulary import warn_of_vocabulary_mismatch
 from fedlocal.data import text, text_csv, tokens
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, get_vocabulary, read_vocabulary
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary
+from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.stratified_split import split_off_validation_set
 from fedlocal.utils.run_layout import VOCABULARY
 
@@ -22,7 +23,7 @@ def here(tmp_path, monkeypatch):
 
 
 def store(dataset):
-    Path(VOCABULARY).write_text(get_vocabulary(dataset).to_json())
+    Path(VOCABULARY).write_text(dataset.vocabulary.to_json())
 
 
 def differences(dataset, caplog):
@@ -86,14 +87,13 @@ def test_a_byte_order_mark_is_no_part_of_the_first_word_vector():
     Path("vectors.txt").write_text("the 1 2\ncat 3 4\n", encoding="utf-8-sig")
     given = {"word_vectors": "vectors.txt", "test_fraction": 0}
     assert text_csv("a.csv", 2, **given).x_train.tolist() == [[2, 3], [2, 1]]
-    assert text_csv("a.csv", 2, reading=4, **given).x_train.tolist() == [[1, 3], [1, 1]]
+    assert read_word_vectors("vectors.txt")[0] == ["the", "cat"]
 
 
 def test_speakers_that_are_the_same_text_are_one_client():
     names = ["Zoé", "Zoe\u0301", "Zoé\xa0", "Al"]
     Path("play.txt").write_text("".join(f"{name}:\nsome words\n\n" for name in names), "utf-8")
     assert text("play.txt", 2).client_names == ["Zoé", "Al"]
-    assert text("play.txt", 2, reading=2).client_names == names
 
 
 @pytest.mark.parametrize("content", ["[]", '{"format": 5, "vocabulary": {"words": [1]}}'])

@@ -245,17 +245,16 @@ def test_a_class_far_beyond_the_number_of_texts(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("words", "reading", "expected"),
+    ("words", "expected"),
     [
-        ("does n't 's can not 've", 4, "? 's does n't can not does n't 've"),
-        ("does n't 's can not 've", 3, "? ? ? ?"),
-        ("Doesn't does n't cannot not", 4, "? Doesn't cannot ?"),
-        ("does can", 4, "? ? ? ?"),
+        ("does n't 's can not 've", "? 's does n't can not does n't 've"),
+        ("Doesn't does n't cannot not", "? Doesn't cannot ?"),
+        ("does can", "? ? ? ?"),
     ],
 )
-def test_words_are_parted_as_the_vectors_were(tmp_path, words, reading, expected):
+def test_words_are_parted_as_the_vectors_were(tmp_path, words, expected):
     path = write(tmp_path / "v.txt", "".join(f"{word} 1 2\n" for word in words.split()))
     rows = write(tmp_path / "n.csv", "1,Ann's doesn\u2019t cannot doesn't've\n2,a\n" * 2)
-    data = text_csv(rows, word_vectors=str(path), test_fraction=0, reading=reading)
+    data = text_csv(rows, word_vectors=str(path), test_fraction=0)
     names = ["", "?", *words.split()]
     assert " ".join(names[token] for token in data.x_train[0] if token) == expected

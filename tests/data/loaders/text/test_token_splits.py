@@ -61,16 +61,6 @@ def test_files_next_to_a_training_file(splits, others):
     assert sources(splits[0], " ".join([*splits, others])) == splits
 
 
-def test_reading_1_keeps_the_former_files():
-    names = "train.bin valid.bin test.bin web_val_0.bin"
-    assert sources(".", names, reading=1) == [
-        "train.bin web_val_0.bin",
-        "",
-        "train.bin web_val_0.bin",
-    ]
-    assert sources("train.bin", f"{names} val.bin", reading=1) == ["train.bin", "", "val.bin"]
-
-
 def test_a_given_test_file_comes_first():
     names = "train.bin val.bin test.bin other.bin"
     assert sources("train.bin", names, test="other.bin") == ["train.bin", "val.bin", "other.bin"]
@@ -101,7 +91,6 @@ def test_each_client_is_tested_on_its_own_file():
 def test_file_names_that_are_the_same_text_are_one_client():
     write("Zu\u0308rich.bin bern.bin")
     assert tokens(".", 4).client_names == ["Zürich.bin", "bern.bin"]
-    assert tokens(".", 4, reading=1).client_names == ["Zu\u0308rich.bin", "bern.bin"]
 
 
 def test_files_that_are_not_used_are_named(caplog):
@@ -141,6 +130,27 @@ def test_an_unreadable_file_that_was_only_found_by_its_name_is_named(caplog):
     assert any(line.startswith("not used: ") and "test.bin" in line for line in caplog.messages)
     with pytest.raises(ValueError, match=r"test\.bin"):
         tokens("train.bin", 4, test="test.bin")
+
+
+@pytest.mark.parametrize(
+    ("path", "damaged", "is_refused"),
+    [
+        ("train.bin", "val.bin", True),
+        ("train.bin", "valid.bin", False),
+        (".", "val.bin", True),
+        (".", "bob.test.bin", True),
+        (".", "test.bin", False),
+        (".", "test/a.bin", False),
+    ],
+)
+def test_only_a_file_that_may_be_unrelated_is_left_out(caplog, path, damaged, is_refused):
+    write(f"train.bin {damaged}")
+    Path(damaged).write_bytes(b"abc")
+    if is_refused:
+        with pytest.raises(ValueError, match=f"{damaged} as tokens of uint16"):
+            tokens(path, 4)
+    else:
+        assert tokens(path, 4).set_aside == ("test",) and "not used: " in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -190,7 +200,3 @@ def test_a_damaged_file_in_a_subfolder_is_refused():
     Path("val/a.bin").write_bytes(b"abc")
     with pytest.raises(ValueError, match=r"a\.bin as tokens of uint16"):
         tokens(".", 4)
-
-
-def test_a_run_of_0_4_reads_no_subfolders():
-    assert sources(".", "a.bin train/b.bin val/a.bin", reading=1) == ["a.bin", "", "a.bin"]

@@ -9,7 +9,7 @@ import torch
 from PIL import Image
 
 from fedlocal.data import imagefolder, imagenet
-from fedlocal.data.loaders.nodes.local_files import load_local_tensors
+from tests.support.data.local_files import load_local_tensors
 
 GREEN = (0, 255, 0)
 

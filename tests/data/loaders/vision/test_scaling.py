@@ -241,7 +241,7 @@ def test_clients_split_the_merged_examples(tmp_path):
     assert job.simulation.clients.sizes.tolist() == [15] * 4
 
 
-def test_standard_accepts_the_inputs_that_released_recipes_accepted(tmp_path, caplog):
+def test_standard_accepts_any_inputs(tmp_path, caplog):
     x, y = RNG.normal(5, 3, (6, 3, 4, 4)), np.arange(6) % 2
     np.savez(tmp_path / "images.npz", x_train=x, y_train=y)
     found = loaders.npz(tmp_path / "images.npz", normalize="standard")

@@ -37,7 +37,7 @@ def test_clients_share_a_test_folder(tmp_path, caplog, sites, test, path, is_sta
     write_images(tmp_path, f"{sites}north", f"{sites}south", "val")
     write_images(tmp_path, test, classes=["ill"])
     stated = tmp_path / test if is_stated else None
-    data = imagefolder(tmp_path / path, 4, clients=True, reading=5, test=stated)
+    data = imagefolder(tmp_path / path, 4, clients=True, test=stated)
     assert data.client_names == ["north", "south"] and len(data.y_train) == 12
     assert data.y_test.tolist() == [1] * 3 and data.test_client_ids is None
     assert (data.y_val is not None) == (path == ".") and not caplog.messages

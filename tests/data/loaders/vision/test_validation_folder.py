@@ -1,7 +1,6 @@
 """An image folder's val/ next to test/ is the validation set, and changes no other set."""
 
 import shutil
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -11,7 +10,7 @@ from PIL import Image
 from fedlocal.config.data import build_dataset
 from fedlocal.data import imagefolder
 from fedlocal.data.lazy.inputs import materialize_if_streamed
-from fedlocal.migrations import apply_legacy_settings
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from tests.support.strategies_in_conf import composed
 
 pytestmark = pytest.mark.extended
@@ -30,7 +29,7 @@ def test_it_has_the_scaling_and_the_labels_of_the_other_sets(tmp_path, caplog, s
     write_images(tmp_path)
     shutil.rmtree(tmp_path / "val")
     shutil.copytree(tmp_path / "test/bee", tmp_path / name / "bee")
-    data = imagefolder(tmp_path, 2, reading=4, normalize="standard", stream=stream)
+    data = imagefolder(tmp_path, 2, normalize="standard", stream=stream)
     assert data.y_val.tolist() == [1] * 4 and not caplog.messages
     assert materialize_if_streamed(data.x_val).equal(materialize_if_streamed(data.x_test)[4:])
 
@@ -49,7 +48,7 @@ DAMAGES = {
 def test_an_unusable_folder_only_warns(tmp_path, caplog, reason, stream):
     write_images(tmp_path)
     DAMAGES[reason](tmp_path / "val")
-    data = imagefolder(tmp_path, 2, reading=4, stream=stream)
+    data = imagefolder(tmp_path, 2, stream=stream)
     (message,) = caplog.messages
     assert data.x_val is None and "has val, not read: " in message and reason in message
 
@@ -69,26 +68,32 @@ def test_training_and_test_rows_stay(tmp_path, settings, count):
     keys = (f"path={tmp_path}", "size=2", "clients=true", *settings.split())
     line = ("dataset=imagefolder", *(f"++dataset.{key}" for key in keys))
     data = build_dataset(composed(*line))
-    earlier = build_dataset(composed(*line, "dataset.reading=3"))
+    shutil.rmtree(tmp_path / "val")
+    without = build_dataset(composed(*line))
     for name in ("x_train", "y_train", "x_test", "y_test"):
-        assert torch.equal(getattr(data, name), getattr(earlier, name))
+        assert torch.equal(getattr(data, name), getattr(without, name))
     assert (0 if data.y_val is None else len(data.y_val)) == count
 
 
-def load_with_own_validation_set(path):
-    data = imagefolder(path, 2)
-    assert data.x_val is None
-    return replace(data, x_val=data.x_test + 1, y_val=data.y_test)
-
-
-def test_a_users_function_keeps_the_rows_of_version_08(tmp_path):
+def test_python_reads_it_by_default(tmp_path):
     write_images(tmp_path)
-    target = f"dataset._target_={__name__}.load_with_own_validation_set"
+    data = imagefolder(tmp_path, size=2)
+    assert data.y_val.tolist() == [0] * 4 + [1] * 4 and len(data.x_val) == 8
+
+
+def test_a_site_warns_that_it_does_not_read_it(tmp_path, caplog):
+    write_images(tmp_path)
+    assert read_local_dataset(tmp_path, may_split=True).x_val is None
+    assert caplog.messages == [f"dataset imagefolder: {tmp_path} has val, not read"]
+
+
+def test_a_users_limit_counts_the_validation_set(tmp_path):
+    write_images(tmp_path)
+    target = f"dataset._target_={__name__}.load_images"
     line = "dataset=own", target, f"++dataset.path={tmp_path}", "++dataset.limit=12"
     data = build_dataset(composed(*line))
     assert [*map(len, (data.y_train, data.y_val, data.y_test))] == [4, 4, 4]
 
 
-def test_a_stored_run_keeps_its_reading():
-    config = {"dataset": {"_target_": "fedlocal.data.imagefolder"}}
-    assert apply_legacy_settings(config, "0.8.0")["dataset"]["reading"] == 3
+def load_images(path):
+    return imagefolder(path, 2)

@@ -263,7 +263,7 @@ def test_spaces_that_look_alike_are_one(tmp_path):
     )
     frame = read_frame(path)
     check(frame, {"pain": ["typical angina"] * 3, "age": [5, 6, 7]})
-    # Earlier versions have stored such categories.
+    # A stored preparation may have such a category.
     stored = Category("pain", ("none", "typical\xa0angina"))
     assert stored.encode(frame.pain).tolist() == [[0, 1]] * 3
 

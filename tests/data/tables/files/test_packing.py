@@ -6,12 +6,12 @@ import lzma
 import pytest
 
 from fedlocal.data import csv, libsvm, text, text_csv
-from fedlocal.data.loaders.nodes.local_files import load_local_tensors
+from fedlocal.data.loaders.nodes.local_files import read_local_dataset
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 
 
 @pytest.mark.parametrize(
-    "read", [csv, libsvm, text, text_csv, read_word_vectors, load_local_tensors]
+    "read", [csv, libsvm, text, text_csv, read_word_vectors, read_local_dataset]
 )
 @pytest.mark.parametrize(("packer", "program"), [(bz2, "bunzip2"), (lzma, "unxz")])
 def test_the_line_names_the_program_that_unpacks(tmp_path, read, packer, program):

@@ -18,6 +18,7 @@ from fedlocal.data.tables.machines.agreement import (
 from fedlocal.data.tables.machines.description import read_table_statistics
 from fedlocal.data.tables.machines.joining import build_shared_preprocessing
 from fedlocal.data.tables.preparation import read_table_preprocessing
+from fedlocal.migrations import FORMAT
 from tests.support.data.descriptions import describe_table
 
 
@@ -248,7 +249,7 @@ def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
     }.items():
         with pytest.raises(ValueError, match=reason):
             check_data_formats_match({"a": named, "b": other})
-    # Programs of earlier versions ran with names of their own.
+    # Sites may have their own names for the same columns.
     renamed = {"a": plain, "b": read_as(here, "Alter,Gewicht,y\n1,2,0\n2,3,1\n")}
     check_data_formats_match(renamed)
     warn_of_data_format_differences(renamed)
@@ -286,3 +287,16 @@ def test_a_rare_class_and_a_doubled_description_are_named(saved, caplog):
     build_shared_preprocessing({"one": told, "two": told})
     assert "one has a class with too few rows" in caplog.text
     assert "one and two are the same" in caplog.text
+
+
+def test_a_description_of_format_3_is_joined_like_a_new_one(saved, tmp_path):
+    new = describe_table(saved(pd.DataFrame({"age": np.arange(40) % 7, "y": [0, 1] * 20})))
+    added = "notation", "group", "groups", "positive", "indicators"
+    stored = {key: value for key, value in new.items() if key not in added}
+    file = tmp_path / "a.json"
+    file.write_text(json.dumps(stored | {"format": 3}))
+    found = build_shared_preprocessing({"a": read_table_statistics(file)})
+    assert found == build_shared_preprocessing({"a": new})
+    file.write_text(json.dumps(stored | {"format": FORMAT + 1}))
+    with pytest.raises(ValueError, match="was written by a later version"):
+        read_table_statistics(file)
