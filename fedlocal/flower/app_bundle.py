@@ -116,8 +116,8 @@ def announce_end() -> Iterator[None]:
     """Print whether the block completed or failed, so that a launcher sees the ServerApp end.
 
     The line starts with the value of the environment variable `FEDLOCAL_RUN`, which `run_app` looks
-    for in the output. Nothing is printed if that variable is unset. Apps that earlier versions have
-    generated import this function, so its name must stay.
+    for in the output. Nothing is printed if that variable is unset. Generated apps import this
+    function, and sites pin their hashes, so its name must stay.
     """
     outcome = "completed"
     try:

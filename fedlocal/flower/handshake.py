@@ -150,14 +150,14 @@ def decode_handshake_reply(node_id: int, content: RecordDict) -> HandshakeReply 
     if (refused := decode_refusal(content)) is not None:
         cause, reason = refused
         if cause == RUN_MISMATCH and version != __version__:
-            reason = _format_version_mismatch(version or "0.4 or earlier", __version__)
+            reason = _format_version_mismatch(version or "of an unknown version", __version__)
         return HandshakeFailure(
             escape_control_characters(reason), cause == RUN_MISMATCH, name, version
         )
     try:
         fields = content.config_records["machine"]
         machine = _parse_node_description(node_id, fields)
-        data_version = operator.index(fields.get("data-version", 0))  # type: ignore[arg-type]
+        data_version = operator.index(fields["data-version"])  # type: ignore[arg-type]
     except (KeyError, TypeError, ValueError) as error:
         reason = f"its first reply (the handshake) cannot be read: {error}"
         return HandshakeFailure(escape_control_characters(reason), False, name, version)
@@ -190,7 +190,7 @@ def _parse_node_description(node_id: int, fields: Mapping[str, Any]) -> Machine:
     )
     if not (0 <= partition < count <= MAX_PARTITIONS and examples >= 0):
         raise ValueError(f"partition {partition} of {count} with {examples} examples is invalid")
-    outline = str(fields.get("outline", ""))
+    outline = str(fields["outline"])
     parse_data_format_json(outline)
     read_dp_settings_from_summary(outline)
     return Machine(node_id, partition, count, examples, outline)

@@ -8,15 +8,14 @@ from typing import Any
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import FileRefused, wrap_parse_errors
 
 # The archive's JSON member with the config records.
 CONFIGS = "configs"
-# Two extra keys in that JSON: the names of the array records, and the format version.
+# The key in that JSON with the names of the array records.
 ARRAYS = "arrays"
-FORMAT_KEY = "format"
 RETENTION_SECONDS = 30 * 24 * 3600
 
 
@@ -35,7 +34,7 @@ def save_records(records: RecordDict, path: Path) -> None:
         for key, array in record.items()
     }
     configs: dict[str, Any] = {name: dict(r) for name, r in records.config_records.items()}
-    configs |= {ARRAYS: list(records.array_records), FORMAT_KEY: FORMAT}
+    configs |= {ARRAYS: list(records.array_records), "format": FORMAT}
     members[CONFIGS] = np.array(json.dumps(configs))
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     if not path.exists():
@@ -69,8 +68,7 @@ def _read_records(path: Path) -> RecordDict:
         path.open("rb") as file,
         np.load(file) as archive,
     ):
-        configs = json.loads(str(archive[CONFIGS]))
-        check_format_version(path, configs.pop(FORMAT_KEY, 0))
+        configs = upgrade("node", json.loads(str(archive[CONFIGS])), path)
         arrays: dict[str, ArrayRecord] = {name: ArrayRecord() for name in configs.pop(ARRAYS)}
         for member_name in set(archive.files) - {CONFIGS}:
             name, _, key = member_name.partition("/")

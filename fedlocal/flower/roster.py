@@ -11,7 +11,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 
@@ -128,10 +128,9 @@ def load_roster(path: Path) -> Roster:
     with wrap_parse_errors(
         path, "a roster", "copy the file that `fedlocal-deploy admit` has written"
     ):
-        content = read_json(path)
+        content = upgrade("roster", read_json(path), path)
         if "sites" not in content:
             raise ValueError("it lists no sites")
-        check_format_version(path, content["format"])
         check_site_names([site["name"] for site in content["sites"]])
         keys = {site["name"]: site["key"] for site in content["sites"]}
         return Roster(keys, str(content["superlink"]), str(content["authority"]))

@@ -9,8 +9,9 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from operator import index
 from pathlib import Path
+from typing import Any
 
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import SITES
@@ -68,8 +69,8 @@ class SiteActivity:
     """The progress of a run's sites for `fedlocal-deploy status`, by their names.
 
     Attributes:
-        updates: The number of usable replies to training requests; None if the run began under a
-            version that did not count them.
+        updates: The number of usable replies to training requests; None if the run was resumed
+            without a stored count.
         open_since: The time of each unanswered request, in ISO format.
     """
 
@@ -153,9 +154,7 @@ def load_sites(folder: Path) -> list[Site]:
     if not path.exists():
         return []
     with wrap_parse_errors(path, "the sites of a run"):
-        content = read_json(path)
-        check_format_version(path, content["format"])
-        return [Site(**site) for site in content["sites"]]
+        return [Site(**site) for site in _read_sites_file(path)["sites"]]
 
 
 def load_site_activity(folder: Path) -> SiteActivity:
@@ -166,7 +165,7 @@ def load_site_activity(folder: Path) -> SiteActivity:
     """
     path = folder / SITES
     with wrap_parse_errors(path, "the sites of a run"):
-        stored = read_json(path).get("activity") if path.exists() else None
+        stored = _read_sites_file(path).get("activity") if path.exists() else None
         if stored is None:
             return SiteActivity(updates=None)
         if (updates := stored["updates"]) is not None:
@@ -184,15 +183,19 @@ def load_payload_byte_counts(folder: Path, rounds_done: int) -> PayloadCount:
     """
     path = folder / SITES
     with wrap_parse_errors(path, "the sites of a run"):
-        stored = read_json(path).get("exchanged") if path.exists() else None
+        stored = _read_sites_file(path).get("exchanged") if path.exists() else None
         if stored is None:
             return PayloadCount(first_round=rounds_done + 1)
         return PayloadCount(
             total=index(stored["total"]),
             first_round=index(stored["first_round"]),
-            training=index(stored.get("training", 0)),
-            evaluation=index(stored.get("evaluation", 0)),
+            training=index(stored["training"]),
+            evaluation=index(stored["evaluation"]),
         )
+
+
+def _read_sites_file(path: Path) -> dict[str, Any]:
+    return upgrade("sites", read_json(path), path)
 
 
 def _format_current_time() -> str:

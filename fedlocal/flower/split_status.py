@@ -28,6 +28,6 @@ def read_split_status(data_summary_json: str) -> str:
     """Return the status of a site's train/test split from its `data_summary_json`.
 
     The status, such as `RECORDED`, says whether the site still holds out the same rows. It is "" if
-    the run does not evaluate on the clients, or if the summary is from before version 0.8.
+    the run does not evaluate on the clients.
     """
     return str(json.loads(data_summary_json or "{}").get(SPLIT, ""))

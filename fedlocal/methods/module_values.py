@@ -83,13 +83,8 @@ class ModuleStateRestorer:
         Raises:
             MethodError: The values belong to another architecture; `path` names the module.
         """
-        # States from before version 0.8 list the quantized parameters.
-        tensors = {
-            n: one
-            for n, one in values["tensors"].items()
-            if n not in self._quantized_base.parameters
-        }
-        trained = {name: one for name, one in values["trained"].items() if name in tensors}
+        tensors = values["tensors"]
+        trained = values["trained"]
         self._check_shapes({name: tensors[name].shape for name in trained}, path)
         for part in self._snapshots.values():
             part.restore()
@@ -158,7 +153,7 @@ class ModuleStateRestorer:
         owner, _, key = name.rpartition(".")
         layer = self._module.get_submodule(owner)
         if name in values["buffers"] and not hasattr(layer, key):
-            is_persistent = name not in values.get("not persistent", ())
+            is_persistent = name not in values["not persistent"]
             layer.register_buffer(key, value.clone(), is_persistent)
         else:
             setattr(layer, key, value.clone())

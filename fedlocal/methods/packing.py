@@ -19,6 +19,8 @@ from torch import Tensor
 from fedlocal.methods.containers import create_container, describe_container_type
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.flags import convert_to_python_bools, is_identical_tensor
+from fedlocal.migrations import upgrade
+from fedlocal.migrations.states import parse_method_state
 
 _ALLOWED_TYPES_HINT = (
     "only dicts, lists and tuples of tensors, numbers, strings and None are allowed"
@@ -189,6 +191,11 @@ def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device
     )
 
 
+def read_state_graph(stored: Packed) -> dict[str, Any]:
+    """Return the JSON graph of a client's or the server's stored state."""
+    return upgrade("method_state", parse_method_state(stored.structure), "a method's state")
+
+
 def unpack_read_only(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
     """Rebuild a packed message on `device`, copying tensors only to move or make them contiguous.
 
@@ -209,17 +216,12 @@ def unpack_view(packed: Packed, constants: Mapping[str, Tensor]) -> Any:
 
 
 def create_reference_resolvers(
-    packed: Packed,
-    constants: Mapping[str, Tensor],
-    device: torch.device,
-    setup_objects: Sequence[Any] = (),
+    packed: Packed, constants: Mapping[str, Tensor], device: torch.device
 ) -> dict[str, Callable[[Any], Any]]:
     """Return the functions that resolve the [kind, key] references in packed JSON, by kind.
 
     "tensor" and "cpu" copy a tensor of `packed` to `device` or to the CPU. "constant" copies one of
-    the frozen `constants`, or shares it if it is quantized. "object" returns one of
-    `setup_objects`, the modules and optimizers from a setup hook, and occurs only in the legacy
-    checkpoint format 5.
+    the frozen `constants`, or shares it if it is quantized.
     """
     shared = constants.shared if isinstance(constants, Constants) else ()
 
@@ -230,7 +232,6 @@ def create_reference_resolvers(
         "tensor": lambda position: copy_tensor(packed.tensors[position], device),
         "cpu": lambda position: copy_tensor(packed.tensors[position], torch.device("cpu")),
         "constant": read_constant,
-        "object": setup_objects.__getitem__,
     }
 
 

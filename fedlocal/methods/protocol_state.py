@@ -4,7 +4,6 @@ This protocol state is hidden from hooks. On a client it is the compressor's sta
 error feedback residual; on the server, the schedule and batch positions, availability and attack.
 """
 
-import json
 from typing import Any
 
 import numpy as np
@@ -15,6 +14,7 @@ from fedlocal.methods.packing import (
     Packed,
     Packer,
     create_reference_resolvers,
+    read_state_graph,
     rebuild_packed_value,
 )
 
@@ -62,7 +62,7 @@ def read_internal_state(packed_state: Packed | None, device: torch.device) -> An
     """
     if packed_state is None:
         return None
-    graph = json.loads(packed_state.structure)
+    graph = read_state_graph(packed_state)
     if _GRAPH_KEY not in graph:
         return None
     first_tensor, structure = graph[_GRAPH_KEY]

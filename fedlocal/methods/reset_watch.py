@@ -1,7 +1,6 @@
 """Warn if a client relies on something in its model that is reset between rounds."""
 
 import dis
-import json
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, nullcontext
 from inspect import isfunction, unwrap
@@ -13,7 +12,7 @@ from torch import nn
 
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.module_structure import iter_attribute_locations
-from fedlocal.methods.packing import Packed, is_dense
+from fedlocal.methods.packing import Packed, is_dense, read_state_graph
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.network.attributes import exclude_torchmetrics_paths
 from fedlocal.objective.widening import widen_to_float32
@@ -76,7 +75,7 @@ class LostModelStateWatch:
     def restore_notes(self, client: int, stored: Packed) -> None:
         """Read from a stored state which parameter the client froze or unfroze before a resume."""
         if client not in self._toggled_names and '"switched": ' in stored.structure:
-            self._toggled_names[client] = json.loads(stored.structure).get("switched", "")
+            self._toggled_names[client] = read_state_graph(stored).get("switched", "")
 
     def get_notes(self, client: int) -> dict[str, str]:
         """Return the parameter that a client has frozen or unfrozen, to store with its state."""

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from fedlocal.methods.containers import (
     MUTABLE_TYPES,
     create_container,
-    describe_container_type,
     replace_container_items,
 )
 from fedlocal.methods.packing import are_equal
@@ -193,24 +192,6 @@ class StateReader:
         node = self.nodes[reference[0]] if isinstance(reference, list) else {}
         is_data = not (callable(value) or isinstance(value, Tensor))
         return is_data and node.get("kind") == "reference" and node["path"] == path
-
-
-def load_legacy_state_dict(target: Any, content: Any) -> None:
-    """Load a `state_dict` from the legacy checkpoint format 5 into `target`.
-
-    That format omits the classes of containers, so they are taken from `target.state_dict()`.
-    """
-
-    def convert(value: Any, template: Any) -> Any:
-        if isinstance(value, dict) and isinstance(template, dict):
-            items = [(key, convert(one, template.get(key))) for key, one in value.items()]
-            return create_container(describe_container_type(template) or ["dict"], items)
-        is_alike = (
-            isinstance(value, list) and isinstance(template, list) and len(value) == len(template)
-        )
-        return [*map(convert, value, template)] if is_alike else value
-
-    target.load_state_dict(convert(content, target.state_dict()))
 
 
 def _set_rng_state(generator: Any, state: Any) -> None:

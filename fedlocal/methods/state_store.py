@@ -14,7 +14,7 @@ from uuid import uuid4
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.containers import PRIMITIVE_TYPES
+from fedlocal.methods.containers import PRIMITIVE_TYPES, describe_container_type
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.module_structure import iter_attribute_locations
 from fedlocal.methods.module_values import ModuleStateRestorer, list_tensors
@@ -25,6 +25,7 @@ from fedlocal.methods.packing import (
     copy_tensor,
     create_reference_resolvers,
     is_dense,
+    read_state_graph,
     rebuild_packed_value,
 )
 from fedlocal.methods.protocol_state import append_internal_state
@@ -35,9 +36,12 @@ from fedlocal.methods.state_entries import (
     must_be_created_in_setup,
     select_stateful_objects,
 )
-from fedlocal.methods.state_reader import MissingObjectError, StateReader, load_legacy_state_dict
+from fedlocal.methods.state_reader import MissingObjectError, StateReader
 from fedlocal.methods.state_writer import StateWriter
 from fedlocal.methods.working_model import WorkingModel
+from fedlocal.migrations import FORMAT
+from fedlocal.migrations.states import fit_method_state
+from fedlocal.objective.network.quantized import is_quantized
 
 
 class StateStore:
@@ -104,7 +108,7 @@ class StateStore:
         if is_empty and self._empty_state:
             return self._empty_state
         graph, tensors, self._unstored = self._serialize_state(state)
-        graph = graph | notes
+        graph = graph | notes | {"format": FORMAT}
         tensors = append_internal_state(graph, tensors, carried)
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
         if self._unstored.keys() - self._is_lost.keys():
@@ -133,32 +137,31 @@ class StateStore:
             ) from None
 
     def _deserialize_state(self, stored: Packed) -> dict[Any, Any]:
-        """Restore a state from the current or the legacy format, and return its dict.
+        """Restore a state, and return its dict.
 
         Raises:
             MissingObjectError: The setup hook created other objects than the state refers to.
         """
-        graph = json.loads(stored.structure)
+        graph = fit_method_state(
+            read_state_graph(stored),
+            [*self._objects.values()],
+            self._setup_objects.paths,
+            is_quantized,
+            describe_container_type,
+        )
         unpack = self._create_unpacker(stored)
-        if isinstance(graph, list):
-            # Format 5 is a packed sequence: the state, followed by the contents of each object.
-            parts = graph[1]
-            self._load_objects(parts[1:], unpack, is_format_5=True)
-            return unpack(parts[0])
-        self._load_objects(graph["objects"], unpack, is_format_5=False)
+        self._load_objects(graph["objects"], unpack)
         if stored is not self._last_saved:
             self._last_saved = None
-            self._load_state_dicts(stored)
+            self._load_state_dicts(graph, stored)
         is_alive = stored is self._last_saved or graph.get("id") == self._id
         unstored = self._unstored if is_alive else {}
         return self._read_graph(
             graph, StateReader(graph["nodes"], self._setup_objects, unpack, unstored)
         )
 
-    def _load_objects(
-        self, contents: list[Any], unpack: Callable[[Any], Any], is_format_5: bool
-    ) -> None:
-        """Load the modules and trained tensors, and in legacy format 5 the other objects too.
+    def _load_objects(self, contents: list[Any], unpack: Callable[[Any], Any]) -> None:
+        """Load the modules and trained tensors.
 
         Raises:
             MissingObjectError: `contents` does not have one packed structure for each object.
@@ -168,13 +171,10 @@ class StateStore:
         for (path, target), content in zip(self._objects.items(), contents, strict=True):
             if isinstance(target, nn.Module):
                 self._module_values[path].write(unpack(content), path)
-            elif isinstance(target, Tensor):
-                if content is not None:
-                    data = unpack(content)
-                    target.grad = None
-                    target.data = data
-            elif is_format_5:
-                load_legacy_state_dict(target, unpack(content))
+            elif isinstance(target, Tensor) and content is not None:
+                data = unpack(content)
+                target.grad = None
+                target.data = data
 
     def _read_graph(self, graph: dict[str, Any], reader: StateReader) -> dict[Any, Any]:
         """Restore the attributes and gradients of the setup objects, and return the state dict."""
@@ -253,9 +253,8 @@ class StateStore:
                     " store a clone() or deepcopy, or use the module itself",
                 )
 
-    def _load_state_dicts(self, stored: Packed) -> None:
+    def _load_state_dicts(self, graph: dict[str, Any], stored: Packed) -> None:
         """Call `load_state_dict` of optimizers and the like, for state outside their attributes."""
-        graph = json.loads(stored.structure)
         reader = StateReader(
             nodes=graph["nodes"],
             setup_objects=self._setup_objects,
@@ -271,7 +270,7 @@ class StateStore:
 
     def _record_lost_objects(self, state: dict[Any, Any], stored: Packed) -> None:
         """Record which unstored objects are not rebuilt by the `load_state_dict` of their owner."""
-        self._load_state_dicts(stored)
+        self._load_state_dicts(read_state_graph(stored), stored)
         still_unstored = self._serialize_state(state)[2]
         remaining_ids = {*map(id, still_unstored.values())}
         for path, one in self._unstored.items():
@@ -289,12 +288,8 @@ class StateStore:
 
     def _create_unpacker(self, stored: Packed) -> Any:
         """Return a function that rebuilds a value from a structure in `stored`, copying tensors."""
-        sim = self._sim
-        objects = [*self._objects.values()]
-        return partial(
-            rebuild_packed_value,
-            resolvers=create_reference_resolvers(stored, sim.constants, sim.device, objects),
-        )
+        resolvers = create_reference_resolvers(stored, self._sim.constants, self._sim.device)
+        return partial(rebuild_packed_value, resolvers=resolvers)
 
     def _index_setup_objects(
         self, roots: list[tuple[str, Any]]
@@ -327,7 +322,7 @@ class StateStore:
 
 def check_state_complete(packed_state: Packed) -> None:
     """Raise MethodError if a saved state omits unserializable objects that resuming needs."""
-    graph = json.loads(packed_state.structure) if '"lost"' in packed_state.structure else {}
+    graph = read_state_graph(packed_state) if '"lost"' in packed_state.structure else {}
     if "lost" in graph:
         raise MethodError(_describe_unserializable_objects(graph["lost"]))
 

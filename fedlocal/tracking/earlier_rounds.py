@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from fedlocal.migrations.trackers import migrate_wandb_row
 from fedlocal.report.runs import read_rows
 from fedlocal.tracking.wandb_history import LOGGED_ROUND
 from fedlocal.utils.run_layout import METRICS_CSV
@@ -65,8 +66,7 @@ def read_offline_wandb_rounds(folder: Path, run_id: str) -> set[int]:
     rounds = set[int]()
     for record in records:
         row = {one.key or ".".join(one.nested_key): one.value_json for one in record.history.item}
-        # Up to version 0.7, rows had only `round`.
-        if number := row.get(LOGGED_ROUND, row.get("round")):
+        if number := migrate_wandb_row(row, LOGGED_ROUND)[LOGGED_ROUND]:
             rounds.add(int(number))
     return rounds
 

@@ -26,8 +26,7 @@ STORE_SCHEMES = {
     "databricks-uc",
 }  # fmt: skip
 # By default MLflow sends telemetry, logs on stderr, waits minutes for a server that is down, and
-# refuses stores that are folders, also its own of earlier versions.
-# Values that the user has set take precedence.
+# refuses stores that are folders. Values that the user has set take precedence.
 ENVIRONMENT_DEFAULTS = {
     "MLFLOW_DISABLE_TELEMETRY": "true",
     "MLFLOW_LOGGING_LEVEL": "WARNING",

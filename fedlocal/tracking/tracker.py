@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.run_layout import TRACKING_IDS
@@ -71,8 +72,7 @@ def save_tracker_run_id(folder: Path, service: str, run_id: str) -> None:
 
     A resumed run reads the id to continue the same log. The file is replaced atomically.
     """
-    run_ids = _load_run_ids(folder) | {service: run_id}
-    write_atomically(folder / TRACKING_IDS, json.dumps(run_ids, indent=2) + "\n")
+    _save_run_ids(folder, _load_run_ids(folder) | {service: run_id})
 
 
 def load_tracker_run_id(folder: Path, service: str) -> str | None:
@@ -84,7 +84,7 @@ def save_tracker_labels(folder: Path, name: str, config: dict[str, Any]) -> None
     """Record the labels of a sweep's job beside its ids; a run without ids needs none."""
     if FULL_NAME in config and CONFIG_LABEL in config and (run_ids := _load_run_ids(folder)):
         labels = {"name": name, CONFIG_LABEL: config[CONFIG_LABEL]}
-        write_atomically(folder / TRACKING_IDS, json.dumps(run_ids | labels, indent=2) + "\n")
+        _save_run_ids(folder, run_ids | labels)
 
 
 def load_tracker_labels(folder: Path) -> list[str]:
@@ -104,4 +104,9 @@ def delete_tracker_run_ids(folder: Path) -> None:
 def _load_run_ids(folder: Path) -> dict[str, str]:
     """Return {service: run id} as saved in a run's folder; {} if there is no file."""
     path = folder / TRACKING_IDS
-    return json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
+    return upgrade("tracking", json.loads(path.read_bytes()), path) if path.exists() else {}
+
+
+def _save_run_ids(folder: Path, run_ids: dict[str, str]) -> None:
+    content = {"format": FORMAT} | run_ids
+    write_atomically(folder / TRACKING_IDS, json.dumps(content, indent=2) + "\n")

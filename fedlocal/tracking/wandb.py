@@ -7,6 +7,7 @@ from inspect import signature
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
+from fedlocal.migrations.trackers import read_last_wandb_round
 from fedlocal.tracking.earlier_rounds import read_metrics_before_resume, read_offline_wandb_rounds
 from fedlocal.tracking.tracker import load_tracker_run_id, save_tracker_run_id
 from fedlocal.tracking.wandb_history import LOGGED_ROUND, WandbHistoryWriter
@@ -197,11 +198,8 @@ def _find_logged_rounds(run: Any, folder: Path, has_step_counter: bool) -> set[i
         has_step_counter: Whether `run.step` is usable; False in W&B's "disabled" and "shared"
             modes.
     """
-    last = run.summary.get(LOGGED_ROUND)
-    if last is None:
-        # Up to version 0.7, the step was the round, unless the user's calls had advanced it.
-        last = min(run.step - 1, run.summary.get("round", 0)) if has_step_counter else 0
-    return read_offline_wandb_rounds(folder, run.id).union(range(1, int(last) + 1))
+    last = read_last_wandb_round(run.summary, LOGGED_ROUND, run.step if has_step_counter else 0)
+    return read_offline_wandb_rounds(folder, run.id).union(range(1, last + 1))
 
 
 def _filter_valid_tags(tags: list[str]) -> list[str]:

@@ -7,27 +7,24 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.migrations import upgrade
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.user_loop.agreement import describe_difference
 from fedlocal.user_loop.model import get_local_tensor
 from fedlocal.user_loop.worker import Worker
 from fedlocal.vectors.trees import Tree, leaves, tree_map, unflatten_like
 
-# A change of the keys needs a new number and a migration. Format 1 had one optimizer, and the
-# buckets of the CPU on every device.
-FORMAT = 2
 
-
-def check_saved_state(state: Any, settings: Mapping[str, Any]) -> None:
-    """Raise ValueError unless a rank with these settings has saved the state."""
-    if not isinstance(state, Mapping) or "fedlocal_format" not in state:
+def read_saved_state(saved: Any, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a saved state; raise ValueError unless a rank with these settings has saved it."""
+    if not isinstance(saved, Mapping) or "fedlocal_format" not in saved:
         raise ValueError("this is no result of sync.state_dict(); load the state that it returned")
-    if state["fedlocal_format"] > FORMAT:
-        raise ValueError("a later version of fedlocal has saved this state; upgrade fedlocal")
+    state = upgrade("synchronize", {**saved, "format": saved["fedlocal_format"]}, "this state")
     if difference := describe_difference(settings, state["settings"], "in the saved state"):
         raise ValueError(
             f"{difference}; each rank must load the state that it has saved, with the same settings"
         )
+    return state
 
 
 def export_worker(worker: Worker) -> dict[str, Any]:
@@ -53,10 +50,7 @@ def restore_worker(worker: Worker, state: Mapping[str, Any], round_index: int) -
     worker.buffers.global_values = {
         name: value.to(worker.model.device) for name, value in state["global_buffers"].items()
     }
-    optimizer_states = (
-        [state["optimizer"]] if state["fedlocal_format"] == 1 else state["optimizers"]
-    )
-    for optimizer, saved in zip(worker.optimizer.wrapped, optimizer_states, strict=True):
+    for optimizer, saved in zip(worker.optimizer.wrapped, state["optimizers"], strict=True):
         optimizer.load_state_dict(saved)
 
 

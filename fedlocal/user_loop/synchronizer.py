@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from fedlocal.migrations import FORMAT
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.rounds.round_info import average_learning_rates
 from fedlocal.slots.strategy import Strategy
@@ -201,7 +202,7 @@ class Synchronizer:
         self._report_changed_weights()
         self._check_no_step_pending()
         return {
-            "fedlocal_format": saved_state.FORMAT,
+            "fedlocal_format": FORMAT,
             "settings": dict(self._settings),
             "round": self._round,
             "steps": asdict(self._steps),
@@ -217,20 +218,22 @@ class Synchronizer:
         """
         self._check_can_train("load_state_dict")
 
-        def read_position() -> tuple[None, dict[str, str]]:
-            saved_state.check_saved_state(state, self._settings)
-            position = f"step {len(state['steps']['rates'])} of round {state['round'] + 1}"
-            return None, {"the saved position": position}
+        def read_position() -> tuple[dict[str, Any], dict[str, str]]:
+            saved = saved_state.read_saved_state(state, self._settings)
+            position = f"step {len(saved['steps']['rates'])} of round {saved['round'] + 1}"
+            return saved, {"the saved position": position}
 
         groups = self._worker.groups
         with _communicate():
-            check_on_all_ranks(groups.everyone, read_position, "load the states of one step")
+            saved = check_on_all_ranks(
+                groups.everyone, read_position, "load the states of one step"
+            )
             groups.workers.wait_for_all()
-            saved_state.restore_worker(self._worker, state, state["round"])
+            saved_state.restore_worker(self._worker, saved, saved["round"])
             self._worker.send_early()
         self._pop_step_settings()
-        self._period_state = saved_state.restore_tree(self._period_state, state["period"])
-        self._begin_round(state["round"], deepcopy(RoundSteps(**state["steps"])))
+        self._period_state = saved_state.restore_tree(self._period_state, saved["period"])
+        self._begin_round(saved["round"], deepcopy(RoundSteps(**saved["steps"])))
         self._remember_weights()
 
     def _begin_round(self, round_index: int, steps: RoundSteps) -> None:

@@ -5,7 +5,6 @@ tests keep these names unique. Any other class is stored as "module:Class".
 """
 
 import sys
-from functools import reduce
 from typing import Any
 
 _PACKAGE = "fedlocal"
@@ -22,11 +21,19 @@ def find_tuple_class(name: str) -> Any:
     """Return the class of a stored name; None unless it is imported, since no file may import."""
     module, _, class_name = name.partition(":")
     if module != _PACKAGE:
-        parts = class_name.split(".")
-        return reduce(
-            lambda owner, part: getattr(owner, part, None), parts, sys.modules.get(module)
-        )
+        return _find_member(module, class_name)
     if name not in _BUILT_IN_CLASSES:
-        built_in = (one for one in tuple.__subclasses__() if one.__module__.startswith(_PACKAGE))
-        _BUILT_IN_CLASSES.update({format_tuple_name(one): one for one in built_in})
+        for one in tuple.__subclasses__():
+            # The stand-in for a class that a message names is no member of its module.
+            is_member = _find_member(one.__module__, one.__qualname__) is one
+            if is_member and one.__module__.startswith(f"{_PACKAGE}."):
+                _BUILT_IN_CLASSES[format_tuple_name(one)] = one
     return _BUILT_IN_CLASSES.get(name)
+
+
+def _find_member(module: str, dotted_name: str) -> Any:
+    """Return a member of an imported module, or None; a lazy module's imports are not triggered."""
+    member = sys.modules.get(module)
+    for name in dotted_name.split("."):
+        member = getattr(member, "__dict__", {}).get(name)
+    return member

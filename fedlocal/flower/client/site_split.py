@@ -30,7 +30,7 @@ from fedlocal.data.loaders.nodes.site_part import local_dataset_cache_scope
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.handshake import is_new_site, read_run_token
 from fedlocal.flower.split_status import RECORDED, SPLIT, TOO_FEW, UNPROVEN, UNRECORDED
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.cache_folder import find_cache_folder
 from fedlocal.utils.reading import FileRefused, wrap_parse_errors
@@ -191,9 +191,8 @@ def _load_split_record(file: Path) -> NDArray[Any] | None:
             file.open("rb") as raw,
             np.load(raw) as archive,
         ):
-            format_version = int(archive["format"])
-            record = archive["rows"]
+            stored = {"format": int(archive["format"]), "rows": archive["rows"]}
     except (FileRefused, OSError):
         return None
-    check_format_version(file, format_version)
+    record = upgrade("held_out", stored, file)["rows"]
     return record if record.dtype == RECORD_DTYPE and record.size else None

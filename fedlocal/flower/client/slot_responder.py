@@ -22,7 +22,7 @@ from fedlocal.flower.client.responder import Responder, Response, SiteTask
 from fedlocal.flower.eager_steps import adopt_server_trace_status, flag_eager_fallback_in_reply
 from fedlocal.flower.limits.least_rows import check_min_rows_per_train_loss
 from fedlocal.flower.limits.required_settings import check_round_plan_allowed
-from fedlocal.flower.node import Node, NodeState
+from fedlocal.flower.node import Node
 from fedlocal.flower.node_models import save_final_models
 from fedlocal.flower.records import (
     TrainRequest,
@@ -35,14 +35,9 @@ from fedlocal.flower.records import (
 )
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
-from fedlocal.rounds.optimizer_reset import (
-    drop_optimizer_state,
-    resets_optimizer_each_round,
-    zero_fill_optimizer_states,
-)
 from fedlocal.rounds.run_state import Upload
 from fedlocal.rounds.simulation import find_lr_schedule_round
-from fedlocal.vectors.trees import leaves, take
+from fedlocal.vectors.trees import take
 
 
 @dataclass(frozen=True)
@@ -70,7 +65,7 @@ class StrategyResponder(Responder):
         content = task.message.content
         site = task.site
         node = self._apply_restart(content)
-        state = _read_stored_state(node, task.records, task.request.run)
+        state = decode_node_state(task.records, task.request.run, node.init())
         save_final_models(node, state, task.request, content, site.name, Path(site.folder))
 
     def _apply_restart(self, content: RecordDict) -> Node:
@@ -82,7 +77,7 @@ class StrategyResponder(Responder):
 def _compute_response(node: Node, task: SiteTask) -> Response:
     """Enforce the site's rules, and compute the requested scores, models, gradients or updates."""
     node_request, request, records, masker, site, limits = task
-    state = _read_stored_state(node, records, request.run)
+    state = decode_node_state(records, request.run, node.init())
     delivery = request.delivery
     node = apply_requested_noise_increase(node, node_request.content, limits)
     check_dp_sgd_request(node, request, node_request.content)
@@ -115,25 +110,6 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     )
     losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()
     return Response(reply, encode_node_state(request.run, new_state), losses)
-
-
-def _read_stored_state(node: Node, records: RecordDict, run_token: str) -> NodeState:
-    """Decode the state of a node's clients from its stored records of the run `run_token`.
-
-    Records written by fedlocal 0.4 may include optimizer state that the strategy resets in every
-    round anyway; that part is discarded.
-    """
-    initial = node.init()
-    sim = node.sim
-    stored_count = len(records.array_records.get("kept", ()))
-    expected_count = len([*leaves((initial.states, initial.anchor))])
-    if stored_count <= expected_count or not resets_optimizer_each_round(sim.strategy):
-        return decode_node_state(records, run_token, initial)
-    states = zero_fill_optimizer_states(
-        initial.states, sim.strategy, sim.start.cpu(), initial.rounds.size
-    )
-    state = decode_node_state(records, run_token, initial._replace(states=states))
-    return state._replace(states=drop_optimizer_state(state.states))
 
 
 def _encode_upload_reply(

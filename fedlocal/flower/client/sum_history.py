@@ -14,7 +14,7 @@ from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
 from fedlocal.flower.roster import Roster
 from fedlocal.flower.secure.lost_sites import has_full_batch_client
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.atomic import write_atomically
@@ -129,11 +129,9 @@ def _digest_seed_or_initial_weights(node: Node) -> str:
 
 
 def _load_aggregation_history(path: Path) -> dict[str, Any]:
-    """Read a JSON file of the site's secure aggregation history, and check its format version."""
+    """Read a JSON file of the site's secure aggregation history."""
     with wrap_parse_errors(path, "a record of masked sums"):
-        content = read_json(path)
-        check_format_version(path, content["format"])
-        return content
+        return upgrade("masked_sums", read_json(path), path)
 
 
 def _save_aggregation_history(path: Path, content: dict[str, Any]) -> None:

@@ -33,7 +33,7 @@ from fedlocal.flower.roster import (
     parse_public_key,
     save_roster,
 )
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
 
@@ -154,10 +154,9 @@ def _read_join_request(path: Path) -> tuple[str, str]:
     with wrap_parse_errors(
         path, "a site's request", "`fedlocal-deploy request` writes such a file"
     ):
-        request = read_json(path)
+        request = upgrade("request", read_json(path), path)
         if not {"name", "key"} <= {*request}:
             raise ValueError("it lacks a name or a key")
-        check_format_version(path, request["format"])
         check_site_names([request["name"]])
         return request["name"], format_public_key(parse_public_key(request["key"]))
 

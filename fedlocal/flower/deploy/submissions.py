@@ -15,7 +15,7 @@ from pathlib import Path
 from time import time
 from typing import Literal
 
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
@@ -111,9 +111,7 @@ def _read_submission(path: Path) -> Submission | None:
         return None
     try:
         with wrap_parse_errors(path, "a submitted run", "submit the run again"):
-            content = read_json(path)
-            check_format_version(path, content.pop("format"))
-            return Submission(**content)
+            return Submission(**upgrade("command", read_json(path), path))
     except FileRefused as error:
         warn_once(str(error))
         return None

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.refusals import BudgetSpent, Declined
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import FileRefused, read_json, wrap_parse_errors
 from fedlocal.utils.secret_files import OWNER_ONLY_MODE
@@ -92,7 +92,8 @@ def charge_privacy_budget(
             steps,
             cost,
         )
-        text = json.dumps(record | {"checksum": _compute_checksum(record)}, indent=1)
+        stored = {"format": FORMAT} | record
+        text = json.dumps(stored | {"checksum": _compute_checksum(stored)}, indent=1)
         for name, content in ((BUDGET_FILE, text), (COUNTER_FILE, record["requests"])):
             write_atomically(folder / name, f"{content}\n", OWNER_ONLY_MODE)
             # A power failure could otherwise undo the renaming.
@@ -202,11 +203,12 @@ def _load_budget_record(limits: Limits) -> BudgetRecord:
         if os.path.lexists(counter):
             raise FileRefused(f"the budget record {path} is missing; {_RESTORE_ADVICE}")
         order = choose_renyi_order(limits.epsilon, limits.delta)
-        return {"format": FORMAT, "order": order, "requests": 0, "charges": []}
+        return {"order": order, "requests": 0, "charges": []}
     with wrap_parse_errors(path, "a budget record", _RESTORE_ADVICE):
-        record = read_json(path)
-        check_format_version(path, record["format"])
-        if record.pop("checksum") != _compute_checksum(record):
+        stored = read_json(path)
+        checksum = stored.pop("checksum")
+        record = upgrade("budget", stored, path)
+        if checksum != _compute_checksum(stored):
             raise ValueError("its checksum is wrong")
         if counter.exists() and record["requests"] < int(counter.read_bytes()):
             raise ValueError("it lacks the latest requests")

@@ -70,9 +70,7 @@ def match_excluded_nodes_to_sites(
             unknown.append(node)
     for node in unknown:
         free = [p for p in sorted(missing_partition_ids) if p not in matched]
-        # Nodes of version 0.4 send no name, and so may belong to any site.
-        if node.objection.site:
-            free = [p for p in free if not sites[p].last_answer and sites[p].name not in site_names]
+        free = [p for p in free if not sites[p].last_answer and sites[p].name not in site_names]
         if free:
             matched[free[0]] = node
     return matched

@@ -39,7 +39,6 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.utils.version import __version__
 from fedlocal.vectors.running_sums import MAX_STACK_ELEMENTS
 
 log = get_logger(__name__)
@@ -238,7 +237,7 @@ def send_requests_once(
         )
     if record is not None:
         record.charge(plans)
-    contents = {p: finalize_request(registry, p, serialized_requests[p]) for p in requests}
+    contents = {p: finalize_request(registry, serialized_requests[p]) for p in requests}
     group = str(next(iter(requests.values())).plan.round_index)
     replies = dict[int, RecordDict]()
     at_once = None if reader is None else reader.max_downloads
@@ -302,14 +301,13 @@ def _stream_site_replies(
             yield partitions[node], content
 
 
-def finalize_request(registry: SiteRegistry, partition_id: int, content: RecordDict) -> RecordDict:
-    """Finish a request to the site `partition_id` in place, just before sending, and return it.
+def finalize_request(registry: SiteRegistry, content: RecordDict) -> RecordDict:
+    """Finish a request to a site in place, just before sending, and return it.
 
-    Small payloads are embedded in the message instead of sent as separate arrays, if the site
-    supports that. If any sites have left the run for good, their ids are added.
+    In a deployment, small payloads are embedded in the message instead of sent as separate arrays.
+    If any sites have left the run for good, their ids are added.
     """
-    # Sites with an earlier version read only arrays.
-    if MARKER_VARIABLE in os.environ and registry.sites[partition_id].version == __version__:
+    if MARKER_VARIABLE in os.environ:
         inline_payloads(content)
     return registry.add_lost_sites(content)
 

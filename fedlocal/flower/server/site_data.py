@@ -12,6 +12,7 @@ from fedlocal.config.build import build
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.job import Job
 from fedlocal.data.clients import Clients
+from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import (
     parse_data_format_json,
     warn_of_data_format_differences,
@@ -23,7 +24,7 @@ from fedlocal.flower.runtime import has_secure_aggregation
 from fedlocal.flower.server.site_noise import account_for_site_dp_noise
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.server.split_checks import explain_possible_split_change, has_data_changed
-from fedlocal.flower.sites import Site, has_default_names
+from fedlocal.flower.sites import Site, format_site_names, has_default_names
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.privacy.sites import SiteAccount
@@ -123,6 +124,25 @@ def update_site_schemas(registry: SiteRegistry) -> None:
         site.outline = add_schema_to_summary(site.outline, read_schema(greeting.machine.outline))
     outlines = {f"site {site.name}": site.outline for site in registry.sites}
     warn_of_data_format_differences({"the server": registry.outline} | outlines)
+
+
+def warn_of_unknown_image_scaling(job: Job, cfg: DictConfig, registry: SiteRegistry) -> None:
+    """Warn if only some sites have folders of images, whose scaling a pretrained model converts."""
+    sim = job.simulation
+    model = sim.model if isinstance(sim, MethodSimulation) else sim.objective.model
+    expected = getattr(getattr(model, "image_input", None), "expected", None)
+    others = [
+        registry.sites[partition]
+        for partition, greeting in sorted(registry.greetings.items())
+        if not parse_data_format_json(greeting.machine.outline).get("has_images")
+    ]
+    is_converted = "scaling" not in cfg.model and expected not in (None, IMAGENET)
+    if is_converted and 0 < len(others) < len(registry.greetings):
+        log.warning(
+            "folders of images get the scaling that the pretrained weights expect, but the scaling"
+            " at %s is unknown; see docs/deploy/site-data.md",
+            format_site_names(others),
+        )
 
 
 def explain_need_for_row_counts(sim: AnySimulation) -> str:

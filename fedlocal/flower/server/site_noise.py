@@ -17,7 +17,7 @@ from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.budget import limit_rounds_to_privacy_budget
 from fedlocal.rounds.privacy.leakage import add_privacy_costs, warn_of_privacy_costs
-from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.privacy.sites import SiteAccount, SiteNoise
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.run_warnings import get_logger
@@ -35,12 +35,8 @@ def account_for_site_dp_noise(
     """
     account = sim.account
     assert isinstance(account, SiteAccount)
+    noises = [(site.name, _read_reported_noise(site)) for site in sites]
     try:
-        # The stored sites of a run that version 0.5 began have no report.
-        noises = [
-            (site.name, read_dp_settings_from_summary(site.outline)[0] or account.calibrate(client))
-            for client, site in enumerate(sites)
-        ]
         largest = max(one.noise for _, one in noises)
         sim = replace(sim, account=replace(account, sites=noises, noise=largest))
         if cfg.goal.metric == EPSILON:
@@ -57,6 +53,13 @@ def account_for_site_dp_noise(
         sim = add_privacy_costs(sim, [cost])
     warn_of_privacy_costs(sim)
     return sim
+
+
+def _read_reported_noise(site: Site) -> SiteNoise:
+    """Return the noise that a site has reported; raise ConfigError if there is no report."""
+    if (noise := read_dp_settings_from_summary(site.outline)[0]) is None:
+        raise ConfigError(f"site {site.name} has not reported its noise, so epsilon is unknown")
+    return noise
 
 
 def check_site_privacy_budgets(

@@ -33,7 +33,6 @@ from fedlocal.flower.server.excluded_nodes import (
 from fedlocal.flower.server.objections import find_rejection_reason, sort_by_schema_agreement
 from fedlocal.flower.server.open_handshakes import PendingHandshakes
 from fedlocal.flower.server.site_faults import SiteFaultPolicy
-from fedlocal.flower.server.split_checks import warn_of_legacy_test_leakage
 from fedlocal.flower.server.step_record import StepRecord
 from fedlocal.flower.sites import (
     LOST_SITES_RECORD,
@@ -388,11 +387,10 @@ class SiteRegistry:
         site.outline = site.outline or machine.outline
         self.node_names[machine.node] = greeting.name
         site.keeps_models = greeting.keeps_models
-        warn_of_legacy_test_leakage(site, greeting)
         site.record_reply_time()
 
     def _warn_if_code_differs(self, name: str, reply: RecordDict) -> None:
-        """Warn once if a site's fedlocal code differs; a missing digest means older code."""
+        """Warn once if a site's fedlocal code differs from the server's."""
         digest = read_code_digest(reply)
         if digest not in (digest_code(), self._code_digests.get(name)):
             log.warning("site %s %s", name, CODE_MISMATCH_WARNING)

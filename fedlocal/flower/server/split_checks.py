@@ -4,9 +4,6 @@ from fedlocal.data.loaders.nodes.row_sides import IMMOVABLE, MIXED_GROUP, UNRECO
 from fedlocal.flower.handshake import HandshakeReply
 from fedlocal.flower.sites import Site
 from fedlocal.flower.split_status import RECORDED, TOO_FEW, UNPROVEN, read_split_status
-from fedlocal.utils.run_warnings import get_logger
-
-log = get_logger(__name__)
 
 _REASONS = {
     UNRECOGNIZED: (
@@ -44,41 +41,11 @@ def explain_possible_split_change(site: Site, handshake: HandshakeReply) -> str:
         return ""
     if status in _REASONS:
         return _REASONS[status]
-    has_changed = has_data_changed(site, handshake)
-    if read_split_status(site.outline) != RECORDED:
-        if not has_changed:
-            return ""
-        return (
-            "its data have changed, and fedlocal 0.7 and earlier did not record the held-out rows."
-            " Restore the earlier data until the site has taken part in one more round"
-        )
     lost = "it has lost its record of the held-out rows. Restore the site's state folder"
     if site.data_changes:
         return lost
-    if has_changed:
+    if has_data_changed(site, handshake):
         return f"{lost}, or the data that the run began with"
     if status == UNPROVEN:
         return f"{lost}, or confirm there that the data are unchanged, as the site's log describes"
     return ""
-
-
-def warn_of_legacy_test_leakage(site: Site, handshake: HandshakeReply) -> None:
-    """Warn if a run of version 0.7 or earlier may have trained on a site's held-out rows."""
-    status = read_split_status(handshake.machine.outline)
-    is_legacy = site.examples and status and read_split_status(site.outline) != RECORDED
-    if not is_legacy or explain_possible_split_change(site, handshake):
-        return
-    if rounds := [one["after_round"] for one in site.data_changes if one["after_round"]]:
-        log.warning(
-            "the data of site %s changed under fedlocal 0.7 or earlier, which split them again; its"
-            " scores from round %d on may include rows that were trained on, so start a new run"
-            " before you publish them",
-            site.name,
-            min(rounds) + 1,
-        )
-    elif status == UNPROVEN:
-        log.warning(
-            "site %s has no record of the data with which an earlier version began this run; its"
-            " scores are valid only if its rows and their order are unchanged",
-            site.name,
-        )

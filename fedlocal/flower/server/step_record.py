@@ -7,31 +7,22 @@ import json
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from math import inf
 from pathlib import Path
 
 import numpy as np
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.noise_reports import read_dp_settings_from_summary
 from fedlocal.flower.refusals import BudgetSpent
 from fedlocal.flower.server.site_noise import fit_noise_to_budgets, replace_noise_multipliers
 from fedlocal.flower.sites import Site
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.privacy.accounting import Account
-from fedlocal.rounds.privacy.restarts import (
-    RESTARTS,
-    Restart,
-    RestartedAccount,
-    apply_privacy_restarts,
-)
 from fedlocal.rounds.privacy.sites import RequestedSteps, SiteAccount
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.private_resume import list_dp_noise_restarts
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import read_json, wrap_parse_errors
@@ -42,9 +33,8 @@ log = get_logger(__name__)
 
 # Times that a site may compute one round before the run gives up.
 MAX_ATTEMPTS = 5
-# Keys of the file's `facts`, which the privacy report shows.
+# Key in the file's `facts`, which the privacy report shows.
 ENDED_BY_KEY = "ended_by"
-SEEDED_ROUNDS_KEY = "rounds_with_noise_from_seed"
 
 
 @dataclass(eq=False)
@@ -78,12 +68,11 @@ class StepRecord:
     def load(self) -> None:
         """Load the step counts and noise multipliers; raise FileRefused for a damaged file."""
         with wrap_parse_errors(self.path, "the requested steps of a private run"):
-            content = read_json(self.path)
-            check_format_version(self.path, content["format"])
+            content = upgrade("requested_steps", read_json(self.path), self.path)
             steps = np.array(content["steps"], np.int64).reshape(len(self._account.sites))
             self._requested = RequestedSteps(steps, int(content["last_round"]))
             self.facts = dict(content["facts"])
-            self.noises = {int(k): float(one) for k, one in content.get("noises", {}).items()}
+            self.noises = {int(k): float(one) for k, one in content["noises"].items()}
 
     def set_noise_multipliers(self, sites: Sequence[Site]) -> None:
         """Apply the sites' noise multipliers to the privacy account.
@@ -101,15 +90,6 @@ class StepRecord:
                     calibrated.noise,
                 )
         self._account = replace_noise_multipliers(self._account, self.noises)
-
-    def infer_legacy_steps(self, restarts: Sequence[Restart], last_round: int) -> None:
-        """Infer the step counts of a run begun by fedlocal 0.5, which did not record them."""
-        plain = Account(**{one.name: getattr(self._account, one.name) for one in fields(Account)})
-        account = apply_privacy_restarts(replace(self.sim, account=plain), restarts).account
-        is_restarted = isinstance(account, RestartedAccount)
-        count = account.releases if is_restarted else self._account.planned.count_after
-        self._requested = RequestedSteps(count(last_round), last_round)
-        self.facts[SEEDED_ROUNDS_KEY] = last_round
 
     def apply(self, done: int) -> Simulation:
         """Return the simulation whose privacy account reports the recorded steps.
@@ -208,29 +188,21 @@ def open_dp_step_record(
     Returns:
         The record, and a simulation whose privacy accounting uses these counts and whose rounds are
         limited to the remaining budget.
+
+    Raises:
+        ConfigError: The run has begun, and its record is missing.
     """
     record = StepRecord(sim, folder / REQUESTED_STEPS)
-    is_finished = (folder / SUMMARY).exists()
     rounds_done = 0 if progress is None else len(progress.history)
-    restarts = [] if progress is None else list_dp_noise_restarts(progress)
-    if is_finished:
-        report = read_json(folder / SUMMARY).get("privacy") or {}
+    if (folder / SUMMARY).exists():
         rounds_done = len(read_rows(folder))
-        restarts = [Restart(**x) for x in report.get(RESTARTS, ())]
     if not (was_attempted or rounds_done):
         record.save()
     elif record.path.exists():
         record.load()
-    elif rounds_done and any(read_dp_settings_from_summary(site.outline)[0] for site in sites):
+    else:
         raise ConfigError(
             f"{record.path} is missing, and epsilon is unknown without it; restore it"
-        )
-    else:
-        record.infer_legacy_steps(restarts, rounds_done + (not is_finished))
-        log.warning(
-            "%s began with noise from its seed, so its epsilon does not hold against the server or"
-            " the sites; only further rounds have noise that they cannot subtract",
-            folder,
         )
     record.set_noise_multipliers(sites)
     return record, record.apply(rounds_done)

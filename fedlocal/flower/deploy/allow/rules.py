@@ -75,11 +75,10 @@ def load_site_allowlist(node_folder: Path) -> SiteAllowlist | None:
     try:
         for key in _find_misplaced_rules(table):
             text = f"{key} has no effect as a rule; rules belong in a section named [{SECTION}]"
-            # Every plain value of [node-config] is also a valid setting for a user's app.
+            # Without rules, every plain value of [node-config] may be a setting of a user's app.
             value = flatten(table).get(key)
-            must_be_rule = section and not _can_be_app_setting(key, table)
             is_node_setting = key.startswith("node-config.") and isinstance(value, ConfigValue)
-            if must_be_rule or not is_node_setting:
+            if section or not is_node_setting:
                 raise ValueError(text)
             print(escape_control_characters(f"{file}: {text}"), file=sys.stderr)
         return None if section is None else _parse_rules(section, node_folder)
@@ -102,21 +101,6 @@ def _find_misplaced_rules(table: Mapping[str, Any], prefix: str = "") -> Iterato
         for inner in value if isinstance(value, list) else [value]:
             if isinstance(inner, dict):
                 yield from _find_misplaced_rules(inner, f"{prefix}{key}.")
-
-
-def _can_be_app_setting(key: str, table: Mapping[str, Any]) -> bool:
-    """Return whether a key that looks like a misplaced privacy limit may belong to a user's app.
-
-    Apps written for fedlocal 0.5 may have node settings with names such as `epsilon`. These are
-    tolerated, unless [node-config] has a whole privacy budget: `epsilon`, `delta` and
-    `preparation`.
-
-    Args:
-        key: A dotted key of node.toml outside the section [allow].
-        table: The parsed node.toml without that section.
-    """
-    is_budget = {"epsilon", "delta", "preparation"} <= {*table.get("node-config", ())}
-    return key.rpartition(".")[2].lower().replace("-", "_") in LIMIT_KEYS and not is_budget
 
 
 def _parse_rules(section: object, folder: Path) -> SiteAllowlist:

@@ -175,7 +175,7 @@ class Dispatcher:
         request_state, plan = rebuild_pending_request(record_sent_request(sim, state, event), site)
         content = write(sim, request_state, {site: Request(plan, whole=True)})[site]
         message = Message(
-            finalize_request(registry, site, content),
+            finalize_request(registry, content),
             registry.get_node_id(site),
             "train",
             ttl=registry.timeout_seconds,

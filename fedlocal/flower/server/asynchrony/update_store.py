@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.migrations import FORMAT, check_format_version
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.utils.atomic import fsync_folder, write_atomically
 from fedlocal.utils.reading import wrap_parse_errors
@@ -53,8 +53,8 @@ class UpdateStore:
             file.open("rb") as raw,
             np.load(raw) as archive,
         ):
-            check_format_version(file, int(archive["format"]))
-            return {client: archive[str(client)].tobytes() for client in plan.members.tolist()}
+            updates = upgrade("updates", {**archive, "format": int(archive["format"])}, file)
+            return {client: updates[str(client)].tobytes() for client in plan.members.tolist()}
 
     def locate(self, state: RunState, plan: RoundPlan) -> Path:
         """Return the file of a plan's updates."""

@@ -1,0 +1,50 @@
+"""Refuse a stored run that has followed a superseded rule, before the server contacts any site.
+
+Waiting for the sites already rewrites sites.json, and a handshake the files of a node.
+"""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from fedlocal.config.errors import ConfigError
+from fedlocal.flower.sites import Site
+from fedlocal.jobs.provenance import load_origin
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.migrations.deployment import find_superseded_site_rule
+from fedlocal.rounds.privacy.sites import SiteAccount
+from fedlocal.rounds.progress import is_finished
+from fedlocal.runs.checkpoints.checkpoint import Checkpoint
+from fedlocal.runs.method_trainer import create_trainer
+from fedlocal.runs.record.record import load_record
+from fedlocal.runs.resume import add_remedies
+from fedlocal.runs.superseded_rules import find_superseded_rule
+
+
+def check_follows_present_rules(
+    folder: Path,
+    saved: Checkpoint,
+    sites: Sequence[Site],
+    sim: AnySimulation,
+    build_for_sites: Callable[[], AnySimulation],
+) -> None:
+    """Raise ConfigError if a run needs further rounds, and may have followed a superseded rule.
+
+    Args:
+        folder: The run's folder.
+        saved: Its checkpoint.
+        sites: Its stored sites.
+        sim: The run as it is built without the sites.
+        build_for_sites: Builds the run with the sites' row counts.
+    """
+    if is_finished(create_trainer(sim).settings, saved.progress):
+        return
+    origin = load_origin(folder)
+    record = load_record(folder)
+    suspects = {*origin.superseded_rules, *(record.superseded_rules if record else ())}
+    version = saved.identity.version
+    has_site_noise = isinstance(sim.account, SiteAccount)
+    reason = find_superseded_site_rule(version, origin.config, sites, has_site_noise)
+    if suspects and not reason:
+        reason = find_superseded_rule(build_for_sites(), saved, suspects)
+    if reason:
+        raise ConfigError(f"{folder}: {add_remedies(reason, version, sim)}")
