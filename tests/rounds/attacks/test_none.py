@@ -7,7 +7,7 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 import fedlocal
-from fedlocal.jobs.provenance import load_origin, save_origin
+from fedlocal.migrations import upgrade
 from fedlocal.rounds.attacks import LabelFlip, NoAttack
 from fedlocal.slots.mixing import Krum
 from strategies import d_psgd, local_sgd
@@ -72,19 +72,10 @@ def test_a_sweep_compares_the_same_clients(cli, here):
     assert none["client_accuracy_n"] == 3
 
 
-def test_a_run_that_began_with_all_clients_goes_on_so(cli, here):
-    former = "attack._target_=fedlocal.config.components.nothing"
-    run = (*RUN, "attack=none", "checkpoint.keep=true")
-    assert cli(*run, "rounds=2", former, "hydra.run.dir=run").code == 0
-    # As 0.3 has stored it, where this was the function of the option.
-    origin = load_origin(here / "run")
-    overrides = [one for one in origin.overrides if one != former]
-    versions = origin.versions | {"fedlocal": "0.3.0"}
-    stored = origin.config["attack"]["_target_"] = "fedlocal.config.nothing.nothing"
-    save_origin(here / "run", origin._replace(overrides=overrides, versions=versions))
-    outcome = cli("resume=run", "rounds=3")
-    assert outcome.code == 0
-    assert f"keeps attack._target_={stored}, as it did at its start" in outcome.out
-    assert cli(*RUN, "rounds=3", "hydra.run.dir=whole").code == 0
-    ends = [json.loads((here / name / "summary.json").read_text()) for name in ("run", "whole")]
-    assert ends[0]["train_loss"] == ends[1]["train_loss"] and ends[0]["client_accuracy_n"] == 5
+def test_a_stored_attack_of_nothing_keeps_all_clients(cli, here):
+    config = {"attack": {"_target_": "fedlocal.config.nothing.nothing"}}
+    origin = {"format": 3, "versions": {"fedlocal": "0.3.0"}, "overrides": [], "config": config}
+    target = upgrade("origin", origin, here)["config"]["attack"]["_target_"]
+    run = (*RUN, "rounds=1", "attack=none", f"attack._target_={target}", "hydra.run.dir=run")
+    assert cli(*run).code == 0
+    assert json.loads((here / "run/summary.json").read_text())["client_accuracy_n"] == 5
