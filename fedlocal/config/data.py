@@ -35,7 +35,7 @@ from fedlocal.data.folds import Fold, Site
 from fedlocal.data.held_out import hold_out_client_examples
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.opening import warn_of_random_eval_transforms
-from fedlocal.data.loaders.custom import as_dataset, get_data_origin, has_optional_ids
+from fedlocal.data.loaders.custom import as_dataset
 from fedlocal.data.stratified_split import split_off_validation_set, subsample_dataset
 from fedlocal.data.tables.unprepared import RawTableDataset
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
@@ -186,11 +186,11 @@ def _load_and_split_dataset(
     if fraction or isinstance(test_part, Fold):
         key = "dataset.validation_fraction" if fraction else "dataset.folds"
         warn_of_text_window_leakage(dataset, key)
-        if get_data_origin(dataset).is_random:
+        if dataset.origin.is_random:
             warn_of_random_eval_transforms(key)
     is_public = has_data_independent_preprocessing(dataset)
     limit_size = partial(
-        subsample_dataset, ignores_labels=is_public, by_client=not has_optional_ids(dataset)
+        subsample_dataset, ignores_labels=is_public, by_client=not dataset.has_optional_ids
     )
     if limit is not None:
         # An image folder has the same training and test rows with and without its val folder.

@@ -12,7 +12,6 @@ from fedlocal.config.arguments import SHARED_DATASET_KEYS
 from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.folds import Fold, Site, split_off_test_set
-from fedlocal.data.loaders.custom import has_optional_ids
 from fedlocal.data.tables.unprepared import RawTableDataset
 from fedlocal.data.windows.lazy_windows import select_rows_keeping_lazy
 from fedlocal.utils.plurals import format_count
@@ -64,7 +63,7 @@ def load_with_held_out_test_set(
     if isinstance(full_dataset.unprepared, RawTableDataset):
         full_dataset = replace(full_dataset.unprepared, tests=None)
     is_fold = isinstance(fold_or_client, Fold)
-    ignores_ids = is_fold and has_optional_ids(full_dataset)
+    ignores_ids = is_fold and full_dataset.has_optional_ids
     source = (
         replace(full_dataset, client_ids=None, client_names=None) if ignores_ids else full_dataset
     )

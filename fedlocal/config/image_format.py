@@ -10,7 +10,6 @@ from torch import nn
 
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
 from fedlocal.migrations import FORMAT, upgrade
@@ -115,7 +114,7 @@ def _infer_file_preprocessing(dataset: Dataset, dataset_config: DictConfig) -> I
     background = (
         tuple(dataset_config.background) if fit and dataset_config.get("background") else None
     )
-    holder = dataset.preparation.target if dataset.preparation else get_vocabulary(dataset)
+    holder = dataset.preparation.target if dataset.preparation else dataset.vocabulary
     names = getattr(holder, "classes", None) or ()
     names = names if len(names) == dataset.num_outputs else range(dataset.num_outputs)
     return ImageReading(shape, scaling, fit, background, tuple(map(str, names)))

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, get_vocabulary, read_vocabulary
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary
 from fedlocal.data.tables.preparation import read_table_preprocessing
 from fedlocal.utils.run_layout import PREPARATION, VOCABULARY
 from fedlocal.utils.run_warnings import get_logger
@@ -66,7 +66,7 @@ def _get_current_vocabulary(dataset: Dataset) -> Vocabulary | None:
     """Return the vocabulary of this run's dataset; for a table, its class names."""
     table = dataset.preparation
     if table is None:
-        return get_vocabulary(dataset)
+        return dataset.vocabulary
     return Vocabulary(classes=table.target.classes or ())
 
 

@@ -24,8 +24,6 @@ from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.data.clients import are_all_clients_remote
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.loaders.custom import get_data_origin
-from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import get_image_normalization
 from fedlocal.data.pixels import Pixels
@@ -219,7 +217,7 @@ def _warn_of_word_vector_mismatch(cfg: DictConfig, dataset: Dataset) -> None:
             dataset_vectors,
         )
         return
-    words = [*vocabulary.words] if (vocabulary := get_vocabulary(dataset)) else []
+    words = [*vocabulary.words] if (vocabulary := dataset.vocabulary) else []
     if words and read_word_vectors(model_vectors, len(words))[0] != words:
         log.warning(
             "model.word_vectors=%s lists other words than the dataset's vocabulary, so words get"
@@ -386,9 +384,7 @@ def _check_per_token_targets(model_import_path: str, dataset: Dataset) -> None:
 
 def _check_input_kind(takes_tokens: bool, dataset: Dataset) -> None:
     """Raise ValueError if the model and the dataset disagree on token or numeric inputs."""
-    is_structured = (
-        isinstance(dataset.x_train, CollatedInputs) or get_data_origin(dataset).is_structured
-    )
+    is_structured = isinstance(dataset.x_train, CollatedInputs) or dataset.origin.is_structured
     if is_structured and (takes_tokens or not dataset.input_shape):
         raise ValueError(
             f"the examples of dataset {dataset.name} are no plain pairs (x, y), so their shape and"

@@ -5,7 +5,7 @@ from numpy.typing import NDArray
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.type_checks import is_bins_key_builtin
-from fedlocal.data.dataset import Dataset, get_example_categories
+from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.objective.network.forward import Task
 from fedlocal.utils.arrays import FloatArray
@@ -41,7 +41,7 @@ def get_partition_labels(dataset: Dataset) -> NDArray[np.int64]:
     These are the dataset's separate `categories` if it has them, or else its class targets. Data
     with neither, as for regression, get all zeros.
     """
-    if (categories := get_example_categories(dataset)) is not None:
+    if (categories := dataset.categories) is not None:
         return categories
     if not dataset.has_labels:
         return np.zeros(len(dataset.y_train), dtype=np.int64)
@@ -169,7 +169,7 @@ def _read_bins(cfg: DictConfig) -> int | None:
 
 
 def _has_classes(dataset: Dataset) -> bool:
-    return dataset.has_labels or get_example_categories(dataset) is not None
+    return dataset.has_labels or dataset.categories is not None
 
 
 def _is_structured(dataset: Dataset) -> bool:

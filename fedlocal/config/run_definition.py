@@ -28,7 +28,6 @@ from fedlocal.config.run_length import choose_round_limit
 from fedlocal.config.runtime import instantiate_clock
 from fedlocal.data.clients import Clients
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.custom import get_data_origin
 from fedlocal.methods.method import Method
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective import Loss, StepOptions
@@ -78,7 +77,7 @@ def build_problem(
         learnt=[*find_preprocessing_privacy_costs(dataset), *find_pretraining_privacy_costs(cfg)],
         set_aside=find_splits_from_private_data(dataset, str(cfg.dataset._target_)),
         forward=import_custom_forward(cfg),
-        origin=get_data_origin(dataset),
+        origin=dataset.origin,
     )
 
 

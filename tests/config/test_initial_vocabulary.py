@@ -7,7 +7,6 @@ import pytest
 from PIL import Image
 
 from fedlocal.data import huggingface, imagefolder, leaf, libsvm, npz
-from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 
 pytestmark = pytest.mark.extended
 
@@ -53,23 +52,23 @@ def test_validation_files_are_evaluated_unless_a_fraction_is_given(cli, here, su
 
 def test_loaders_know_their_classes_and_characters(here):
     np.savez(here / "a.npz", x_train=np.eye(4), y_train=[1, 2, 1, 2])
-    assert get_vocabulary(npz(here / "a.npz")).classes == ["1", "2"]
+    assert npz(here / "a.npz").vocabulary.classes == ["1", "2"]
     (here / "a.svm").write_text("-1 1:1\n+1 2:1\n")
-    assert get_vocabulary(libsvm(here / "a.svm", 0)).classes == ["-1", "1"]
+    assert libsvm(here / "a.svm", 0).vocabulary.classes == ["-1", "1"]
     for name in ("dog", "cat"):
         (here / "images" / name).mkdir(parents=True)
         Image.new("RGB", (8, 8)).save(here / "images" / name / "a.png")
-    assert get_vocabulary(imagefolder(here / "images", test_fraction=0)).classes == ["cat", "dog"]
+    assert imagefolder(here / "images", test_fraction=0).vocabulary.classes == ["cat", "dog"]
     (here / "train").mkdir()
     users = {"users": ["u"], "num_samples": [1], "user_data": {"u": {"x": ["ab"], "y": ["c"]}}}
     (here / "train/a.json").write_text(json.dumps(users))
     data = leaf(here)
-    assert [get_vocabulary(data).characters[at] for at in data.x_train[0]] == ["a", "b"]
+    assert [data.vocabulary.characters[at] for at in data.x_train[0]] == ["a", "b"]
 
 
 def test_a_hugging_face_dataset_knows_its_words_and_classes(here):
     datasets = pytest.importorskip("datasets")
     rows = datasets.Dataset.from_dict({"text": ["so good", "so bad"] * 2, "label": ["+", "-"] * 2})
     rows.class_encode_column("label").save_to_disk(here / "reviews")
-    found = get_vocabulary(huggingface(here / "reviews", test_fraction=0))
+    found = huggingface(here / "reviews", test_fraction=0).vocabulary
     assert (found.words, found.classes) == (["so", "bad", "good"], ["+", "-"])
