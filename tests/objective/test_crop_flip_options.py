@@ -98,11 +98,6 @@ def test_batched_and_traced_steps_equal_the_loop(padding, program):
     assert largest_difference(final(simulation(strategy, augment=CropFlip(2))), loop) > 1e-4
 
 
-def test_the_repr_in_a_runs_digest_names_only_the_options_that_are_set():
-    assert repr(CropFlip(fill=0.0)) == "CropFlip(padding=4, flip=True)"
-    assert repr(CropFlip(fill=[1, 2])) == "CropFlip(padding=4, flip=True, fill=(1, 2))"
-
-
 @pytest.mark.parametrize(
     ("given", "message"),
     [

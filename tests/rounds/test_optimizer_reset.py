@@ -8,9 +8,9 @@ import torch
 
 import fedlocal
 import strategies
-from fedlocal.flower.client.slot_responder import _read_stored_state
 from fedlocal.flower.node import Node
-from fedlocal.flower.records import encode_node_state
+from fedlocal.flower.records import decode_node_state, encode_node_state
+from fedlocal.migrations import upgrade
 from fedlocal.rounds.attacks import ALIE
 from fedlocal.rounds.client_init import init_client
 from fedlocal.rounds.client_table import ClientTable
@@ -120,12 +120,13 @@ def test_a_state_that_lacks_them_gives_the_same_bits():
     assert torch.equal(end.server.anchor, final(sim).server.anchor)
 
 
-def test_a_node_reads_a_state_that_has_them():
+def test_a_node_reads_a_state_of_format_4_that_has_them(tmp_path):
     sim = ragged.simulation(strategies.scaffold(0.1, 2, momentum=0.9))
     node = Node(sim, sim.honest)
     states = tree_map(torch.randn_like, repeat(init_client(sim.strategy, sim.start), 10))
-    read = _read_stored_state(
-        node, encode_node_state("run", node.init()._replace(states=states)), "run"
-    )
+    records = encode_node_state("run", node.init()._replace(states=states))
+    rounds = records.config_records["rounds"]
+    rounds.update(upgrade("node", {"format": 4, "rounds": dict(rounds)}, tmp_path)["rounds"])
+    read = decode_node_state(records, "run", node.init())
     assert read.states.inner == ()
     assert torch.equal(read.states.correction.own, states.correction.own)

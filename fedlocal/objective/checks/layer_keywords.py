@@ -1,7 +1,6 @@
 """Warn where `last_layer`, `first_layers` or `norm_layers` miss layers that their names describe.
 
-The keywords select by the order and the classes of a model's modules. That selection must stay,
-because it determines the layout of stored runs.
+The keywords select by the order and the classes of a model's modules.
 """
 
 import re

@@ -12,7 +12,6 @@ from torch import nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.runs.slot_trainer import SlotTrainer
 from strategies import fedavg
 from tests.support.methods.plain_loop import average_states
 
@@ -183,12 +182,3 @@ def test_an_evaluation_does_not_repack_4_bit_weights():
     model = build(4)
     model[1].support_avx512bf16_for_cpu = True
     assert run(model, fedavg(0.1, 2)).params.equal(run(build(4), fedavg(0.1, 2)).params)
-
-
-@BITS
-def test_a_stored_8_bit_run_names_the_first_corrected_round(bits, tmp_path, monkeypatch, caplog):
-    run(build(bits), fedavg(0.1, 2), 1, resume=tmp_path)
-    begin = SlotTrainer.begin
-    monkeypatch.setattr(SlotTrainer, "begin", lambda self, stored, _: begin(self, stored, "0.7.0"))
-    run(build(bits), fedavg(0.1, 2), resume=tmp_path)
-    assert ("lost their scales. This is corrected from round 2 on" in caplog.text) == (bits == 8)

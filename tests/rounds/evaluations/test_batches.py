@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
 from fedlocal.rounds.evaluations import batch_scores, batching
-from fedlocal.runs.checkpoints import corrections
 from strategies import fedavg
 
 pytestmark = pytest.mark.extended
@@ -222,37 +221,6 @@ def test_a_metric_named_perplexity_stays_a_mean(kind, call):
     assert row["test_perplexity"] == pytest.approx(row["client_perplexity_mean"])
 
 
-@PERSONAL
-def test_an_earlier_run_warns_if_its_perplexity_changes(kind, call, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: (0, 7))
-    for rounds in (1, 2):
-        run_personal(kind, call, rounds=rounds, resume=tmp_path)
-    assert ("exp(mean loss)" in caplog.text) == (kind is Personal or call is forward)
-
-
-def test_an_earlier_run_warns_of_other_draws(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: (0, 7))
-    data = torch.randn(17, 4).double(), torch.arange(17) % 3
-    model = nn.Sequential(nn.Linear(4, 3), Shifted())
-    for rounds in (1, 2):
-        run(fedavg, model, [data], rounds, resume=tmp_path)
-    assert "after round 1: before 0.8, evaluations drew" in caplog.text
-
-
-@pytest.mark.parametrize(("kind", "call"), [(fedavg, forward), (fedlocal.Method, None)])
-@pytest.mark.parametrize(("mixes", "is_random"), [(True, True), (True, False), (False, True)])
-def test_an_earlier_run_warns_if_its_sets_are_no_longer_cut(
-    kind, call, mixes, is_random, tmp_path, monkeypatch, caplog
-):
-    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: (0, 7))
-    data = torch.randn(17, 4).double(), torch.arange(17) % 3
-    norm = nn.BatchNorm1d(3, track_running_stats=not mixes)
-    model = nn.Sequential(nn.Linear(4, 3), norm, Shifted() if is_random else nn.Identity())
-    for rounds in (1, 2):
-        run(kind, model, [data], rounds, forward=call, resume=tmp_path)
-    assert ("after round 1: before 0.8, evaluations cut" in caplog.text) == (mixes and is_random)
-
-
 def pad(rows):
     return pad_sequence(rows, True), pad_sequence(rows, True, -100)
 
@@ -297,17 +265,6 @@ def test_a_metric_that_cannot_be_padded_gets_tokens_and_a_warning(kind, axis, ca
     assert result.history[-1]["test_hits"] == pytest.approx(result.history[-1]["test_accuracy"])
     (warning,) = (one for one in caplog.messages if "ModelMetric" in one)
     assert "hits" in warning
-
-
-@KINDS
-def test_an_earlier_run_warns_of_the_correction(kind, tmp_path, monkeypatch, caplog):
-    options = {"metrics": {"exact_match": exact_match}, "resume": tmp_path}
-    run_ragged(kind, 5, **options)
-    run_ragged(kind, 5, rounds=2, **options)
-    assert "other scores" not in caplog.text
-    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: (0, 7))
-    run_ragged(kind, 5, rounds=3, **options)
-    assert "other scores after round 2" in caplog.text
 
 
 @pytest.mark.parametrize("task", ["classes", "numbers", "tokens"])

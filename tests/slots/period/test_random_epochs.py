@@ -60,10 +60,6 @@ def test_privacy_accounting_assumes_the_most_epochs():
     )
 
 
-def test_the_repr_in_a_runs_digest_names_max_epochs_only_if_it_is_set():
-    assert (repr(Epochs(2)), repr(RANDOM)) == ("Epochs(epochs=2)", "Epochs(epochs=2, max_epochs=4)")
-
-
 @pytest.mark.parametrize(
     ("epochs", "most", "message"),
     [

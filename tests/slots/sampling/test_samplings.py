@@ -9,8 +9,6 @@ import torch
 
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.config.build import build
-from fedlocal.config.compose import compose
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.messages.payload import check_flower_supports_strategy
@@ -18,7 +16,7 @@ from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.identity import compute_run_identity
-from fedlocal.runs.slot_trainer import SlotTrainer, run_to_completion
+from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Median
 from fedlocal.slots.sampling import (
@@ -353,16 +351,3 @@ def test_dishonest_candidates_report_the_loss_of_what_they_train_on():
 )
 def test_clients_with_zero_updates_fill_an_importance_cohort(norms, expected):
     assert compute_sampling_probabilities(np.array(norms, dtype=float), 2).tolist() == expected
-
-
-def test_an_earlier_run_with_zero_updates_warns_at_its_resume():
-    sim = build(
-        compose("sampling=importance K=3 participation=0.67 runtime=loop").cfg
-    ).strategy_simulation
-    progress = initial_progress(sim)
-    assert not SlotTrainer(sim).begin(progress, "0.7.0").warnings
-    state = progress.state._replace(round_index=2, sampling=np.array([0.0, 0.0, 5.0]))
-    progress = progress._replace(state=state)
-    assert not SlotTrainer(sim).begin(progress, "0.8.0").warnings
-    (warning,) = SlotTrainer(sim).begin(progress, "0.7.0").warnings
-    assert "other clients from round 3 on" in warning
