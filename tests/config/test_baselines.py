@@ -1,7 +1,6 @@
 """The baselines of a sweep train with the optimizer, length and schedule of its methods."""
 
 import json
-import shutil
 from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import replace
@@ -20,7 +19,6 @@ from fedlocal.config.client_optimizer import unwrap_optimizer
 from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.compose import compose
 from fedlocal.config.per_strategy import drop_other_strategies_overrides
-from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
 from fedlocal.slots.inner.lars import LARS
@@ -173,22 +171,6 @@ def test_each_optimizer_has_its_baselines_in_one_table(cli, here):
         *(("pooled", ""), ("pooled", "adamw")),
     ]
     assert "6 of 6 runs are in" in cli("resume=s").out
-
-
-@pytest.mark.usefixtures("no_sweep_report")
-def test_a_sweep_of_version_05_keeps_plain_sgd(cli, here, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.cli.baseline_jobs._has_legacy_sgd_baselines", lambda folder: True)
-        assert cli("strategy=fedavg", "inner=adam", *QUICK, "hydra.sweep.dir=s").code == 0
-    began = [one["params_sha256"] for one in summaries(here / "s")]
-    origin = load_origin(here / "s/0")
-    save_origin(here / "s/0", origin._replace(versions=origin.versions | {"fedlocal": "0.5.0"}))
-    for _ in range(2):
-        for job in ("1", "2"):
-            shutil.rmtree(here / "s" / job)
-        assert "use plain SGD" in cli("resume=s").out
-        assert [one["params_sha256"] for one in summaries(here / "s")] == began
-        save_origin(here / "s/0", origin)
 
 
 def test_a_condition_that_a_file_gives_the_baselines_is_named(baselines):

@@ -66,9 +66,6 @@ def test_dataset_keys_are_the_arguments(composed, name):
     # These are optional keys of every dataset.
     arguments = {key: one for key, one in arguments.items() if key not in ("stream", "workers")}
     assert set(node) - {"_target_"} == set(arguments)
-    if name == "imagefolder":
-        # A user's code that transforms two sets must not get a third.
-        assert (node.reading, arguments.pop("reading").default) == (5, 3)
     for key, parameter in arguments.items():
         if OmegaConf.is_missing(node, key):
             assert parameter.default is inspect.Parameter.empty

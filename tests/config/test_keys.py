@@ -33,6 +33,10 @@ EXACT = {
         " patience, min_change, mode"
     ),
     "+checkpoint.foo=1": "checkpoint has no setting foo; it takes every, keep, strict, best, mode",
+    "checkpoint.every=null": "checkpoint.every must be a whole number, got None",
+    "+extensions=[png]": (
+        "extensions must have named entries, as in +extensions.NAME._target_=mine.Name"
+    ),
     "+tracking.foo=1": "tracking has no setting foo; it takes none",
     "+lr.foo=1": "lr must be a number, got {'foo': 1}",
     "dtype=[1]": "dtype must be text, got [1]",

@@ -14,7 +14,6 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.custom import as_dataset
-from fedlocal.runs.checkpoints.legacy_digests import describe_reproducibly
 from fedlocal.runs.record.description import digest_settings_and_model
 from strategies import fedavg
 
@@ -105,7 +104,9 @@ def test_all_together(mine):
     job = built(f"{given} +model.width=7 +loss.gamma=1 +dataset.size=24 +strategy.share=0.5")
     assert job.simulation.strategy.inner.lr == fedavg(0.05).inner.lr
     assert len(job.labels) == 24 and len(job.simulation.start) == 7 * 5 + 8 * 3
-    assert describe_reproducibly(job.simulation.objective.loss) == f"{name}.focal(gamma=1)"
+    loss = job.simulation.objective.loss
+    assert (loss.func.__module__, loss.func.__name__) == (name, "focal")
+    assert loss.keywords == {"gamma": 1}
 
 
 @pytest.mark.extended

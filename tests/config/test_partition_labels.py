@@ -31,9 +31,7 @@ def configure(scheme="dirichlet", **keys):
     [
         *map(configure, LABEL_SCHEMES),
         configure("redundant", base={"_target_": "partitions.shards"}),
-        configure(
-            _target_="fedlocal.data.flwr_partition", name="ShardPartitioner"
-        ),
+        configure(_target_="fedlocal.data.flwr_partition", name="ShardPartitioner"),
     ],
 )
 def test_a_partition_by_label_warns_without_labels(cfg, caplog):

@@ -1,7 +1,6 @@
 """`+per_strategy.NAME.KEY=VALUE`: each method of a sweep with its own settings."""
 
 import json
-from pathlib import Path
 
 import pytest
 
@@ -10,7 +9,6 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.utils.reading import read_json
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 SMALL = "dataset=synthetic model=logistic K=3 H=2 rounds=3".split()
@@ -137,15 +135,6 @@ def test_a_setting_of_a_method_that_does_not_run_is_named(cli):
     assert "+per_strategy.slowmo.lr=0.25 has no effect" in single.out + single.err
 
 
-def test_a_variable_of_this_name_stays_the_users():
-    cfg = compose("+per_strategy.a.rate=0.3 lr=${per_strategy.a.rate}").cfg
-    assert cfg.lr == 0.3
-
-
-@pytest.mark.extended
-def test_a_run_with_a_variable_of_this_name_resumes(cli, summary):
-    given = "+per_strategy=0.05", "lr=${per_strategy}", "K=2", "H=1"
-    expected = summary(*given, "rounds=2", name="whole")["params_sha256"]
-    summary(*given, "rounds=1", "checkpoint.keep=true")
-    assert cli("resume=run", "rounds=2").code == 0
-    assert read_json(Path("run/summary.json"))["params_sha256"] == expected
+def test_the_name_is_no_variable():
+    with pytest.raises(ConfigError, match="per_strategy needs a strategy and a key"):
+        compose("+per_strategy=0.05 lr=${per_strategy}")

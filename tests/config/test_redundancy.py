@@ -12,7 +12,6 @@ from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.redundancy import describe_partition, read_redundancy
 from fedlocal.config.stored_conf import save_config_snapshot
-from fedlocal.migrations import apply_legacy_settings
 from fedlocal.utils.run_warnings import collect_warnings
 from tests.support.deploy.overrides import check
 
@@ -106,57 +105,36 @@ def test_the_base_is_named_and_warns_unless_chosen(line, base, warns):
 
 
 @pytest.mark.parametrize(
-    ("file", "line", "is_variable"),
+    ("file", "line"),
     [
-        ("", "+redundancy=0.5", True),
-        ("", "+redundancy.level=2", True),
-        ("", "+redundancy=high", True),
-        ("", "++redundancy=0.5 lr=${redundancy}", True),
-        ("redundancy: 0.1\nlr: ${redundancy}", "redundancy=0.5", True),
-        ("redundancy: {level: 2}", "", True),
-        ("redundancy: 0.5\nname: r${redundancy}", "", False),
-        ("", "redundancy=0.5 lr=${redundancy}", False),
-        ("", "++redundancy=0.5", False),
-        ("", "+per_strategy.local_sgd.redundancy=0.5", False),
+        ("redundancy: 0.1\nlr: ${redundancy}", "redundancy=0.5"),
+        ("redundancy: 0.5\nname: r${redundancy}", ""),
+        ("", "++redundancy=0.5 lr=${redundancy}"),
+        ("", "+per_strategy.local_sgd.redundancy=0.5"),
     ],
 )
-def test_a_users_variable_adds_no_copies(tmp_path, file, line, is_variable):
-    composed, warnings = call_with_warnings(compose, f"{write_experiment(tmp_path, file)} {line}")
+def test_the_key_adds_copies_whatever_refers_to_it(tmp_path, file, line):
+    composed = compose(f"{write_experiment(tmp_path, file)} {line}")
     stored = build_run_metadata(composed)["config"]
-    assert read_redundancy(composed.cfg) == read_redundancy(stored) == (0 if is_variable else 0.5)
-    assert ("redundancy is your own variable" in warnings) == is_variable
-    assert stored["lr"] == (0.5 if "lr" in file + line else 0.1)
+    assert read_redundancy(composed.cfg) == read_redundancy(stored) == 0.5
 
 
-def test_the_key_does_not_resume_a_run_with_the_variable(cli):
-    common = *SHORT.split(), "hydra.run.dir=a"
-    assert not cli(*common, "+redundancy=0.25").code
-    assert "holds another run" in cli(*common, "redundancy=0.25").err
+def test_the_name_is_no_variable(cli):
+    assert "An item is already at 'redundancy'" in cli("+redundancy=0.5").refused
 
 
-def test_a_users_group_keeps_its_meaning(tmp_path):
-    (tmp_path / "redundancy").mkdir()
-    (tmp_path / "redundancy" / "high.yaml").write_text("mu: 0.5")
-    line = f"hydra.searchpath=[file://{tmp_path}] +redundancy=high strategy=ri_sgd"
-    assert build_job(f"{line} strategy.mu=${{redundancy.mu}}").num_redundant_examples == 8 * 719
-
-
-def test_stored_runs_and_sweeps_from_before_the_key(tmp_path):
-    for version, fraction in (("0.8.0", 0), ("0.9.0", 0.5)):
-        assert read_redundancy(apply_legacy_settings({"redundancy": 0.5}, version)) == fraction
-    save_config_snapshot(path := tmp_path / "conf.json", "0.8.0")
-    content = json.loads(path.read_text()) | {"fedlocal": "0.8.0"}
+def test_a_sweep_whose_stored_files_lack_the_key_has_the_default(tmp_path):
+    save_config_snapshot(path := tmp_path / "conf.json")
+    content = json.loads(path.read_text())
     content["files"]["config.yaml"] = content["files"]["config.yaml"].replace("redundancy: 0", "")
     path.write_text(json.dumps(content))
-    tagged = write_experiment(tmp_path, "redundancy: 0.5")
-    for line, fraction in (("", 0), ("redundancy=0.5", 0.5), (tagged, 0)):
+    for line, fraction in (("", 0), ("redundancy=0.5", 0.5)):
         assert read_redundancy(compose(f"+hydra.stored_conf={path} {line}").cfg) == fraction
 
 
-def test_baselines_get_no_copies_but_keep_a_users_variable():
+def test_baselines_get_no_copies():
     jobs = append_baseline_jobs([["redundancy=0"], ["redundancy=0.25"]])
     assert jobs[2:] == append_baseline_jobs([["strategy=ri_sgd"]])[1:]
-    assert all("+redundancy=a" in job for job in append_baseline_jobs([["+redundancy=a"]]))
 
 
 def test_sites_with_rules_accept_the_key():

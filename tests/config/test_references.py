@@ -34,13 +34,14 @@ def test_the_best_round_is_that_of_the_goal(summary, cli, strategy, column):
     assert load_origin(Path("run")).config["checkpoint"]["best"] == column
 
 
-def test_a_run_of_an_earlier_version_with_a_reference_to_null_goes_on(cli):
+def test_a_run_of_an_earlier_version_with_a_reference_to_null_goes_on(cli, monkeypatch):
     assert (
         cli(*SMALL, "+limit=null", "clip_norm=${limit}", "rounds=2", "hydra.run.dir=run").code == 0
     )
     began = load_origin(Path("run"))
     assert "clip_norm=null" in began.overrides
     before = [one.replace("=null", "=None") for one in began.overrides]
+    monkeypatch.setattr("fedlocal.jobs.provenance.FORMAT", 7)
     save_origin(Path("run"), began._replace(overrides=before))
     assert cli("resume=run", "rounds=3").code == 0
 

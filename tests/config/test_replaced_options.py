@@ -1,18 +1,101 @@
-"""A recipe's settings of an option that the user replaces."""
+"""The settings of an option or a recipe whose component the user replaces."""
+
+from uuid import uuid4
 
 import pytest
 from omegaconf import OmegaConf
 
+from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 
 pytestmark = pytest.mark.extended
 
 SMALL = "K=2 rounds=1 period.epochs=1 participation=1 model=mlp dataset=digits dataset.limit=60"
+MINE = """
+import fedlocal
+from strategies import local_sgd
+
+class Plain(fedlocal.Method):
+    pass
+
+def padded(input_shape, num_outputs, padding=7): ...
+def open_ended(input_shape, num_outputs, **options): ...
+def without_arguments(): ...
+def constant(lr): ...
+
+def halved(lr, period, weights="half"):
+    return local_sgd(lr / 2 if weights == "half" else lr, period)
+"""
+
+
+@pytest.fixture
+def mine(here, monkeypatch):
+    """Write a module of targets, and return its name, which no other test has."""
+    name = f"mine_{uuid4().hex}"
+    (here / f"{name}.py").write_text(MINE)
+    monkeypatch.syspath_prepend(here)
+    return name
+
+
+@pytest.mark.parametrize(
+    ("option", "group", "target", "keys"),
+    [
+        ("uplink=topk", "uplink.compressor", "without_arguments", []),
+        ("uplink=topk uplink.compressor.ratio=0.5", "uplink.compressor", "constant", ["ratio"]),
+        ("uplink=qtopk", "uplink.compressor", "without_arguments", []),
+        ("uplink=qtopk", "uplink.compressor.sparsifier", "without_arguments", []),
+        ("metrics=macro_f1", "metrics.macro_f1", "without_arguments", []),
+        ("rate=warmup_cosine", "rate.rate", "constant", ["lr"]),
+        ("rate=warmup_cosine", "rate", "without_arguments", []),
+        ("clock=pareto", "clock.law", "without_arguments", []),
+        ("partition=redundant partition@partition.base=dirichlet", "partition.base", "constant",
+         ["seed"]),
+        ("strategy=scaffold", "strategy", "halved", ["lr", "period", "weights"]),
+    ],
+)  # fmt: skip
+def test_a_replaced_target_gets_the_keys_that_it_accepts_or_the_user_gives(
+    mine, option, group, target, keys
+):
+    settings = OmegaConf.select(compose(f"{option} {group}._target_={mine}.{target}").cfg, group)
+    assert [key for key in settings if not key.startswith("_")] == keys
+
+
+def test_the_options_value_precedes_the_default_of_a_target(mine):
+    builtin = compose("model=cnn").cfg.model
+    assert compose(f"model=cnn model._target_={mine}.padded").cfg.model.padding == builtin.padding
+    assert {*compose(f"model=cnn model._target_={mine}.open_ended").cfg.model} == {*builtin}
+
+
+def test_an_option_that_extends_another_loses_the_keys_of_both(mine):
+    model = compose(f"model=resnet18 model._target_={mine}.padded").cfg.model
+    assert not {"name", "pretrained"} & {*model} and "l2" in model
+
+
+def test_a_method_keeps_the_keys_that_the_run_applies_for_it(mine):
+    strategy = compose(f"strategy=fedavg strategy._target_={mine}.Plain").cfg.strategy
+    assert (strategy.weights, strategy.momentum) == ("examples", 0)
+
+
+def test_a_key_of_the_users_file_is_not_dropped(here, mine):
+    given = extend(here, "override /model: cnn", f"model: {{_target_: {mine}.padded, paddng: 1}}")
+    with pytest.raises(ConfigError, match="model has no setting paddng"):
+        build(compose(given).cfg)
+
+
+def test_a_plus_sets_a_key_whether_or_not_the_option_has_it():
+    for option in ("cnn", "own model._target_=fedlocal.models.cnn"):
+        composed = compose(f"model={option} +model.padding=3")
+        assert composed.cfg.model.padding == 3 and composed.overrides[-1] == "+model.padding=3"
+
+
+def test_a_variable_cannot_have_the_name_of_a_recipes_block():
+    with pytest.raises(ConfigError, match="it needs the keys recipe and sources"):
+        compose("+published=true")
 
 
 @pytest.mark.parametrize("recipe", ["fl_simulator_cifar10", "pfl_cifar10"])
-def test_the_released_recipes_run_with_other_options(summary, recipe):
+def test_recipes_run_with_other_options(summary, recipe):
     found = summary(f"experiment={recipe}", *SMALL.split(), "partition=iid", "augment=none")
     assert "normalize" not in found["config"]["dataset"]
 
@@ -61,11 +144,22 @@ def test_a_replaced_target_gets_the_settings_of_the_recipe_that_it_accepts():
     assert model.groups == 2 and not {"name", "norm", "pretrained"} & {*model}
 
 
-def test_a_key_of_the_extending_file_precedes_the_recipes_setting_for_a_method(here):
-    given = extend(here, "fl_simulator_cifar10, override /strategy: feddyn", "rate: {factor: 0.9}")
-    cfg = compose(given).cfg
-    assert (cfg.rate.factor, cfg.strategy.alpha) == (0.9, 0.1)
-    assert compose("experiment=fl_simulator_cifar10 strategy=feddyn").cfg.rate.factor == 0.9995
+@pytest.mark.parametrize(
+    ("recipe", "strategy", "settings", "key", "value"),
+    [
+        ("flamby_heart", "fedadam", "lr: 0.5", "lr", 0.01),
+        ("flamby_heart", "fedavg", "lr: 0.5", "lr", 0.5),
+        ("flamby_heart", "fedadam", "per_strategy: {fedadam: {lr: 0.5}}", "lr", 0.5),
+        ("fl_simulator_cifar10", "feddyn", "rate: {factor: 0.9}", "rate.factor", 0.9995),
+        ("fl_simulator_cifar10", "feddyn", "per_strategy: {feddyn: {rate.factor: 0.9}}",
+         "rate.factor", 0.9),
+    ],
+)  # fmt: skip
+def test_a_recipes_setting_for_a_method_precedes_the_plain_keys_of_an_extending_file(
+    here, recipe, strategy, settings, key, value
+):
+    cfg = compose(f"{extend(here, recipe, settings)} strategy={strategy}").cfg
+    assert OmegaConf.select(cfg, key) == value
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """Default learning rate schedules follow the planned local steps."""
 
-import json
 import math
 
 import numpy as np
@@ -9,7 +8,6 @@ import pytest
 
 from fedlocal.config.components import build_configured_strategy
 from fedlocal.config.compose import compose
-from fedlocal.jobs.provenance import load_origin, save_origin
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.extended
@@ -99,33 +97,3 @@ def test_an_extended_run_keeps_its_fitted_schedule(cli, here):
     assert cli("resume=r", "rounds=21").code == 0
     right = np.mean([0.1 * 32 / (32 + t) for t in range(32, 36)])
     assert pd.read_csv("r/metrics.csv").lr.iloc[-1] == pytest.approx(right)
-
-
-@pytest.fixture
-def run_of_version_08(cli, here, monkeypatch):
-    budget = "goal.metric=local_steps", "goal.target=12"
-    with monkeypatch.context() as patch:
-        patch.setattr("fedlocal.config.components.fit_default_horizon", lambda *_: None)
-        version = "fedlocal.runs.checkpoints.identity.get_version_with_source_hash"
-        patch.setattr(version, lambda: "0.8.0")
-        assert cli(*POST_LOCAL, "rate=step", *budget).code == 0
-    origin = load_origin(here / "r")
-    save_origin(here / "r", origin._replace(versions=origin.versions | {"fedlocal": "0.8.0"}))
-
-
-@pytest.mark.usefixtures("run_of_version_08")
-def test_a_run_of_version_08_may_keep_its_schedule(cli):
-    outcome = cli("resume=r", "goal.target=32", "rate.by_steps=false")
-    assert outcome.code == 0 and "other learning rates" not in outcome.out + outcome.err
-    assert [*pd.read_csv("r/metrics.csv").lr] == pytest.approx(
-        [0.1] * 10 + [0.01] * 5 + [0.001] * 5
-    )
-
-
-@pytest.mark.usefixtures("run_of_version_08")
-def test_a_run_of_version_08_resumes_with_the_correction(cli, here):
-    outcome = cli("resume=r", "goal.target=32")
-    assert "has other learning rates from round 13 on" in outcome.out + outcome.err
-    right = [0.1] * 10 + [0.01] * 2 + [0.1] * 4 + [0.01] * 2 + [0.001] * 2
-    assert [*pd.read_csv("r/metrics.csv").lr] == pytest.approx(right)
-    assert json.loads((here / "r/summary.json").read_text())["config"]["rate"]["at"] == [16, 18]

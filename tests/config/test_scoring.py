@@ -45,17 +45,12 @@ def test_a_sweep_notes_scores_of_different_targets(cli, here):
         ("scoring.ignore_index=0.5", "must be a whole number"),
         ("scoring.task=regression scoring.outputs=logits", "describes a classifier"),
         ("scoring.task=binary", "needs one output for each target"),
+        ("+scoring=f1", "scoring must have keys"),
+        ("+scoring.task=a name=${scoring.task}", "must be one of multiclass"),
     ],
 )
 def test_invalid_settings(cli, settings, message):
     assert message in cli(*SMALL, *settings.split()).refused
-
-
-@pytest.mark.parametrize(
-    "settings", ["+scoring=f1", "+scoring.average=macro", "+scoring.task=a name=${scoring.task}"]
-)
-def test_a_users_own_key_of_this_name(cli, settings):
-    assert cli(*SMALL, *settings.split()).code == 0
 
 
 def test_a_misspelled_key_warns(cli):

@@ -12,7 +12,6 @@ from fedlocal.config.stored_conf import STORED_CONF_PREFIX, save_config_snapshot
 from fedlocal.flower.runtime import FlowerEngine
 from fedlocal.jobs.job_names import format_job_log_label
 from fedlocal.migrations import FORMAT
-from fedlocal.utils.version import __version__
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.extended
@@ -30,7 +29,7 @@ COPY = Path("s/stored_conf.json")
 def earlier(here):
     """Store a conf/ with other defaults, another recipe, and without two of today's keys."""
     COPY.parent.mkdir()
-    save_config_snapshot(COPY, __version__)
+    save_config_snapshot(COPY)
     content = json.loads(COPY.read_text())
     texts = content["files"]
     for old, new in {
@@ -131,12 +130,6 @@ def test_only_changed_files_that_a_job_uses_are_named(earlier, caplog):
     assert warning.startswith("conf/config.yaml has changed since the sweep in")
 
 
-def test_a_setting_that_an_option_gained_has_its_former_value(earlier):
-    earlier["files"]["rate/cosine.yaml"] = "_target_: fedlocal.slots.inner.CosineRate"
-    COPY.write_text(json.dumps(earlier | {"fedlocal": "0.3.0"}))
-    assert compose(f"{STORED_CONF_PREFIX}{COPY} rate=cosine").cfg.rate.after == 0
-
-
 @pytest.mark.parametrize(("text", "words"), [("{", "delete it"), ('{"format": 99}', "update")])
 @pytest.mark.usefixtures("no_sweep_report")
 def test_an_unreadable_copy_stops_the_sweep(cli, text, words):
@@ -145,7 +138,7 @@ def test_an_unreadable_copy_stops_the_sweep(cli, text, words):
     assert words in cli("resume=s").refused
 
 
-def test_an_older_sweep_names_the_settings_that_have_changed(earlier, cli):
+def test_a_sweep_without_its_copy_names_the_settings_that_have_changed(earlier, cli):
     assert cli(*SMALL, "partition=iid", "seed=0,1").code == 0
     COPY.unlink()
     done = cli("resume=s")

@@ -1,34 +1,30 @@
-"""Names that a user has and that fedlocal has taken since stay the user's."""
+"""A user's option file takes precedence over a built-in option of the same name."""
 
 import json
 import operator
+import shutil
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
 from hydra._internal.config_repository import CachingConfigRepository
 
-from fedlocal.config import users_names
 from fedlocal.config.arguments import build_searchpath_override
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.hydra_state import initialize_hydra_temporarily
 from fedlocal.jobs.provenance import load_origin
+from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_warnings import _log_first_occurrence
-from tests.support.paths import ROOT
 
 SMALL = ("dataset=synthetic", "model=logistic", "K=4", "H=2", "rounds=2", "device=cpu")
-FIRST = json.loads((ROOT / "tests/released/623e7e8/surface.json").read_text())["conf"]
 FILES = {
     "strategy/fedsam": "{_target_: mine.half_steps, lr: '${lr}', period: '${H}'}",
-    "strategy/fedavg": "{_target_: mine.half_steps, lr: 7, period: 1}",
+    "strategy/fedavg": "{_target_: mine.half_steps, lr: 0.3, period: 1}",
     "dataset/csv": "{_target_: mine.table, client: null}",
-    "sampling/half": "# @package _global_\nparticipation: 0.5",
-    "sampling/all": "# @package _global_\nparticipation: 1.0",
-    "sampling/third": "share: 0.3",
-    "attack/flip": "{_target_: mine.Flip, scale: 4}",
-    "strategy/robust": "{_target_: mine.scaled, attack: '${attack}'}",
+    "model/cnn": "defaults: [cnn]",
+    "share/half": "# @package _global_\nparticipation: 0.5",
 }
 MINE = """
     import numpy as np
@@ -39,13 +35,6 @@ MINE = """
 
     def table(client=None):
         return np.arange(48.0).reshape(24, 2) % 7, np.arange(24) % 2
-
-    class Flip:
-        def __init__(self, scale):
-            self.scale = scale
-
-    def scaled(attack, period=2):
-        return local_sgd(1 / attack.scale, period)
     """
 
 
@@ -66,20 +55,12 @@ def result(folder: str) -> tuple[float, float]:
     return summary["train_loss"], summary["uplink_bytes"]
 
 
-def test_every_later_option_gives_way():
-    names = {f"{path.parent.name}/{path.stem}" for path in (ROOT / "conf").glob("*/*.yaml")}
-    assert {name for name in names if users_names._is_newer_builtin_option(name)} == names - {
-        *FIRST
-    }
-
-
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("option", "same"),
     [
         ("strategy=fedsam", "strategy=local_sgd lr=0.05"),
-        # This one was fedlocal's before.
-        ("strategy=fedavg", "strategy=fedavg"),
+        ("strategy=fedavg", "strategy=local_sgd lr=0.15 strategy.period=1"),
     ],
 )
 def test_the_users_options_train(cli, own, option, same):
@@ -102,56 +83,32 @@ def test_a_data_set_of_the_users_is_split_as_others(cli, own):
     assert load_origin(Path("run")).config["partition"]["_target_"] == "partitions.dirichlet"
 
 
-# What is given, and the participation.
-VARIABLES = {
-    "+sampling=half": 0.5,
-    "+sampling=third participation=${sampling.share}": 0.3,
-    "+privacy=0.5 participation=${privacy}": 0.5,
-    "+privacy.share=0.5 participation=${privacy.share}": 0.5,
-    "+privacy={share:0.5} participation=${privacy.share}": 0.5,
-    "+name=0.5 participation=${name}": 0.5,
-}
+@pytest.mark.extended
+def test_a_group_of_the_users(own):
+    assert compose(f"{own} +share=half").cfg.participation == 0.5
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("line", VARIABLES)
-def test_groups_and_variables_of_the_users(cli, own, line):
-    given = *line.split(), *SMALL, "checkpoint.keep=true", "hydra.run.dir=run"
-    assert cli(own, *given).code == 0
-    # It has no other values than these for what they are called.
-    assert cli("resume=run", "rounds=3").code == 0
-    began = load_origin(Path("run"))
-    assert began.config["participation"] == VARIABLES[line]
-    assert line.split()[0] == began.overrides[0]
+@pytest.mark.parametrize("launcher", ["local", "stacked"])
+def test_a_sweep_prefers_the_users_file_to_its_stored_copy(cli, own, launcher):
+    given = "strategy=fedavg,fedsam", f"hydra/launcher={launcher}", "hydra.sweep.dir=sweep"
+    assert cli("-m", own, *given, *SMALL).code == 0
+    assert "strategy/fedavg.yaml" in read_json(Path("sweep/stored_conf.json"))["files"]
+    shutil.rmtree("sweep/0")
+    assert cli("resume=sweep").code == 0
+    strategies = [load_origin(Path(f"sweep/{job}")).config["strategy"] for job in range(2)]
+    assert [(one["_target_"], one["lr"]) for one in strategies] == [
+        ("mine.half_steps", 0.3),
+        ("mine.half_steps", 0.1),
+    ]
 
 
 @pytest.mark.extended
-def test_a_sweep_over_what_is_the_users(cli, own):
-    given = "+sampling=half,all", "strategy=fedsam", "checkpoint.keep=true"
-    assert cli("-m", own, *given, *SMALL, "hydra.sweep.dir=sweep").code == 0
-    assert cli("resume=sweep", "rounds=3").code == 0
-    configs = [load_origin(Path(f"sweep/{job}")).config for job in range(2)]
-    assert [config["participation"] for config in configs] == [0.5, 1.0]
-    assert {config["strategy"]["_target_"] for config in configs} == {"mine.half_steps"}
+def test_a_file_cannot_extend_its_builtin_namesake(cli, own):
+    assert "whether a file includes itself" in cli(own, "model=cnn").refused
 
 
-@pytest.mark.extended
-def test_an_object_in_a_group_of_the_users(cli, own):
-    assert cli(own, *SMALL, "+attack=flip", "strategy=robust", "hydra.run.dir=run").code == 0
-    assert cli(*SMALL, "lr=0.25", "hydra.run.dir=other").code == 0
-    assert result("run") == result("other")
-
-
-@pytest.mark.extended
-def test_a_later_name_gives_way_with_its_default(monkeypatch):
-    monkeypatch.setattr(users_names, "KEYS", users_names.KEYS.replace("precision ", ""))
-    monkeypatch.delitem(users_names.OPTIONS, "clock")
-    cfg = compose("+precision=0.5 +clock=3 participation=${precision} H=${clock}").cfg
-    assert (cfg.participation, cfg.H) == (0.5, 3)
-    assert cfg.precision == "full" and "_target_" in cfg.clock
-
-
-def test_what_is_not_the_users(cli):
+def test_a_builtin_group_is_no_variable(cli):
     assert "Multiple values for privacy. Write privacy=client" in cli("+privacy=client").refused
     with pytest.raises(
         ConfigError, match=r"attack.scale is set, but no option of attack is chosen"
