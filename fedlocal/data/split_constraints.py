@@ -1,5 +1,6 @@
 """Constraints on a split: groups of examples that stay together, and their order in time."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
 
@@ -17,10 +18,13 @@ class Ties:
             as the visits of a patient, stay on the same side of every split.
         times: Time of each example, [n]. The groups whose first example is latest are held out. If
             this is None, the held-out groups are drawn at random.
+        names: Name of each example's group, or "" for none, by which a deployment site recognizes a
+            group after its table has been edited. None if unknown, as after `take`.
     """
 
     groups: IntArray
     times: FloatArray | None = None
+    names: Sequence[str] | None = None
 
     @property
     def count(self) -> int:

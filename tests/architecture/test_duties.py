@@ -15,7 +15,6 @@ USERS_LOADER = ("loaders/custom.py", "loaders/custom_arrays.py")
 COPYING = [
     "dataset.py",
     "loaders/nodes/site_function.py",
-    "loaders/vision/scaling.py",
     "tables/unprepared.py",
 ]
 # The top-level keys and groups in which the runs of a stacked batch may differ.

@@ -35,11 +35,6 @@ class DatasetGenerators:
         ]
 
     @property
-    def has_duplicate_states(self) -> bool:
-        """True if two generators started in the same state."""
-        return len({*self._seed_indices}) < len(self._seed_indices)
-
-    @property
     def is_unseeded(self) -> bool:
         """True if a NumPy generator was created without a seed; other kinds do not record it."""
         # Both kinds pickle as a call on their bit generator.

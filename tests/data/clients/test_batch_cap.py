@@ -32,9 +32,9 @@ def split_rows(sizes):
 
 
 def remove_batch_cap(clients):
-    uncapped = replace(clients)
-    vars(uncapped)["replication"] = None
-    return uncapped
+    chunks = type(clients.chunks)(clients.chunks)
+    chunks.mu = np.inf
+    return replace(clients, chunks=chunks)
 
 
 def build_clients(sizes, mu):

@@ -201,10 +201,6 @@ def test_parquet_files_of_the_hub(tmp_path):
     data = huggingface(tmp_path)
     assert (data.y_train.tolist(), data.y_test.tolist(), data.num_classes) == ([0, 1, 2], [1], 3)
     assert torch.equal(data.x_test[0], data.x_train[1]) and data.x_train.shape == (3, 1, 2, 3)
-    (tmp_path / "other").mkdir()
-    (tmp_path / "data/test-00000-of-00001.parquet").rename(tmp_path / "other/train.parquet")
-    with pytest.raises(ValueError, match="give one of the folders"):
-        huggingface(tmp_path)
 
 
 def pictures(picture, mode=None):

@@ -11,7 +11,6 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.machines.schema import Schema
 from fedlocal.utils.arrays import IntArray
 
@@ -69,19 +68,6 @@ class FolderDataset(Dataset):
     """
 
     files: Sequence[str] = ()
-
-
-@dataclass(frozen=True, eq=False)
-class NamedTies(Ties):
-    """Named groups of table rows, such as one patient's, that a train/test split keeps whole.
-
-    The names let a deployment site recognize a group after its table has been edited.
-
-    Attributes:
-        names: The name of each row's group, or "" for a row without a group.
-    """
-
-    names: Sequence[str] = ()
 
 
 def get_schema(data: Dataset) -> Schema | None:

@@ -16,7 +16,7 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.listings import find_example_file
 from fedlocal.data.lazy.stream import PairBatch
 from fedlocal.data.lazy.structures import hash_nested_values, is_flat_xy_pair
-from fedlocal.data.loaders.nodes.node_dataset import FolderDataset, FunctionDataset, NamedTies
+from fedlocal.data.loaders.nodes.node_dataset import FolderDataset, FunctionDataset
 from fedlocal.data.loaders.nodes.site_function import read_example_as_batch, split_into_blocks
 
 # Digests of a row's inputs, its target, its group's name and its file's path, or 0 for none; and
@@ -52,7 +52,7 @@ def compute_row_fingerprints(data: Dataset) -> NDArray[Any]:
             _hash_each_input(x, _find_dataset_to_reread(data, at)) for at, (x, _) in enumerate(sets)
         )
         keys["inputs"] = [key for part in parts for key in part]
-    if isinstance(data.ties, NamedTies):
+    if data.ties is not None and data.ties.names is not None:
         keys["group"][:count] = [
             _hash_to_int(ascii(name)) if name else 0 for name in data.ties.names
         ]

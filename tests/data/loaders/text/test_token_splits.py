@@ -150,7 +150,7 @@ def test_only_a_file_that_may_be_unrelated_is_left_out(caplog, path, damaged, is
         with pytest.raises(ValueError, match=f"{damaged} as tokens of uint16"):
             tokens(path, 4)
     else:
-        assert tokens(path, 4).set_aside == ("test",) and "not used: " in caplog.text
+        assert tokens(path, 4, vocabulary=9).set_aside == ("test",) and "not used: " in caplog.text
 
 
 @pytest.mark.parametrize(

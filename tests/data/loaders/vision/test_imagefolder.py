@@ -252,8 +252,9 @@ def test_a_validation_set_beside_a_test_set(tmp_path, caplog):
     (tmp_path / "test/bee/0.png").rename(tmp_path / "test/ant/1.png")
     (tmp_path / "test/ant/0.png").rename(tmp_path / "test/bee/0.png")
     save(tmp_path / "test/bee/2.png", Image.new("RGB", (4, 4)))
-    assert imagefolder(tmp_path, size=4).y_test.tolist() == [0, 1, 1]
-    assert caplog.messages == [f"dataset imagefolder: {tmp_path} has val, not read"]
+    data = imagefolder(tmp_path, size=4)
+    assert (data.y_test.tolist(), data.y_val.tolist()) == ([0, 1, 1], [0, 1])
+    assert not caplog.messages
 
 
 def test_a_class_without_pictures(folder):
