@@ -362,11 +362,6 @@ class Dataset:
         )
 
 
-def get_example_categories(dataset: Dataset) -> NDArray[np.int64] | None:
-    """Return the non-target labels (such as topics) to partition the training set by, or None."""
-    return dataset.categories
-
-
 def coerce_loader_result(loader_result: object, loader_name: str) -> Dataset:
     """Validate a loader's result, and convert an object with the same fields to a `Dataset`.
 

@@ -43,11 +43,6 @@ class Vocabulary:
         return json.dumps({"format": FORMAT, "vocabulary": fields}) + "\n"
 
 
-def get_vocabulary(dataset):  # STOPGAP
-    """Return the vocabulary of a dataset."""
-    return dataset.vocabulary
-
-
 def is_vocabulary_file(path: str | Path | None) -> bool:
     """Return whether `path` is named vocabulary.json, the file in which a run saves its tokens."""
     return path is not None and Path(path).name == VOCABULARY
