@@ -8,9 +8,7 @@ from pathlib import Path
 from fedlocal.config.baselines import override_key
 from fedlocal.config.job import Job
 from fedlocal.jobs.provenance import (
-    TARGET,
     Origin,
-    is_same_target,
     is_upgrade,
     list_setting_changes,
     load_origin,
@@ -21,6 +19,7 @@ from fedlocal.jobs.stored_run import (
     load_provenance_for_comparison,
 )
 from fedlocal.methods.simulation import AnySimulation
+from fedlocal.migrations import upgrade
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, apply_privacy_restarts
 from fedlocal.rounds.privacy.resume_checks import runs_on_flower_nodes
 from fedlocal.rounds.progress import Progress
@@ -38,12 +37,10 @@ from fedlocal.tracking.tensorboard import read_last_logged_round
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.utils.secret_files import uses_differential_privacy
 from fedlocal.utils.source_code import get_version_with_source_hash
 
 log = get_logger(__name__)
-
-# The target of privacy=none.
-NO_PRIVACY_TARGET = "fedlocal.config.components.nothing"
 
 
 def find_interrupted_dp_run_version(
@@ -67,7 +64,7 @@ def find_interrupted_dp_run_version(
     Raises:
         ConfigError: The job differs from the attempt, whose rounds thus cannot be accounted for.
     """
-    if not (folder / ORIGIN).is_file() or not _uses_differential_privacy(load_origin(folder)):
+    if not (folder / ORIGIN).is_file() or not uses_differential_privacy(load_origin(folder).config):
         return None
     previous, current = load_provenance_for_comparison(folder, origin)
     if is_upgrade(previous, current) and previous.config["seed"] == origin.config["seed"]:
@@ -87,14 +84,6 @@ def find_interrupted_dp_run_version(
         previous.versions["fedlocal"]
         if is_upgrade(previous, current)
         else get_version_with_source_hash()
-    )
-
-
-def _uses_differential_privacy(origin: Origin) -> bool:
-    """Return whether a run was configured with differential privacy."""
-    privacy = origin.config.get("privacy")
-    return bool(privacy) and not is_same_target(
-        "privacy", privacy.get(TARGET, ""), NO_PRIVACY_TARGET
     )
 
 
@@ -174,7 +163,7 @@ def add_privacy_cost_of_restarts(folder: Path, job: Job) -> AnySimulation:
     """
     if job.simulation.account is None:
         return job.simulation
-    report = read_json(folder / SUMMARY).get("privacy") or {}
+    report = upgrade("summary", read_json(folder / SUMMARY), folder / SUMMARY).get("privacy") or {}
     return apply_privacy_restarts(
         job.strategy_simulation, [Restart(**each) for each in report.get(RESTARTS, ())]
     )

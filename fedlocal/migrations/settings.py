@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Mapping
+from copy import deepcopy
 from typing import Any
 
 from fedlocal.migrations.names import translate_target
@@ -23,6 +24,7 @@ _ADDED_KEYS = {
     "stop_at_steps": False,
     "batch_order": "round",
     "redundancy": 0,
+    "guard": {"_target_": "fedlocal.Guard", "mode": "stop", "factor": None, "loss": 100.0},
 }
 # The settings that do what a component did before a release gave it that key.
 _ADDED_SETTINGS: Mapping[Release, Mapping[str, Content]] = {
@@ -31,8 +33,11 @@ _ADDED_SETTINGS: Mapping[Release, Mapping[str, Content]] = {
         "fedlocal.MacroF1": {"absent": 0.0},
         "fedlocal.R2": {"constant": True},
     },
-    # Some recipes have set the key since.
-    (0, 5): {f"fedlocal.data.{name}": {"normalize": None} for name in ("cifar10", "npz")},
+    (0, 5): {
+        "fedlocal.CropFlip": {"crop_probability": 1.0},
+        "fedlocal.data.cifar10": {"normalize": None},
+        "fedlocal.data.npz": {"normalize": None},
+    },
     (0, 6): {
         "partitions.dirichlet_prior": {"per_example": False},
         "strategies.fedadam": {"bias_correction": False},
@@ -93,7 +98,9 @@ def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[st
         owner = config.get(group) if group else config
         if isinstance(owner, dict) and (name[0] == "_" or _is_built_in(owner)):
             owner.pop(name, None)
-    return config | {key: value for key, value in _ADDED_KEYS.items() if key not in config}, rules
+    for key, value in _ADDED_KEYS.items():
+        config.setdefault(key, deepcopy(value))
+    return config, rules
 
 
 def _is_built_in(group: Content) -> bool:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from fedlocal.migrations import FORMAT
+from fedlocal.migrations import FORMAT, upgrade
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
 from fedlocal.utils.reading import read_json
@@ -94,7 +94,7 @@ def read_warnings(folder: Path) -> dict[str, str]:
     if not (folder / WARNINGS).exists():
         return {}
     try:
-        entries = read_json(folder / WARNINGS)["warnings"]
+        entries = upgrade("warnings", read_json(folder / WARNINGS), folder / WARNINGS)["warnings"]
         return {str(entry["message"]): str(entry["category"]) for entry in entries}
     except (OSError, ValueError, KeyError, TypeError):
         return {UNREADABLE_MESSAGE: LOG_CATEGORY}

@@ -76,10 +76,7 @@ def read_lock_version(folder: Path) -> str:
 
 
 def _format_version_suffix() -> str:
-    """Return " (fedlocal VERSION+HASH)", which follows the owner's process and host in a lock file.
-
-    Lock files of versions before 0.5 lack this suffix.
-    """
+    """Return " (fedlocal VERSION+HASH)", which follows the process and host in a lock file."""
     return f" (fedlocal {get_version_with_source_hash()})"
 
 

@@ -42,10 +42,7 @@ FILES_WITH_SEED = (
 
 
 def uses_differential_privacy(config: Mapping[Any, Any]) -> bool:
-    """Return whether a run configuration enables differential privacy.
-
-    Configurations that earlier versions of fedlocal saved are recognized too.
-    """
+    """Return whether a run configuration enables differential privacy."""
     privacy = config.get("privacy")
     return isinstance(privacy, Mapping) and not str(privacy.get("_target_")).endswith(".nothing")
 

@@ -21,8 +21,8 @@ FILES = {
 
 # A room imports itself and those of the lines above.
 ROOMS = (
-    {"_compat"},
     {"utils", "vectors"},
+    {"migrations"},
     {"slots", "data"},
     {"objective"},
     {"models"},
@@ -55,7 +55,6 @@ HYDRA = (
     "fedlocal/jobs/job_names.py",
     "fedlocal/cli/failures.py",
     "fedlocal/cli/sweep_conf.py",
-    "fedlocal/jobs/legacy_recipes.py",
     "fedlocal/cli/hydra_job.py",
     "fedlocal/cli/main.py",
     "fedlocal/cli/slurm.py",
@@ -114,9 +113,6 @@ def roots_of(names: set[str]) -> set[str]:
 def test_direction_between_packages():
     for file, path in FILES.items():
         found = roots_of(imported(path))
-        if file == "partitions/__init__.py":
-            # It forwards former names, and imports nothing else.
-            found.remove("fedlocal")
         # Hydra's _target_ is the only link to algorithms and schemes.
         forbidden = {
             "fedlocal": {"strategies", "conf"},
@@ -147,17 +143,13 @@ def test_rooms_import_those_above():
         if not file.startswith("fedlocal/") or own.startswith("__"):
             continue
         for name in imported(path):
-            if name.startswith("fedlocal.") and not name.startswith("fedlocal.utils.run_warnings."):
+            if name.startswith("fedlocal."):
                 room = name.split(".")[1]
                 assert room == own or level[room] < level[own], f"{file} imports {name}"
 
 
-def test_the_warnings_that_every_room_may_import_need_no_room():
-    assert "fedlocal" not in roots_of(imported(FILES["fedlocal/utils/run_warnings.py"]))
-
-
 def test_every_room_has_its_line():
-    entries = {path.name for path in ROOT.glob("fedlocal/[!_]*")} - {"py.typed"} | {"_compat"}
+    entries = {path.name for path in ROOT.glob("fedlocal/[!_]*")} - {"py.typed"}
     assert entries == {room for rooms in ROOMS for room in rooms}
 
 

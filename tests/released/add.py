@@ -1,8 +1,8 @@
 """Add a released state: `uv run python tests/released/add.py COMMIT`.
 
 Writes what the commit offers and stores, and the output of the programs in
-`tests/released/COMMIT/programs/`, all by its own code. Write short programs there first, for what
-the states before did not offer. The tests beside this file then hold every later tree to it.
+`tests/released/COMMIT/programs/`, all by its own code. First move the programs of the previous
+release there, delete its `surface.json` and `outputs.json`, and add programs for new features.
 The runs and the states of `synchronize` go into `tests/released/COMMIT/stored.tar.xz`.
 """
 
@@ -32,17 +32,14 @@ def main(commit: str) -> None:
         ZipFile(BytesIO(archive)).extractall(folder)
         write_metadata(Path(folder))
         target.mkdir(exist_ok=True)
-        # A commit from before the API was declared keeps the surface that is stored for it.
-        if any(Path(folder).glob("docs/**/public_api.py")):
-            (target / "surface.json").write_text(run_with(folder, HERE / "surface.py", folder))
+        (target / "surface.json").write_text(run_with(folder, HERE / "surface.py", folder))
         programs = sorted((target / "programs").glob("*.py"))
         outputs = {each.stem: run_with(folder, each).splitlines() for each in programs}
         (target / "outputs.json").write_text(json.dumps(outputs, indent=1) + "\n")
         with replace_stored(f"{name}/folders") as runs:
             run_with(folder, HERE / "stored.py", runs, folder)
-        if Path(folder, "fedlocal/user_loop").exists():
-            with replace_stored(f"{name}/synchronized_buckets") as states:
-                run_with(folder, HERE / "stored_synchronized_buckets.py", states)
+        with replace_stored(f"{name}/synchronized_buckets") as states:
+            run_with(folder, HERE / "stored_synchronized_buckets.py", states)
     print(f"{target.relative_to(ROOT)} is complete; commit it")
 
 

@@ -1,3 +1,3 @@
-"""Programs are run by `test_programs.py` alone; they warn of former names."""
+"""Programs are run by `test_programs.py` alone."""
 
 collect_ignore_glob = ["*/programs/*"]

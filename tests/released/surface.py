@@ -1,9 +1,7 @@
 """The surface that a source tree offers to its users.
 
-`tests/released/add.py` writes it for a released state, and `test_surface.py` looks for all of it in
-today's tree. The names are those of the public API that the manual declares. States up to 0.4.0
-predate that, and list every name that their manual showed. NamedTuples are listed whether they
-are public or not, and `frozen_tuples.py` selects those that must keep their fields.
+`add.py` writes it for a release, and `test_surface.py` looks for all of it in today's tree. Named
+tuples are listed whether they are public or not, since checkpoints store some of them.
 """
 
 import argparse
@@ -11,7 +9,9 @@ import ast
 import csv
 import inspect
 import json
+import re
 import runpy
+import shlex
 import sys
 import tempfile
 import tomllib
@@ -27,6 +27,7 @@ from unittest import mock
 import yaml
 
 PACKAGES = ("fedlocal", "strategies", "partitions")
+NOT_FOR_USERS = {"contributing", "upgrading.md"}
 RUN = ("rounds=1", "H=1", "K=2", "device=cpu", "hydra.run.dir=run")
 
 
@@ -41,15 +42,54 @@ def surface(tree: Path) -> dict[str, Any]:
         "conf": conf_of(tree),
         "flags": flags_of(tree),
         "files": files_of(tree),
+        "manual": read_manual(tree),
     }
 
 
 def declared(tree: Path) -> list[str]:
     """Return the packages and the dotted names that a tree declares public in its manual."""
-    # Releases differ in the folder of this script.
     (script,) = tree.glob("docs/**/public_api.py")
     api = runpy.run_path(str(script))
     return [*api["declared"](), *api["public_names"]()]
+
+
+def read_manual(tree: Path) -> dict[str, list[str]]:
+    """Return the dotted names and the commands that a tree's user docs show, and that work alone."""
+    pages = [tree / "README.md", *tree.glob("docs/**/*.md"), *tree.glob("examples/**/*.*")]
+    text = "\n".join(
+        page.read_text(encoding="utf-8")
+        for page in pages
+        if page.suffix in (".md", ".py", ".yaml") and not NOT_FOR_USERS & {*page.parts}
+    ).replace("\\\n", " ")
+    names = {*re.findall(r"(?<![\w./])(?:fedlocal|strategies|partitions)(?:\.\w+)+", text)}
+    for module, members in re.findall(r"from ([\w.]+) import (\([^)]*\)|[\w, ]+)", text):
+        if module.startswith(PACKAGES):
+            names |= {f"{module}.{one.split()[0]}" for one in re.findall(r"\w[\w ]*", members)}
+    commands = {*re.findall(r"(?m)(?:^ *|`|run )fedlocal (?:-m )?([^`\n#]*=[^`\n#]*)", text)}
+    return {
+        "names": sorted(name for name in names if find(name) is not None),
+        "commands": sorted(" ".join(line.split()) for line in commands if not find_error(line)),
+    }
+
+
+def find_error(command: str) -> str:
+    """Return why the first job of a command cannot be composed; "" if it can."""
+    from hydra.core.override_parser.overrides_parser import OverridesParser
+
+    from fedlocal.config.compose import compose
+
+    try:
+        first = [
+            f"{one.get_key_element()}={next(one.sweep_string_iterator())}"
+            if one.is_discrete_sweep()
+            else one.input_line
+            for one in OverridesParser.create().parse_overrides(shlex.split(command))
+        ]
+        with redirect_stdout(StringIO()), redirect_stderr(StringIO()):
+            compose(shlex.join(first))
+    except Exception as error:
+        return repr(error)
+    return ""
 
 
 def find(name: str) -> Any:
@@ -106,21 +146,21 @@ def _is_named_tuple(node: ast.AST) -> bool:
     return any(ast.unparse(base) in ("NamedTuple", "typing.NamedTuple") for base in bases)
 
 
-def conf_of(tree: Path) -> dict[str, dict[str, Any]]:
-    """Return the keys that every file in conf/ sets, with the value of each `_target_`."""
+def conf_of(tree: Path) -> dict[str, list[str]]:
+    """Return the keys that every file in conf/ sets."""
     found = {}
     for path in sorted((tree / "conf").rglob("*.yaml")):
         name, text = path.relative_to(tree / "conf").with_suffix(""), path.read_text()
         place = () if "@package _global_" in text else name.parts[:-1]
         prefix = "".join(f"{part}." for part in place)
-        found[name.as_posix()] = dict(_keys(yaml.safe_load(text), prefix))
+        found[name.as_posix()] = [*_keys(yaml.safe_load(text), prefix)]
     return found
 
 
 def _keys(value: Any, prefix: str = "") -> Any:
     for key, inner in value.items() if isinstance(value, dict) else ():
         if key not in ("defaults", "hydra"):
-            yield f"{prefix}{key}", inner if key == "_target_" else None
+            yield f"{prefix}{key}"
             yield from _keys(inner, f"{prefix}{key}.")
 
 

@@ -1,4 +1,4 @@
-"""What released states stored opens, goes on to the same numbers, and stays as it is until then."""
+"""What released states stored opens, and continues to the same numbers or is refused."""
 
 import json
 import shutil
@@ -11,15 +11,13 @@ import torch
 from packaging.version import Version
 
 import fedlocal
-from fedlocal.jobs.provenance import load_origin, save_origin
+from fedlocal.jobs.provenance import load_origin
 from fedlocal.report.command import main as report
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.runs.results.result_files import write_checksums_and_summary
-from fedlocal.migrations import FORMAT, apply_legacy_settings
+from fedlocal.migrations import FORMAT
 from partitions import storage
 from tests.released.stored import (
-    DATA_LENGTH,
     DATA_RUNS,
     ENDS,
     EXACT_ENDS,
@@ -75,6 +73,18 @@ LATER_RUNS = {
         " json_lines_as_text method_states streamed structured_batches tokens tokens_start traced"
     ),
     "20b5654": "compressed_drift unequal_copies",
+    "8fb1f4b": "compressed_drift method_objects method_states redundancy regions unequal_rounds",
+}
+OTHER_DATA = "the data differ; an input file has changed, or fedlocal"
+TIES = "because of a superseded rule (topk_ties)"
+# The cause for each run that cannot continue. All runs of the latest release can.
+REFUSED = {
+    "409c62e/folders/unfinished/chinese_reviews": OTHER_DATA,
+    "409c62e/folders/unfinished/class_lists": OTHER_DATA,
+    "5e9bdec/folders/unfinished/error_feedback_partial": TIES,
+    "409c62e/folders/unfinished/error_feedback_partial": TIES,
+    "78d0e80/folders/unfinished/error_feedback_partial": TIES,
+    "ffc7e1d/folders/unfinished/unequal_copies": "the batches of clients with copies had no cap",
 }
 
 
@@ -85,23 +95,17 @@ def list_unfinished_cases():
         state = name.partition("/")[0]
         oldest = list_states_with(f"unfinished/{run.name}")[0]
         is_kept = state == oldest or run.name in LATER_RUNS.get(state, "").split()
-        yield make_case(run, id=f"{state}-{run.name}", is_slow=not is_kept)
-
-
-def read_reading(state: str, data: str) -> int:
-    origin = load_origin(find_stored(f"{state}/folders/data/{data}"))
-    return origin.config["dataset"]["reading"]
+        # test_deployments.py resumes the run on the engine.
+        if name not in REFUSED and run.name != "engine":
+            yield make_case(run, id=f"{state}-{run.name}", is_slow=not is_kept)
 
 
 def list_data_cases():
-    """Yield the runs on files. Each reading of each kind of file is in a case that is not slow."""
+    """Yield the runs on files. Slow are all but those of the two oldest and the newest release."""
     for data in DATA_RUNS:
-        readings = {state: read_reading(state, data) for state in list_states_with(f"data/{data}")}
-        seen = {readings[STATES[-1]]}
-        for state, reading in readings.items():
-            is_slow = reading in seen and state != STATES[-1]
-            yield make_case(state, data, id=f"{state}-{data}", is_slow=is_slow)
-            seen.add(reading)
+        states = list_states_with(f"data/{data}")
+        for state in states:
+            yield make_case(state, data, id=f"{state}-{data}", is_slow=state in states[2:-1])
 
 
 @pytest.fixture(params=STATES)
@@ -154,6 +158,31 @@ def test_a_run_resumes_with_its_states_and_data(here, cli, run):
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_run_of_a_superseded_rule_is_refused_with_its_cause_and_remedies(here, cli, name):
+    shutil.copytree(find_stored(name), here / "run")
+    shutil.copytree(find_stored(name).parents[1] / "text", here / "text")
+    before = digests(here / "run")
+    outcome = cli("resume=run")
+    assert outcome.code == 2 and REFUSED[name] in outcome.err
+    assert f"(commit {name[:7]})" in outcome.err and "model.initial_weights" in outcome.err
+    assert digests(here / "run") == before
+
+
+@pytest.mark.extended
+def test_a_run_of_0_8_continues_with_its_drift_rate_as_a_stated_setting(here, cli):
+    run = find_stored("ffc7e1d/folders/unfinished/compressed_drift")
+    shutil.copytree(run, here / "old")
+    assert "keeps strategy.drift_rate=1.0" in cli("resume=old", "rounds=15").out
+    assert cli("resume=old", "rounds=16").code == 0
+    overrides = load_origin(run).overrides
+    assert cli(*overrides, "strategy.drift_rate=1", "hydra.run.dir=stated").code == 0
+    assert cli(*overrides, "hydra.run.dir=new").code == 0
+    old, stated, new = (end_of(here / name) for name in ("old", "stated", "new"))
+    assert old == pytest.approx(stated, rel=1e-10) and old != pytest.approx(new, rel=1e-3)
+
+
+@pytest.mark.extended
 def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):
     run = find_stored("5e9bdec/folders/unfinished/regions")
     with as_if_large():
@@ -169,18 +198,6 @@ def test_a_sweep_goes_on(stored, cli):
     assert cli("resume=sweep").code == 0 and not (stored / "sweep/failed.txt").exists()
     assert end_of(stored / "sweep/1") == expected(stored, "vrl_sgd")
     assert digests(stored / "sweep/0") == before
-
-
-@pytest.mark.extended
-def test_a_sweep_resumes_with_the_baselines_that_it_began_with(here, cli):
-    folders = find_stored("409c62e/folders")
-    shutil.copytree(folders / "baselines", here / "baselines")
-    assert cli("resume=baselines").code == 0
-    ends = json.loads((folders / "ends.json").read_text())
-    jobs = [f"baselines/{path.name}" for path in sorted(here.glob("baselines/[0-9]*"))]
-    assert jobs == [name for name in ends if name.startswith("baselines/")]
-    for job in jobs:
-        assert end_of(here / job) == pytest.approx(ends[job], rel=1e-10)
 
 
 @pytest.mark.extended
@@ -206,15 +223,17 @@ def test_a_finished_run_becomes_longer(stored, cli):
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("stored", "data"), [*list_data_cases()], indirect=["stored"])
-def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):
+def test_a_run_on_files_continues_unless_they_were_parsed_differently(stored, cli, data):
     write_files(stored / "files")
-    reading = load_origin(stored / "data" / data).config["dataset"]["reading"]
+    is_first_parser = load_origin(stored / "data" / data).versions["fedlocal"] == "0.1.0"
+    before = digests(stored / "data")
     outcome = cli(f"resume=data/{data}", "rounds=4")
-    assert outcome.code == 0
-    assert ("keeps dataset.reading=1, as it did at its start" in outcome.out) is (reading == 1)
-    assert end_of(stored / "data" / data) == expected(stored, data)
-    # Also when it is one of today's.
-    assert cli(f"resume=data/{data}", "rounds=5").code == 0
+    if is_first_parser:
+        assert OTHER_DATA in outcome.err and digests(stored / "data") == before
+    else:
+        assert end_of(stored / "data" / data) == expected(stored, data)
+        # Also when it is one of today's.
+        assert cli(f"resume=data/{data}", "rounds=5").code == 0
 
 
 @pytest.mark.extended
@@ -239,22 +258,6 @@ def test_a_run_on_a_table_that_was_misread_opens_and_does_not_go_on(here, cli):
     refusal = cli("resume=run", "rounds=4").err
     assert "the data differ" in refusal and "left out: MRN (names 15 records)" in refusal
     assert digests(here / "run") == before
-
-
-@pytest.mark.extended
-def test_all_jobs_of_a_sweep_read_alike(here, cli):
-    write_files(here / "files")
-    settings = f"{DATA_RUNS['pictures']} {DATA_LENGTH} rounds=1".split()
-    assert cli("-m", *settings, "seed=0,1", "hydra.sweep.dir=sweep").code == 0
-    # As if a released version had been interrupted after the first job.
-    shutil.rmtree(here / "sweep/1")
-    (here / "sweep/0/record.json").unlink()
-    origin = load_origin(here / "sweep/0")
-    save_origin(here / "sweep/0", origin._replace(versions={"fedlocal": "0.2.0"}))
-    summary = json.loads((here / "sweep/0/summary.json").read_text())
-    write_checksums_and_summary(here / "sweep/0", summary | {"data_sha256": None})
-    assert cli("resume=sweep").code == 0
-    assert load_origin(here / "sweep/1").config["dataset"]["reading"] == 1
 
 
 @pytest.mark.extended
@@ -301,17 +304,3 @@ def test_the_version_is_later_than_that_of_a_released_state(state):
 def test_everything_has_one_number():
     text = (Path(__file__).parents[2] / "conf/config.yaml").read_text()
     assert storage.FORMAT == FORMAT and f"format: {FORMAT} " in text
-
-
-@pytest.mark.parametrize(
-    ("data", "version", "stored_reading", "kept"),
-    [
-        ("huggingface", "0.3.0", {}, 2),
-        ("text_csv", "0.3.0", {}, 2),
-        ("text_csv", "0.3.0", {"reading": 1}, 1),
-        ("text_csv", "0.2.0", {}, 1),
-    ],
-)
-def test_the_reading_of_texts_in_earlier_runs(data, version, stored_reading, kept):
-    config = {"dataset": {"_target_": f"fedlocal.data.{data}"} | stored_reading}
-    assert apply_legacy_settings(config, version)["dataset"]["reading"] == kept

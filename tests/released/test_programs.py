@@ -1,4 +1,4 @@
-"""Programs that ran on a released state run today, with the numbers of then.
+"""Programs that follow the user docs of the latest release give that release's numbers.
 
 A number that was wrong is corrected in `outputs.json`, with a line under Numerics in the changelog.
 """
@@ -23,8 +23,6 @@ NUMBER = re.compile(r"-?\d+\.\d+(?:e[-+]?\d+)?")
 @pytest.mark.usefixtures("portable_weights", "no_drawing")
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parts[-3]}-{path.stem}")
 def test_program(program, capsys, monkeypatch, tmp_path):
-    if "from peft import" in program.read_text():
-        pytest.importorskip("peft")
     monkeypatch.chdir(tmp_path)
     with warnings.catch_warnings(action="ignore"):
         runpy.run_path(str(program), run_name="__main__")
@@ -33,6 +31,4 @@ def test_program(program, capsys, monkeypatch, tmp_path):
     assert [NUMBER.sub("#", line) for line in now] == [NUMBER.sub("#", line) for line in then]
     for line, before in zip(now, then, strict=True):
         numbers = ([float(one) for one in NUMBER.findall(text)] for text in (line, before))
-        # `predict` computes in float32, whose last bit depends on the version of PyTorch.
-        rel = 1e-6 if "probability of" in before else 1e-10
-        assert next(numbers) == pytest.approx(next(numbers), rel=rel, abs=1e-10), before
+        assert next(numbers) == pytest.approx(next(numbers), rel=1e-10, abs=1e-10), before

@@ -51,14 +51,13 @@ class Identity(NamedTuple):
             between versions for the same run.
         data: Digest of all examples; "" for none.
         threads: Number of torch threads, on which the rounding of some matrix products depends.
-        version: Version of fedlocal, since 0.6 with the digest of its code; checkpoints without a
-            version are of 0.1.0.
+        version: Version of fedlocal, with the digest of its code.
     """
 
     run: str
     data: str
     threads: int
-    version: str = "0.1.0"
+    version: str
 
     def has_same_split(self, other: "Identity") -> bool:
         """Return whether both runs stream their inputs, and have the same targets and partition."""

@@ -1,6 +1,5 @@
 """Decide whether a checkpoint can replace the initial weights of the model that resumes it."""
 
-from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -10,7 +9,6 @@ from torch import nn
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.progress import Progress, has_reached_end
-from fedlocal.runs.record.comparison import compare_layers
 from fedlocal.runs.record.description import digest_values
 from fedlocal.runs.record.layers import NetworkDescription
 from fedlocal.runs.record.record import MODEL_CONSTANTS, RunRecord
@@ -40,7 +38,6 @@ def record_model_constants(
 
 def find_obstacle_to_other_weights(
     sim: AnySimulation,
-    network: NetworkDescription,
     progress: Progress,
     stored: RunRecord,
     current: RunRecord,
@@ -49,7 +46,6 @@ def find_obstacle_to_other_weights(
 
     Args:
         sim: The run with the other weights.
-        network: Description of its model.
         progress: The content of the checkpoint.
         stored: Record of the run that wrote the checkpoint.
         current: Record of `sim`, from `record_model_constants`.
@@ -60,12 +56,7 @@ def find_obstacle_to_other_weights(
         return "the run has no rounds left"
     if not (digest := current.settings[MODEL_CONSTANTS]):
         return "the checkpoint lacks the frozen weights"
-    if MODEL_CONSTANTS in stored.settings:
-        is_same = stored.settings[MODEL_CONSTANTS] == digest
-    else:
-        # Version 0.8 stored no such digest.
-        is_same = not compare_layers(stored, current) and _has_all_tensors(sim, network, progress)
-    if not is_same:
+    if stored.settings.get(MODEL_CONSTANTS) != digest:
         return "the model's shapes, or tensors that the checkpoint lacks, may differ"
     if _lacks_client_models(sim, progress):
         return "the checkpoint lacks the models of clients that have not trained yet"
@@ -106,18 +97,6 @@ def _collect_constants(
     persistent = model.state_dict()
     buffers = {name: one for name, one in model.named_buffers() if name not in persistent}
     return network.arrays | buffers | sim.constants
-
-
-def _has_all_tensors(sim: AnySimulation, network: NetworkDescription, progress: Progress) -> bool:
-    """Return whether the model has no constants, and the checkpoint has room for its parameters."""
-    model = _get_initial_model(sim)
-    if _collect_constants(sim, model, network):
-        return False
-    server: Any = progress.state.server
-    if not isinstance(sim, MethodSimulation):
-        return server.anchor.shape[-1] == len(sim.start)
-    stored_shapes = Counter(one.shape for one in server.tensors)
-    return Counter(one.shape for one in model.parameters()) <= stored_shapes
 
 
 def _lacks_client_models(sim: AnySimulation, progress: Progress) -> bool:
