@@ -30,7 +30,6 @@ from fedlocal.runs.results.result_files import (
 )
 from fedlocal.runs.results.retimed import explain_clock_dependence
 from fedlocal.runs.results.sites import summarize_sites
-from fedlocal.runs.results.training_protocol import get_optimization_settings
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
@@ -136,7 +135,7 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         # Reason why the run cannot be retimed under another clock; "" if it can.
         "clock_decided": explain_clock_dependence(sim),
         "client_weights": np.round(sim.clients.counts, 6).tolist(),
-        "protocol": get_optimization_settings(result),
+        "protocol": result.training_protocol,
         **summarize_workload(sim),
         "code_sha256": compute_code_sha256(origin),
         "versions": origin.versions,

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
+from math import isclose
 from typing import Any
 
 from fedlocal.migrations.names import translate_target
@@ -61,6 +62,34 @@ _RETIRED_KEYS = (
     "strategy.by_steps",
 )
 _TARGET = re.compile(r"(_target_(?:=|: +))([\w.]+)")
+# A user's command could add these keys before fedlocal had them.
+_ADDED_WITH_PLUS = re.compile(r"^\+(?=(deterministic|stop_at_steps|batch_order)=)")
+# An override whose number has as many digits as only a rounding error gives it.
+_LONG_NUMBER = re.compile(r"[^=]+=(-?\d+\.\d{14,}(?:e-\d+)?)")
+
+
+def _round_range_values(stored: Content) -> Content:
+    """Replace values such as 0.30000000000000004, which a `range` gave, by the intended ones."""
+    exact = dict[float, float]()
+    for match in filter(None, map(_LONG_NUMBER.fullmatch, stored.get("overrides", ()))):
+        value = float(match[1])
+        short = float(f"{value:.8g}")
+        # The bound lies between a range's residues of zero and the machine epsilon.
+        if abs(value) < 2e-16:
+            exact[value] = 0.0
+        elif isclose(short, value, rel_tol=1e-13):
+            exact[value] = short
+
+    def replace(item: Any) -> Any:
+        if isinstance(item, dict):
+            return {key: replace(one) for key, one in item.items()}
+        if isinstance(item, str) and (match := _LONG_NUMBER.fullmatch(item)):
+            return item.replace(match[1], str(replace(float(match[1]))))
+        if isinstance(item, list):
+            return [*map(replace, item)]
+        return exact.get(item, item) if isinstance(item, float) else item
+
+    return stored | {key: replace(stored[key]) for key in ("overrides", "config") if key in stored}
 
 
 def _translate_targets(value: Any, added: Mapping[str, Content]) -> Any:
@@ -111,7 +140,7 @@ def _migrate_overrides(overrides: Iterable[str]) -> list[str]:
     """Return overrides with present targets, and without retired keys."""
     return [
         _TARGET.sub(lambda match: match[1] + translate_target(match[2]), override)
-        for override in overrides
+        for override in (_ADDED_WITH_PLUS.sub("", one) for one in overrides)
         if override.lstrip("+").partition("=")[0] not in _RETIRED_KEYS
     ]
 
@@ -133,6 +162,9 @@ def _migrate_origin(origin: Content) -> Content:
     settings = flatten(config)
     overrides = list[str]()
     for override in _migrate_command(origin["overrides"]):
+        if re.match(r"\+redundancy[.=]", override):
+            # The variable was the user's, and the other overrides have its value.
+            continue
         # A null that a sweep had resolved was stored as Python prints it.
         key, _, value = override.partition("=")
         is_null = value == "None" and settings.get(key.lstrip("+"), "") is None
@@ -165,10 +197,17 @@ def _migrate_record(record: Content) -> Content:
     settings = dict(record["settings"])
     listed = settings.pop("corrected_rules", "").split()
     rules = [name for name in KEPT_UNLESS_LISTED if name not in listed]
+    if settings.pop("strategy.mixing.by_steps", "") == "True":
+        rules.append("prototypes")
     is_method_by_epochs = "keeps_models" in settings and settings["batch_order"] == "'epoch'"
     if is_method_by_epochs and parse_release(record["version"]) < (0, 9):
         rules.append("loader_passes")
     return record | {"settings": settings, "superseded_rules": rules}
+
+
+def _migrate_site_model(site: Content) -> Content:
+    """Migrate the part of a configuration that a site keeps with its model, without a version."""
+    return site | {"config": _migrate_config(site["config"], (0, 10))[0]}
 
 
 def _migrate_stored_conf(stored: Content) -> Content:
@@ -186,9 +225,12 @@ def _migrate_stored_conf(stored: Content) -> Content:
 STEPS = (
     # Format 1 has no checksum, and format 2 no number.
     ("origin", 3, lambda origin: {"sha256": None} | origin),
+    ("origin", 7, _round_range_values),
+    ("summary", 7, _round_range_values),
     ("origin", 8, _migrate_origin),
     ("summary", 8, _migrate_summary),
     ("record", 8, _migrate_record),
     ("command", 8, lambda command: command | {"overrides": _migrate_command(command["overrides"])}),
+    ("site_model", 8, _migrate_site_model),
     ("stored_conf", 8, _migrate_stored_conf),
 )

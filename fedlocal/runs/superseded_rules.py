@@ -52,7 +52,7 @@ def find_superseded_rule(
         elif not has_evidence[rule.evidence]:
             return f"it cannot be checked for a superseded rule: {rule.cause}"
     # Any such rule of its release asks for a replay, which shows more than the settings do.
-    if saved and can_replay and any(map(_needs_replay, saved.superseded_rules)):
+    if saved and can_replay and any(map(_needs_replay, [*rules, *saved.superseded_rules])):
         if change := _find_changed_value(sim, saved.progress):
             names = ", ".join(filter(_needs_replay, rules))
             cause = f"a superseded rule ({names})" if names else "a correction"
@@ -123,7 +123,7 @@ def _damps_drift_by_default(sim: AnySimulation, progress: Progress | None) -> bo
     if tracks_mean_drift(correction, sim.strategy.downlink):
         return False
     damped = find_damped_form(correction)
-    return damped is not None and damped.is_default and damped.drift_rate < 1
+    return damped is not None and damped.is_default
 
 
 def _has_late_buffers(sim: AnySimulation, progress: Progress | None) -> bool:

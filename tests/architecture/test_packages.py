@@ -77,7 +77,7 @@ HYDRA = (
     "fedlocal/config/partition.py",
     "fedlocal/config/protocol.py",
     "fedlocal/config/search.py",
-    "fedlocal/config/users_names.py",
+    "fedlocal/config/user_options.py",
     "fedlocal/config/yaml_files.py",
     "fedlocal/report/sweep.py",
 )
@@ -143,7 +143,7 @@ def test_rooms_import_those_above():
         if not file.startswith("fedlocal/") or own.startswith("__"):
             continue
         for name in imported(path):
-            if name.startswith("fedlocal."):
+            if name.startswith("fedlocal.") and name != "fedlocal.HOMES":
                 room = name.split(".")[1]
                 assert room == own or level[room] < level[own], f"{file} imports {name}"
 

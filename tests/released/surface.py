@@ -54,7 +54,7 @@ def declared(tree: Path) -> list[str]:
 
 
 def read_manual(tree: Path) -> dict[str, list[str]]:
-    """Return the dotted names and the commands that a tree's user docs show, and that work alone."""
+    """Return the dotted names and the commands in a tree's user docs that need no other file."""
     pages = [tree / "README.md", *tree.glob("docs/**/*.md"), *tree.glob("examples/**/*.*")]
     text = "\n".join(
         page.read_text(encoding="utf-8")

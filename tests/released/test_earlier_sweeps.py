@@ -121,7 +121,9 @@ def test_a_finished_job_stays_when_its_recipe_has_changed(here, cli, name):
     outcome = cli(f"resume={name}")
     assert outcome.code == 0 and "(finished before)" in outcome.out, outcome
     assert (here / name / "0/summary.json").read_bytes() == before
-    assert len(build_report(read_all_runs([here / name])[0], ReportOptions()).groups) == 2
+    groups = build_report(read_all_runs([here / name])[0], ReportOptions()).groups
+    # The recipe of `decay` gives FedDyn the same settings as then.
+    assert len(groups) == (1 if name == "decay" else 2)
 
 
 def test_the_baselines_of_0_5_start_again_with_the_optimizer_of_their_sweep(here, cli):

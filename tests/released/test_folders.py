@@ -12,10 +12,10 @@ from packaging.version import Version
 
 import fedlocal
 from fedlocal.jobs.provenance import load_origin
+from fedlocal.migrations import FORMAT
 from fedlocal.report.command import main as report
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.migrations import FORMAT
 from partitions import storage
 from tests.released.stored import (
     DATA_RUNS,

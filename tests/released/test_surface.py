@@ -95,7 +95,7 @@ def list_broken_names():
         now = surface.find(name)
         if now is None:
             yield name
-        # The signature of a type alias or an enum belongs to NumPy or Python, and changes with them.
+        # The signature of a type alias or an enum belongs to NumPy or Python.
         if now is None or not was or get_origin(now):
             continue
         if not isinstance(now, EnumType):
