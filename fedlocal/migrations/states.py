@@ -5,6 +5,7 @@ unchanged until its client trains again.
 """
 
 import json
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -18,6 +19,13 @@ DescribeContainer = Callable[[Any], list[Any] | None]
 _IS_UNFITTED = "is unfitted"
 # In format 5, the packed form of the state, which takes the place of the graph's nodes.
 _PACKED_STATE = "packed state"
+# The classes that a correction with a stated drift rate had up to 0.10, and its class now.
+_DAMPED = {
+    "_DampedDriftCorrection": "DriftCorrection",
+    "_DampedVariates": "ControlVariates",
+    "_DampedVariatesAfterStep": "VariatesAfterStep",
+    "_DampedWeightedVariates": "WeightedControlVariates",
+}
 
 
 def parse_method_state(text: str) -> Graph:
@@ -127,8 +135,18 @@ def _build_graph(
     }
 
 
+def _migrate_synchronized_settings(state: dict[str, Any]) -> dict[str, Any]:
+    """Describe the components by their present classes, and without the fields that are None."""
+    settings = dict(state["settings"])
+    for key in (key for key in settings if key.startswith("the strategy's ")):
+        text = re.sub(r"\w+=None, |(, )?\w+=None\b", "", settings[key])
+        settings[key] = re.sub(r"\b_Damped\w+", lambda name: _DAMPED.get(name[0], name[0]), text)
+    return state | {"settings": settings}
+
+
 STEPS = (
     ("method_state", 8, lambda graph: _translate_tuple_names(graph) | {_IS_UNFITTED: True}),
     # `synchronize` counted its formats separately: 0.9 wrote format 1, and 0.10 format 2.
     ("synchronize", 2, lambda state: state | {"optimizers": [state["optimizer"]]}),
+    ("synchronize", 8, _migrate_synchronized_settings),
 )

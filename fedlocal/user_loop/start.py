@@ -81,7 +81,9 @@ def _describe_settings(model: UserModel, optimizer: UserOptimizer, strategy: Str
     settings: Settings = {"the optimizer": optimizer.name}
     for slot, component in replace(strategy, inner=optimizer.stand_in).components():
         # A function among a user's fields has another address in each process.
-        settings[f"the strategy's {slot}"] = re.sub(r" at 0x\w+", "", repr(component))
+        text = re.sub(r" at 0x\w+", "", repr(component))
+        # Saved states stay valid if a component, or its base class, gains an optional field.
+        settings[f"the strategy's {slot}"] = re.sub(r"\w+=None, |(, )?\w+=None\b", "", text)
     settings["the strategy's timing"] = strategy.timing.value
     for name, tensor in model.collect_tensors().items():
         role = "trained" if name in model.trained else "untrained"

@@ -33,22 +33,21 @@ def test_malformed_payloads_are_refused(payloads):
 
 
 @pytest.mark.extended
-def test_sites_of_another_version_get_arrays_and_the_same_model(tmp_path, monkeypatch):
+def test_a_deployment_sends_no_small_arrays_and_gets_the_same_model(tmp_path, monkeypatch):
     def run(name):
         arrays = []
 
         def carry(message):
             arrays.extend(message.content.array_records)
             if message.metadata.reply_to_message_id and message.metadata.message_type == "train":
-                assert len(message.content) == (1 if name == "same" else 2)
+                assert len(message.content) == (1 if name == "deployed" else 2)
             return [message]
 
         config = {"overrides": "K=2 H=2 rounds=2", "folder": str(tmp_path / name)}
         run_in_process(server_app.app, client_app.app, 2, config, carry=carry)
         return len(arrays), (tmp_path / name / "model.safetensors").read_bytes()
 
+    count, model = run("simulated")
     monkeypatch.setenv(MARKER_VARIABLE, "test")
     monkeypatch.setattr(server_app, "start_garbage_collector_thread", lambda: None)
-    count, model = run("same")
-    monkeypatch.setattr("fedlocal.flower.refusals.__version__", "0.5.0")
-    assert (count, run("earlier")) == (0, (8, model))
+    assert (count, run("deployed")) == (8, (0, model))

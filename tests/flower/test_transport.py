@@ -99,8 +99,8 @@ def test_the_majority_decides_the_number_of_sites(monkeypatch):
         met(monkeypatch, replies, None)
 
 
-def test_a_node_of_an_earlier_release_is_told_apart(monkeypatch):
-    with pytest.raises(NodesMissing, match=r"node 7: it has fedlocal 0\.4 or earlier, and the"):
+def test_a_node_that_states_no_version_is_told_apart(monkeypatch):
+    with pytest.raises(NodesMissing, match="node 7: it has fedlocal of an unknown version, and"):
         met(monkeypatch, {7: encode_refusal(RUN_MISMATCH, "another digest")}, 1)
 
 

@@ -8,7 +8,6 @@ from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import fedlocal
 from fedlocal.methods.errors import MethodError
-from fedlocal.runs.checkpoints import corrections
 from tests.support.data.batch_order import CLIENTS, X, simulate, take_batches
 
 
@@ -101,18 +100,3 @@ def test_samplers_and_replacement_take_whole_batches_of_the_sequence(order, opti
     passes = record_inputs(lambda client: client.loader(), order, client=loader)
     sequence = record_inputs(lambda client: client.batches(), order, client=loader)
     np.testing.assert_array_equal(passes, sequence[:9])
-
-
-@pytest.mark.parametrize(
-    ("release", "order", "count"),
-    [((0, 8), "epoch", 1), ((0, 8), "round", 0), ((0, 9), "epoch", 0)],
-)
-def test_a_resume_warns_of_earlier_passes(release, order, count, tmp_path, monkeypatch, caplog):
-    class Own(fedlocal.Method):
-        def train(self, client, message):
-            return super().train(client, message)
-
-    monkeypatch.setattr(corrections, "parse_major_minor", lambda _: release)
-    for rounds in (2, 3):
-        simulate(Own(lr=0.05, period=5), order, rounds, resume=tmp_path)
-    assert caplog.text.count("batches from round 3") == count

@@ -173,14 +173,6 @@ def test_the_column_lr_has_the_rates_that_were_used(factors, gamma, rate, caplog
     assert read_column(result, "lr") == [rate] and caplog.messages == []
 
 
-@pytest.mark.parametrize("gamma", [0.5, 1])
-def test_a_run_of_an_earlier_release_warns_of_its_column_lr(gamma, tmp_path, monkeypatch, caplog):
-    run(Decaying(gamma=gamma), rounds=1, resume=tmp_path)
-    monkeypatch.setattr("fedlocal.runs.method_trainer.parse_major_minor", lambda version: (0, 7))
-    run(Decaying(gamma=gamma), resume=tmp_path)
-    assert caplog.text.count("column lr is corrected from round 2 on") == (gamma != 1)
-
-
 class WithHooks(nn.Sequential):
     def training_step(self, batch, index=0):
         return F.cross_entropy(self(batch[0]), batch[1])

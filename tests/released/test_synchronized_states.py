@@ -3,7 +3,8 @@
 import pytest
 import torch
 
-from fedlocal.user_loop.saved_state import FORMAT
+from fedlocal import synchronize
+from strategies import scaffold, vrl_sgd
 from tests.released.stored_synchronized_buckets import STRATEGIES, locate_state, resume_on_rank
 from tests.released.stored_synchronized_states import FOLDER, train
 from tests.support.released import find_stored, list_stored
@@ -12,9 +13,9 @@ from tests.support.user_loop import assert_equal, launch, single_rank
 pytestmark = pytest.mark.extended
 
 
-@pytest.mark.parametrize("number", range(1, FORMAT + 1))
-def test_a_stored_state_resumes(number):
-    stored = torch.load(FOLDER / f"format_{number}.pt", weights_only=True)
+@pytest.mark.parametrize("file", sorted(file.name for file in FOLDER.glob("*.pt")))
+def test_a_stored_state_resumes(file):
+    stored = torch.load(FOLDER / file, weights_only=True)
     with single_rank():
         for name, (state, expected) in stored.items():
             assert_equal(train(name, state)[1], expected, atol=1e-7, msg=name)
@@ -30,3 +31,23 @@ def test_a_state_with_several_buckets_resumes(stored, name, tmp_path):
     for model in launch(2, tmp_path, resume_on_rank, folder, name):
         # The weights are float32 numbers of about 1, whose last bits depend on the processor.
         assert_equal(model, end["model"], atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "stored"),
+    [
+        (vrl_sgd(drift_rate=0.5), "_DampedDriftCorrection(drift_rate=0.5)"),
+        (scaffold(drift_rate=0.5), "_DampedVariates(drift_rate=0.5)"),
+        (scaffold(drift_rate=0.5, weights="examples"), "_DampedWeightedVariates(drift_rate=0.5)"),
+    ],
+)
+def test_format_2_names_a_stated_drift_rate_by_another_class(strategy, stored):
+    model = torch.nn.Linear(2, 2)
+    with single_rank():
+        sync = synchronize(model, torch.optim.SGD(model.parameters(), 0.1), strategy, examples=8)
+        state = sync.state_dict() | {"fedlocal_format": 2}
+        state["settings"]["the strategy's correction"] = stored
+        sync.load_state_dict(state)
+        state["settings"]["the strategy's correction"] = stored.replace("0.5", "0.25")
+        with pytest.raises(ValueError, match=r"drift_rate=0\.25\) in the saved state"):
+            sync.load_state_dict(state)

@@ -4,6 +4,7 @@ import warnings
 
 import pytest
 
+from fedlocal.migrations import FORMAT
 from fedlocal.tracking import MlflowTracker, TensorBoardTracker, TrackerGroup
 from fedlocal.tracking.tracker import (
     delete_tracker_run_ids,
@@ -83,7 +84,8 @@ def test_ids_are_kept_while_a_run_is_resumed_and_not_for_another(tmp_path):
         "c",
         "b",
     )
-    assert json.loads((tmp_path / "tracking.json").read_text()) == {"wandb": "c", "mlflow": "b"}
+    stored = json.loads((tmp_path / "tracking.json").read_text())
+    assert stored == {"format": FORMAT, "wandb": "c", "mlflow": "b"}
     track(tmp_path, Service("It"))
     assert load_tracker_run_id(tmp_path, "wandb") is None
     assert list(tmp_path.iterdir()) == []

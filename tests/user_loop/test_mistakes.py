@@ -171,7 +171,7 @@ def test_a_state_of_other_settings_is_refused(rank):
     state = start()[0].state_dict()
     with pytest.raises(ValueError, match="seed is 1, but 0 in the saved state"):
         start(seed=1)[0].load_state_dict(state)
-    with pytest.raises(ValueError, match="upgrade fedlocal"):
+    with pytest.raises(ValueError, match="this state was written by a later version"):
         start()[0].load_state_dict(state | {"fedlocal_format": 99})
     with pytest.raises(ValueError, match=r"no result of sync.state_dict\(\)"):
         start()[0].load_state_dict(state["model"])

@@ -2,8 +2,10 @@
 
 import json
 import pickle
+import re
 import shutil
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -184,41 +186,33 @@ def test_a_damaged_record_is_rebuilt_only_if_the_data_have_never_changed(create_
         lab.run()
 
 
-def begin_without_record(lab, monkeypatch, settings="", after=1, has_history=True):
+def begin_without_record(lab, monkeypatch, settings, has_history):
     """Begin a run as version 0.7 did; without a history, as version 0.4 did."""
     with monkeypatch.context() as patch:
         patch.setattr(node_build, "build_job_with_stored_split", lambda build, *_: (build(), None))
         if not has_history:
             patch.setattr(DataHistory, "_save", lambda self: None)
-        interrupt(lab, settings, after)
+        interrupt(lab, settings)
 
 
 @pytest.mark.parametrize(
     ("settings", "has_history"), [("", True), slow("", False), slow(METHOD, True)]
 )
-def test_an_earlier_run_resumes_only_on_its_rows(
-    create_lab, monkeypatch, caplog, settings, has_history
-):
+def test_an_earlier_run_resumes_only_on_its_rows(create_lab, monkeypatch, settings, has_history):
     lab = create_lab()
-    begin_without_record(lab, monkeypatch, settings, has_history=has_history)
+    begin_without_record(lab, monkeypatch, settings, has_history)
     lab.write(FIRST[::-1] if has_history else MORE)
-    with pytest.raises(ConfigError, match="did not record the held-out rows"):
+    with pytest.raises(ConfigError, match="or the data that the run began with"):
         lab.run(settings)
     lab.write(FIRST)
+    if not has_history:
+        with pytest.raises(ConfigError, match="confirm there that the data are unchanged"):
+            lab.run(settings)
+        for log in lab.home.glob("*/events.log"):
+            Path(re.findall(r"the empty file (\S+)", log.read_text())[-1]).touch()
     lab.events[2] = lambda: lab.write(FIRST if settings else MORE)
     lab.run(f"{settings} rounds=3")
     check_disjoint(lab)
-    assert ("scores are valid only if" in caplog.text) != has_history
-
-
-@pytest.mark.slow
-def test_an_earlier_run_that_was_split_again_warns(create_lab, monkeypatch, caplog):
-    lab = create_lab()
-    lab.events[1] = lambda: lab.write(MORE)
-    begin_without_record(lab, monkeypatch, after=2)
-    last = lab.splits[-1]
-    lab.run("rounds=3")
-    assert lab.splits[-1] == last and "from round 2 on may include rows" in caplog.text
 
 
 @pytest.mark.slow

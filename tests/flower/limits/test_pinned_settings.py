@@ -111,7 +111,7 @@ def test_a_pinned_description_is_the_only_preprocessing(lab):
     check_run(lab, f"dataset.preparation={lab.home}/columns.json", "file as dataset.columns")
     lab.data = f"{lab.described} K=1"
     check_run(lab, "", "")
-    check_run(lab, "dataset.missing=[age:0] dataset.reading=1", "omit dataset.missing")
+    check_run(lab, "dataset.missing=[age:0]", "omit dataset.missing")
 
 
 @pytest.mark.extended
@@ -159,6 +159,7 @@ def test_another_client_app_cannot_ignore_the_limits(lab, tmp_path):
         (write_budget(8) + "scores = true", "remove scores = true"),
         (write_budget(8) + 'settings = ["model.initial_weights"]', "remove model.initial_weights"),
         ("[node-config]\n" + write_budget(8), "epsilon has no effect as a rule"),
+        ("[node-config]\nleast_rows = 20", "node-config.least_rows has no effect as a rule"),
         ("least_rows = 2.5", "least_rows must be a whole number"),
         ('require = "H>=2"', "require must be a list"),
         *((f'require = ["{one}"]', "must be a list") for one in ("H>2", "H>=x", "H==2", "H=${K}")),
@@ -169,9 +170,3 @@ def test_invalid_limits_are_named(tmp_path, rules, message):
     (tmp_path / "node.toml").write_text(f"[allow]\napps = []\n{rules}")
     with pytest.raises(ValueError, match=message):
         load_site_allowlist(tmp_path)
-
-
-def test_a_node_setting_with_the_name_of_a_limit_warns(tmp_path, capsys):
-    (tmp_path / "node.toml").write_text("[allow]\napps = []\n[node-config]\nleast_rows = 20")
-    assert not load_site_allowlist(tmp_path).limits.list_active_keys()
-    assert "node-config.least_rows has no effect as a rule" in capsys.readouterr().err

@@ -193,8 +193,7 @@ def test_a_site_whose_noise_has_fallen_refuses(lab, monkeypatch):
         lab.run(PRIVATE)
 
 
-def test_a_run_without_reports_and_record_resumes_with_a_warning(lab, caplog):
-    """Version 0.5 stored neither."""
+def test_a_run_without_its_record_or_a_report_of_noise_is_refused(lab):
     lab.use_only("west")
     stop_in_round_3(lab)
     (lab.folder / "requested_steps.json").unlink()
@@ -204,10 +203,8 @@ def test_a_run_without_reports_and_record_resumes_with_a_warning(lab, caplog):
     for site in stored["sites"]:
         site["outline"] = site["outline"].partition(', "noise"')[0] + "}"
     (lab.folder / "sites.json").write_text(json.dumps(stored))
-    lab.run(PRIVATE)
-    report = lab.summary()["privacy"]
-    assert report["epsilon"] == is_epsilon_of(2, 14, 0.4)
-    assert report["rounds_with_noise_from_seed"] == 4 and "noise from its seed" in caplog.text
+    with pytest.raises(ConfigError, match="site west has not reported its noise"):
+        lab.run(PRIVATE)
 
 
 def test_statistics_that_are_given_as_public_knowledge_get_a_warning(lab, caplog):

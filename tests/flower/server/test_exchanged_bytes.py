@@ -12,7 +12,7 @@ from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inline_payloads import bytes_to_array, inline_payloads
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.flower.sites import load_payload_byte_counts
+from fedlocal.flower.sites import PayloadCount, load_payload_byte_counts
 from fedlocal.flower.transport import NodesMissing, count_payload_bytes
 from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.reading import FileRefused
@@ -120,6 +120,12 @@ def test_a_run_of_an_earlier_version_says_from_which_round_it_counts(lab, capsys
         assert lab.summary()["exchanged_bytes"] == count_with_flower(lab.messages)
         assert lab.summary()["exchanged_from_round"] == 2
         assert "B from round 2 on, including" in capsys.readouterr().out
+
+
+def test_a_stored_count_of_only_the_total_opens(tmp_path):
+    stored = {"format": 7, "exchanged": {"total": 5, "first_round": 1}}
+    (tmp_path / "sites.json").write_text(json.dumps(stored))
+    assert load_payload_byte_counts(tmp_path, 1) == PayloadCount(total=5)
 
 
 @pytest.mark.parametrize("stored", [5, {}, {"total": "5", "first_round": 1}])

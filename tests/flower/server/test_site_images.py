@@ -14,6 +14,7 @@ from tests.support.flower.ruled_lab import RuledLab
 from tests.support.flower.site_files import (
     give_images,
     read_scores,
+    write_function,
     write_images,
 )
 
@@ -93,11 +94,11 @@ def test_a_pretrained_network_gets_its_scaling(lab, caplog):
     assert lab.weights() == shared.weights() and "scaling" not in caplog.text
     images = json.loads((lab.folder / "image_format.json").read_text())["images"]
     assert images["scaling"]["std"] == [0.5] * 3
-    # Version 0.6 stored no such fact.
-    file = lab.folder / "sites.json"
-    file.write_text(file.read_text().replace(', \\"has_images\\": true', ""))
-    lab.run(f"rounds=2 {settings}")
-    assert "weights expect from round 2 on" in caplog.text and "unknown" not in caplog.text
+    lab.folder = lab.home / "mixed"
+    result = "torch.zeros(4, 3, 16, 16), torch.arange(4) % 2"
+    lab.configs["south"]["data"] = write_function(lab.home / "south", f"return {result}")
+    lab.run(f"rounds=1 {settings}")
+    assert "but the scaling at site south is unknown" in caplog.text
 
 
 @pytest.mark.parametrize("has_images", [False, True])
