@@ -42,7 +42,8 @@ def infer_writer_version(stated_version: str, stored_format: int) -> str:
 
 def describe_remedies(version: str, is_private: bool) -> str:
     """Return what can be done with an earlier release's refused run; "" for any other version."""
-    if (commit := COMMITS.get(parse_release(version))) is None:
+    commits = (one for (_, minor), one in COMMITS.items() if version.startswith(f"0.{minor}."))
+    if (commit := next(commits, None)) is None:
         return ""
     remedies = (
         f"Finish it with fedlocal {version} (commit {commit}), or start a new run from its weights:"

@@ -1,5 +1,6 @@
 """Runs that an earlier version began go on with what it did, where a default has changed."""
 
+import json
 from functools import reduce
 from operator import getitem
 from pathlib import Path
@@ -24,7 +25,9 @@ def begun_before(folder: Path, key: str, lacked: bool) -> None:
         del reduce(getitem, parts, origin.config)[name]
     overrides = [one for one in origin.overrides if not one.startswith(f"{key}=")]
     versions = origin.versions | {"fedlocal": "0.3.0"}
-    save_origin(folder, origin._replace(overrides=overrides, versions=versions))
+    stored = origin._replace(overrides=overrides, versions=versions)._asdict()
+    # Such a file is older than its number and its checksum.
+    (folder / "origin.json").write_text(json.dumps(stored))
 
 
 @pytest.mark.parametrize(

@@ -332,7 +332,7 @@ def test_data_that_another_version_read(cli, here, dying, capsys):
         capsys.readouterr()
         outcome = cli("resume=run")
         if digest:
-            assert "has changed, or fedlocal 0.1.0 read it differently" in outcome.refused
+            assert "has changed, or fedlocal 0.1.0 read or split it differently" in outcome.refused
         else:
             assert "; whether both versions read the same examples is unknown" in outcome.err
 

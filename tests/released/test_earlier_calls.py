@@ -44,7 +44,7 @@ def assert_refused(resume, folder, cause, commit):
 
 
 def read_losses(result):
-    return [row[key] for row in result.history for key in ("train_loss", "test_loss")]
+    return [row[key] for row in result.history for key in ("train_loss", "test_loss") if row[key]]
 
 
 @pytest.mark.parametrize("name", list_stored("folders/calls/*"))

@@ -27,6 +27,10 @@ REMOVED = {
     "linear(l2=)": "`linear(l2=)`",
     "fedproto(by_steps=)": "`fedproto(by_steps=)`",
     "fedproto: strategy.by_steps": "`strategy.by_steps`",
+    "ClassMeans(by_steps=)": "`ClassMeans.by_steps`",
+    "ClassMeans.by_steps": "`ClassMeans.by_steps`",
+    "Component.switches": "`switches`",
+    "Snapshot(sim=)": "`Snapshot(trainer=)`",
 }
 # Members that the release kept only for still earlier programs, and that warned.
 RENAMED_MEMBERS = (
@@ -71,8 +75,8 @@ STORED = (
     "fedlocal.runs.results.predictions_file.Predictions",
     "fedlocal.vectors.lora.Adapter",
 )
-# The fields that a step of `fedlocal/migrations/` removes.
-MIGRATED_FIELDS = {"present_clock"}
+# A step of `fedlocal/migrations/` removes the first field, and no state holds the second.
+REMOVED_FIELDS = {"present_clock", "by_steps"}
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -147,7 +151,7 @@ def test_stored_tuples_keep_their_names_and_the_places_of_their_fields():
     assert {*STORED} <= RELEASED["tuples"].keys()
     for name, fields in RELEASED["tuples"].items():
         if name in STORED or name.startswith(COMPONENT_PACKAGES):
-            kept = [field for field in fields if field not in MIGRATED_FIELDS]
+            kept = [field for field in fields if field not in REMOVED_FIELDS]
             assert today[translate_tuple_name(split(name))][: len(kept)] == kept, name
 
 

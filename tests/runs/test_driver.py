@@ -2,7 +2,6 @@
 
 import signal
 from typing import NamedTuple
-from unittest.mock import create_autospec
 
 import numpy as np
 import pandas as pd
@@ -13,9 +12,9 @@ from fedlocal import Goal
 from fedlocal.rounds.goal import KeepBest
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.runs.callbacks import MetricsFile, OnRound
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.driver import drive_run
-from fedlocal.runs.resume import ResumeRules, resume_or_start_run
 from fedlocal.runs.trainer import RoundLoopSettings, Trainer, TrainerRoundOutput
 from fedlocal.utils.interrupt import Interrupted
 
@@ -59,14 +58,12 @@ class Halving(Trainer):
 
 
 def test_another_trainer_gets_checkpoints_callbacks_a_goal_and_a_resume(tmp_path):
-    rules = create_autospec(ResumeRules, instance=True, folder=tmp_path)
-    rules.find_lost_attempt.return_value = None
-    rules.identify_run.return_value = Halving().identify()
     rows, results = [], []
 
     def drive(held):
+        saved = load_checkpoint(tmp_path / "checkpoint", torch.device("cpu"))
         drive_run(
-            resume_or_start_run(Halving(), rules),
+            Halving().begin(saved and saved.progress),
             [OnRound(rows.append)],
             folder=tmp_path,
             recorders=[MetricsFile(tmp_path / "metrics.csv")],

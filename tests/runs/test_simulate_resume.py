@@ -68,7 +68,7 @@ def test_the_usual_interval_applies_unless_one_is_given(train, schedule, first):
 
 def test_the_fields_of_the_default_schedule_are_plain_values():
     stored = asdict(Checkpointing())
-    assert type(stored["every"]) is int and stored["every"] == Checkpointing().every == 0
+    assert stored["every"] is None and Checkpointing(**stored) == Checkpointing()
 
 
 def test_a_private_call_without_an_interval_may_have_saved_nothing(train, clone):  # noqa: F811
@@ -98,7 +98,7 @@ def test_other_weights_continue_exactly_if_the_user_allows_them(train, kind, cap
     torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
 
 
-def test_other_weights_continue_a_record_of_0_8(train, kind, tmp_path, clone):  # noqa: F811
+def test_other_weights_are_refused_without_a_digest_of_the_constants(train, kind, tmp_path, clone):  # noqa: F811
     train(1, method=kind)
     record = load_record(tmp_path / "run/checkpoint")
     del record.settings[MODEL_CONSTANTS]
@@ -106,8 +106,8 @@ def test_other_weights_continue_a_record_of_0_8(train, kind, tmp_path, clone):  
     clone.pull()
     with pytest.raises(ValueError, match="manual_seed"):
         train(2, 1, kind)
-    resumed = train(2, 1, kind, checkpoint=LENIENT)
-    assert resumed.params.equal(train(2, 0, kind, resume=None).params)
+    with pytest.raises(ValueError, match="tensors that the checkpoint lacks, may differ"):
+        train(2, 1, kind, checkpoint=LENIENT)
 
 
 UNSTORED = {

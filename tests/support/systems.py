@@ -51,12 +51,6 @@ NOT_ON_WINDOWS = {
     "spill is refused": (
         "tests/strategies/test_fedvarp.py::test_updates_in_files_give_the_same_bits",
     ),
-    "a program cannot delete its open log or token file": (
-        f"{_PROGRAM}[409c62e-commands]",
-        f"{_PROGRAM}[5e9bdec-language_models]",
-        f"{_PROGRAM}[5e9bdec-study]",
-        f"{_PROGRAM}[f736fdd-images]",
-    ),
     "Flower's engine does not run, and Ray may be missing": (
         f"{_PRIVATE_API}[`ray_bootstrap_config.yaml`",
         "tests/flower/deploy/allow/test_overrides.py::test_a_target_is_the_apps_own_definition[ray",
@@ -64,7 +58,7 @@ NOT_ON_WINDOWS = {
         "tests/flower/test_isolation.py",
     ),
     "torch has no HashStore": (
-        f"{_PROGRAM}[20b5654-own_loop]",
+        f"{_PROGRAM}[8fb1f4b-own_loop]",
         "tests/user_loop/test_mistakes.py",
         "tests/user_loop/test_strategies.py::test_the_other_strategies_are_refused",
         f"{_PRIVATE_API}[`torch.distributed.rendezvous`",

@@ -1,4 +1,4 @@
-"""Epsilon covers every round that the folder of an interrupted run of 0.4 leaves possible."""
+"""Epsilon covers every round that the folder of another release's interrupted run leaves possible."""
 
 import shutil
 from pathlib import Path

@@ -30,7 +30,10 @@ def resume(here, cli):
 
 
 @pytest.fixture
-def simulate(resume):
+def simulate(resume, here):
+    # A call continues only with a record, which that release did not store.
+    shutil.rmtree(here / "python")
+    shutil.copytree(find_stored("8fb1f4b/folders/private/python"), here / "python")
     space: dict[str, Any] = {}
     exec(SIMULATE_PRIVATE, space)
     return space["simulate"]
