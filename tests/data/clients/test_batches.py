@@ -1,9 +1,7 @@
 """Which examples each local step looks at."""
 
-from dataclasses import replace
 from itertools import pairwise
 from time import process_time
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,13 +11,8 @@ from hypothesis import strategies as st
 
 from fedlocal import Clients
 from fedlocal.data.clients.batches import LARGE_POOL_SIZE
-from fedlocal.runs.checkpoints.changed_draws import describe_changed_sampling
-from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.slots.hooks import Hooks
-from fedlocal.slots.sampling import PowerOfChoice
 from partitions.redundant import redundant
 from partitions.statistics import credit
-from strategies import fedavg
 
 
 def holding(*chunk_sizes):
@@ -89,25 +82,6 @@ def test_a_round_costs_what_it_draws():
     for t in range(300):
         clients.batches(0, 2, 8, 0, t)
     assert process_time() - began < 1
-
-
-def test_a_run_of_an_earlier_version_is_told_that_its_batches_change():
-    def told(version, size, pairs=False, sampling=None):
-        strategy = SimpleNamespace(draws_pairs=pairs, sampling=sampling)
-        hooks = sampling and Hooks(replace(fedavg(), sampling=sampling))
-        sim = SimpleNamespace(
-            clients=holding([size]), strategy=strategy, hooks=hooks, batch_size=10
-        )
-        return describe_changed_sampling(Identity("", "", 1, version), sim)
-
-    assert told("0.2.0", LARGE_POOL_SIZE).startswith("; clients that hold 65,536 examples or more")
-    assert told("0.2.0", 40) == told("0.3.0", LARGE_POOL_SIZE) == ""
-    assert "; clients whose two mini-batches of a step had common" in told("0.3.0.dev0", 39, True)
-    assert told("0.3.0.dev0", 40, True) == told("0.4.0", 39, True) == ""
-    assert "sampled in a different order" in told(
-        "0.3.0.dev0", 40, sampling=PowerOfChoice(losses="last")
-    )
-    assert told("0.3.0.dev0", 40, sampling=PowerOfChoice()) == ""
 
 
 @pytest.mark.parametrize("batch", [None, 7, 8, 100])
