@@ -387,7 +387,7 @@ def sources():
 def loading():
     from fedlocal.config.hydra_state import initialize_hydra_temporarily
     from fedlocal.config.loader import Loader
-    from fedlocal.config.users_names import UserFirstRepository
+    from fedlocal.config.user_options import UserFirstRepository
 
     with initialize_hydra_temporarily() as loader:
         assert isinstance(loader, Loader) and isinstance(loader.repository, UserFirstRepository)

@@ -124,7 +124,7 @@ def test_the_missing_runs_are_named(names, added, capsys):
     [
         ({"executor": "loop"}, "run long: one process trained all clients"),
         ({"executor": "3 processes, each: loop"}, "doubled has 2 ranks, and long has 3 ranks"),
-        ({"workload": None}, "repeat the run with this version"),
+        ({"workload": None}, "the summary has no workload; repeat the run"),
     ],
 )
 def test_an_unsuitable_run_is_named(runs, entries, message, capsys):

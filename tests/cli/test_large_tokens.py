@@ -390,12 +390,8 @@ def test_later_runs_read_only_their_batches(cli, here, monkeypatch):
     assert 0 < sum(rows) < WINDOWS / 20
 
 
-@pytest.mark.parametrize("began", [lazy_windows.create_lazy_next_token_examples, in_memory])
-def test_a_run_resumes_on_its_own_tokens_only(cli, here, monkeypatch, never_loaded, began):
-    with monkeypatch.context() as earlier:
-        # Windows in memory give a checkpoint the digest that fedlocal 0.4 gave it.
-        earlier.setattr(tokens_module, "create_lazy_next_token_examples", began)
-        assert cli(*RUN.split(), "hydra.run.dir=run").code == 0
+def test_a_run_resumes_on_its_own_tokens_only(cli, here, never_loaded):
+    assert cli(*RUN.split(), "hydra.run.dir=run").code == 0
     tokens = np.fromfile(here / "train.bin", "<u2")
     np.where(np.arange(len(tokens)) == 12345, (tokens + 1) % 20, tokens).tofile(here / "train.bin")
     assert "the data differ" in cli(*RUN.split(), "rounds=3", "hydra.run.dir=run").refused

@@ -5,8 +5,11 @@ import json
 import pytest
 
 from fedlocal.cli import sweep_ranges
+from fedlocal.cli.sweep_jobs import assign_job_folders
+from fedlocal.config.compose import compose
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import filter_runs, group_runs
+from fedlocal.report.selection.groups import group_runs
+from fedlocal.utils.reading import read_json
 from hydra_plugins.fedlocal_sweeps import LocalLauncher
 
 pytestmark = pytest.mark.extended
@@ -83,6 +86,7 @@ def plan(cli, here, monkeypatch):
          "strategy=fedavg|strategy=fedprox strategy.mu=1", "to strategy=fedavg"),
         ("partition=iid,dirichlet ++partition.alpha=1",
          "partition=iid ++partition.alpha=1|partition=dirichlet ++partition.alpha=1", "2 jobs"),
+        ("+x=sort(range(0.1,0.35,0.1),reverse=true)", "+x=0.25|+x=0.15|+x=0.05", "3 jobs"),
         ("+x=range(-0.3,0.15,0.1)", "+x=-0.3|+x=-0.2|+x=-0.1|+x=0.0|+x=0.1", "5 jobs"),
         ("experiment=nested partition=iid", "partition=iid", f"{BASE} is dropped"),
         slow(f"partition=iid,redundant {BASE}=iid,shards",
@@ -152,47 +156,24 @@ def test_iid_runs_once_beside_dirichlet(cli, shell, here, launcher):
 
 
 @pytest.mark.parametrize(
-    "again",
-    [
-        "lr=0.3",
-        slow("lr=range(0.1,0.35,0.1)"),
-        slow("lr=range(0.1,0.35,0.1) hydra.sweep.subdir=${lr}_${seed}"),
-    ],
+    ("key", "values", "exact"),
+    [("lr", "range(0.1,0.35,0.1)", "0.3"), ("strategy.weight_decay", "range(0.9,-0.1,-0.3)", "0")],
 )
-def test_a_stored_job_keeps_its_value_and_matches_the_rounded_one(cli, here, monkeypatch, again):
+def test_an_inexact_value_of_format_6_is_the_exact_one(cli, here, monkeypatch, key, values, exact):
     with monkeypatch.context() as patch:
-        patch.setattr(sweep_ranges, "round_ranges", lambda jobs, *_: jobs)
-        assert cli(*QUICK, "lr=range(0.1,0.35,0.1)", *again.split()[1:]).code == 0
-    path = read_runs([here / "s"])[2].folder / "summary.json"
-    stored = path.read_text()
-    assert json.loads(stored)["config"]["lr"] == 0.1 + 0.2
-    assert cli(*QUICK, *again.split(), "seed=0,1").code == 0
-    assert path.read_text() == stored
-    for wanted in ("lr=0.3", f"lr={0.1 + 0.2}"):
-        (group,) = group_runs(filter_runs(read_runs([here / "s"]), [wanted]))
-        assert (group.settings["lr"], group.size) == ("0.3", 2)
-
-
-@pytest.mark.parametrize("again", ["0", slow("0.0"), slow("range(0.9,-0.1,-0.3)")])
-def test_a_stored_residue_matches_zero(cli, here, monkeypatch, again):
-    key = "strategy.weight_decay"
-    with monkeypatch.context() as patch:
-        patch.setattr(sweep_ranges, "round_ranges", lambda jobs, *_: jobs[-1:])
-        assert cli(*QUICK, f"{key}=range(0.9,-0.1,-0.3)").code == 0
-    assert cli(*QUICK, f"{key}={again}", "seed=0,1").code == 0
-    runs = filter_runs(read_runs([here / "s"]), [f"{key}=0"])
-    stored, new = (run.summary["config"]["strategy"]["weight_decay"] for run in runs)
-    assert new == 0 < stored < 1e-16
-    assert [group.size for group in group_runs(runs)] == [2]
-
-
-def test_a_stored_residue_matches_zero_beside_a_whole_float(cli, here, monkeypatch):
-    sweep, key = (*QUICK, "lr=1.0"), "strategy.weight_decay"
-    with monkeypatch.context() as patch:
-        patch.setattr(sweep_ranges, "round_ranges", lambda jobs, *_: jobs[-1:])
-        assert cli(*sweep, f"{key}=range(0.9,-0.1,-0.3)").code == 0
-    assert cli(*sweep, f"{key}=0").code == 0
-    assert len(read_runs([here / "s"])) == 1
+        patch.setattr(sweep_ranges, "round_ranges", lambda jobs, _: jobs[-1:])
+        patch.setattr("fedlocal.jobs.provenance.FORMAT", 6)
+        assert cli(*QUICK, f"{key}={values}").code == 0
+    summary = read_json(path := here / "s/0/summary.json")
+    assert float(summary["overrides"][-1].partition("=")[2]) != float(exact)
+    path.write_text(json.dumps(summary | {"format": 6}))
+    (here / "s/0/SHA256SUMS").unlink()
+    job = [*QUICK[1:-1], f"{key}={float(exact)}"]
+    jobs = [[*job, "seed=1"], [*job, "seed=0"]]
+    assigned = assign_job_folders(jobs, here / "s", lambda one: compose(" ".join(one)).cfg)
+    assert assigned.jobs == {0: jobs[1], 2: jobs[0]}
+    assert cli(*QUICK, job[-1], "seed=1").code == 0
+    assert [group.size for group in group_runs(read_runs([here / "s"]))] == [2]
 
 
 def test_a_key_that_all_jobs_drop_gets_one_plain_line(cli, here):

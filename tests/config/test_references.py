@@ -46,6 +46,16 @@ def test_a_run_of_an_earlier_version_with_a_reference_to_null_goes_on(cli, monke
     assert cli("resume=run", "rounds=3").code == 0
 
 
+@pytest.mark.parametrize("stored", ["+deterministic=true", "+redundancy=high"])
+def test_a_run_of_format_7_that_added_a_present_key_resumes(cli, monkeypatch, stored):
+    assert cli(*SMALL, "rounds=2", "hydra.run.dir=run").code == 0
+    began = load_origin(Path("run"))
+    with monkeypatch.context() as patch:
+        patch.setattr("fedlocal.jobs.provenance.FORMAT", 7)
+        save_origin(Path("run"), began._replace(overrides=[*began.overrides, stored]))
+    assert cli("resume=run", "rounds=3").code == 0
+
+
 def test_a_job_that_fails_is_told_with_its_reason(cli):
     given = "+base=0.1,-1", "lr=${base}", "rounds=1", "hydra.sweep.dir=sweep"
     outcome = cli("-m", *SMALL, *given)

@@ -8,6 +8,7 @@ from omegaconf import OmegaConf
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
+from fedlocal.utils.reading import read_json
 
 pytestmark = pytest.mark.extended
 
@@ -81,6 +82,19 @@ def test_a_key_of_the_users_file_is_not_dropped(here, mine):
     given = extend(here, "override /model: cnn", f"model: {{_target_: {mine}.padded, paddng: 1}}")
     with pytest.raises(ConfigError, match="model has no setting paddng"):
         build(compose(given).cfg)
+
+
+def test_a_resumed_target_gets_no_key_that_its_option_has_gained(cli, summary, here, mine):
+    (here / "mine/strategy").mkdir(parents=True)
+    option = here / "mine/strategy/option.yaml"
+    option.write_text(f"_target_: {mine}.halved\nlr: 0.1\nperiod: 2\n")
+    given = "hydra.searchpath=[file://mine]", "strategy=option", "K=2", "checkpoint.keep=true"
+    whole = summary(*given, "rounds=2", name="whole")
+    summary(*given, "rounds=1")
+    option.write_text(f"{option.read_text()}weights: uniform\n")
+    outcome = cli("resume=run", "rounds=2")
+    assert outcome.code == 0 and "keeps ~strategy.weights" in outcome.out
+    assert read_json(here / "run/summary.json")["params_sha256"] == whole["params_sha256"]
 
 
 def test_a_plus_sets_a_key_whether_or_not_the_option_has_it():

@@ -251,9 +251,3 @@ def test_the_extension_of_the_page_benches_a_client_and_goes_on_to_the_bit(cli, 
     whole, parts = (json.loads(Path(f, "summary.json").read_text()) for f in ("whole", "parts"))
     assert parts["params_sha256"] == whole["params_sha256"]
     assert pd.read_csv("nodes/metrics.csv").benched.equals(rows.benched)
-
-
-@pytest.mark.extended
-def test_a_variable_called_extensions_stays_the_users(cli):
-    outcome = cli("+extensions=[png,jpg]", "name=${extensions[0]}", "rounds=1", "H=1")
-    assert outcome.code == 0 and "\npng  " in outcome.out

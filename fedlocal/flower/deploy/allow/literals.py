@@ -12,8 +12,6 @@ from fedlocal.flower.deploy.allow.rules import NotAllowed
 
 # No deletion (~), package (@), subgroup (/) or index.
 _ASSIGNMENT = re.compile(r"\+{0,2}(\w+(?:\.\w+)*)=.*", re.ASCII)
-# fedlocal's loader deletes this text from an override, which could join `$` and `{`.
-STRIPPED_TEXT = "_own_."
 # Characters of an override that a refusal quotes.
 _MAX_QUOTED_CHARS = 120
 
@@ -65,7 +63,7 @@ def walk_nested(value: Any) -> Iterator[Any]:
 
 def _parse_literal_override(text: str, parser: OverridesParser) -> ParsedOverride:
     """Parse one Hydra override; raise NotAllowed unless it is KEY=VALUE with a literal value."""
-    if not (assignment := _ASSIGNMENT.fullmatch(text)) or STRIPPED_TEXT in text:
+    if not (assignment := _ASSIGNMENT.fullmatch(text)):
         raise build_override_refusal(text, "is not of the form KEY=VALUE")
     try:
         value = parser.parse_overrides([text])[0].value()

@@ -9,8 +9,6 @@ import yaml
 
 from fedlocal.config.arguments import SHARED_DATASET_KEYS, format_override_value
 from fedlocal.config.known_keys import read_top_level_names
-from fedlocal.config.users_names import USER_NAMESPACE
-from fedlocal.flower.deploy.allow.literals import STRIPPED_TEXT
 from fedlocal.flower.deploy.allow.overrides import OPTIONS
 from fedlocal.flower.deploy.allow.rules import NotAllowed
 from fedlocal.flower.deploy.allow.targets import is_defined_in_app
@@ -111,8 +109,6 @@ def test_accepted(line):
                 "+tracking@callbacks.a=wandb",
                 "~dataset.own",
                 "strategy[_target_]=x.y",
-                "name='$_own_.{K}'",
-                "dataset.units={_tar_own_.get_:x.y}",
                 "name='a\nb'",
             ],
             "give a literal": [
@@ -163,10 +159,6 @@ def test_accepted(line):
 def test_refused(reason, line):
     with pytest.raises(NotAllowed, match=rf"(?s)rule allow\.settings: .*{reason}"):
         check(shlex.join(line.split(" ")))
-
-
-def test_the_text_that_the_loader_removes():
-    assert STRIPPED_TEXT == f"{USER_NAMESPACE}."
 
 
 @pytest.mark.extended
