@@ -1,10 +1,11 @@
 """The progress of a run: its state, and the metrics and ledger records of its rounds."""
 
 from collections.abc import Callable
+from math import isfinite
 from typing import NamedTuple, Protocol
 
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.goal import Goal
+from fedlocal.rounds.goal import Goal, KeepBest
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.run_state import RunState
@@ -66,6 +67,15 @@ def backfill_history_columns(sim: Simulation, progress: Progress) -> Progress:
     return progress._replace(
         history=[row | dict.fromkeys(columns.keys() - row.keys()) for row in progress.history]
     )
+
+
+def has_wrong_best_round(criterion: KeepBest | None, progress: Progress) -> bool:
+    """Return whether the kept round lacks the best value so far, as after a change of direction."""
+    if criterion is None or progress.best is None:
+        return False
+    scores = (row.get(criterion.column) for row in progress.history)
+    finite = [score for score in scores if score is not None and isfinite(score)]
+    return bool(finite) and progress.best.value != (max if criterion.mode == "max" else min)(finite)
 
 
 def is_finished(limits: RunLength, progress: Progress) -> bool:

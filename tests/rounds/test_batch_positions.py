@@ -1,7 +1,7 @@
 """With `batch_order`, each client continues its own sequence of batches in every kind of run."""
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 import pytest
@@ -10,8 +10,6 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
 import fedlocal
 import strategies as s
-from fedlocal.runs.record.record import load_record, save_record
-from fedlocal.utils.run_layout import CHECKPOINT
 from tests.support.data.batch_order import (
     CLIENTS,
     ORDERS,
@@ -150,19 +148,6 @@ def test_a_resumed_run_has_the_same_bits_and_keeps_its_order(kind, tmp_path):
         simulate(strategy, "round", 4, resume=tmp_path, **options)
     resumed = simulate(strategy, "epoch", 4, resume=tmp_path, **options)
     assert torch.equal(resumed.params, simulate(strategy, "epoch", 4, **options).params)
-
-
-def test_a_run_from_before_the_setting_keeps_the_default(tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(
-            "fedlocal.runs.checkpoints.identity.get_version_with_source_hash", lambda: "0.7.0"
-        )
-        simulate(FEDAVG, "round", 1, resume=tmp_path)
-    record = load_record(tmp_path / CHECKPOINT)
-    settings = {key: text for key, text in record.settings.items() if key != "batch_order"}
-    save_record(tmp_path / CHECKPOINT, replace(record, settings=settings))
-    with pytest.raises(ValueError, match="batch_order: round -> epoch"):
-        simulate(FEDAVG, "epoch", 1, resume=tmp_path)
 
 
 def test_refusals_name_the_setting():

@@ -137,10 +137,11 @@ def test_a_report_asks_for_an_unknown_direction(tmp_path, capsys):
 
 
 @pytest.mark.extended
-def test_a_resume_warns_of_a_best_round_in_the_wrong_direction(tmp_path, caplog):
+def test_a_resume_warns_of_a_best_round_in_the_wrong_direction(tmp_path, capsys):
     keep_best(fedlocal.Method, "foreground_dice", mode="min", resume=tmp_path)
     keep_best(fedlocal.Method, "foreground_dice", 5, mode="min", resume=tmp_path)
-    assert "did not keep" not in caplog.text
+    assert "did not keep" not in capsys.readouterr().err
     result = keep_best(fedlocal.Method, "foreground_dice", 6, resume=tmp_path)
-    assert "did not keep the round with the best test_foreground_dice up to round 5" in caplog.text
+    warning = "did not keep the round with the best test_foreground_dice up to round 5"
+    assert warning in capsys.readouterr().err
     assert len(result.history) == 6

@@ -9,6 +9,7 @@ from fedlocal.rounds.clock.arrivals import StoredClock
 from fedlocal.rounds.cost_budget import CostBudget
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import EPSILON, Row, has_diverged_or_hit_limit
+from fedlocal.rounds.progress import has_wrong_best_round
 from fedlocal.runs.callbacks.base import (
     Callback,
     OnRound,
@@ -146,6 +147,19 @@ class UnreachedMaxStepsCheck(Callback):
             )
 
 
+class BestRoundCheck(Callback):
+    """Callback that warns if a run resumes with a kept round that is not its best one."""
+
+    def on_start(self, run: Snapshot) -> None:
+        criterion = get_trainer(run).settings.keep_best
+        if criterion and has_wrong_best_round(criterion, get_unexpanded_progress(run)):
+            print_warning(
+                f"the run did not keep the round with the best {criterion.column} up to round"
+                f" {run.round}; only later rounds can replace the kept one, so run it again in a"
+                " new folder"
+            )
+
+
 class ShortReplayCheck(Callback):
     """Callback that warns if an asynchronous replay runs out of recorded updates too early.
 
@@ -208,6 +222,7 @@ def create_progress_checks(max_loss_factor: float) -> list[Callback]:
     """
     return [
         StabilityCheck(),
+        BestRoundCheck(),
         LossDivergenceCheck(max_loss_factor),
         PersonalDivergenceCheck(max_loss_factor),
         NoReplyCheck(),

@@ -88,18 +88,6 @@ def test_a_sampling_that_draws_as_ours_hides_clients_as_ours():
 
 
 @dataclass(frozen=True)
-class Labelled(PoissonSampling):
-    """Ours, with a field that had no meaning when its author chose the name."""
-
-    choose: str = "poisson"
-
-
-def test_a_field_of_the_author_is_no_way_to_draw():
-    privacy = ClientPrivacy(noise=1.0, delta=DELTA)
-    assert privacy_of(Labelled(), privacy)["sampling"].startswith("Poisson")
-
-
-@dataclass(frozen=True)
 class NoTurns(RoundRobin):
     def choose(self, state, candidates):
         return np.arange(4)

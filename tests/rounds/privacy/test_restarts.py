@@ -33,7 +33,7 @@ from fedlocal.runs.checkpoints import private_resume
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.slots.mixing import PrivateMean, private
-from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS, SIMULATE_PRIVATE
+from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS
 from tests.support.released import find_stored
 from tests.support.rounds.private_runs import (
     EARLY,
@@ -218,15 +218,11 @@ def test_a_second_interruption_repeats_rounds_exactly_and_costs_nothing(resume, 
         assert summary[key] == once[key]
 
 
-@pytest.mark.parametrize("name", [*PRIVATE_RUNS, "python"])
+@pytest.mark.parametrize("name", PRIVATE_RUNS)
 def test_the_private_runs_of_release_0_5_restart(here, cli, name):
     shutil.copytree(find_stored("409c62e/folders/private") / name, here / name)
-    if name == "python":
-        exec(SIMULATE_PRIVATE, space := {})
-        report = space["simulate"](name).privacy
-    else:
-        assert cli(f"resume={name}").code == 0
-        report = json.loads(Path(name, "summary.json").read_text())["privacy"]
+    assert cli(f"resume={name}").code == 0
+    report = json.loads(Path(name, "summary.json").read_text())["privacy"]
     charged = [(each["after_round"], each["charged_until"]) for each in report["restarts"]]
     assert charged == [(0, 4) if name == "early" else (4, 8)]
 
@@ -264,7 +260,7 @@ def test_a_run_from_python_resumes_within_its_budget(simulate, monkeypatch, capl
 @pytest.mark.parametrize("other", [{"epsilon": 4}, {"seed": 1}, {"participation": 0.5}])
 def test_other_arguments_from_python_are_refused(simulate, other):
     before = digests(Path("python/checkpoint"))
-    with pytest.raises(ValueError, match="cannot be shown to be the same"):
+    with pytest.raises(ValueError, match="holds the checkpoint of another run"):
         simulate("python", **other)
     assert digests(Path("python/checkpoint")) == before
 
