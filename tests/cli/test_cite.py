@@ -40,7 +40,7 @@ def parsed(*names: str) -> list:
 def sources(name: str) -> str:
     """The lines that name its papers, of its file or of the class of an attack or a loss."""
     target = locate(TARGETS[name])
-    if "attacks" in target.__module__ or "losses" in target.__module__:
+    if "attacks" in target.__module__ or target.__module__.startswith("fedlocal.objective."):
         return plain(inspect.getdoc(target))
     text = Path(inspect.getfile(inspect.unwrap(target))).read_text()
     lines = (ast.get_docstring(ast.parse(text)) or "").splitlines()

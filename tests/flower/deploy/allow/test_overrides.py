@@ -83,7 +83,7 @@ def test_an_inlined_preparation_passes(tmp_path):
         "metrics=[auroc,top_k] metrics.top_k.k=2 privacy=example name=2026_12",
         "strategy=sgp strategy.graph=erdos_renyi:0.5:0:directed",
         "strategy.graph=[[0.5,0.5],[0.5,0.5]]",
-        "++K=3 ++partition._target_=partitions.dirichlet ++loss._context_by_name_=true",
+        "++K=3 ++partition._target_=partitions.dirichlet",
         "model=own model._target_=mine.Net +callbacks.a._target_=mine.sharp",
     ],
 )
