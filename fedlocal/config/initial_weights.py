@@ -1,16 +1,23 @@
-"""Warn when initial weights compute something else in this run than in the run that wrote them."""
+"""Find the weights of `model.initial_weights`, and compare their run with this one."""
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from math import inf
 from pathlib import Path
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
+from torch import Tensor, nn
 
+from fedlocal.config.checkpoint_weights import StoredWeights, read_run_config
 from fedlocal.config.image_format import ImageFormat, read_image_format
 from fedlocal.data.pixels import Pixels
+from fedlocal.migrations import upgrade
+from fedlocal.rounds.metrics import EPSILON
+from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
+from fedlocal.runs.results.model_privacy import Guarantee
 from fedlocal.utils.reading import read_json, wrap_parse_errors
-from fedlocal.utils.run_layout import IMAGE_FORMAT, LEDGER, SUMMARY
+from fedlocal.utils.run_layout import CHECKPOINT, IMAGE_FORMAT, LEDGER, MODEL, STATE, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -28,8 +35,61 @@ _SIZE_KEYS = ("model.pretrained", "model.image_size", "dataset.size")
 _SCALING_KEY = "dataset.normalize"
 # Scalings count as equal up to this share of the std: measured constants vary with the split.
 _TOLERANCE = 0.01
-# Stands for a key that a model, a dataset or an earlier version does not have.
+# Stands for a key that a model or a dataset does not have.
 _ABSENT = object()
+
+
+def locate_weights(setting: str) -> Path:
+    """Return the file that `model.initial_weights` stands for, or an unfinished run's `checkpoint`.
+
+    If a run wrote the weights, the parent of the result is that run's folder.
+    """
+    path = Path(setting)
+    if (path / SUMMARY).is_file():
+        return path / MODEL
+    return path / CHECKPOINT if has_checkpoint(path / CHECKPOINT) else path
+
+
+def locate_weights_file(setting: str) -> Path:
+    """Return the file that holds the weights of `model.initial_weights`."""
+    path = locate_weights(setting)
+    return path / STATE if has_checkpoint(path) else path
+
+
+def read_checkpoint_weights(
+    folder: Path, model: nn.Module, load_weights: Callable[[nn.Module, Path], None]
+) -> dict[str, Tensor]:
+    """Return a complete `state_dict` for a model, with the weights of an unfinished run.
+
+    A checkpoint lacks frozen and personal parameters. If that run had initial weights,
+    `load_weights` first loads them into the model.
+    """
+    stored = StoredWeights.read(folder)
+    weights = stored.build_state_dict(model)
+    entries = model.state_dict(keep_vars=True).items()
+    missing = [key for key, one in entries if key not in weights and isinstance(one, nn.Parameter)]
+    source = _get_setting(stored.config, "model.initial_weights")
+    if missing and source and Path(source).exists():
+        load_weights(model, locate_weights(source))
+    elif missing:
+        log.warning(
+            "the checkpoint of %s has no frozen or personal parameters, such as %s; they start from"
+            " this model's initial values",
+            folder,
+            missing[0],
+        )
+    return model.state_dict() | weights
+
+
+def read_checkpoint_guarantee(folder: Path) -> Guarantee | None:
+    """Return the privacy guarantee of an unfinished run's weights; None unless it is private."""
+    stored = StoredWeights.read(folder)
+    last_row = next(reversed(stored.history), {})
+    if EPSILON not in last_row:
+        return None
+    # Only an evaluation records the epsilon, and only the command its delta.
+    epsilon, delta = last_row[EPSILON], _get_setting(stored.config, "privacy.delta")
+    return Guarantee(inf, 0.0) if None in (epsilon, delta) else Guarantee(epsilon, delta)
 
 
 def warn_of_pretraining_mismatch(
@@ -41,14 +101,14 @@ def warn_of_pretraining_mismatch(
     the file lacks that run's personalized layers.
 
     Args:
-        weights_file: The file of initial weights.
+        weights_file: The initial weights, from `locate_weights`.
         cfg: The configuration of this run.
         image_format: The format of this run's images; None for other data.
 
     Raises:
         ValueError: A file of that run is damaged.
     """
-    summary = _read_summary(weights_file.parent)
+    summary = read_source_summary(weights_file)
     stored = summary.get("config", {})
     keys = [*_MODEL_KEYS]
     if image_format is not None and (path := weights_file.with_name(IMAGE_FORMAT)).exists():
@@ -72,7 +132,7 @@ def warn_of_pretraining_mismatch(
 def warn_of_scoring_trained_examples(cfg: DictConfig) -> None:
     """Warn if clients hold out examples on which the initial weights may have been trained."""
     weights = cfg.model.initial_weights
-    stored = _read_summary(Path(weights).parent).get("config", {}) if weights else {}
+    stored = read_source_summary(locate_weights(weights)).get("config", {}) if weights else {}
     if _get_setting(stored, "dataset") != OmegaConf.to_container(cfg.dataset, resolve=True):
         return
     keys = ("evaluate.clients", "evaluate.client_fraction", "seed", "K")
@@ -85,13 +145,18 @@ def warn_of_scoring_trained_examples(cfg: DictConfig) -> None:
         )
 
 
-def _read_summary(folder: Path) -> dict[str, Any]:
-    """Return the parsed summary file in a folder; {} unless a fedlocal run wrote one there."""
-    path = folder / SUMMARY
-    if not (path.is_file() and (folder / LEDGER).exists()):
+def read_source_summary(weights: Path) -> dict[str, Any]:
+    """Return the summary of the run that wrote some weights; {} if they are in no run folder.
+
+    An unfinished run gives only its `config`.
+    """
+    if has_checkpoint(weights):
+        return {"config": read_run_config(weights.parent)}
+    path = weights.with_name(SUMMARY)
+    if not (path.is_file() and path.with_name(LEDGER).exists()):
         return {}
     with wrap_parse_errors(path, "the summary of a run"):
-        return dict(read_json(path))
+        return upgrade("summary", dict(read_json(path)), path)
 
 
 def _warn_of_changed_image_format(
@@ -177,7 +242,7 @@ def _warn_of_changed_settings(
 ) -> None:
     """Warn if any of `keys` differs between this run and the run that wrote the weights.
 
-    `saved_config` is the configuration of that earlier run. Keys that either run lacks are skipped.
+    `saved_config` is the configuration of the latter. Keys that either run lacks are skipped.
     """
     current = {
         group: OmegaConf.to_container(cfg[group], resolve=True) for group in ("model", "dataset")

@@ -1,21 +1,41 @@
-"""Migrate the results of a run: its metrics, ledger and summary."""
+"""Migrate the results of a run: its metrics, its summary, and the history in its checkpoint."""
 
-from math import isnan, nan
+import json
+import re
+from collections.abc import Mapping
+from functools import cache
+from importlib.resources import files
+from math import isclose, isfinite, isnan, nan
+from pathlib import Path
 from typing import Any
 
-INCOMPARABLE_RECIPES = (
+from fedlocal.migrations.releases import parse_release
+from fedlocal.migrations.rules import RULES, list_later_corrections
+from fedlocal.utils.checksums import verify_checksum
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.reading import read_json, wrap_parse_errors
+from fedlocal.utils.run_layout import LEDGER, PREPARATION
+
+Content = dict[str, Any]
+
+# Recipes that deviated from their papers before 0.6, which their runs did not record.
+_INCOMPARABLE_RECIPES = (
     "fedmlb_cifar100", "fednova_cifar10", "fl_simulator_cifar10", "mcmahan_mnist", "moon_cifar10",
     "niid_bench_cifar10", "pfllib_label_skew", "reddi_emnist",
 )  # fmt: skip
+# The power of the target's scale in each built-in error, by `_target_`.
+_ERROR_POWERS = {"fedlocal.MeanAbsoluteError": 1, "fedlocal.MeanSquaredError": 2}
+_FILE_UNITS = "_file_units"
+# The first release of each format whose number is not that of the release.
+_FIRST_RELEASES = {6: (0, 7), 7: (0, 8), 8: (0, 11)}
 
 
-def mask_diverged_metrics(row: dict[str, Any]) -> dict[str, Any]:
-    """Return a round's metrics with all test or validation values NaN if that split's loss is NaN.
+def _mask_diverged_metrics(row: Content) -> Content:
+    """Return a row with all test or validation values NaN if the loss of that set is NaN.
 
-    This corrects runs saved in file formats 1 and 2, which scored a diverged model as if it always
-    predicted the first class.
+    Formats 1 and 2 scored a diverged model as if it always predicted the first class.
 
-    >>> mask_diverged_metrics({"test_loss": nan, "test_accuracy": 0.9})
+    >>> _mask_diverged_metrics({"test_loss": nan, "test_accuracy": 0.9})
     {'test_loss': nan, 'test_accuracy': nan}
     """
     diverged = [name for name in ("test_", "validation_") if isnan(row.get(f"{name}loss") or 0)]
@@ -25,4 +45,197 @@ def mask_diverged_metrics(row: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-STEPS = ()
+def _mark_incomparable_recipe(summary: Content) -> Content:
+    published = summary.get("published")
+    version = summary.get("versions", {}).get("fedlocal")
+    if not (isinstance(published, dict) and version and parse_release(version) < (0, 6)):
+        return summary
+    if published.get("recipe") not in _INCOMPARABLE_RECIPES:
+        return summary
+    reason = f"In fedlocal {version}, this recipe had deviations of unknown size."
+    return summary | {"published": {"incomparable": [reason]} | published}
+
+
+def _move_history(checkpoint: Content) -> Content:
+    """Give format 1, which shares its missing number with format 2, a history and records."""
+    import torch
+
+    if "history" in checkpoint:
+        return checkpoint
+    _, (identity, (kind, (state, (_, rows), (_, records), *rest))) = checkpoint["checkpoint"]
+    fields = [values for _, values in records]
+    columns = {
+        "round_index": torch.tensor([one[0] for one in fields]),
+        "members": torch.tensor([len(one[1][1]) for one in fields]),
+        "overlapped": torch.tensor([one[5] for one in fields]),
+        "lasts": torch.tensor([one[6][1] for one in fields], dtype=torch.float64),
+    }
+    for place, key in enumerate(("clients", "steps", "uplink_bytes", "downlink_bytes"), start=1):
+        columns[key] = torch.cat([one[place][1] for one in fields])
+        columns[f"new_{key}"] = torch.ones(len(fields), dtype=torch.bool)
+    progress = [kind, [state, ["list", []], ["list", []], *rest]]
+    return checkpoint | {
+        "checkpoint": ["tuple", [identity, progress]],
+        "history": json.dumps([row for _, row in rows]),
+        "records": columns,
+    }
+
+
+def add_later_settings(summary: Content) -> Content:
+    """Return a summary's configuration with the keys that its options have gained since.
+
+    The default of an added key does what the option did before, unless `settings.py` has stated
+    another value. A key that the user deleted stays absent.
+    """
+    config = dict(summary["config"])
+    removed = {str(one).partition("=")[0] for one in summary.get("overrides", ())}
+    for group, option in summary.get("choices", {}).items():
+        stored = config.get(group)
+        defaults = _read_option_defaults(str(group), str(option))
+        if isinstance(stored, dict) and stored.get("_target_", "") == defaults.get("_target_"):
+            added = (key for key in defaults if key not in stored)
+            later = {key: defaults[key] for key in added if f"~{group}.{key}" not in removed}
+            config[group] = stored | later
+    return config
+
+
+@cache
+def _read_option_defaults(group: str, option: str) -> Content:
+    """Return the literal defaults in `conf/GROUP/OPTION.yaml`; {} unless the option is built in."""
+    from omegaconf import OmegaConf
+
+    file = files("fedlocal.conf") / group / f"{option}.yaml"
+    if not (group.isidentifier() and option.isidentifier() and file.is_file()):
+        return {}
+    contents: Any = OmegaConf.to_container(OmegaConf.create(file.read_text(encoding="utf-8")))
+    # An option that also sets top-level keys has its own keys under the name of its group.
+    group_config = contents if "_target_" in contents else contents.get(group, {})
+    return {
+        key: value
+        for key, value in (group_config if "_target_" in group_config else {}).items()
+        if key != "defaults" and value != "???" and "${" not in str(value)
+    }
+
+
+def fill_errors_in_file_units(
+    folder: Path, history: list[Content], summary: Content
+) -> tuple[list[Content], Content]:
+    """Return a run's history and summary with the errors in the file's units, which 0.9 added."""
+    settings = flatten(summary.get("config", {}))
+    powers = {
+        key.split(".")[1]: _ERROR_POWERS[target]
+        for key, target in settings.items()
+        if re.fullmatch(r"metrics\.[^.]+\._target_", key) and str(target) in _ERROR_POWERS
+    }
+    if not powers or (scale := _read_target_scale(folder)) == 1:
+        return history, summary
+    is_built_in = str(settings.get("strategy._target_")).startswith(("strategies.", "fedlocal."))
+    for score, power in powers.items():
+        is_taken = f"metrics.{score}{_FILE_UNITS}._target_" in settings
+        if not is_taken and (is_built_in or _confirms_factor(history, score, scale**power)):
+            *history, summary = (_convert(row, score, scale**power) for row in (*history, summary))
+    return history, summary
+
+
+def _convert(row: Content, score: str, factor: float) -> Content:
+    """Return a row in which each column of a score has its counterpart in the file's units."""
+    name = re.escape(score)
+    pattern = (
+        rf"(best_|personal_)?(test|validation)_{name}|(global_)?client_(tuned_)?{name}(_[^_]+)"
+    )
+    filled = dict(row)
+    for column, value in row.items():
+        if match := re.fullmatch(pattern, column):
+            statistic = match[5] or ""
+            counterpart = f"{column.removesuffix(statistic)}{_FILE_UNITS}{statistic}"
+            if row.get(counterpart) is None:
+                filled[counterpart] = (
+                    value if value is None or statistic == "_n" else value * factor
+                )
+    return filled
+
+
+def _confirms_factor(history: list[Content], score: str, factor: float) -> bool:
+    """Return whether the rounds with both values confirm a factor, as a `Method` may convert."""
+    forms = "test_{}", "validation_{}", "client_{}_mean"
+    pairs = [
+        (row.get(form.format(score)), row.get(form.format(score + _FILE_UNITS)))
+        for row in history
+        for form in forms
+    ]
+    matches = [isclose(old * factor, new) for old, new in pairs if old and new and isfinite(new)]
+    return bool(matches) and all(matches)
+
+
+def _read_target_scale(folder: Path) -> float:
+    """Return the divisor of a run's target; 1 without an intact record of its preprocessing."""
+    try:
+        verify_checksum(folder / PREPARATION)
+        return float(read_json(folder / PREPARATION)["target"]["scale"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return 1.0
+
+
+def list_unfinished_rules(origin: Content, record: Any) -> list[str]:
+    """Return the superseded rules of an unfinished run, by its origin and any `RunRecord`."""
+    settings = flatten(origin["config"])
+    kept = [
+        name for name in getattr(record, "superseded_rules", ()) if RULES[name].may_apply(settings)
+    ]
+    return [name for name in RULES if name in (*origin.get("superseded_rules", ()), *kept)]
+
+
+def list_saved_result_rules(folder: Path, summary: Content, record: Any) -> list[str]:
+    """Return the superseded rules of a folder of `Result.save`, whose `config` has only labels.
+
+    Args:
+        folder: The folder.
+        summary: Its summary, which has no format.
+        record: Its `RunRecord`. Releases before 0.8 saved none, so that no rule can be excluded.
+    """
+    ledger = _read_ledger_entries(folder)
+    if record is None:
+        number = int(ledger.get("format", 1)) if ledger else max(_FIRST_RELEASES)
+        release = _FIRST_RELEASES.get(min(number, max(_FIRST_RELEASES)), (0, number))
+        return [name for name in list_later_corrections(release) if name != "parser"]
+    names = {*list_later_corrections(parse_release(record.version)), *record.superseded_rules}
+    batch_size = int(ledger.get("batch_size", 0))
+    settings = {key: text.removeprefix("part of ") for key, text in record.settings.items()} | {
+        "evaluate.clients": any(key.startswith("client_") for key in summary),
+        "batch_size": batch_size,
+        # Copies widen the batches. Full batches do not show them.
+        "redundancy": "examples" in ledger and ledger["examples"].max() > batch_size,
+        "uplink.compressor._target_": f".{record.settings.get('strategy.uplink', 'Identity')}",
+        "downlink.compressor._target_": f".{record.settings.get('strategy.downlink', 'Identity')}",
+    }
+    # The record shows this rule itself.
+    shown = {"loader_passes"}.intersection(record.superseded_rules)
+    return [
+        n for n, rule in RULES.items() if n in shown or (n in names and rule.may_apply(settings))
+    ]
+
+
+def _read_ledger_entries(folder: Path) -> Mapping[str, Any]:
+    """Return a ledger's format and batch sizes; {} without an intact ledger."""
+    import numpy as np
+
+    try:
+        with wrap_parse_errors(folder / LEDGER, "a ledger"), np.load(folder / LEDGER) as file:
+            keys = "round_index", "format", "examples", "batch_size"
+            return {key: file[key] for key in keys if key in file}
+    except (OSError, ValueError):
+        return {}
+
+
+STEPS = (
+    # metrics.csv has no number, and the step changes no row of a later format.
+    (
+        "metrics",
+        3,
+        lambda metrics: metrics | {"rows": [*map(_mask_diverged_metrics, metrics["rows"])]},
+    ),
+    ("summary", 6, _mark_incomparable_recipe),
+    ("checkpoint", 8, _move_history),
+    # `weights.py` finds them when they are asked for.
+    ("checkpoint", 8, lambda checkpoint: checkpoint | {"weights": None}),
+)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
+from fedlocal.migrations import upgrade
 from fedlocal.utils.escaping import escape_control_characters
 from fedlocal.utils.folder_lock import is_folder_locked
 from fedlocal.utils.outputs import ignore_stdio_errors
@@ -102,7 +103,7 @@ def read_run_entry(folder: Path) -> RunEntry:
     file = folder / SUMMARY
     try:
         if file.exists():
-            row = record = json.loads(file.read_bytes())
+            row = record = upgrade("summary", json.loads(file.read_bytes()), file)
             state = "diverged" if record.get("diverged") else "finished"
         else:
             row = _read_last_row(folder)
@@ -148,9 +149,9 @@ def _read_start_settings(folder: Path) -> dict[str, Any]:
     """
     origin = folder / ORIGIN
     if origin.exists():
-        return json.loads(origin.read_bytes())
-    text = (folder / HYDRA_RECORDS / "overrides.yaml").read_text(encoding="utf-8")
-    return {"overrides": yaml.safe_load(text)}
+        return upgrade("origin", json.loads(origin.read_bytes()), origin)
+    path = folder / HYDRA_RECORDS / "overrides.yaml"
+    return upgrade("hydra", {"overrides": yaml.safe_load(path.read_text(encoding="utf-8"))}, path)
 
 
 def _read_start_time(folder: Path) -> float:
@@ -168,7 +169,8 @@ def _read_last_row(folder: Path) -> dict[str, Any]:
         return {}
     with file.open(encoding="utf-8") as text:
         rows = [*csv.DictReader(text)]
-    return {key: float(cell) for key, cell in rows[-1].items() if cell} if rows else {}
+    last = [{key: float(cell) for key, cell in row.items() if cell} for row in rows[-1:]]
+    return next(iter(upgrade("metrics", {"rows": last}, file)["rows"]), {})
 
 
 def _read_unfinished_status(folder: Path) -> str:

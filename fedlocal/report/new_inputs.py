@@ -73,9 +73,18 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
         )
     raise FileNotFoundError(
         f"there is no {path}; only runs on tabular data have this file, which describes how to"
-        " preprocess new rows. Image files need a classifier that version 0.7 or later has trained"
-        " on unflattened images of a known scaling, without model.forward"
+        f" preprocess new rows. Image files need a classifier with {IMAGE_FORMAT}, trained on"
+        " unflattened images of a known scaling, without model.forward"
     )
+
+
+def get_input_shape_and_classes(
+    preprocessing: Preparation | ImageReading,
+) -> tuple[tuple[int, ...], Sequence[str] | None]:
+    """Return the shape of a preprocessed example, and the class names; None for regression."""
+    if isinstance(preprocessing, ImageReading):
+        return preprocessing.shape, preprocessing.classes
+    return (len(preprocessing.feature_names),), preprocessing.target.classes
 
 
 def read_prediction_inputs(

@@ -7,7 +7,6 @@ from typing import Any
 
 from fedlocal.config.baselines import override_key
 from fedlocal.config.per_strategy import PER_STRATEGY, StrategySetting, parse_strategy_setting
-from fedlocal.config.rounding import remove_float_noise, remove_float_noise_from_override
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.escaping import escape_surrogates, is_number
 from fedlocal.utils.flat_config import flatten
@@ -18,11 +17,11 @@ PLAIN_WORD = re.compile("(?!(true|false|null|nan|inf)$)[a-z_/][a-z0-9_./-]*", re
 # Key of the name that a run was given.
 NAME = "name"
 # Settings that a report adds: the last round of an unfinished run, the length that the schedule of
-# an extended run was made for, and the corrected defaults that a run used. No name stands for them.
+# an extended run was made for, and the superseded rules of a run. No name stands for them.
 UNFINISHED = "unfinished"
 SCHEDULED_FOR = "scheduled_for"
-CORRECTED_RULES = "superseded_rules"
-REPORT_KEYS = (UNFINISHED, SCHEDULED_FOR, CORRECTED_RULES)
+SUPERSEDED_RULES = "superseded_rules"
+REPORT_KEYS = (UNFINISHED, SCHEDULED_FOR, SUPERSEDED_RULES)
 # With more than `FEW_ROWS` rows, labels omit a value that at least the fraction
 # `MAJORITY_FRACTION` of rows have.
 MAJORITY_FRACTION = 0.75
@@ -36,11 +35,7 @@ def parse_run_overrides(run: FinishedRun) -> dict[str, str]:
     stored = [one for one in stored if not _parse_applied_strategy_override(one, stored)]
     # Hydra escapes the colons of a graph's settings.
     plain = [override.lstrip("+").replace("\\:", ":") for override in stored]
-    return dict(
-        remove_float_noise_from_override(override).split("=", 1)
-        for override in plain
-        if "=" in override
-    )
+    return dict(override.split("=", 1) for override in plain if "=" in override)
 
 
 def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
@@ -107,7 +102,7 @@ def get_run_setting_text(run: FinishedRun, key: str) -> str:
         return str(choice)
     if "config" not in run.summary:
         return parse_run_overrides(run).get(key, "")
-    return format_setting_value(remove_float_noise(_get_config_value(run, key)))
+    return format_setting_value(_get_config_value(run, key))
 
 
 def get_resolved_settings(run: FinishedRun, runs: list[FinishedRun]) -> dict[str, str]:
@@ -122,10 +117,7 @@ def flatten_config_to_strings(config: dict[str, Any]) -> dict[str, str]:
     >>> flatten_config_to_strings({"K": 8, "model": {"hidden": [4, 3]}})
     {'K': '8', 'model.hidden': '[4,3]'}
     """
-    return {
-        key: format_setting_value(remove_float_noise(value))
-        for key, value in flatten(config).items()
-    }
+    return {key: format_setting_value(value) for key, value in flatten(config).items()}
 
 
 def format_setting_value(value: Any) -> str:

@@ -16,7 +16,7 @@ from fedlocal.report.analysis.comparison_keys import (
     split_comparison_keys,
 )
 from fedlocal.report.analysis.dense_broadcast import list_dense_broadcast_notes
-from fedlocal.report.analysis.file_units import fill_errors_in_file_units, find_standardized_columns
+from fedlocal.report.analysis.file_units import find_standardized_columns
 from fedlocal.report.analysis.final_metrics import FinalResults
 from fedlocal.report.analysis.loss_growth import list_loss_growth_notes
 from fedlocal.report.analysis.measured_seconds import (
@@ -61,10 +61,6 @@ from fedlocal.report.selection.baselines import (
     list_baselines_under_their_jobs,
 )
 from fedlocal.report.selection.conditions import expose_differing_conditions, expose_method_names
-from fedlocal.report.selection.corrected_rules import (
-    list_corrected_rule_notes,
-    tag_runs_with_corrected_rules,
-)
 from fedlocal.report.selection.groups import (
     group_runs,
     list_mixed_dataset_notes,
@@ -81,10 +77,12 @@ from fedlocal.report.selection.lengths import (
 from fedlocal.report.selection.record_notes import list_provenance_mismatch_notes
 from fedlocal.report.selection.scoring_notes import list_scoring_notes
 from fedlocal.report.selection.stored_warnings import list_warnings
+from fedlocal.report.selection.superseded_rules import (
+    list_superseded_rule_notes,
+    tag_runs_with_superseded_rules,
+)
 from fedlocal.report.tabular.published import PublishedComparison, compare_with_published
 from fedlocal.report.tabular.tables import tabulate_groups, tabulate_runs
-from fedlocal.rounds.ledger import load_ledger
-from fedlocal.utils.run_layout import LEDGER
 
 AUTOMATIC_TARGET = (
     "the best accuracy that at least half of the configurations reach with all their seeds, rounded"
@@ -189,7 +187,7 @@ class Report:
         finished = select_finished_groups(self.displayed_groups)
         return [
             *list_loss_growth_notes(self.runs),
-            *list_corrected_rule_notes(self.groups),
+            *list_superseded_rule_notes(self.groups),
             *list_unapplied_override_notes(self.runs),
             *list_identical_weights_notes(self.runs),
             *list_budget_notes(self.runs),
@@ -219,14 +217,13 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     Raises:
         ValueError: An option does not fit the runs; the message lists the valid values.
     """
-    runs = [*map(fill_errors_in_file_units, runs)]
     runs, notes = _apply_clock_changes([*map(hide_derived_overrides, runs)], options.clock)
     runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + new_notes
     runs, new_notes = mark_data_versions(runs)
     runs, compared = expose_differing_conditions(expose_method_names(runs), options.compared)
     runs, compared, schedule_notes = tag_runs_with_schedule_length(runs, compared)
-    runs = tag_runs_with_corrected_rules(runs, options.best)
+    runs = tag_runs_with_superseded_rules(runs, options.best)
     uncapped, limit_notes = drop_unused_round_limits(list_baselines_under_their_jobs(runs))
     groups = group_runs(uncapped)
     notes = (
@@ -261,7 +258,6 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     has_time_per_example = options.clock is not None and "seconds_per_example" in options.clock
     remarks = list_mixed_dataset_notes(runs) + list_unequal_train_size_notes(runs) + notes
     remarks += list_scoring_notes(runs) + list_measured_time_notes(runs)
-    remarks += _list_duplicate_data_timing_notes(runs)
     if not has_time_per_example:
         remarks += _list_batch_size_timing_notes(runs)
     return Report(
@@ -319,22 +315,6 @@ def _list_labelable_names(groups: list[Group]) -> set[str]:
     return {*keys, *values, *FinalResults(groups, 1.0).metrics, *(axis.key for axis in AXES)}
 
 
-def _list_duplicate_data_timing_notes(runs: list[FinishedRun]) -> list[str]:
-    """Return a note that lists the runs whose simulated time omits work on duplicated examples.
-
-    Before fedlocal 0.4, the extra time for examples that a partition stores several times was not
-    simulated. The list is empty if no run is affected.
-    """
-    paths = {run.label: run.folder / LEDGER for run in runs if _has_duplicated_examples(run)}
-    legacy = [label for label, path in paths.items() if load_ledger(path).examples is None]
-    if not legacy:
-        return []
-    return [
-        "simulated seconds ignore the extra time of steps on duplicated examples, as before"
-        f" fedlocal 0.4, in these runs: {', '.join(legacy)}"
-    ]
-
-
 def _list_batch_size_timing_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a report note if runs with different batch sizes get the same simulated step time.
 
@@ -352,18 +332,6 @@ def _list_batch_size_timing_notes(runs: list[FinishedRun]) -> list[str]:
         f"simulated seconds are the same for a step with batch_size={' and '.join(sizes)}; set"
         " clock.seconds_per_example, or pass --seconds-per-example to fedlocal-report"
     ]
-
-
-def _has_duplicated_examples(run: FinishedRun) -> bool:
-    """Return whether a run trained in mini-batches on a partition with duplicated examples.
-
-    The result is False without ledger.npz, the per-round log of steps and bytes, since the run's
-    timing then cannot be checked.
-    """
-    # A full batch is one step, whatever it holds.
-    batches = run.summary.get("config", {}).get("batch_size") != 0
-    copies = batches and run.summary.get("redundant_examples")
-    return bool(copies) and (run.folder / LEDGER).exists()
 
 
 def _apply_clock_changes(

@@ -62,7 +62,6 @@ FALLBACK_COLUMNS = {
     "local_loss": "train_loss",
     "test_loss": "test_accuracy",
     "client_loss_mean": "client_accuracy_mean",
-    # Runs of earlier versions have the percentile alone.
     "client_accuracy_p10": "client_accuracy_worst10",
 }
 # Columns that give a run's folder and length, and are not settings.
@@ -243,7 +242,7 @@ def show_measured_network_traffic(summary: dict[str, Any]) -> None:
 def format_time_spent(summary: dict[str, Any]) -> str:
     """Format a run's wall time, split into training, evaluation and other work.
 
-    The result is "" if the run's summary does not have these times, as in older versions.
+    The result is "" if the run's summary does not have these times.
     """
     parts = {name: summary.get(f"{name}_seconds") for name in ("training", "evaluation", "other")}
     if None in parts.values():

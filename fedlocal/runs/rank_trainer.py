@@ -37,6 +37,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.trace_status import get_eager_fallback_reason
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.global_weights import collect_strategy_weights
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import SlotTrainer
@@ -110,7 +111,8 @@ class RankTrainer(SlotTrainer):
         if folder is not None:
             # The checkpoint includes its own transfer, which the running count gets a round later.
             progress = _add_inter_rank_bytes(progress, SENT_BYTES.count)
-            save_checkpoint(folder, Checkpoint(self._identity, progress), file.evict)
+            weights = collect_strategy_weights(self._single_process_sim, progress.state)
+            save_checkpoint(folder, Checkpoint(self._identity, progress, weights), file.evict)
         if self._previous_round_end is not None:
             # A clock is fitted to short runs, which send their states far more often than others.
             self._previous_round_end += perf_counter() - began

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, CustomMetrics
 from fedlocal.rounds.evaluations.scoring import Evaluate
@@ -109,6 +109,10 @@ class Trainer(ABC):
     def build_model(self, progress: Progress) -> nn.Module:
         """Return the global model; override this if a whole result is expensive."""
         return self.build_result(progress).model
+
+    def collect_weights(self, state: State) -> dict[str, Tensor]:
+        """Return the entries of the global model's `state_dict` that training changes, if any."""
+        return {}
 
     def evaluate(self, state: State) -> Row:
         """Return the model's metrics, for a run that stops early between two evaluations."""

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-# Strategies whose learning rate is not the top-level one. Runs up to 0.3 do not store `used`.
+# Strategies whose learning rate is not the top-level one. origin.json does not store `used`.
 STRATEGIES_WITH_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 

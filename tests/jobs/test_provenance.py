@@ -16,17 +16,15 @@ import torch
 import fedlocal
 from fedlocal.config.errors import ConfigError
 from fedlocal.jobs import provenance
-from fedlocal.report.runs import read_rows, upgrade_summary_settings
+from fedlocal.migrations.results import add_later_settings
+from fedlocal.report.runs import read_rows
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from fedlocal.utils import source_code
 from strategies import fedavg
 from tests.released.stored import (
-    DATA_LENGTH,
-    DATA_RUNS,
     PRIVATE_LENGTH,
     SIMULATE_PRIVATE,
-    write_files,
 )
 from tests.support.paths import ROOT
 from tests.support.sweep_reports import no_sweep_report  # noqa: F401 - a fixture
@@ -139,49 +137,13 @@ def test_a_users_package_with_our_name_is_no_upgrade(clone):
         provenance.check_same_run(Path("run"), before, now, True)
 
 
-def test_a_run_from_before_a_top_level_key_has_its_default():
-    now = provenance.create_origin(["batch_order=round"], {"batch_order": "round"})
-    before = now._replace(overrides=[], config={}, versions={"fedlocal": "0.7.0"})
-    assert not provenance.list_setting_changes(before, now)
-    provenance.check_same_run(Path("run"), before, now, True)
-    from_file = now._replace(overrides=[], config={"batch_order": "epoch"})
-    with pytest.raises(ConfigError, match="batch_order: round -> epoch"):
-        provenance.check_same_run(Path("run"), before, from_file, True)
-
-
-def test_a_lacking_setting_gives_the_earlier_behavior_within_a_version(cli, clone):
-    given = *RUN, "rate=warmup_cosine", "rate.steps=4", "rate.rate.rounds=4", "rate.rate.after=0"
-    assert cli(*given).code == 0 and cli(*given, "rounds=4", "hydra.run.dir=whole").code == 0
-    origin = provenance.load_origin(Path("run"))
-    del origin.config["rate"]["rate"]["after"]
-    overrides = [one for one in origin.overrides if one != "rate.rate.after=0"]
-    provenance.save_origin(Path("run"), origin._replace(overrides=overrides))
-    clone.pull()
-    assert "run keeps rate.rate.after=0" in cli("resume=run", "rounds=4").out
-    assert read_summary("run")["params_sha256"] == read_summary("whole")["params_sha256"]
-
-
-@pytest.mark.usefixtures("no_sweep_report")
-def test_new_jobs_of_a_sweep_keep_its_reading_within_a_version(cli, here, clone):
-    write_files(here / "files")
-    settings = f"-m {DATA_RUNS['pictures']} {DATA_LENGTH} hydra.sweep.dir=sweep".split()
-    assert cli(*settings, "seed=0", "rounds=1", "dataset.reading=1").code == 0
-    origin = provenance.load_origin(here / "sweep/0")
-    overrides = [one for one in origin.overrides if one != "dataset.reading=1"]
-    provenance.save_origin(here / "sweep/0", origin._replace(overrides=overrides))
-    clone.pull()
-    # The first job resumes, and stores the present code, before the second one starts.
-    assert cli(*settings, "seed=0,1", "rounds=2").code == 0
-    assert read_summary("sweep/1")["config"]["dataset"]["reading"] == 1
-
-
 def test_reports_give_a_run_of_this_format_the_settings_that_it_lacks(cli):
     assert cli(*RUN).code == 0
     summary = read_summary("run")
     del summary["config"]["partition"]["self_balancing"]
-    assert upgrade_summary_settings(summary)["config"]["partition"]["self_balancing"] is False
+    assert add_later_settings(summary)["partition"]["self_balancing"] is False
     summary["overrides"].append("~partition.self_balancing")
-    assert "self_balancing" not in upgrade_summary_settings(summary)["config"]["partition"]
+    assert "self_balancing" not in add_later_settings(summary)["partition"]
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
 """`fedlocal.predict` gives image files the inputs that the run gave them."""
 
+import shutil
+
 import numpy as np
 import pytest
 from PIL import Image
@@ -43,6 +45,8 @@ def test_the_test_files_get_the_loss_of_the_run(summary, here, images, line):
     answers = fedlocal.predict("run", "images/test")
     assert compute_loss(answers, ["cat", "cat", "dog", "dog"]) == pytest.approx(loss, rel=1e-5)
     (here / "run/summary.json").unlink()
+    assert fedlocal.predict("run", answers.index).equals(answers)
+    shutil.rmtree(here / "images/train")
     assert fedlocal.predict("run", answers.index).equals(answers)
 
 

@@ -15,9 +15,9 @@ from fedlocal.config.baselines import (
 )
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (
-    CORRECTED_RULES,
     NAME,
     REPORT_KEYS,
+    SUPERSEDED_RULES,
     UNFINISHED,
     get_run_setting_text,
     is_determined_by_key,
@@ -134,7 +134,7 @@ def split_comparison_keys(
         keys = [*_intersect_keys([NAME], varied_named), *varied_unnamed]
 
     def is_method_key(key: str) -> bool:
-        if key in (NAME, CORRECTED_RULES):
+        if key in (NAME, SUPERSEDED_RULES):
             return True
         if any(key == one or key.startswith(f"{one}.") for one in compared_keys):
             return True

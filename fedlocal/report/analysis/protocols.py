@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.migrations import upgrade
 from fedlocal.report.analysis.budgets import read_cost_budget
 from fedlocal.report.overrides import (
     flatten_config_to_strings,
@@ -138,7 +139,7 @@ def _describe_parameter_groups(training_setup: dict[str, Any]) -> str:
     """
     groups = training_setup.get("parameter_groups", ...)
     if not isinstance(groups, list):
-        # Earlier versions did not record groups, and an unknown optimizer is named anyway.
+        # An unknown optimizer is named anyway.
         return UNKNOWN if groups is None and "optimizer" in training_setup else ""
     more = [f"{len(groups) - _MAX_LISTED} more"] * (len(groups) > _MAX_LISTED)
     return " and ".join([*map(str, groups[:_MAX_LISTED]), *more]) or UNGROUPED
@@ -174,7 +175,8 @@ def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
             path.open("rb") as file,
             np.load(file) as ledger,
         ):
-            return ledger[name]
+            columns = {"format": int(ledger.get("format", 1)), name: ledger[name]}
+            return upgrade("ledger", columns, path)[name]
     except (OSError, ValueError):
         return np.zeros(0, np.int64)
 

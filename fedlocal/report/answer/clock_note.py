@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from fedlocal.migrations import upgrade
 from fedlocal.report.analysis.measured_seconds import has_measured_seconds
 from fedlocal.report.runs import FinishedRun
 from fedlocal.runs.record.record import load_record
@@ -47,7 +48,8 @@ def _read_clock(run: FinishedRun) -> tuple[dict[str, Any], str]:
     if target == "read_clock":
         stated = {key: value for key, value in clock.items() if value is not None}
         with suppress(OSError, ValueError, TypeError):
-            stated = read_json(Path(clock["path"]).expanduser()) | stated
+            path = Path(clock["path"]).expanduser()
+            stated = upgrade("clock", read_json(path), path) | stated
         source = f"fitted in {clock['path']}"
         return stated, source + ", but for the bandwidth" * bool(clock.get("bandwidth_bytes"))
     if target == "FittedClock":

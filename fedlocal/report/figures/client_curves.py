@@ -46,7 +46,7 @@ def draw_client_metric_cdf(
         for name in PLOTTED_METRICS
         if any(len(_get_defined_values(t, name)) for _, t in tables)
     )
-    # Runs of 0.8 and earlier lack the errors in the file's units.
+    # An error in the file's units is plotted only if all runs have it.
     errors = (
         name
         for _, table in tables[:1]

@@ -5,6 +5,7 @@ from typing import Any, Literal
 
 import yaml
 
+from fedlocal.migrations import upgrade
 from fedlocal.utils.reading import read_text
 from fedlocal.utils.run_layout import HYDRA_RECORDS
 
@@ -16,8 +17,9 @@ def read_hydra_yaml(folder: Path, name: Literal["config", "hydra", "overrides"])
 
     The file is missing, for example, if the run folder was copied without its hidden files.
     """
+    path = folder / HYDRA_RECORDS / f"{name}.yaml"
     try:
-        record = yaml.load(read_text(folder / HYDRA_RECORDS / f"{name}.yaml"), _LOADER)
+        record = upgrade("hydra", {name: yaml.load(read_text(path), _LOADER)}, path)[name]
     except (OSError, ValueError, yaml.YAMLError):
         return None
     if name == "overrides":

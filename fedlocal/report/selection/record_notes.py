@@ -1,11 +1,10 @@
-"""Notes on runs that a table averages or compares although their code, models or scoring differ."""
+"""Notes on runs that a table averages or compares although their code, models or files differ."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from fedlocal.report.analysis.by_client import list_runs_without_predictions, read_run_predictions
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.selection.scoring_notes import list_runs_of_unknown_scoring
 from fedlocal.runs.record.comparison import (
     compare_code,
     compare_layers,
@@ -44,17 +43,12 @@ def list_provenance_mismatch_notes(groups: list[Group]) -> list[str]:
         recorded, records, {name for one in pooled for name in one}
     )
     notes += _describe_code_edits_before_resume(recorded, records)
-    notes += _list_legacy_code_mismatch_notes(groups, records)
-    return [*notes, *_describe_unequal_scoring(groups)]
+    notes += _list_unrecorded_code_notes(groups, records)
+    return [*notes, *_describe_missing_predictions(groups)]
 
 
-def _describe_unequal_scoring(groups: list[Group]) -> Iterator[str]:
-    """Yield notes on runs that lack the stored scoring or the predictions of comparable runs."""
-    if legacy := list_runs_of_unknown_scoring([run for group in groups for run in group.runs]):
-        yield (
-            f"the scoring of {_format_run_labels(legacy)} is from before fedlocal 0.8, and may"
-            " differ from that of the other runs; repeat the earlier runs to compare their scores"
-        )
+def _describe_missing_predictions(groups: list[Group]) -> Iterator[str]:
+    """Yield a note on runs that lack the predictions which others of their group have."""
     lacking = [
         run
         for group in groups
@@ -142,11 +136,10 @@ def _describe_code_edits_before_resume(runs: list[FinishedRun], records: _Record
         yield f"{_format_run_labels(resumed[entries])} resumed after a change of {changed}"
 
 
-def _list_legacy_code_mismatch_notes(groups: list[Group], records: _Records) -> list[str]:
-    """Return a note on groups that average runs of different code and include a legacy run.
+def _list_unrecorded_code_notes(groups: list[Group], records: _Records) -> list[str]:
+    """Return a note on groups that average runs of different code, if a run has no record.
 
-    A legacy run has no entry in `records`. It stores only one hash of all its code, so the note
-    cannot name the files that differ.
+    A summary has only one hash of all its code, so the note cannot name the files that differ.
     """
     mixed = [
         group.label

@@ -30,13 +30,6 @@ def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
     return changes
 
 
-def list_runs_of_unknown_scoring(runs: list[FinishedRun]) -> list[FinishedRun]:
-    """Return the finished runs from before 0.8 that share their dataset with a later run."""
-    datasets = {_get_dataset_settings(run) for run in runs if "scoring" in run.summary}
-    legacy = (run for run in runs if "scoring" not in run.summary)
-    return [run for run in legacy if _get_dataset_settings(run) in datasets]
-
-
 def _get_dataset_settings(run: FinishedRun) -> tuple[str, ...]:
     return tuple(get_run_setting_text(run, key) for key in DATASET_KEYS)
 

@@ -4,21 +4,23 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-from fedlocal.migrations import upgrade
+from fedlocal.migrations.results import list_unfinished_rules
 from fedlocal.report.overrides import UNFINISHED, add_setting, is_unfinished
 from fedlocal.report.runs import (
     FinishedRun,
     build_run_labels,
+    create_run,
     find_folders_containing,
     note_unfinished_runs,
     parse_metrics_csv,
+    read_origin,
     read_run,
     read_runs,
-    upgrade_summary_settings,
 )
 from fedlocal.report.selection.hydra_records import read_hydra_yaml
+from fedlocal.runs.record.record import load_record
 from fedlocal.utils.flat_config import flatten
-from fedlocal.utils.reading import read_json, read_text, wrap_parse_errors
+from fedlocal.utils.reading import read_text, wrap_parse_errors
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
 
 
@@ -76,8 +78,7 @@ def _read_unfinished_run(folder: Path) -> FinishedRun | None:
     last = {key: value for row in rows for key, value in row.items() if value is not None}
     metrics = {key: value for key, value in last.items() if isfinite(value) or key == "epsilon"}
     with wrap_parse_errors(folder / ORIGIN, "the origin of a run"):
-        summary = upgrade_summary_settings(metrics | _rebuild_summary_settings(folder))
-    run = FinishedRun(folder, folder.name, rows, summary)
+        run = create_run(folder, folder.name, rows, metrics | _rebuild_summary_settings(folder))
     return add_setting(run, UNFINISHED, f"round {rows[-1]['round']}")
 
 
@@ -86,7 +87,7 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
 
     They are read from the files that the run wrote at its start.
     """
-    origin = upgrade("origin", read_json(folder / ORIGIN), folder / ORIGIN)
+    origin = read_origin(folder)
     config = origin["config"]
     overrides = [*map(str, origin["overrides"])]
     folds, fold, site = (config["dataset"].get(key) for key in ("folds", "fold", "held_out"))
@@ -95,6 +96,7 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
         "overrides": overrides,
         "choices": _read_hydra_group_choices(folder, overrides, config),
         "config": config,
+        "superseded_rules": list_unfinished_rules(origin, load_record(folder)),
         **({"cross_validation": {"fold": int(fold or 0)}} if folds else {}),
         **({} if site is None else {"held_out": str(site)}),
     }

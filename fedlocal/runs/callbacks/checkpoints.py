@@ -5,11 +5,9 @@ from functools import cached_property
 from pathlib import Path
 
 from fedlocal.rounds.goal import find_budget
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.base import Callback, Snapshot, get_trainer, get_unexpanded_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.slot_trainer import ensure_trainer
 from fedlocal.runs.trainer import Trainer
 from fedlocal.utils.interrupt import Interrupted
 
@@ -31,7 +29,7 @@ class Checkpoints(Callback):
         self,
         folder: Path,
         schedule: Checkpointing,
-        sim: Simulation | Trainer,
+        trainer: Trainer,
         held: Sequence[int] = (),
     ) -> None:
         """Save to `folder`.
@@ -39,18 +37,20 @@ class Checkpoints(Callback):
         Args:
             folder: Folder of the checkpoint.
             schedule: Rounds at which a checkpoint is due.
-            sim: The run.
+            trainer: The trainer of the run.
             held: The list to which `defer_signals` appends each OS signal that arrives.
         """
         self._folder = folder
         self._schedule = schedule
-        self._trainer = ensure_trainer(sim)
+        self._trainer = trainer
         self._pending_signals = held
 
     def on_round(self, run: Snapshot) -> None:
         saves_end = bool(self._schedule.every) and has_ended_with_budget(run)
         if self._pending_signals or self._schedule.due(run.round) or saves_end:
-            save_checkpoint(self._folder, Checkpoint(self._identity, get_unexpanded_progress(run)))
+            progress = get_unexpanded_progress(run)
+            weights = self._trainer.collect_weights(progress.state)
+            save_checkpoint(self._folder, Checkpoint(self._identity, progress, weights))
 
     @cached_property
     def _identity(self) -> Identity:

@@ -118,19 +118,6 @@ def test_examples_may_cost_time(tmp_path, capsys):
     assert float(seconds_in(tmp_path / "out")["0"]) == pytest.approx(3 * (0.1016 + 10 * 0.042))
 
 
-def test_seconds_without_those_of_copies_are_said(tmp_path, capsys):
-    for name, copies in (("before", 8), ("since", 8), ("none", 0)):
-        run = run_folder(tmp_path / name, f"name={name}")
-        summary = json.loads((run / "summary.json").read_text()) | {"redundant_examples": copies}
-        (run / "summary.json").write_text(json.dumps(summary))
-    ledger = load_ledger(tmp_path / "since/ledger.npz")
-    save_ledger(replace(ledger, examples=np.full(4, 32)), tmp_path / "since/ledger.npz")
-    report([str(tmp_path), "--out", str(tmp_path / "out")])
-    assert "duplicated examples, as before fedlocal 0.4, in these runs: before\n" in (
-        capsys.readouterr().err
-    )
-
-
 @pytest.mark.extended
 def test_batches_of_several_sizes_need_a_price_of_an_example(tmp_path, capsys):
     for size in (32, 128):

@@ -190,10 +190,9 @@ def test_a_method_without_h_is_compared_at_each(tmp_path):
 
 
 def test_a_moved_target_makes_no_other_setting(tmp_path):
-    for seed, target in enumerate(
-        ("fedlocal.rounds.options.goal.Goal", "fedlocal.Goal")
-    ):
-        method_folder(tmp_path, "a", f"seed={seed}", config={"goal": {"_target_": target}})
+    for seed, target in enumerate(("fedlocal.rounds.options.goal.Goal", "fedlocal.Goal")):
+        run = method_folder(tmp_path, "a", f"seed={seed}", config={"goal": {"_target_": target}})
+        amended(run, format=7, versions={"fedlocal": "0.10.0"})
     report([str(tmp_path)])
     assert len((tmp_path / "groups.csv").read_text().splitlines()) == 2
     assert "options" in json.dumps([path.read_text() for path in tmp_path.glob("*/summary.json")])

@@ -31,7 +31,6 @@ def test_seeds_of_two_versions_give_a_report_with_notes(tmp_path, monkeypatch, o
         add_run(tmp_path, "fedavg", seed, is_old=seed == old)
     write.write_report(report(tmp_path), tmp_path)
     table = (tmp_path / "groups.md").read_text()
-    assert f"the scoring of run {old} is from before fedlocal 0.8" in table
     assert f"run {old} stored no predictions" in table
     assert not (tmp_path / "roc.png").exists() and not (tmp_path / "by_client.csv").exists()
 
@@ -40,10 +39,7 @@ def test_seeds_of_two_versions_give_a_report_with_notes(tmp_path, monkeypatch, o
     assert part.settings["strategy"] == "fedprox"
 
 
-@pytest.mark.parametrize("are_old", [(True, True), (False, False), (True, False)])
-def test_methods_get_the_note_only_if_their_versions_differ(tmp_path, are_old):
-    for method, is_old in zip(("fedavg", "fedprox"), are_old, strict=True):
-        add_run(tmp_path, method, 0, is_old)
-    notes = " ".join(report(tmp_path).comparability_notes)
-    assert ("the scoring of" in notes) == (are_old == (True, False))
-    assert "predictions" not in notes
+def test_methods_without_predictions_get_no_note(tmp_path):
+    add_run(tmp_path, "fedavg", 0, is_old=True)
+    add_run(tmp_path, "fedprox", 0, is_old=False)
+    assert "predictions" not in " ".join(report(tmp_path).comparability_notes)

@@ -130,6 +130,8 @@ def test_predict_takes_the_last_checkpoint(stopped, cli, here, method, client): 
         pytest.param("strategy=ditto", 1, marks=pytest.mark.slow),
         ("strategy=d_psgd dataset.target=pressure dataset.task=numbers lr=0.01", None),
         ("privacy=client privacy.clip=adaptive", None),
+        ("strategy=fedavg attack=sign_flip attack.share=0.34", None),
+        ("strategy=per_fedavg", None),
     ],
 )
 def test_predict_needs_no_training_data(stopped, here, given, client):  # noqa: F811
@@ -141,6 +143,17 @@ def test_predict_needs_no_training_data(stopped, here, given, client):  # noqa: 
     pd.testing.assert_frame_equal(fedlocal.predict("run", new, client), answers)
     Path(ROWS).unlink()
     pd.testing.assert_frame_equal(fedlocal.predict("run", new, client), answers)
+
+
+def test_a_method_predicts_without_training_data(cli, here):
+    write_files(here / "files")
+    given = "strategy=fedlocal.Method", "rounds=2", "checkpoint.keep=true", "hydra.run.dir=run"
+    assert cli(*PATIENTS, *given).code == 0
+    new = pd.read_csv(ROWS)
+    answers = fedlocal.predict("run", new)
+    for name in (ROWS, "run/summary.json", "run/model.safetensors"):
+        Path(name).unlink()
+    pd.testing.assert_frame_equal(fedlocal.predict("run", new), answers)
 
 
 @pytest.mark.parametrize(
@@ -192,7 +205,6 @@ def test_without_stored_names_and_training_data_a_client_is_a_position(stopped, 
     fedlocal.predict("run", new, 1)
     assert "position" not in capsys.readouterr().out
     Path(ROWS).unlink()
-    # As version 0.4 left the folder.
     Path("run/client_names.json").unlink()
     fedlocal.predict("run", new, 1)
     assert "a position from 0, not a value of the column hospital" in capsys.readouterr().out

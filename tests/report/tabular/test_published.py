@@ -131,6 +131,7 @@ def test_stored_runs_show_no_misleading_difference(cli, here, recipe):
         ("paper", "0.5.0", True),
     ):
         summary["published"]["recipe"], summary["versions"]["fedlocal"] = name, version
+        summary["format"] = 5
         (here / "s/0/summary.json").write_text(json.dumps(summary))
         report(["s"])
         (row,) = table(here / "s")
@@ -252,9 +253,9 @@ def test_a_malformed_block_is_refused(here, old, new, message):
 
 
 def test_other_runs_have_no_published_results(cli, here):
-    outcome = cli("-m", "K=2", "rounds=1", "+published=true", "hydra.sweep.dir=s")
+    outcome = cli("-m", "K=2", "rounds=1", "hydra.sweep.dir=s")
     summary = json.loads((here / "s/0/summary.json").read_text())
-    assert summary["config"]["published"] is True and "published" not in summary
+    assert "published" not in summary
     assert not (here / "s/published.csv").exists() and "difference" not in outcome.out
 
 

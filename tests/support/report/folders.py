@@ -9,6 +9,7 @@ import numpy as np
 from omegaconf import OmegaConf
 
 from fedlocal import Clock
+from fedlocal.migrations import FORMAT
 from fedlocal.rounds.ledger import Ledger, RoundRecord, save_ledger
 from fedlocal.runs.results.retimed import replay
 from partitions import Partition
@@ -67,6 +68,7 @@ def run_folder(
     last = {k: v for row in rows for k, v in row.items() if v is not None}
     last = {k: None if isinstance(v, float) and np.isnan(v) else v for k, v in last.items()}
     summary = last | {
+        "format": FORMAT,
         "seed": resolved["seed"],
         "clock_decided": clock_decided,
         "partition_sha256": f"{resolved['K']}",

@@ -1,0 +1,170 @@
+"""Find the global model in a checkpoint from before format 8, which does not name its weights.
+
+The functions take the content of an upgraded checkpoint. They build none of its classes.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import combinations
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedlocal.migrations.states import parse_method_state
+from fedlocal.utils.run_layout import PARTITION
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+Content = Mapping[str, Any]
+# The input shape of a model, its number of outputs, and its number of tokens or None.
+Sizes = tuple[tuple[int, ...], int, int | None]
+
+# Models with more buffers are not searched for the subset that a vector holds.
+_MAX_SEARCHED_BUFFERS = 12
+# The loaders whose targets are tokens.
+_LANGUAGE_LOADERS = ("instructions", "text", "tokens")
+_LENGTH_KEYS = ("context", "length", "sequence_length")
+
+
+def _get_state(checkpoint: Content) -> list[Any]:
+    _, (_, (_, progress)) = checkpoint["checkpoint"]
+    return progress[0]
+
+
+def has_flat_weights(checkpoint: Content) -> bool:
+    """Return whether the checkpoint is that of a strategy, and not of a `Method`."""
+    return _get_state(checkpoint)[0] != "fedlocal:MethodState"
+
+
+def read_method_weights(checkpoint: Content) -> "dict[str, Tensor]":
+    """Return the tensors of a `Method`'s `server.model` by name, without the constants."""
+    _, (_, (_, (structure, (_, tensors))), *_) = _get_state(checkpoint)
+    objects = parse_method_state(structure)["objects"]
+    values = dict(objects[0][1]) if objects and objects[0] and objects[0][0] == "dict" else {}
+    entries = values["tensors"][1] if "tensors" in values else ()
+    return {name: tensors[index] for name, (kind, index) in entries if kind != "constant"}
+
+
+def compute_flat_weights(checkpoint: Content, config: Content) -> "Tensor | None":
+    """Return the shared parameters [P] of a strategy's global model; None if the file has none.
+
+    If a strategy derives its evaluated model with settings that no state holds, as FedACG does,
+    this is the model that the server sends.
+
+    Args:
+        checkpoint: The upgraded checkpoint.
+        config: The configuration of its run; {} for a call of `simulate`.
+    """
+    _, (_, _, (_, server), (clients_kind, clients), *_) = _get_state(checkpoint)
+    strategy = config.get("strategy") or {}
+    anchor, mixing = _expand_rows(server[0]), server[3]
+    kind, fields = mixing if isinstance(mixing, list) else ("", [])
+    if strategy.get("_target_") == "strategies.fedproto":
+        return None
+    if clients_kind == "clients":
+        if (own_models := _average_own_models(*clients)) is not None:
+            # The server sends the change of each model, except in BEER.
+            return own_models + anchor.mean(0) * (kind != "strategies.beer:TrackingState")
+    elif kind == "fedlocal:PublicCopies" or strategy.get("on_clients"):
+        return None
+    match kind:
+        case "strategies.easgd:ElasticState" | "strategies.halos:HierarchyState":
+            return fields[1]
+        case "strategies.hierarchical_fedavg:RegionsState" if len(fields[1]) > 1:
+            return fields[4]
+        case "strategies.fedexp:PreviousGlobalModel":
+            return (fields[0] + anchor[0]) / 2
+        case "strategies.ifca:ClusterChoices":
+            return anchor[fields[0][fields[0] >= 0].bincount(minlength=1).argmax()]
+        case "fedlocal:AuxiliaryModels":
+            return (anchor.sum(0) + fields[0].sum(0)) / (len(anchor) + len(fields[0]))
+        case _:
+            return anchor.mean(0)
+
+
+def _expand_rows(anchor: Any) -> "Tensor":
+    if not isinstance(anchor, list):
+        return anchor
+    _, (distinct, index) = anchor
+    return distinct[index]
+
+
+def _average_own_models(fresh: Any, blocks: Any, block: Any, row: Any) -> "Tensor | None":
+    """Return the mean of what the clients of a table add to a broadcast; None for nothing."""
+    memory = fresh[1][3]
+    kinds = "GossipClientState", "NodeMemory", "LastLocalUpdate"
+    if not (isinstance(memory, list) and memory[0].endswith(kinds)):
+        return None
+    (_, block_numbers), (_, rows) = block, row
+    total = memory[1][0] * (block_numbers < 0).sum()
+    for number, (_, ((_, states), *_)) in enumerate(blocks[1]):
+        _, (models, *_) = states[3]
+        total = total + models[rows[block_numbers == number]].sum(0)
+    return total / len(rows)
+
+
+def get_flat_buffers(checkpoint: Content) -> "Tensor | None":
+    """Return the buffers [B] that a strategy's server has averaged; None if there are none."""
+    _, (_, _, (_, server), *_) = _get_state(checkpoint)
+    return server[6] if server[6:] and not isinstance(server[6], list) else None
+
+
+def find_buffer_names(
+    total: int, sizes: Mapping[str, int], statistics: Sequence[str]
+) -> tuple[str, ...] | None:
+    """Return the names of the buffers that a vector holds; None if its size does not tell.
+
+    Args:
+        total: The size of the vector.
+        sizes: The size of each of the model's buffers, in their order.
+        statistics: The names of the running statistics among them.
+
+    >>> find_buffer_names(5, {"mask": 9, "mean": 4, "count": 1}, statistics=())
+    ('mean', 'count')
+    """
+
+    def fits(names: Sequence[str]) -> bool:
+        return sum(sizes[name] for name in names) == total
+
+    for names in ((*statistics,), (*sizes,)):
+        if fits(names):
+            return names
+    counts = range(len(sizes) if len(sizes) <= _MAX_SEARCHED_BUFFERS else 0)
+    matches = [names for count in counts for names in combinations(sizes, count) if fits(names)]
+    return matches[0] if len(matches) == 1 else None
+
+
+def infer_model_sizes(
+    folder: Path,
+    dataset: Content,
+    vocabulary: Any,
+    takes_tokens: bool,
+    count_surplus: Callable[[Sizes], int],
+) -> Sizes:
+    """Return the sizes of a run's data, by solving for the number of its features or tokens.
+
+    Args:
+        folder: The run folder.
+        dataset: The run's settings of its dataset.
+        vocabulary: The folder's `Vocabulary`, which may be empty.
+        takes_tokens: Whether the model reads tokens.
+        count_surplus: By how many parameters a model of some sizes exceeds the checkpoint's.
+    """
+    import numpy as np
+
+    if not (num_classes := len(vocabulary.classes)):
+        with np.load(folder / PARTITION) as partition:
+            num_classes = partition["label_histogram"].shape[1]
+    length = next((dataset[key] for key in _LENGTH_KEYS if key in dataset), 1)
+    predicts_tokens = dataset["_target_"].rpartition(".")[2] in _LANGUAGE_LOADERS
+
+    def complete(unknown: int) -> Sizes:
+        if not takes_tokens:
+            return (unknown,), num_classes, None
+        return (length,), unknown if predicts_tokens else num_classes, unknown
+
+    if takes_tokens and vocabulary.words:
+        # Tokens 0 and 1 are padding and unknown words.
+        return complete(len(vocabulary.words) + 2)
+    # The number of parameters is linear in the unknown.
+    first, second = (count_surplus(complete(unknown)) for unknown in (2, 3))
+    return complete(2 if first == second else max(1, 2 - first // (second - first)))
