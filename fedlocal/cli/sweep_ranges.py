@@ -32,11 +32,18 @@ def _list_float_range_corrections(override: Override) -> Iterator[tuple[str, str
     if not isinstance(values, RangeSweep) or isinstance(values.range(), range):
         return
     key = override.get_key_element()
-    # Hydra computes the start of a sorted range, in binary arithmetic.
-    short_start = float(f"{values.start:.8g}")
-    is_inexact = isclose(short_start, values.start, rel_tol=1e-13)
-    start = Decimal(str(short_start if is_inexact else values.start))
+    start = _recover_decimal(values.start or 0.0)
     step = Decimal(str(values.step))
     for index, value in enumerate(values.range()):
         if (exact := float(start + index * step)) != value:
             yield f"{key}={value}", f"{key}={exact}"
+
+
+def _recover_decimal(start: float) -> Decimal:
+    """Return the intended start of a range, which Hydra's `sort` computes in binary arithmetic.
+
+    >>> _recover_decimal(0.35 - 0.1), _recover_decimal(1 / 3)
+    (Decimal('0.25'), Decimal('0.3333333333333333'))
+    """
+    short = float(f"{start:.8g}")
+    return Decimal(str(short if isclose(short, start, rel_tol=1e-13) else start))
