@@ -7,17 +7,11 @@ from typing import Any
 
 from fedlocal.methods.method import overrides_hook
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.runs.results.result import Result
 from fedlocal.slots import Guarantee, InnerOptimiser, Mixing
 from fedlocal.slots.correction import Chain, decay_of
 from fedlocal.slots.custom import is_shipped_with_fedlocal
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.inner.around import OptimizerWrapper
-
-
-def get_optimization_settings(result: Result) -> dict[str, Any]:
-    """Return a result's training protocol: its optimizer, clipping and aggregation settings."""
-    return result.training_protocol
 
 
 def describe_optimization_settings(sim: AnySimulation) -> dict[str, Any]:
