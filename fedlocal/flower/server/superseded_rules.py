@@ -9,20 +9,20 @@ from pathlib import Path
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.sites import Site
 from fedlocal.jobs.provenance import load_origin
-from fedlocal.methods.simulation import AnySimulation
+from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.migrations.deployment import find_superseded_site_rule
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import is_finished
-from fedlocal.runs.checkpoints.checkpoint import Checkpoint
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.record.record import load_record
 from fedlocal.runs.resume import add_remedies
 from fedlocal.runs.superseded_rules import find_superseded_rule
+from fedlocal.utils.run_layout import CHECKPOINT
 
 
 def check_follows_present_rules(
     folder: Path,
-    saved: Checkpoint,
     sites: Sequence[Site],
     sim: AnySimulation,
     build_for_sites: Callable[[], AnySimulation],
@@ -31,12 +31,12 @@ def check_follows_present_rules(
 
     Args:
         folder: The run's folder.
-        saved: Its checkpoint.
         sites: Its stored sites.
         sim: The run as it is built without the sites.
         build_for_sites: Builds the run with the sites' row counts.
     """
-    if is_finished(create_trainer(sim).settings, saved.progress):
+    saved = load_checkpoint(folder / CHECKPOINT, get_device(sim))
+    if saved is None or is_finished(create_trainer(sim).settings, saved.progress):
         return
     origin = load_origin(folder)
     record = load_record(folder)
