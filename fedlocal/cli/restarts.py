@@ -33,7 +33,7 @@ def reuse_folder_on_restart(command_line: Sequence[str], arguments: list[str]) -
         return [*others, RUN_DIR_PREFIX + quote_for_hydra(os.fsdecode(record.read_bytes()))]
     if others == arguments:
         print_warning(
-            "torchrun has restarted the job, and the earlier run folder is unknown: the run"
+            "torchrun has restarted the job, and its run folder is unknown: the run"
             f" starts from scratch; set {RUN_DIR_PREFIX}DIR so that a restart resumes from the"
             " checkpoint"
         )
