@@ -22,6 +22,13 @@ Sizes = tuple[tuple[int, ...], int, int | None]
 _MAX_SEARCHED_BUFFERS = 12
 # The loaders whose targets are tokens.
 _LANGUAGE_LOADERS = ("instructions", "text", "tokens")
+# The states of clients whose model is their first field plus the server's message.
+_ADDED_MEMORIES = (
+    "fedlocal:GossipClientState",
+    "fedlocal:NodeMemory",
+    "strategies.cocod_sgd:LastLocalUpdate",
+    "strategies.cser:LocalError",
+)
 _LENGTH_KEYS = ("context", "length", "sequence_length")
 
 
@@ -60,15 +67,22 @@ def compute_flat_weights(checkpoint: Content, config: Content) -> "Tensor | None
     kind, fields = mixing if isinstance(mixing, list) else ("", [])
     if strategy.get("_target_") == "strategies.fedproto":
         return None
-    if clients_kind == "clients":
-        if (own_models := _average_own_models(*clients)) is not None:
-            # The server sends the change of each model, except in BEER.
-            return own_models + anchor.mean(0) * (kind != "strategies.beer:TrackingState")
-    elif kind == "fedlocal:PublicCopies" or strategy.get("on_clients"):
-        return None
+    if clients_kind != "clients":
+        # Remote clients hold these models, and the server only their changes.
+        if kind == "fedlocal:PublicCopies" or strategy.get("on_clients"):
+            return None
+    elif (memory_kind := _get_memory_kind(clients[0])) in _ADDED_MEMORIES:
+        is_added = kind != "strategies.beer:TrackingState"
+        return _average_memories(*clients) + anchor.mean(0) * is_added
+    elif memory_kind == "fedlocal:PartialClientState":
+        # SPARTA's server has outdated values. A call of `simulate` may have been SPARTA.
+        if not strategy or strategy.get("_target_") == "strategies.sparta":
+            return _average_memories(*clients)
     match kind:
-        case "strategies.easgd:ElasticState" | "strategies.halos:HierarchyState":
+        case "strategies.easgd:ElasticState":
             return fields[1]
+        case "strategies.halos:HierarchyState":
+            return fields[2]
         case "strategies.hierarchical_fedavg:RegionsState" if len(fields[1]) > 1:
             return fields[4]
         case "strategies.fedexp:PreviousGlobalModel":
@@ -88,14 +102,17 @@ def _expand_rows(anchor: Any) -> "Tensor":
     return distinct[index]
 
 
-def _average_own_models(fresh: Any, blocks: Any, block: Any, row: Any) -> "Tensor | None":
-    """Return the mean of what the clients of a table add to a broadcast; None for nothing."""
-    memory = fresh[1][3]
-    kinds = "GossipClientState", "NodeMemory", "LastLocalUpdate"
-    if not (isinstance(memory, list) and memory[0].endswith(kinds)):
-        return None
+def _get_memory_kind(client_state: Any) -> str:
+    """Return the class of the aggregation rule's part of a client's state; "" for a tensor."""
+    memory = client_state[1][3]
+    return memory[0] if isinstance(memory, list) else ""
+
+
+def _average_memories(fresh: Any, blocks: Any, block: Any, row: Any) -> "Tensor":
+    """Return the mean over a table's clients of the first field of the aggregation rule's state."""
+    _, (initial, *_) = fresh[1][3]
     (_, block_numbers), (_, rows) = block, row
-    total = memory[1][0] * (block_numbers < 0).sum()
+    total = initial * (block_numbers < 0).sum()
     for number, (_, ((_, states), *_)) in enumerate(blocks[1]):
         _, (models, *_) = states[3]
         total = total + models[rows[block_numbers == number]].sum(0)

@@ -57,6 +57,19 @@ def test_the_model_supplies_frozen_parameters(tmp_path, strategy):
     torch.testing.assert_close(weights, result.model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize(
+    "name",
+    "choco_sgd cocod_sgd cser d_psgd easgd fedexp halos hierarchical_fedavg ifca sparta".split(),
+)
+def test_unnamed_weights_give_the_same_global_model(tmp_path, name):
+    model = nn.Linear(3, 3).double()
+    result = train(tmp_path, getattr(strategies, name)(0.1), model, runtime="loop")
+    path = tmp_path / "checkpoint/state.pt"
+    torch.save(torch.load(path) | {"weights": None}, path)
+    weights = fedlocal.read_checkpoint(tmp_path, model).state_dict()
+    torch.testing.assert_close(weights, result.model.state_dict(), rtol=1e-12, atol=1e-15)
+
+
 def test_the_weights_take_no_second_copy_in_the_file(tmp_path):
     train(tmp_path, strategies.fedavg(0.1, 2), nn.Linear(3, 20_000))
     content = torch.load(tmp_path / "checkpoint/state.pt")
