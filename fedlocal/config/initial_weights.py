@@ -108,7 +108,7 @@ def warn_of_pretraining_mismatch(
     Raises:
         ValueError: A file of that run is damaged.
     """
-    summary = read_source_summary(weights_file)
+    summary = _read_source_summary(weights_file)
     stored = summary.get("config", {})
     keys = [*_MODEL_KEYS]
     if image_format is not None and (path := weights_file.with_name(IMAGE_FORMAT)).exists():
@@ -132,7 +132,7 @@ def warn_of_pretraining_mismatch(
 def warn_of_scoring_trained_examples(cfg: DictConfig) -> None:
     """Warn if clients hold out examples on which the initial weights may have been trained."""
     weights = cfg.model.initial_weights
-    stored = read_source_summary(locate_weights(weights)).get("config", {}) if weights else {}
+    stored = _read_source_summary(locate_weights(weights)).get("config", {}) if weights else {}
     if _get_setting(stored, "dataset") != OmegaConf.to_container(cfg.dataset, resolve=True):
         return
     keys = ("evaluate.clients", "evaluate.client_fraction", "seed", "K")
@@ -145,7 +145,7 @@ def warn_of_scoring_trained_examples(cfg: DictConfig) -> None:
         )
 
 
-def read_source_summary(weights: Path) -> dict[str, Any]:
+def _read_source_summary(weights: Path) -> dict[str, Any]:
     """Return the summary of the run that wrote some weights; {} if they are in no run folder.
 
     An unfinished run gives only its `config`.

@@ -18,7 +18,11 @@ from fedlocal.config.arguments import SHARED_MODEL_KEYS
 from fedlocal.config.errors import describe_user_code_error, instantiate_group
 from fedlocal.config.image_format import infer_image_format
 from fedlocal.config.initial_vocabulary import warn_of_vocabulary_mismatch
-from fedlocal.config.initial_weights import warn_of_pretraining_mismatch
+from fedlocal.config.initial_weights import (
+    locate_weights,
+    read_checkpoint_weights,
+    warn_of_pretraining_mismatch,
+)
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.data.clients import are_all_clients_remote
@@ -35,6 +39,7 @@ from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.network.memory_options import apply_memory_options
 from fedlocal.objective.network.quantized import find_quantized_layers, register_quantized_load_hook
 from fedlocal.objective.options import ModelOptions
+from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
 from fedlocal.runs.results.adapter_only import check_not_adapter_only, mark_for_adapter_only_saving
 from fedlocal.utils.model_size import guard_parameter_memory
 from fedlocal.utils.reading import require_regular_file, wrap_parse_errors
@@ -112,7 +117,7 @@ def build_configured_model(
     if cfg.model._target_ in _RESCALING_MODELS and cfg.model.get("pretrained"):
         _warn_of_pretrained_input_mismatch(cfg, dataset, model)
     if cfg.model.initial_weights is not None:
-        load_weights(model, weights := Path(cfg.model.initial_weights))
+        load_weights(model, weights := locate_weights(cfg.model.initial_weights))
         warn_of_pretraining_mismatch(weights, cfg, infer_image_format(dataset, model))
         if isinstance(model, CausalLM):
             model.has_stored_base = False
@@ -269,9 +274,12 @@ def check_initial_weights(cfg: DictConfig, dataset: Dataset) -> None:
     preparation = dataset.preparation
     if weights is None:
         return
-    check_not_adapter_only(Path(weights))
-    warn_of_vocabulary_mismatch(require_regular_file(Path(weights)), dataset)
-    stored = Path(weights).parent / PREPARATION
+    weights = locate_weights(weights)
+    check_not_adapter_only(weights)
+    if not has_checkpoint(weights):
+        require_regular_file(weights)
+    warn_of_vocabulary_mismatch(weights, dataset)
+    stored = weights.parent / PREPARATION
     if preparation is None or not stored.exists():
         return
     if read_table_preprocessing(stored).columns != preparation.columns:
@@ -291,28 +299,23 @@ def load_weights(model: nn.Module, path: Path) -> None:
         model: Model of the same architecture as that of the file.
         path: A safetensors file, or a state_dict written by `torch.save`. It may be nested under
             a checkpoint's key "state_dict", and may have the "module." prefixes of `DataParallel`.
+            Or the folder `checkpoint` of a run.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
         ValueError: The file is damaged, or its tensors have other names or shapes.
     """
     check_not_adapter_only(path)
-    is_safetensors = require_regular_file(path).suffix == ".safetensors"
-    advice = (
-        "write the weights with torch.save(model.state_dict(), FILE), or name the file"
-        " *.safetensors"
-    )
     model_shapes = {
         name: _format_tensor_shape(tensor) for name, tensor in model.state_dict().items()
     }
-    with wrap_parse_errors(path, "tensors by name", advice):
-        content: Any = (
-            load_file(path) if is_safetensors else torch.load(path, "cpu", weights_only=True)
-        )
-        tensors: dict[str, Tensor] = content.get("state_dict", content)
-        if not any(name.startswith("module.") for name in model_shapes):
-            tensors = {name.removeprefix("module."): tensor for name, tensor in tensors.items()}
-        file_shapes = {name: _format_tensor_shape(tensor) for name, tensor in tensors.items()}
+    if has_checkpoint(path):
+        tensors = read_checkpoint_weights(path.parent, model, load_weights)
+    else:
+        tensors = _read_weights_file(path)
+    if not any(name.startswith("module.") for name in model_shapes):
+        tensors = {name.removeprefix("module."): tensor for name, tensor in tensors.items()}
+    file_shapes = {name: _format_tensor_shape(tensor) for name, tensor in tensors.items()}
     for name in (*model_shapes, *file_shapes):
         if file_shapes.get(name) != model_shapes.get(name):
             raise ValueError(
@@ -326,6 +329,20 @@ def load_weights(model: nn.Module, path: Path) -> None:
         if getattr(layer.weight, "SCB", None) is None:
             register_quantized_load_hook(layer)
     model.load_state_dict(tensors)
+
+
+def _read_weights_file(path: Path) -> dict[str, Tensor]:
+    """Read the tensors of a safetensors file, or of a state_dict that `torch.save` wrote."""
+    is_safetensors = require_regular_file(path).suffix == ".safetensors"
+    advice = (
+        "write the weights with torch.save(model.state_dict(), FILE), or name the file"
+        " *.safetensors"
+    )
+    with wrap_parse_errors(path, "tensors by name", advice):
+        content: Any = (
+            load_file(path) if is_safetensors else torch.load(path, "cpu", weights_only=True)
+        )
+        return {name: one.detach() for name, one in content.get("state_dict", content).items()}
 
 
 def _format_tensor_shape(tensor: Tensor) -> str:

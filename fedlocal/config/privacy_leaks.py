@@ -7,8 +7,11 @@ from typing import Any
 from omegaconf import DictConfig
 
 from fedlocal.config.arguments import SHARED_DATASET_KEYS
+from fedlocal.config.checkpoint_weights import read_run_config
 from fedlocal.config.data import VALIDATION_FRACTION_KEY
+from fedlocal.config.initial_weights import locate_weights, read_checkpoint_guarantee
 from fedlocal.data.dataset import Dataset
+from fedlocal.migrations import upgrade
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.leakage import build_infinite_privacy_cost
 from fedlocal.runs.results.model_privacy import UNPROTECTED, get_dp_guarantee, read_dp_guarantee
@@ -56,10 +59,15 @@ def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
     """
     if cfg.model.initial_weights is None or not uses_differential_privacy(cfg):
         return
-    weights = Path(cfg.model.initial_weights)
+    weights = locate_weights(cfg.model.initial_weights)
     folder = weights.parent
-    guarantee = read_dp_guarantee(weights)
-    summary = read_json(folder / SUMMARY) if (folder / SUMMARY).is_file() else {}
+    if weights.is_dir():
+        guarantee = read_checkpoint_guarantee(folder)
+        summary = {"config": read_run_config(folder)}
+    else:
+        guarantee = read_dp_guarantee(weights)
+        path = folder / SUMMARY
+        summary = upgrade("summary", read_json(path), path) if path.is_file() else {}
     description = f"the initial weights, by the private run that wrote {weights}"
     if isinstance(source_dataset := (summary.get("config") or {}).get("dataset"), Mapping):
         if _select_data_source_settings(source_dataset) == _select_data_source_settings(
@@ -67,7 +75,7 @@ def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
         ):
             description = f"the initial weights, by the run on the same data in {folder}"
             guarantee = guarantee or get_dp_guarantee(summary.get("privacy") or {}) or UNPROTECTED
-        elif _has_matching_checksum(weights):
+        elif weights.is_dir() or _has_matching_checksum(weights):
             return
     remedy = "weights trained on other data have no privacy cost"
     if guarantee is None:

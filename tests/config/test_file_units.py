@@ -6,9 +6,10 @@ from sklearn.metrics import mean_absolute_error, mean_squared_error
 
 import fedlocal
 from fedlocal.config import run_definition
-from fedlocal.report.analysis.file_units import fill_errors_in_file_units, find_standardized_columns
+from fedlocal.migrations.results import fill_errors_in_file_units
+from fedlocal.report.analysis.file_units import find_standardized_columns
 from fedlocal.report.report import ReportOptions, build_report
-from fedlocal.report.runs import FinishedRun, read_runs
+from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.for_paper import build_paper_tables
 from tests.support.prices import PRICES, write_prices
 
@@ -62,8 +63,8 @@ def test_an_error_that_a_method_has_converted_is_left_alone(tmp_path, last, fill
     metrics = {"mae": {"_target_": "fedlocal.MeanAbsoluteError"}}
     config = {"strategy": {"_target_": "mine.Mine"}, "metrics": metrics}
     rows = [{"test_mae": 3.0}, {"test_mae": last, "test_mae_file_units": 20.0}]
-    run = fill_errors_in_file_units(FinishedRun(tmp_path, "", rows, {"config": config}))
-    assert run.history[0].get("test_mae_file_units") == filled
+    history, _ = fill_errors_in_file_units(tmp_path, rows, {"config": config})
+    assert history[0].get("test_mae_file_units") == filled
     assert bool(find_standardized_columns(rows[1:])) == bool(filled)
 
 

@@ -1,11 +1,16 @@
-"""`model.initial_weights`: a run that starts from the weights in a file."""
+"""`model.initial_weights`: a run that starts from the weights in a file or a run folder."""
+
+from math import inf
 
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
+import fedlocal
 from fedlocal.config.model import load_weights
+from tests.support.released import find_stored
+from tests.support.run_folders import digests
 
 pytestmark = pytest.mark.extended
 
@@ -25,6 +30,69 @@ def test_a_run_starts_from_the_weights_of_another(cli, here, weights):
         assert still.code == 0, still.err
         end = load_file(here / f"{file}-2/model.safetensors")
         assert all(torch.equal(end[name], weights[name]) for name in weights)
+
+
+STILL = (*SHORT, "lr=1e-30", "hydra.run.dir=next")
+
+
+def stop(folder):
+    """Make a run that has kept its checkpoint unfinished, and return its last weights."""
+    last = load_file(folder / "model.safetensors")
+    last = {name: tensor.clone() for name, tensor in last.items()}
+    for name in ("summary.json", "model.safetensors"):
+        (folder / name).unlink()
+    return last
+
+
+def test_a_run_starts_from_the_folder_of_a_finished_run(cli, weights):
+    assert cli(*STILL, "model.initial_weights=first").code == 0
+    torch.testing.assert_close(load_file("next/model.safetensors"), weights, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        "strategy=fedlocal.Method",
+        "model.frozen=[first_layers] model.initial_weights=first seed=1",
+    ],
+)
+def test_a_run_starts_from_the_folder_of_an_unfinished_run(cli, here, weights, given):
+    assert cli(*SHORT, *given.split(), "checkpoint.keep=true", "hydra.run.dir=cut").code == 0
+    last = stop(here / "cut")
+    assert cli(*STILL, "model.initial_weights=cut").code == 0
+    torch.testing.assert_close(load_file("next/model.safetensors"), last, rtol=0, atol=0)
+    assert "and the model has" in cli("model.hidden=[7]", "model.initial_weights=cut").refused
+
+
+def test_parameters_that_a_checkpoint_lacks_are_named(cli, here):
+    assert cli(*SHORT, "strategy=fedper", "checkpoint.keep=true", "hydra.run.dir=cut").code == 0
+    stop(here / "cut")
+    outcome = cli(*STILL, "model.initial_weights=cut")
+    assert outcome.code == 0
+    assert "has no frozen or personal parameters" in outcome.out + outcome.err
+
+
+@pytest.mark.parametrize("name", ["3f2cf00/folders/interrupted", "8fb1f4b/folders/interrupted"])
+def test_a_run_starts_from_a_stored_checkpoint(cli, name):
+    folder = find_stored(name)
+    before = digests(folder)
+    given = "dataset=synthetic", "model=logistic", "dtype=float64"
+    assert cli(*STILL, *given, f"model.initial_weights={folder}").code == 0
+    expected = fedlocal.read_checkpoint(folder).state_dict()
+    torch.testing.assert_close(load_file("next/model.safetensors"), expected)
+    assert digests(folder) == before
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_an_unfinished_run_on_the_same_data_counts_for_privacy(summary, here, is_private):
+    pytest.importorskip("dp_accounting")
+    private = "privacy=client", "privacy.noise=2"
+    first = summary(*SHORT, *private * is_private, "checkpoint.keep=true", name="cut")
+    stop(here / "cut")
+    given = *SHORT, *private, "seed=1"
+    alone = summary(*given, name="alone")["privacy"]["epsilon"]
+    total = summary(*given, "model.initial_weights=cut", name="next")["privacy"]["epsilon"]
+    assert total == (pytest.approx(alone + first["privacy"]["epsilon"]) if is_private else inf)
 
 
 def test_weights_that_do_not_fit_are_refused(cli, here, weights):

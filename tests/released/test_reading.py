@@ -205,3 +205,11 @@ def test_an_unfinished_run_on_images_predicts_without_them(name):
     # Two classes have one logit.
     expected = (weight @ white + bias).sigmoid().item()
     assert answers.iloc[0, 2] == pytest.approx(expected, rel=1e-2, abs=0)
+
+
+@pytest.mark.parametrize("name", sample(list_stored("folders/unfinished/instructions"), 7))
+def test_adapters_are_named_by_their_base_model(name, tmp_path):
+    pytest.importorskip("peft")
+    shutil.copytree(find_stored(name).parents[1] / "text/model", tmp_path / "text/model")
+    weights = fedlocal.read_checkpoint(find_stored(name)).state_dict()
+    assert weights and all("lora_" in key and tensor.any() for key, tensor in weights.items())
