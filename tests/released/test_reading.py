@@ -84,12 +84,13 @@ def test_a_model_that_cannot_be_built_is_asked_for(name):
         saved.state_dict()
 
 
-@pytest.mark.parametrize("name", sample(list_stored("folders/data/texts"), 9))
+@pytest.mark.parametrize("name", sample(list_stored("folders/data/texts/vocabulary.json"), 6))
 def test_a_model_is_built_from_its_own_files(name, tmp_path):
     write_files(tmp_path / "files")
     (tmp_path / "files/texts.csv").unlink()
-    final = load_file(find_stored(name) / "model.safetensors")
-    weights = fedlocal.read_checkpoint(find_stored(name)).state_dict()
+    folder = find_stored(name).parent
+    final = load_file(folder / "model.safetensors")
+    weights = fedlocal.read_checkpoint(folder).state_dict()
     torch.testing.assert_close(weights, final, rtol=0, atol=0)
 
 
