@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import fedlocal
+from fedlocal.objective.checks.default_loss import compute_squared_error
 from fedlocal.slots.inner import Momentum
 from strategies import fedavg
 from tests.support.data.streamed_sets import Noisy
@@ -56,12 +57,13 @@ def compute_half_square(output, target):
     [BITS, BITS[:, :1], BITS.view(-1, 1, 3, 1), torch.eye(3).double()[Y]],
     ids=["rows", "column", "masks", "one-hot"],
 )
-def test_lazy_bits_of_the_outputs_shape_get_the_squared_error(targets, form):
+def test_lazy_bits_of_the_outputs_shape_need_a_stated_loss(targets, form):
     shape = targets.shape[1:]
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(5, shape.numel()), nn.Unflatten(1, shape)).double()
-    with pytest.warns(UserWarning, match="trains on their squared error; state the loss"):
-        found = train_streamed(model, FORMS[form](X, targets))
+    with pytest.raises(ValueError, match="choose a loss for such targets"):
+        train_streamed(model, FORMS[form](X, targets))
+    found = train_streamed(model, FORMS[form](X, targets), loss=compute_squared_error)
     assert_close(found, train_plainly(model, X, targets, compute_half_square))
 
 
