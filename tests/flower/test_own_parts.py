@@ -299,7 +299,7 @@ def test_a_server_goes_on_from_its_checkpoint(tmp_path, kind):
     def stop(progress) -> None:
         # Saved a round ago, so that the nodes are a round ahead.
         if progress.state.round_index == 3:
-            save_checkpoint(tmp_path, Checkpoint(Identity("", "", 1), progress))
+            save_checkpoint(tmp_path, Checkpoint(Identity("", "", 1, ""), progress))
         if progress.state.round_index == 4:
             raise InterruptedError
 

@@ -4,11 +4,12 @@ import logging
 from types import SimpleNamespace
 
 import pytest
-from flwr.app import ConfigRecord, RecordDict
+from flwr.app import RecordDict
 from flwr.common import constant
 
 from fedlocal.flower import server_app
 from fedlocal.flower.flower_internals import use_server_identity
+from fedlocal.flower.handshake import encode_handshake_reply
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.refusals import (
     REQUEST_FAILED,
@@ -18,7 +19,7 @@ from fedlocal.flower.refusals import (
 )
 from fedlocal.flower.server import site_registry
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.transport import NodesMissing, exchange_messages
+from fedlocal.flower.transport import Machine, NodesMissing, exchange_messages
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID, ErrorCode
 
 
@@ -66,8 +67,8 @@ def met(monkeypatch, replies, expected):
 
 
 def greeting(partition, count):
-    about = {"partition-id": partition, "num-partitions": count, "examples": 0}
-    return add_site_name_and_version(RecordDict({"machine": ConfigRecord(about)}), str(partition))
+    reply = encode_handshake_reply(Machine(0, partition, count, 0, ""), "cpu", 0, False)
+    return add_site_name_and_version(reply, str(partition))
 
 
 def test_refusals_end_the_wait_once_enough_nodes_have_answered(monkeypatch):

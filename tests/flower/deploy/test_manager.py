@@ -14,6 +14,7 @@ from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions, loca
 from fedlocal.flower.deploy.submitted_app import store_app
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED, Site, SiteActivity, save_sites
+from fedlocal.migrations import FORMAT
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.run_layout import STOP
 from tests.support.deploy.commands import called
@@ -195,7 +196,9 @@ def test_stop_keeps_a_run_that_lacked_sites_from_resuming(link, capsys):
 def test_status_shows_the_run_and_every_site(link, capsys):
     link.poll_submissions()
     link.complete_rounds(2)
-    (link.folder / "origin.json").write_text('{"config": {"rounds": 7}}')
+    (link.folder / "origin.json").write_text(
+        json.dumps({"format": FORMAT, "config": {"rounds": 7}})
+    )
     sites = [Site("0", version="0.5.0", last_answer="2027-01-02T03:04:05+00:00"), Site("1")]
     sites[1].is_awaited = True
     save_sites(link.folder, sites, None, SiteActivity({"0": 2}, {"0": "2027-01-02T03:04:06+00:00"}))

@@ -111,7 +111,7 @@ def test_a_pinned_description_is_the_only_preprocessing(lab):
     check_run(lab, f"dataset.preparation={lab.home}/columns.json", "file as dataset.columns")
     lab.data = f"{lab.described} K=1"
     check_run(lab, "", "")
-    check_run(lab, "dataset.missing=[age:0]", "omit dataset.missing")
+    check_run(lab, "dataset.positive=ill", "omit dataset.positive")
 
 
 @pytest.mark.extended
