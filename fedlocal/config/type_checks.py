@@ -21,7 +21,6 @@ from fedlocal.config.target_lookup import locate_target
 from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client_batch_size
 from fedlocal.methods.method import Method
 from fedlocal.objective.options import ModelOptions
-from fedlocal.slots.custom import is_shipped_with_fedlocal
 from fedlocal.utils.checks import check_seed
 
 # Integers of the top level: minimum, and an example.
@@ -50,8 +49,6 @@ TYPES = {
 SGD_KEYS = ("momentum", "nesterov", "weight_decay")
 # Settings of the protocol, which the run applies for a `Method` whose class does not take them.
 SHARED_METHOD_KEYS = {"momentum": float, "nesterov": bool, "weight_decay": float, "weights": str}
-# Keys of `runtime` that the class of an engine does not take, with their types.
-ENGINE_KEYS = {"arrivals": Literal["simulated", "real"], "reuse": bool}
 TYPE_DESCRIPTIONS = {bool: "true or false", int: "a whole number", float: "a number", str: "text"}
 
 
@@ -107,7 +104,7 @@ def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]
     """Return the type hint of every key allowed in the config node `group`, named `group_key`.
 
     These are the parameters of its `_target_` and all keys that fedlocal handles itself, including
-    optimizer settings for a user's `Method`, `seed` for a user's loader, and `ENGINE_KEYS`.
+    optimizer settings for a user's `Method`, and `seed` for a user's loader.
     """
     hints = _collect_setting_types(group_key, group)
     if (
@@ -123,28 +120,7 @@ def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]
         and not can_take_parameter(group_key, group, "seed")
     ):
         hints["seed"] = int | None
-    if group_key == "runtime":
-        hints |= select_builtin_engine_keys(group)
     return hints
-
-
-def select_builtin_engine_keys(runtime_config: DictConfig) -> dict[str, Any]:
-    """Return those of `ENGINE_KEYS` that fedlocal handles for this runtime's config.
-
-    They are handled for runtimes that run a whole job, such as Flower, unless their constructor
-    takes the key itself.
-    """
-    if "_target_" not in runtime_config:
-        return {}
-    target = locate_target("runtime", runtime_config._target_)
-    if not hasattr(target, "run_job"):
-        return {}
-    taken = {key for key in ENGINE_KEYS if can_take_parameter("runtime", runtime_config, key)}
-    # The `**kwargs` of a subclass end at the built-in class, which does not take this key.
-    is_subclass = any(is_shipped_with_fedlocal(base) for base in getattr(target, "__mro__", ()))
-    if is_subclass and "reuse" not in _read_parameter_types(target):
-        taken.discard("reuse")
-    return {key: hint for key, hint in ENGINE_KEYS.items() if key not in taken}
 
 
 def is_bins_key_builtin(partition_config: DictConfig) -> bool:

@@ -9,7 +9,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from flwr.app import UserConfig
@@ -68,6 +68,9 @@ class FlowerEngine(Engine, DevicePlanner):
             needs every client.
         secure_aggregation: Whether the nodes mask their updates, so that the server learns only
             their sum.
+        arrivals: Order of an asynchronous method's updates: "simulated" follows the clock, and
+            "real" applies each update when it arrives.
+        reuse: Whether consecutive jobs of a sweep share a running engine.
     """
 
     timeout_seconds: float = 600.0
@@ -75,6 +78,8 @@ class FlowerEngine(Engine, DevicePlanner):
     inner: Runtime = field(default_factory=Vmapped)
     min_nodes: int | None = None
     secure_aggregation: bool = False
+    arrivals: Literal["simulated", "real"] = "simulated"
+    reuse: bool = True
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is invalid, or if the command runs on Windows."""
@@ -126,7 +131,7 @@ class FlowerEngine(Engine, DevicePlanner):
         shown_devices = describe_devices(job.simulation, self) if sweep is None else ""
         is_private = job.simulation.account is not None
         on_line = partial(_print_log_line_if_relevant, shown_devices)
-        may_share = sweep is not None and about["config"]["runtime"].get("reuse", True)
+        may_share = sweep is not None and self.reuse
         shared = find_kept_resource(SharedEngine) if may_share else None
         with (
             TemporaryDirectory() as keys,

@@ -17,6 +17,7 @@ from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.records import RESTART_SEED, read_restart_seed
 from fedlocal.flower.server_app import app as server_app
+from fedlocal.migrations.rules import RULES
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.privacy.restarts import Restart, apply_privacy_restarts
@@ -26,6 +27,7 @@ from fedlocal.runs.slot_trainer import run_to_completion
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_ON_NODES, PRIVATE_RUNS
 from tests.support.flower.site_files import COMMON, machines  # noqa: F401 - fixture
 from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture
+from tests.support.released import find_stored
 from tests.support.rounds.private_runs import STORED, is_epsilon_of
 
 pytestmark = pytest.mark.extended
@@ -62,7 +64,7 @@ def charges(summary: dict[str, Any]) -> list[tuple[int, int]]:
 
 
 def check_stored_run(summary: dict[str, Any]) -> None:
-    """Compare the resumed run of 0.4 with one in this process, and with dp-accounting."""
+    """Compare the resumed run with one in this process, and with dp-accounting."""
     assert (summary["round"], charges(summary)) == (16, [(6, 7)])
     sim = build(compose(PRIVATE_ON_NODES.replace("=flower", "=vmapped")).cfg).simulation
     again = apply_privacy_restarts(sim, [Restart(**one) for one in summary["privacy"]["restarts"]])
@@ -82,9 +84,15 @@ def check_stored_run(summary: dict[str, Any]) -> None:
     assert summary["epsilon"] == max(costs, key=lambda cost: cost.expected)
 
 
-def test_nodes_of_an_earlier_release_draw_new_batches_and_noise(cli, engine_in_process):  # noqa: F811
+@pytest.mark.usefixtures("engine_in_process")
+def test_nodes_of_an_earlier_release_draw_new_batches_and_noise(cli, monkeypatch):
     shutil.copytree(STORED / "nodes", "run")
-    outcome = cli(*PRIVATE_ON_NODES.split(), "hydra.run.dir=run")
+    command = *PRIVATE_ON_NODES.split(), "hydra.run.dir=run"
+    refusal = cli(*command)
+    assert refusal.code == 2 and "top-k" in refusal.err and "add the epsilons" in refusal.err
+    # Without that rule, the run continues from the stored states of its nodes.
+    monkeypatch.delitem(RULES, "topk_ties")
+    outcome = cli(*command)
     assert outcome.code == 0, outcome.err
     check_stored_run(json.loads(Path("run/summary.json").read_text()))
 
@@ -92,7 +100,7 @@ def test_nodes_of_an_earlier_release_draw_new_batches_and_noise(cli, engine_in_p
 @pytest.mark.slow  # the test above has it without Ray
 @pytest.mark.integration
 def test_a_run_of_an_earlier_release_resumes_on_the_engine(cli):
-    shutil.copytree(STORED / "nodes", "run")
+    shutil.copytree(find_stored("8fb1f4b/folders/private/nodes"), "run")
     outcome = cli(*PRIVATE_ON_NODES.split(), "hydra.run.dir=run")
     assert outcome.code == 0, outcome.err
     assert "epsilon counts 1 round after round 6 as computed twice" in outcome.out

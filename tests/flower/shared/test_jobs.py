@@ -11,8 +11,8 @@ import pytest
 
 from fedlocal.flower import runtime
 from fedlocal.flower.shared.job_folder import JobFolder
-from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
 from fedlocal.runs.warnings_file import read_warnings
+from fedlocal.utils.device import MEMORY_SHARE_VARIABLE
 from tests.support.flower.forked_engine import forked_engines  # noqa: F401 - fixture
 from tests.support.flower.stateful_code import (
     SINGLE_USE,
@@ -233,7 +233,7 @@ def test_resumes_and_reports_ignore_reuse(sweep, cli, engines):
     stored["files"]["runtime/flower.yaml"] = option.replace("reuse: true\n", "")
     Path("sweep/stored_conf.json").write_text(json.dumps(stored | {"fedlocal": "0.9.0"}))
     engines.clear()
-    outcome = cli("resume=sweep", "runtime.reuse=false")
+    outcome = cli("resume=sweep", "+runtime.reuse=false")
     assert outcome.code == 0, outcome.err
     assert len(engines) == 2 and read_hashes(Path("sweep")) == hashes
     assert read_summaries(Path("sweep"))[1]["config"]["runtime"]["reuse"] is False
