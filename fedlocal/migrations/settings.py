@@ -117,7 +117,7 @@ def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[st
         if has_default_drift_rate(flatten(config)):
             config["strategy"]["drift_rate"] = 1.0
         if "redundancy" in config:
-            config["_own_redundancy_"] = True
+            config |= {"_own_redundancy_": True}
     rules = list_superseded_rules(config, release)
     if "_own_redundancy_" in config:
         # The variable was the user's, and added no copies.
@@ -136,12 +136,17 @@ def _is_built_in(group: Content) -> bool:
     return str(group.get("_target_")).startswith(("fedlocal.", "strategies."))
 
 
+def _is_retired(key: str) -> bool:
+    """Return whether an override's key is retired. With a plus, `reading` is the user's own key."""
+    return key in _RETIRED_KEYS or (key.lstrip("+") in _RETIRED_KEYS and key.endswith("_"))
+
+
 def _migrate_overrides(overrides: Iterable[str]) -> list[str]:
     """Return overrides with present targets, and without retired keys."""
     return [
         _TARGET.sub(lambda match: match[1] + translate_target(match[2]), override)
         for override in (_ADDED_WITH_PLUS.sub("", one) for one in overrides)
-        if override.lstrip("+").partition("=")[0] not in _RETIRED_KEYS
+        if not _is_retired(override.partition("=")[0])
     ]
 
 
@@ -182,7 +187,8 @@ def _migrate_summary(summary: Content) -> Content:
     summary = {key: value for key, value in summary.items() if key != "corrected_rules"}
     if "overrides" in summary:
         summary["overrides"] = _migrate_overrides(summary["overrides"])
-    if "config" not in summary:
+    # `Result.save` stores labels as `config`.
+    if "choices" not in summary:
         return summary
     stated = summary.get("versions", {}).get("fedlocal", "0.1.0")
     release = parse_release(infer_writer_version(stated, summary["format"]))

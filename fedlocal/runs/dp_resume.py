@@ -57,7 +57,7 @@ def bound_rounds_after_checkpoint(
     Raises:
         ValueError: The run's settings may differ, which would invalidate the privacy accounting.
     """
-    identity, progress, _ = checkpoint
+    identity, progress = checkpoint.identity, checkpoint.progress
     if not settings_verified and identity.run != compute_run_identity(sim).run:
         raise ValueError(
             f"fedlocal {identity.version} began this run, and its privacy,"

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from math import isfinite
 
 import numpy as np
 
@@ -12,7 +11,7 @@ from fedlocal.migrations.rules import RULES
 from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.privacy.resume_checks import runs_on_flower_nodes
-from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.progress import Progress, has_wrong_best_round, is_finished
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runtime.distributed import has_multiple_ranks
@@ -39,6 +38,10 @@ def find_superseded_rule(
         saved: Its checkpoint; None if a private run has computed rounds and saved none.
         suspects: Names of the rules that the run may have followed, by its stored files.
     """
+    if saved is not None and is_finished(create_trainer(sim).settings, saved.progress):
+        # No round follows, but a result cannot be built from a state that lacks buffers.
+        saved = saved._replace(superseded_rules=())
+        suspects = {"late_buffers"}.intersection(suspects)
     can_replay = saved is not None and _can_replay(sim)
     has_evidence = {
         "data": can_replay or (saved is not None and saved.identity.data != ""),
@@ -133,12 +136,7 @@ def _has_late_buffers(sim: AnySimulation, progress: Progress | None) -> bool:
 
 
 def _has_wrong_best_round(sim: AnySimulation, progress: Progress | None) -> bool:
-    if sim.keep_best is None or progress is None or progress.best is None:
-        return False
-    column, mode = sim.keep_best
-    scores = [row.get(column) for row in progress.history]
-    finite = [score for score in scores if score is not None and isfinite(score)]
-    return bool(finite) and progress.best.value != (max if mode == "max" else min)(finite)
+    return progress is not None and has_wrong_best_round(sim.keep_best, progress)
 
 
 def _samples_by_zero_updates(sim: AnySimulation, progress: Progress | None) -> bool:

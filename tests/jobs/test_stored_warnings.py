@@ -16,12 +16,12 @@ from fedlocal.flower import runtime
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.runtime.stacked import batcher
 from fedlocal.runs import warnings_file
+from fedlocal.runs.warnings_file import read_warnings
+from fedlocal.runtime.stacked import batcher
 from fedlocal.utils import run_warnings
 from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.run_warnings import get_logger, warn
-from fedlocal.runs.warnings_file import read_warnings
 from partitions import classes_per_client
 from strategies import local_sgd, scaffold
 from tests.support.flower.lab import Lab

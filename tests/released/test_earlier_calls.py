@@ -128,6 +128,13 @@ def test_models_of_0_6_that_write_to_themselves(name, here):
         assert read_losses(resume()) == pytest.approx(read_losses(new), rel=1e-10)
 
 
+def test_a_finished_call_is_not_replayed_but_needs_all_its_buffers(here):
+    copy("78d0e80/model_writes", here)
+    assert len(stored_model_writes.train("parameter", here, 2).history) == 2
+    resume = partial(stored_model_writes.train, "first_buffer", here, 2)
+    assert_refused(resume, here / "first_buffer", LATE_BUFFERS, "78d0e80")
+
+
 @pytest.mark.parametrize(("name", "kind"), stored_scorings.IS_WRONG)
 def test_scores_of_0_7(name, kind, here):
     copy("f736fdd/scorings", here)

@@ -40,7 +40,9 @@ def test_no_other_code_mentions_an_earlier_release():
 
 def test_only_the_page_on_upgrading_describes_earlier_releases():
     found = list_mentions("README.md", "SECURITY.md", "docs/**/*.md")
-    assert [*found] == ["docs/reference/upgrading.md"], found
+    # The contributors' pages state the promises.
+    pages = [page for page in found if not page.startswith("docs/contributing/")]
+    assert pages == ["docs/reference/upgrading.md"], found
 
 
 def test_the_page_on_upgrading_lists_every_rule_and_release():
