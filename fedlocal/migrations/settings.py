@@ -224,6 +224,9 @@ def _migrate_stored_conf(stored: Content) -> Content:
         for group, _, key in (one.partition(".") for one in _RETIRED_KEYS):
             if name.startswith(f"{group}/"):
                 text = re.sub(rf"(?m)^ *{key}: .*\n", "", text)
+        if name == "runtime/flower.yaml" and "\nreuse:" not in text:
+            # The key changes no result, and a resume may set it.
+            text += "reuse: true\n"
         files[name] = text
     return stored | {"files": files}
 

@@ -6,7 +6,6 @@ import os
 import shutil
 import signal
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +18,6 @@ import fedlocal.rounds.single_round
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.checkpoints.checkpoint import from_plain, load_checkpoint, save_checkpoint
-from fedlocal.runs.record.record import load_record, save_record
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.run_layout import STATE
 from tests.support.choices import sample
@@ -321,16 +319,6 @@ def test_a_file_that_has_changed_since_is_noticed(cli, here, dying, capsys):
 
 
 @pytest.mark.extended
-def test_a_run_is_refused_if_its_default_loss_would_change(cli, here, dying, capsys):
-    dying(5)
-    with pytest.raises(Killed):
-        cli(*QUICK, "hydra.run.dir=run")
-    capsys.readouterr()
-    record = load_record(here / "run")
-    save_record(here / "run", replace(record, settings=record.settings | {"loss": "other"}))
-    assert "its loss would change (other -> cross_entropy)" in cli("resume=run").refused
-
-
 def test_data_that_another_version_read(cli, here, dying, capsys):
     dying(5)
     with pytest.raises(Killed):

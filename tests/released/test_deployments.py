@@ -13,6 +13,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.submissions import SUBMISSION_FILE, load_submission, locate_submission
 from fedlocal.flower.node_file import load_records
 from fedlocal.flower.sites import load_sites
+from fedlocal.jobs.provenance import load_origin
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.record.record import load_record
 from tests.released.stored import SITE_RUNS, end_of
@@ -139,6 +140,15 @@ def test_a_deployment_whose_held_out_rows_may_have_leaked_is_refused():
     check_refusal(lab, f"{SITE_RUNS['finished']} rounds=7", "site north changed before it recorded")
     lab.run(SITE_RUNS["finished"])
     assert lab.rounds_done() == 6
+
+
+def test_other_data_than_a_release_read_refuse_a_deployment_before_it_waits_for_sites(monkeypatch):
+    lab = restore_lab("8fb1f4b", "states")
+    origin = load_origin(lab.folder)._replace(superseded_rules=["parser"])
+    monkeypatch.setattr("fedlocal.flower.server.superseded_rules.load_origin", lambda _: origin)
+    monkeypatch.setattr("fedlocal.flower.server.superseded_rules.digest_run_data", lambda _: "new")
+    lab.down.update(NAMES)
+    check_refusal(lab, SITE_RUNS["states"], "read or split its data differently")
 
 
 def test_a_rule_of_the_table_refuses_a_deployment_before_it_waits_for_sites(monkeypatch):
