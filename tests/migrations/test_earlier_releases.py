@@ -41,8 +41,8 @@ def test_no_other_code_mentions_an_earlier_release():
 def test_only_the_page_on_upgrading_describes_earlier_releases():
     found = list_mentions("README.md", "SECURITY.md", "docs/**/*.md")
     # The contributors' pages state the promises.
-    pages = [page for page in found if not page.startswith("docs/contributing/")]
-    assert pages == ["docs/reference/upgrading.md"], found
+    exempt = "docs/contributing/", "docs/reference/upgrading.md"
+    assert {page: words for page, words in found.items() if not page.startswith(exempt)} == {}
 
 
 def test_the_page_on_upgrading_lists_every_rule_and_release():
