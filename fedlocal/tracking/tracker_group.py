@@ -2,17 +2,11 @@
 
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, TypeGuard
+from typing import Any
 
 from fedlocal.runs.callbacks import Callback, Snapshot
 from fedlocal.runs.callbacks.base import ResourceOwningCallback
 from fedlocal.tracking.tracker import Service, Tracker, delete_tracker_run_ids, save_tracker_labels
-from fedlocal.tracking.wandb import (
-    WandbTracker,
-    allow_finish,
-    close_run,
-    upload_summary_and_artifacts,
-)
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.secret_files import protect_seed_files, uses_differential_privacy
 
@@ -43,18 +37,7 @@ class TrackerGroup(Tracker):
         self._call_each_service(lambda one: one.log(row))
 
     def finish(self, summary: dict[str, Any] | None) -> None:
-        self._send_results(summary)
-        self._close_wandb_runs(summary)
-
-    def _send_results(self, summary: dict[str, Any] | None) -> None:
-        """Finish the services, but leave open the W&B run, to which the user's code may log."""
-        self._call_each_service(lambda one: _send_results_to(one, summary))
-
-    def _close_wandb_runs(self, summary: dict[str, Any] | None) -> None:
-        """Close the W&B runs that `_send_results` left open for the user's code."""
-        self._call_each_service(
-            lambda one: close_run(one, summary) if _can_defer_wandb_close(one) else None
-        )
+        self._call_each_service(lambda one: one.finish(summary))
 
     def _call_each_service(self, action: Callable[[Service], None]) -> None:
         """Apply an action to each service; disable a service that raises, with a warning."""
@@ -65,26 +48,6 @@ class TrackerGroup(Tracker):
                 self._services.remove(service)
                 reason = _summarize_error(error)
                 warn(f"{service.title} is off for this run: {reason}", stacklevel=4)
-
-
-def _send_results_to(service: Service, summary: dict[str, Any] | None) -> None:
-    """Send a run's results to a service, and finish the service unless that can wait."""
-    if _can_defer_wandb_close(service):
-        upload_summary_and_artifacts(service, summary)
-        return
-    if isinstance(service, WandbTracker):
-        allow_finish(service)
-    service.finish(summary)
-
-
-def _can_defer_wandb_close(service: Service) -> TypeGuard[WandbTracker]:
-    """Return whether a tracker is a `WandbTracker` that does not override `finish`.
-
-    Such a tracker can send its results first and close its W&B run later. The user's callbacks
-    share the W&B run, and can still call `wandb.log` in between.
-    """
-    # An overridden `finish` cannot be split into sending and closing.
-    return isinstance(service, WandbTracker) and type(service).finish is WandbTracker.finish
 
 
 def _summarize_error(error: Exception) -> str:
@@ -103,7 +66,7 @@ class Tracking(Callback, ResourceOwningCallback):
     """Callback that sends the metrics and the summary of a run to its trackers.
 
     Attributes:
-        summary: Summary of the finished run, which the caller sets before `on_end`. It stays None
+        summary: Summary of the finished run, which the caller sets before `close`. It stays None
             if the run failed or was interrupted.
     """
 
@@ -135,12 +98,9 @@ class Tracking(Callback, ResourceOwningCallback):
     def on_round(self, run: Snapshot) -> None:
         self._trackers.log(run.row)
 
-    def on_end(self, run: Snapshot) -> None:
-        self._trackers._send_results(self.summary)
-        self._restrict_seed_files()
-
     def close(self) -> None:
-        self._trackers._close_wandb_runs(self.summary)
+        """Finish the trackers, to which other callbacks may have logged in their `on_end`."""
+        self._trackers.finish(self.summary)
         self._restrict_seed_files()
 
     def _restrict_seed_files(self) -> None:

@@ -127,8 +127,11 @@ class WandbTracker:
 
     def finish(self, summary: dict[str, Any] | None) -> None:
         """Send the summary and files, then close the run (as failed if `summary` is None)."""
-        upload_summary_and_artifacts(self, summary)
-        close_run(self, summary)
+        if summary is not None:
+            self._run.summary.update({k: v for k, v in summary.items() if k != "config"})
+            if self.artifacts:
+                self._send_files()
+        self._history.shared_run.close(exit_code=0 if summary is not None else 1)
 
     def _send_files(self) -> None:
         """Upload the partition and the final model, or its adapter, as W&B artifacts."""
@@ -144,28 +147,6 @@ class WandbTracker:
                 add = artifact.add_dir
             add(str(path), policy="immutable", skip_cache=True)
             self._run.log_artifact(artifact)
-
-
-def upload_summary_and_artifacts(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
-    """Upload a finished run's summary and, if enabled, its artifacts, without closing the W&B run.
-
-    Nothing is sent if `summary` is None, which means that training failed or was interrupted.
-    """
-    if summary is not None:
-        tracker._run.summary.update({k: v for k, v in summary.items() if k != "config"})
-        if tracker.artifacts:
-            tracker._send_files()
-
-
-def close_run(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
-    """Close the W&B run, as failed if there is no summary."""
-    tracker._history.shared_run.close(exit_code=0 if summary is not None else 1)
-
-
-def allow_finish(tracker: WandbTracker) -> None:
-    """Let `wandb.finish` close the tracker's run, as the `finish` of a subclass may do."""
-    if tracker._history is not None:
-        tracker._history.shared_run.detach()
 
 
 def _choose_run_id(folder: Path, sweep: str | None, completed_rounds: int) -> str | None:

@@ -108,16 +108,12 @@ def test_only_a_column_can_be_the_axis_of_a_column(tmp_path, run, is_early, rule
     assert run.axes.get("test_loss", run.axes[rule]) == right
 
 
-def test_a_subclass_may_finish_the_run_itself(tmp_path, run):
+def test_only_the_tracker_finishes_its_run(tmp_path, run):
     import wandb
 
-    class Own(WandbTracker):
-        def finish(self, summary):
-            wandb.finish(3)
-
     init = wandb.init
-    group = TrackerGroup([Own(mode="offline")])
+    group = TrackerGroup([WandbTracker(mode="offline")])
     group.start(tmp_path, {}, "a run", None, 0)
     wandb.finish(2)
-    group.finish({})
-    assert run.exits == [3] and wandb.init is init
+    group.finish(None)
+    assert run.exits == [1] and wandb.init is init
