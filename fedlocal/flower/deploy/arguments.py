@@ -171,7 +171,6 @@ def _build_parser() -> argparse.ArgumentParser:
         help="port of the SuperNode's local interface (default: a free port)",
     )
     _add_service_flags(node)
-    node.add_argument("--stock", action="store_true", help="has no effect")
 
     submit = commands.add_parser("run", help="start or resume a run, and show its progress")
     status = commands.add_parser("status", help="show the runs and the sites, or one node")

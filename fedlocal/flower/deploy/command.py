@@ -172,8 +172,6 @@ def _run_superlink(options: argparse.Namespace) -> int:
 def _run_supernode(options: argparse.Namespace) -> int:
     """Run a SuperNode with the settings of node.toml and the flags; return the exit code."""
     folder: Path = options.folder
-    if options.stock:
-        print("--stock has no effect: every SuperNode is Flower's own", file=sys.stderr)
     settings = load_node_settings(folder)
     config = {**settings.node_config, **_read_node_flags(options)}
     config = {

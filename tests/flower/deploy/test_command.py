@@ -129,12 +129,10 @@ def test_flags_go_before_the_folder(capsys, deployment, monkeypatch):
     )
     _, output = called(
         *(capsys, "supernode", "nodes/0", "--dry-run", "--superlink", "b:9", "--data", "e.csv"),
-        *("--set", "worker=", "--stock"),
+        *("--set", "worker="),
         *("--partition-id", 4, "--num-partitions", 5, "--state", "/s", "--port", 77),
         *("--set", "gpu=true", "--set", "rate=0.5", "--set", "name=a=b", "--set", "n=3"),
     )
-    # Released versions had this flag.
-    assert "--stock has no effect" in output
     line = words(output, "flower-supernode")
     assert line[line.index("--superlink") + 1] == "b:9"
     assert line[line.index("--port") + 1] == "77"
