@@ -9,7 +9,7 @@ from omegaconf import DictConfig, open_dict
 from torch import Tensor
 
 from fedlocal.config.arguments import SHARED_DATASET_KEYS
-from fedlocal.config.type_checks import can_take_parameter
+from fedlocal.config.type_checks import can_take_parameter, select_shared_settings
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.folds import Fold, Site, split_off_test_set
 from fedlocal.data.tables.unprepared import RawTableDataset
@@ -147,12 +147,7 @@ def select_generic_dataset_options(dataset_config: DictConfig) -> dict[str, Any]
 
     A setting of `dataset_config` is left out if the loader accepts it as an argument.
     """
-    keys = [key for key in (*SHARED_DATASET_KEYS, "seed") if key in dataset_config.keys()]
-    return {
-        key: dataset_config[key]
-        for key in keys
-        if not can_take_parameter("dataset", dataset_config, key)
-    }
+    return select_shared_settings("dataset", dataset_config, (*SHARED_DATASET_KEYS, "seed"))
 
 
 def has_data_independent_preprocessing(dataset: Dataset) -> bool:

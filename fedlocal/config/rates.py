@@ -8,7 +8,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.arguments import SHARED_RATE_KEYS
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.type_checks import can_take_parameter
+from fedlocal.config.type_checks import select_shared_settings
 from fedlocal.slots.inner.base import ConstantRate, Rate
 from fedlocal.slots.inner.lr_schedules import CosineRate, DecayBySteps, LinearRate, WarmupRate
 from fedlocal.slots.period import Period
@@ -25,7 +25,8 @@ def build_lr_schedule(cfg: DictConfig) -> Any:
         ValueError: The warm-up settings are invalid, or the schedule already includes a warm-up.
     """
     group = cfg.get("rate")
-    shared = _read_shared_settings(group)
+    is_chosen = isinstance(group, DictConfig) and "_target_" in group
+    shared = select_shared_settings("rate", group, SHARED_RATE_KEYS) if is_chosen else {}
     if not shared:
         return instantiate_group("rate", group, _convert_="all")
     rate = instantiate_group("rate", _remove_keys(group, [*shared]), _convert_="all")
@@ -59,21 +60,6 @@ def warn_of_long_warmup(cfg: DictConfig, lr_schedule: object, total_steps: int |
             "the learning rate warm-up of %s=%s is longer than the run, which has %s local steps;"
             " lower %s", key, lr_schedule.steps, total_steps, key,
         )  # fmt: skip
-
-
-def _read_shared_settings(schedule_config: Any) -> dict[str, Any]:
-    """Return the `SHARED_RATE_KEYS` in `schedule_config`, the config of a learning rate schedule.
-
-    Settings that the schedule's constructor accepts are left out, since it applies them itself.
-    """
-    if not isinstance(schedule_config, DictConfig) or "_target_" not in schedule_config:
-        return {}
-    given = [key for key in SHARED_RATE_KEYS if key in schedule_config.keys()]
-    return {
-        key: schedule_config[key]
-        for key in given
-        if not can_take_parameter("rate", schedule_config, key)
-    }
 
 
 def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:

@@ -4,7 +4,7 @@ Components check ranges themselves. Types are checked here for all of them, beca
 raise a TypeError that does not name the key.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import is_dataclass
 from inspect import Parameter, signature
 from pathlib import Path
@@ -104,23 +104,43 @@ def _collect_accepted_types(group_key: str, group: DictConfig) -> dict[str, Any]
     """Return the type hint of every key allowed in the config node `group`, named `group_key`.
 
     These are the parameters of its `_target_` and all keys that fedlocal handles itself, including
-    optimizer settings for a user's `Method`, and `seed` for a user's loader.
+    optimizer settings for a user's `Method`, and `seed` for a user's loader. Without a `_target_`,
+    each present key maps to `Any`.
     """
-    hints = _collect_setting_types(group_key, group)
-    if (
-        group_key == "strategy"
-        and "_target_" in group
-        and Parameter.VAR_KEYWORD not in hints.values()
-    ):
-        if is_method_class(locate_target(group_key, group._target_)):
-            hints |= {key: kind for key, kind in SHARED_METHOD_KEYS.items() if key not in hints}
-    if (
-        group_key == "dataset"
-        and has_custom_dataset_loader(group)
-        and not can_take_parameter(group_key, group, "seed")
-    ):
+    if "_target_" not in group:
+        return dict.fromkeys(_list_setting_keys(group), Any)
+    target = locate_target(group_key, group["_target_"])
+    hints = _read_parameter_types(target)
+    shared = {}
+    if group_key.split(".")[0] == "partition" and "seed" in group.keys():
+        # Null means the seed of the run.
         hints["seed"] = int | None
-    return hints
+    if group_key == "partition" and is_bins_key_builtin(group):
+        hints["bins"] = int | None
+    elif group_key == "companion":
+        # Null means the value of the method's local steps.
+        hints |= {key: hints[key] | None for key in SGD_KEYS if key in hints}
+    elif group_key == "model":
+        # The group has options of the run in addition to the model's arguments.
+        hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
+        shared = SHARED_MODEL_KEYS
+    elif group_key == "dataset":
+        hints["validation_fraction"] = float
+        seed = {"seed": int | None} if has_custom_dataset_loader(group) else {}
+        shared = SHARED_DATASET_KEYS | seed
+    elif group_key == "rate":
+        shared = SHARED_RATE_KEYS
+    elif group_key == "strategy" and is_method_class(target):
+        shared = SHARED_METHOD_KEYS
+    return hints | {k: v for k, v in shared.items() if not can_take_parameter(group_key, group, k)}
+
+
+def select_shared_settings(
+    group_key: str, group: DictConfig, keys: Iterable[str]
+) -> dict[str, Any]:
+    """Return a group's values of those `keys` that fedlocal applies, as its `_target_` does not."""
+    given = (key for key in keys if key in group.keys())
+    return {key: group[key] for key in given if not can_take_parameter(group_key, group, key)}
 
 
 def is_bins_key_builtin(partition_config: DictConfig) -> bool:
@@ -144,67 +164,9 @@ def is_method_class(target: Any) -> bool:
     return isinstance(target, type) and issubclass(target, Method)
 
 
-def is_accepted_key(group_key: str, group: DictConfig, key: str) -> bool:
-    """Return whether `key` is allowed in the config node `group`, named `group_key`.
-
-    It is if the node's `_target_` accepts it, or if fedlocal offers it for every option of the
-    group, as it does `dataset.limit`.
-    """
-    hints = _collect_accepted_types(group_key, group)
-    return key in hints or Parameter.VAR_KEYWORD in hints.values()
-
-
 def _list_setting_keys(group: DictConfig) -> list[str]:
     """Return the keys of a group, except those that begin with an underscore."""
     return [str(key) for key in group if not str(key).startswith("_")]
-
-
-def _collect_setting_types(group_key: str, group: DictConfig) -> dict[str, Any]:
-    """Return type hints by key for the config node `group`, whose dotted name is `group_key`.
-
-    They cover the parameters of its `_target_`, and the keys that fedlocal offers for every option
-    of the group, such as `dataset.limit`. Without a `_target_`, each present key maps to `Any`.
-    """
-    if "_target_" not in group:
-        return dict.fromkeys(_list_setting_keys(group), Any)
-    hints = _read_parameter_types(
-        locate_target(group_key, group["_target_"])
-    ) | _get_partition_seed_type_hint(group_key, _list_setting_keys(group))
-    if group_key == "companion":
-        # Null means the value of the method's local steps.
-        hints |= {key: hints[key] | None for key in SGD_KEYS if key in hints}
-    if group_key == "model":
-        # The group has options of the run in addition to the model's arguments.
-        hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
-        hints |= {
-            key: kind
-            for key, kind in SHARED_MODEL_KEYS.items()
-            if not can_take_parameter(group_key, group, key)
-        }
-    if group_key == "partition" and is_bins_key_builtin(group):
-        hints["bins"] = int | None
-    if group_key == "rate":
-        hints |= {
-            key: kind
-            for key, kind in SHARED_RATE_KEYS.items()
-            if not can_take_parameter(group_key, group, key)
-        }
-    if group_key == "dataset":
-        hints |= {"validation_fraction": float}
-        hints |= {
-            key: kind
-            for key, kind in SHARED_DATASET_KEYS.items()
-            if not can_take_parameter(group_key, group, key)
-        }
-    return hints
-
-
-def _get_partition_seed_type_hint(group_key: str, keys: list[str]) -> dict[str, Any]:
-    """Return the type hint of `seed`, by key, for a partition config whose `keys` include it.
-
-    Returns {} for any other config node. The hint allows null, which means the seed of the run.
-    """
-    return {"seed": int | None} if group_key.split(".")[0] == "partition" and "seed" in keys else {}
 
 
 def can_take_parameter(group_key: str, group: DictConfig, key: str) -> bool:

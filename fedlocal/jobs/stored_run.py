@@ -24,8 +24,8 @@ from fedlocal.utils.user_code import get_top_level_package
 def create_job_record(job: Job, origin: Origin, scans_weights_and_data: bool = True) -> RunRecord:
     """Describe a job's settings, data, model layers and user code, for comparison on resume.
 
-    `origin` supplies the job's configuration. With `reads_all=False`, the slow passes over all
-    weights and data are skipped.
+    `origin` supplies the job's configuration. With `scans_weights_and_data=False`, the slow passes
+    over all weights and data are skipped.
     """
     strategy = origin.config.get("strategy", {}).get(TARGET, "")
     targets = list_hydra_targets(origin.config)

@@ -2,11 +2,14 @@
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
-from fedlocal.config.baselines import override_key
-from fedlocal.config.per_strategy import PER_STRATEGY, StrategySetting, parse_strategy_setting
+from fedlocal.config.per_strategy import (
+    PER_STRATEGY,
+    drop_per_strategy_overrides,
+    parse_strategy_setting,
+)
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.escaping import escape_surrogates, is_number
 from fedlocal.utils.flat_config import flatten
@@ -30,9 +33,8 @@ FEW_ROWS = 4
 
 def parse_run_overrides(run: FinishedRun) -> dict[str, str]:
     """Return the values that were given on the run's command line, by key."""
-    stored = run.summary.get("overrides", [])
     # A setting of the run's own strategy is also stored as an ordinary override.
-    stored = [one for one in stored if not _parse_applied_strategy_override(one, stored)]
+    stored = drop_per_strategy_overrides(run.summary.get("overrides", []))
     # Hydra escapes the colons of a graph's settings.
     plain = [override.lstrip("+").replace("\\:", ":") for override in stored]
     return dict(override.split("=", 1) for override in plain if "=" in override)
@@ -44,27 +46,10 @@ def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
     For example, `+per_strategy.fedavg.lr=0.1` gives all runs `per_strategy=lr`. The report then
     treats `lr` as a part of each method, and not as an experimental condition.
     """
-    stored = (run.summary.get("overrides", []) for run in runs)
-    settings = (
-        _parse_applied_strategy_override(one, run_overrides)
-        for run_overrides in stored
-        for one in run_overrides
-    )
+    overrides = (one for run in runs for one in run.summary.get("overrides", []))
+    settings = map(parse_strategy_setting, overrides)
     keys = ",".join(dict.fromkeys(setting.key for setting in settings if setting))
     return [add_setting(run, PER_STRATEGY, keys) for run in runs]
-
-
-def _parse_applied_strategy_override(
-    override: str, overrides: Sequence[str]
-) -> StrategySetting | None:
-    """Parse an override `+per_strategy.NAME.KEY=VALUE`; None unless it took effect in the run.
-
-    It counts as applied if the run's stored `overrides` also set KEY directly. An override of any
-    other form gives None.
-    """
-    setting = parse_strategy_setting(override)
-    keys = () if setting is None else map(override_key, overrides)
-    return setting if setting and setting.key in keys else None
 
 
 def add_setting(run: FinishedRun, key: str, value: str) -> FinishedRun:

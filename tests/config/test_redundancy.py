@@ -10,7 +10,7 @@ from fedlocal.config.baselines import append_baseline_jobs
 from fedlocal.config.build import build
 from fedlocal.config.compose import build_run_metadata, compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.redundancy import describe_partition, read_redundancy
+from fedlocal.config.redundancy import describe_partition
 from fedlocal.config.stored_conf import save_config_snapshot
 from fedlocal.utils.run_warnings import collect_warnings
 from tests.support.deploy.overrides import check
@@ -116,7 +116,7 @@ def test_the_base_is_named_and_warns_unless_chosen(line, base, warns):
 def test_the_key_adds_copies_whatever_refers_to_it(tmp_path, file, line):
     composed = compose(f"{write_experiment(tmp_path, file)} {line}")
     stored = build_run_metadata(composed)["config"]
-    assert read_redundancy(composed.cfg) == read_redundancy(stored) == 0.5
+    assert composed.cfg.redundancy == stored["redundancy"] == 0.5
 
 
 def test_the_name_is_no_variable(cli):
@@ -129,7 +129,7 @@ def test_a_sweep_whose_stored_files_lack_the_key_has_the_default(tmp_path):
     content["files"]["config.yaml"] = content["files"]["config.yaml"].replace("redundancy: 0", "")
     path.write_text(json.dumps(content))
     for line, fraction in (("", 0), ("redundancy=0.5", 0.5)):
-        assert read_redundancy(compose(f"+hydra.stored_conf={path} {line}").cfg) == fraction
+        assert compose(f"+hydra.stored_conf={path} {line}").cfg.redundancy == fraction
 
 
 def test_baselines_get_no_copies():
