@@ -24,9 +24,10 @@ def info(tmp_path, monkeypatch):
 
 
 def fields(home, info):
-    (entry,) = bibtexparser.parse_string(
-        build_fedlocal_citation(home, Distribution.at(info))
-    ).entries
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("fedlocal.cli.own_citation.INSTALL_ROOT", home)
+        patch.setattr("fedlocal.cli.own_citation.distribution", lambda _: Distribution.at(info))
+        (entry,) = bibtexparser.parse_string(build_fedlocal_citation()).entries
     return entry["note"], entry["url"] if "url" in entry else None
 
 

@@ -22,12 +22,15 @@ SOURCES = {"fedlocal/a.py": b"x = 1\n", "strategies/b.py": b"y = 2\n"}
         ({"partitions/c.py": b""}, False),
     ],
 )
-def test_only_the_code_enters_the_digest(tmp_path, changes, is_equal):
+def test_only_the_code_enters_the_digest(tmp_path, monkeypatch, changes, is_equal):
+    digests = set()
     for home, files in {"wheel": SOURCES, ".clone": SOURCES | changes}.items():
         for name, source in files.items():
             (tmp_path / home / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / home / name).write_bytes(source)
-    assert (digest_code(tmp_path / "wheel") == digest_code(tmp_path / ".clone")) == is_equal
+        monkeypatch.setattr("fedlocal.flower.code_digest.INSTALL_ROOT", tmp_path / home)
+        digests.add(digest_code.__wrapped__())
+    assert (len(digests) == 1) == is_equal
 
 
 @pytest.mark.extended

@@ -84,14 +84,14 @@ class FinalResults(NamedTuple):
             self.groups
         )
 
-    def summarize_metric(self, metric: str, option: str = "--columns") -> list[MetricSample]:
-        """Return each group's statistics of a metric; `option` names the flag for error messages.
+    def summarize_metric(self, metric: str) -> list[MetricSample]:
+        """Return each group's statistics of a metric.
 
         Raises:
             ValueError: The runs have no such column.
         """
         if metric not in (metrics := self.metrics):
-            raise ValueError(f"{option} must be among {', '.join(metrics)}, got {metric}")
+            raise ValueError(f"--columns must be among {', '.join(metrics)}, got {metric}")
         if self.is_cost_to_target(metric):
             return [
                 self.summarize_cost_to_target(group, TARGET_COST_COLUMNS[metric])

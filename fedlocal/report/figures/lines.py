@@ -147,9 +147,7 @@ def choose_line_style(index: int) -> dict[str, Any]:
 
 
 def assign_line_styles(
-    rows: Sequence[Settings],
-    options: FigureOptions = DEFAULT_FIGURE_OPTIONS,
-    max_panels: int = MAX_PANELS,
+    rows: Sequence[Settings], options: FigureOptions = DEFAULT_FIGURE_OPTIONS
 ) -> FigureStyles:
     """Assign a color, a dash pattern and a panel (subplot) to each line of a figure.
 
@@ -159,7 +157,6 @@ def assign_line_styles(
     Args:
         rows: Settings of each line.
         options: The user's options, such as the settings that get panels.
-        max_panels: Limit on the number of panels when a crowded figure is split automatically.
 
     Raises:
         ValueError: A setting of the panels does not vary.
@@ -185,7 +182,7 @@ def assign_line_styles(
         is_crowded = line_count > MAX_LINES or _count_combinations(rows, dash_keys) > len(DASHES)
         # Runs that do not form a grid would get one panel each.
         if is_crowded and _count_combinations(rows, [*panels, key]) <= min(
-            max_panels, len(rows) // 2
+            MAX_PANELS, len(rows) // 2
         ):
             panels = [*panels, key]
             dash_keys = [other for other in dash_keys if other != key]
