@@ -16,7 +16,6 @@ from fedlocal.jobs.provenance import (
 from fedlocal.jobs.stored_run import (
     check_command_matches_stored_run,
     check_layers_and_code_unchanged,
-    load_provenance_for_comparison,
 )
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.migrations import upgrade
@@ -66,8 +65,8 @@ def find_interrupted_dp_run_version(
     """
     if not (folder / ORIGIN).is_file() or not uses_differential_privacy(load_origin(folder).config):
         return None
-    previous, current = load_provenance_for_comparison(folder, origin)
-    if is_upgrade(previous, current) and previous.config["seed"] == origin.config["seed"]:
+    previous = load_origin(folder)
+    if is_upgrade(previous, origin) and previous.config["seed"] == origin.config["seed"]:
         check_command_matches_stored_run(
             folder, origin, record, strict=job.checkpoint.strict, unused_keys=unused_keys
         )
@@ -82,7 +81,7 @@ def find_interrupted_dp_run_version(
         check_layers_and_code_unchanged(folder, stored, record)
     return (
         previous.versions["fedlocal"]
-        if is_upgrade(previous, current)
+        if is_upgrade(previous, origin)
         else get_version_with_source_hash()
     )
 

@@ -11,13 +11,11 @@ from fedlocal.jobs.provenance import (
     check_same_run,
     list_hydra_targets,
     load_origin,
-    omit_user_code_hashes,
     raise_changed_code_error,
 )
 from fedlocal.runs.record.comparison import compare_code, explain_resume_refusal
 from fedlocal.runs.record.description import create_run_record
 from fedlocal.runs.record.record import RunRecord, load_record
-from fedlocal.utils.run_layout import RECORD
 from fedlocal.utils.user_code import get_top_level_package
 
 
@@ -30,18 +28,6 @@ def create_job_record(job: Job, origin: Origin, scans_weights_and_data: bool = T
     strategy = origin.config.get("strategy", {}).get(TARGET, "")
     targets = list_hydra_targets(origin.config)
     return create_run_record(job.simulation, job.network, targets, strategy, scans_weights_and_data)
-
-
-def load_provenance_for_comparison(folder: Path, current: Origin) -> tuple[Origin, Origin]:
-    """Load the provenance of the run in `folder`, and return (stored, `current`) for comparison.
-
-    If the folder has a `RunRecord`, which checks the user's code separately, the user's file hashes
-    and the Python version are removed from both.
-    """
-    stored = load_origin(folder)
-    return (
-        omit_user_code_hashes(stored, current) if (folder / RECORD).is_file() else (stored, current)
-    )
 
 
 def check_command_matches_stored_run(
@@ -60,8 +46,8 @@ def check_command_matches_stored_run(
     Raises:
         ConfigError: The folder holds another run.
     """
-    stored, present = load_provenance_for_comparison(folder, origin)
-    check_same_run(folder, before=stored, now=present, strict=strict, unread=unused_keys)
+    stored = load_origin(folder)
+    check_same_run(folder, before=stored, now=origin, strict=strict, unread=unused_keys)
     if strict and (stored_record := load_record(folder)) is not None:
         packages = {
             *map(

@@ -6,6 +6,8 @@ import contextlib
 import importlib.metadata
 import json
 import shutil
+import subprocess
+import sys
 import time
 import tomllib
 from pathlib import Path
@@ -14,7 +16,6 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.config.errors import ConfigError
 from fedlocal.jobs import provenance
 from fedlocal.migrations.results import add_later_settings
 from fedlocal.report.runs import read_rows
@@ -129,12 +130,21 @@ def test_an_edit_from_before_the_run_does_not_stop_it(cli, clone):
     assert cli("resume=run", "rounds=2").code == 0
 
 
-def test_a_users_package_with_our_name_is_no_upgrade(clone):
-    before = provenance.create_origin([], {})
-    before, now = (before._replace(code=before.code | {"strategies/mine.py": x}) for x in "ab")
-    assert not provenance.is_upgrade(before, now)
-    with pytest.raises(ConfigError, match=r"other code: code of strategies/mine\.py"):
-        provenance.check_same_run(Path("run"), before, now, True)
+@pytest.mark.slow
+def test_an_edit_of_a_users_package_with_our_name_is_refused_and_no_upgrade(here):
+    def run(*arguments):
+        command = [sys.executable, "-m", "fedlocal", *arguments]
+        return subprocess.run(command, capture_output=True, text=True)
+
+    (here / "strategies").mkdir()
+    (here / "strategies/__init__.py").touch()
+    file = here / "strategies/mine.py"
+    file.write_text("import fedlocal\n\nclass Mine(fedlocal.Method):\n    scale = 1\n")
+    assert run(*RUN, "strategy=strategies.mine.Mine").returncode == 0
+    file.write_text(file.read_text().replace("1", "2"))
+    assert "other code: code of strategies/mine.py;" in run("resume=run", "rounds=2").stderr
+    resumed = run("resume=run", "rounds=2", "checkpoint.strict=false")
+    assert resumed.returncode == 0 and "was started with fedlocal" not in resumed.stderr
 
 
 def test_reports_give_a_run_of_this_format_the_settings_that_it_lacks(cli):
