@@ -6,7 +6,6 @@ from torch import nn
 
 from fedlocal.methods.method import Method, overrides_hook
 from fedlocal.objective.layout import BATCH_NORMS
-from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.record.mentions import find_mentioned_names
 from fedlocal.slots.correction.weight_decay import decay_of
@@ -24,7 +23,7 @@ _LIGHTNING_HOOKS = {
 
 def warn_of_lost_parameter_writes(sim: Simulation) -> None:
     """Warn if `forward` modifies a parameter, and the run would discard that change."""
-    names = get_mutation_record(sim.objective.model).parameters
+    names = sim.objective.writes.parameters
     strategy = sim.strategy
     if names and (sim.objective.private or strategy.sends_gradients or strategy.companion):
         warn(
@@ -37,7 +36,7 @@ def warn_of_lost_parameter_writes(sim: Simulation) -> None:
 
 def warn_of_decay_without_grad(sim: Simulation) -> None:
     """Warn if weight decay shrinks a parameter that gets no gradient."""
-    names = get_mutation_record(sim.objective.model).unused
+    names = sim.objective.writes.unused
     # A loss with a context may read layers that the output does not depend on.
     if not names or sim.objective.in_context is not None:
         return

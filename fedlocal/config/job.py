@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from fedlocal.config.data_function import DataFunction
@@ -32,6 +33,10 @@ class Engine(Protocol):
     @property
     def inner(self) -> Runtime:
         """Runtime of the clients in those processes."""
+        ...
+
+    def plan_node_devices(self, sim: AnySimulation) -> list[torch.device]:
+        """Return the device of each node, before the nodes have started."""
         ...
 
     def run_job(

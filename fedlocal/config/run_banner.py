@@ -6,7 +6,6 @@ from typing import Any
 
 from fedlocal.config.job import Job
 from fedlocal.config.redundancy import describe_partition
-from fedlocal.data.clients import compute_assigned_example_mask
 from fedlocal.methods.simulation import get_scoring_settings
 from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.extensions.attack import get_attack
@@ -207,12 +206,12 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
     attack = get_attack(sim) if isinstance(sim, Simulation) else sim.protocol.attack
     if attack is not None:
         note += f"; {_describe_attack(attack, choices)}"
-    examples = format_count(int(compute_assigned_example_mask(sim.clients).sum()), "example", ",")
+    examples = format_count(int(sim.clients.held_mask.sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
         f" {format_count(len(sim.clients), 'client')} by {split}, {strategy},"
         f" {_describe_period(sim.period)}, {length}{note};"
-        f" {describe_devices(sim, job.engine)}"
+        f" {describe_devices(sim, job.engine.plan_node_devices(sim) if job.engine else ())}"
     )
 
 

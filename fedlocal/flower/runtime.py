@@ -30,7 +30,7 @@ from fedlocal.report.runs import read_rows
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.runtime_interface import Runtime
-from fedlocal.runs.results.devices import NODE_DEVICES_PATTERN, DevicePlanner, describe_devices
+from fedlocal.runs.results.devices import NODE_DEVICES_PATTERN, describe_devices
 from fedlocal.runs.warnings_file import append_warnings, read_warnings
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.stability_notes import DRIFT_RATE_PREFIX
@@ -53,7 +53,7 @@ _DEFAULT_NODES_WARNING = "default simulated SuperNodes changed"
 
 
 @dataclass(frozen=True)
-class FlowerEngine(Engine, DevicePlanner):
+class FlowerEngine(Engine):
     """Runtime that runs a job on Flower's simulation engine (`runtime=flower`).
 
     A few SuperNodes with many clients each are faster than one SuperNode per client.
@@ -90,7 +90,9 @@ class FlowerEngine(Engine, DevicePlanner):
         if is_inside_hydra_job():
             check_operating_system()
 
-    def _plan_node_devices(self, server: torch.device) -> list[torch.device]:
+    def plan_node_devices(self, sim: AnySimulation) -> list[torch.device]:
+        """Return the device of each node, before the nodes have started."""
+        server = get_device(sim)
         is_hidden = self.gpus == 0 and count_gpus(server)
         return [torch.device("cpu") if is_hidden else server] * self.supernodes
 
@@ -128,7 +130,8 @@ class FlowerEngine(Engine, DevicePlanner):
             "nodes": str(folder.absolute() / CHECKPOINT / NODE_STATES),
         }
         # The first output line of a single run has already listed these devices.
-        shown_devices = describe_devices(job.simulation, self) if sweep is None else ""
+        planned = self.plan_node_devices(job.simulation)
+        shown_devices = describe_devices(job.simulation, planned) if sweep is None else ""
         is_private = job.simulation.account is not None
         on_line = partial(_print_log_line_if_relevant, shown_devices)
         may_share = sweep is not None and self.reuse

@@ -14,7 +14,6 @@ from torch import Tensor
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.clients.epochs import EpochPlan, plan_epoch
-from fedlocal.data.clients.loaders import draw_client_batches
 from fedlocal.data.clients.sequences import BatchOrder, BatchSequences
 from fedlocal.data.dataset import are_token_targets
 from fedlocal.data.lazy.examples import BatchRequest, draw_transform_seeds
@@ -212,7 +211,7 @@ class BatchDrawer:
             return RoundBatches(self, self._continue_sequence(self.cursor, steps), steps)
         skip = next(self._rng_offsets)
         rng = self._create_rng(Purpose.BATCHES, skip)
-        rows = draw_client_batches(data.clients, self.client, steps, data.batch_size, rng)
+        rows = data.clients.draw_round_batches(self.client, steps, data.batch_size, rng)
         return RoundBatches(
             self, self._load_batches(self._select_examples(rows), rows.size, skip), steps
         )

@@ -101,9 +101,7 @@ def build_objective(
     objective = assemble_objective(placed, chosen, behavior, steps, exchanged)
     check_settings(objective, placed)
     initial, local_parts = flatten_model(placed.model, objective.layout, placed.like)
-    objective = verify_objective(
-        objective, initial, local_parts, placed, chosen, behavior.writes, steps.accumulate
-    )
+    objective = verify_objective(objective, initial, local_parts, placed, chosen, steps.accumulate)
     return BuiltObjective(objective, initial, local_parts)
 
 

@@ -70,32 +70,15 @@ class StepGradient(NamedTuple):
         personal: Gradient with respect to the personal parameters, [Q] or ().
         loss: Mean loss without the l2 term, [].
         buffers: Buffers after the step, [B] or ().
+        point: The shared and the personal parameters, [P] and [Q] or (), if the model has
+            overwritten them in its call; the optimizer step starts from these. Otherwise ().
     """
 
     shared: Tensor
     personal: Tree
     loss: Tensor
     buffers: Tree
-
-
-class RewrittenGradient(NamedTuple):
-    """The gradient of a mini-batch loss, for a model that overwrites its parameters when it runs.
-
-    The optimizer step starts from the overwritten parameters in `point`.
-
-    Attributes:
-        shared: Gradient with respect to the shared parameters, [P].
-        personal: Gradient with respect to the personal parameters, [Q]; () if there are none.
-        loss: Mean loss without the l2 term, [].
-        buffers: Buffers after the step, [B]; () if there are none.
-        point: The new shared parameters [P], and the new personal parameters, [Q] or ().
-    """
-
-    shared: Tensor
-    personal: Tree
-    loss: Tensor
-    buffers: Tree
-    point: tuple[Tensor, Tree]
+    point: Tree = ()
 
 
 class FullBatch(NamedTuple):

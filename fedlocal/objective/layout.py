@@ -36,9 +36,15 @@ class Layout(NamedTuple):
         named |= {name: named[name].detach() for name in self.shared.held}
         return named if is_absent(personal) else named | self.personal.named(personal)
 
-    def tensors_by_name(self, x: Tensor, own: LocalParts) -> dict[str, Tensor]:
-        """Return a model's tensors by name; buffers are copies, which `forward` may write to."""
+    def tensors_by_name(
+        self, x: Tensor, own: LocalParts, copied: Iterable[str] = ()
+    ) -> dict[str, Tensor]:
+        """Return a model's tensors by name; buffers are copies, which `forward` may write to.
+
+        Parameters are views at any offset of the vectors, except for those named in `copied`.
+        """
         named = self.trained(x, own.personal)
+        named |= {name: named[name].clone() for name in copied}
         return named if is_absent(own.buffers) else named | self.buffers.named(own.buffers)
 
 

@@ -233,11 +233,10 @@ def infer_num_classes(output: Tensor, target: Tensor, otherwise: int) -> int:
 
 
 @contextmanager
-def record_layers(model: nn.Module, observed: bool = True) -> Iterator[dict[str, LayerCall]]:
+def record_layers(model: nn.Module) -> Iterator[dict[str, LayerCall]]:
     """Yield a dict that records each submodule's latest input and output in the block, by name.
 
-    If `observed` is false, the dict stays empty. A model without submodules is recorded itself,
-    under the empty name.
+    A model without submodules is recorded itself, under the empty name.
     """
     layers: dict[str, LayerCall] = {}
 
@@ -250,7 +249,7 @@ def record_layers(model: nn.Module, observed: bool = True) -> Iterator[dict[str,
         version = count_inplace_writes(output) if isinstance(output, Tensor) else 0
         layers[name] = LayerCall(first, output, is_last, version)
 
-    modules = [*model.named_modules()] if observed else []
+    modules = [*model.named_modules()]
     parts = [(name, one) for name, one in modules[1:] if "parametrizations" not in name.split(".")]
     hooks = [
         module.register_forward_hook(partial(collect, name), with_kwargs=True)

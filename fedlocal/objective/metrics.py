@@ -24,6 +24,7 @@ from fedlocal.objective.accuracy import (
     select_predictions_and_labels,
     select_scores_and_labels,
 )
+from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.objective.scoring.shapes import has_one_output_per_target
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.device import to_float64
@@ -45,16 +46,18 @@ class Evaluated(NamedTuple):
         outputs: The model's outputs, [n, ...].
         targets: The targets, [n, ...].
         rule: Converts outputs to predicted classes; None if the targets are not classes.
+        scoring: The task type, the kind of outputs and the ignored target value.
     """
 
     outputs: Tensor
     targets: Tensor
     rule: PredictionRule | None
+    scoring: Scoring = Scoring()
 
     @property
     def is_defined(self) -> bool:
         """True if the model predicts every element; otherwise all metrics are NaN."""
-        return are_predictions_valid(*self)
+        return are_predictions_valid(self.outputs, self.targets, self.rule)
 
     def classes(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the true and the predicted class of every element, [m] and [m].
@@ -63,7 +66,7 @@ class Evaluated(NamedTuple):
             ValueError: The targets are not classes.
         """
         predicted, true = select_predictions_and_labels(
-            self.outputs, self.targets, self._require_rule()
+            self.outputs, self.targets, self.require_rule()
         )
         return true.cpu().numpy(), predicted.cpu().numpy()
 
@@ -73,32 +76,40 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: The targets are not classes.
         """
-        return select_scores_and_labels(self.outputs, self.targets, self._require_rule())
+        return select_scores_and_labels(self.outputs, self.targets, self.require_rule())
 
-    def labels(self) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
-        """Return true labels, predicted labels and scores, [n, L] each, for multi-label data.
+    def tabulate_labels(self) -> "Evaluated | None":
+        """Return multi-label data with one column for each of its L labels; None for other data.
 
-        Return None for other data. A multi-label example has one score for each of its L labels.
+        The labels are the channels of images, or else the last axis.
         """
-        rule = self._require_rule()
-        if rule.axis is not None or self.targets.ndim != 2 or self.targets.shape[1] < 2:
+        if self.scoring.task != "multilabel":
             return None
-        predicted = predict_classes(self.outputs, self.targets, rule)
-        tensors = self.targets, predicted, to_float64(self.outputs)
-        true, predicted, scores = (t.cpu().numpy() for t in tensors)
-        return true, predicted, scores
+        table = self
+        if self.targets.dim() >= 2:
+            axis = 1 if self.targets.dim() > 3 else -1
+            parts = self.outputs.reshape(self.targets.shape), self.targets
+            outputs, targets = (part.movedim(axis, -1).flatten(end_dim=-2) for part in parts)
+            table = self._replace(outputs=outputs, targets=targets)
+        has_columns = table.targets.dim() == 2 and table.targets.shape[1] >= 2
+        return table if table.require_rule().axis is None and has_columns else None
 
     def each_label(self) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]] | None:
         """Return (true labels, predicted labels, scores) for each label of multi-label data.
 
         Each array is [m], without the ignored targets. Return None for other data.
         """
-        if (labels := self.labels()) is None:
+        if (table := self.tabulate_labels()) is None:
             return None
-        true = convert_targets_to_labels(self.outputs, self.targets, self._require_rule())
-        counted = compute_valid_label_mask(true, self._require_rule()).cpu().numpy()
-        tables = (true.cpu().numpy(), *labels[1:], counted)
-        columns = zip(*(table.T for table in tables), strict=True)
+        rule = table.require_rule()
+        true = convert_targets_to_labels(table.outputs, table.targets, rule)
+        tensors = (
+            true,
+            predict_classes(table.outputs, table.targets, rule),
+            to_float64(table.outputs),
+            compute_valid_label_mask(true, rule),
+        )
+        columns = zip(*(tensor.cpu().numpy().T for tensor in tensors), strict=True)
         return [
             (actual[mask], predicted[mask], scores[mask])
             for actual, predicted, scores, mask in columns
@@ -119,11 +130,14 @@ class Evaluated(NamedTuple):
             " needs equal shapes"
         )
 
-    def _find_regression_mask(self) -> Tensor | None:
+    def find_regression_mask(self) -> Tensor | None:
         """Return a mask of the targets that regression metrics count; None if all count."""
-        return None
+        counted = ~self.targets.isnan()
+        if self.scoring.ignore_index is not None:
+            counted &= self.targets != self.scoring.ignore_index
+        return None if counted.all() else counted
 
-    def _require_rule(self) -> PredictionRule:
+    def require_rule(self) -> PredictionRule:
         """Return the prediction rule; raise if targets are not classes, or are all ignored."""
         if self.rule is None:
             raise ValueError(
@@ -198,7 +212,7 @@ class _PositiveClassMetric(CountedMetric):
     """Base class of the metrics of class 1 in a binary classification."""
 
     def of(self, evaluated: Evaluated) -> float:
-        if evaluated.labels() is not None:
+        if evaluated.tabulate_labels() is not None:
             raise ValueError(f"it scores one label, but an example has several; {_MACRO_ADVICE}")
         return super().of(evaluated)
 
@@ -333,7 +347,7 @@ class AUROC(Metric):
         absent = sorted({*range(classes)} - {*true.unique().tolist()})
         if absent:
             raise Undefined(f"it needs examples of every class, but class {absent[0]} has none")
-        if scores.ndim == 2 and evaluated._require_rule().threshold:
+        if scores.ndim == 2 and evaluated.require_rule().threshold:
             if classes > 2:
                 # Sigmoids of one class against the rest need not sum to 1.
                 one_hot = true.cpu().numpy()[:, None] == np.arange(classes)
@@ -384,7 +398,7 @@ class R2(Metric):
         outputs, targets = evaluated.numbers()
         outputs, targets = (t.reshape(len(targets), -1) for t in (outputs, targets))
         counted = torch.ones_like(targets, dtype=torch.bool)
-        if (mask := evaluated._find_regression_mask()) is not None:
+        if (mask := evaluated.find_regression_mask()) is not None:
             counted = mask.reshape(targets.shape).to(targets.device)
         # The variance of equal targets may differ from 0 by rounding.
         largest = targets.masked_fill(~counted, -inf).amax(0)
@@ -404,7 +418,7 @@ def _compute_residuals(evaluated: Evaluated) -> Tensor:
     """Return outputs minus targets, without the ignored targets."""
     outputs, targets = evaluated.numbers()
     errors = outputs - targets
-    if (counted := evaluated._find_regression_mask()) is None:
+    if (counted := evaluated.find_regression_mask()) is None:
         return errors
     if not counted.any():
         raise Undefined(NO_TARGET_REASON)
@@ -434,7 +448,7 @@ def _count_classes(evaluated: Evaluated) -> ClassCounts:
         masks = [(true == 1, predicted == 1) for true, predicted, _ in labels]
         rows = [(true.sum(), found.sum(), (true & found).sum()) for true, found in masks]
         return ClassCounts(*np.array(rows).T)
-    axis = evaluated._require_rule().axis
+    axis = evaluated.require_rule().axis
     classes = 2 if axis is None else evaluated.outputs.shape[axis]
     # The negative class may have the label -1.
     true, predicted = (one.clip(0) for one in evaluated.classes())

@@ -10,12 +10,10 @@ import numpy as np
 from fedlocal.objective import Objective, padding_is_exact
 from fedlocal.objective.gradients import Gradients
 from fedlocal.objective.network.memory_options import describe_memory_options
-from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.objective.steps.trimming import add_fixed_length_trimming
 from fedlocal.rounds.client import Client
-from fedlocal.rounds.component_watch import MutationMonitoredClient, needs_mutation_monitor
+from fedlocal.rounds.component_watch import needs_mutation_monitor
 from fedlocal.rounds.runtime_interface import FULL_BATCH_CHUNK_SIZE, Runner, RunSize
-from fedlocal.rounds.trace_status import attach_trace_status
 from fedlocal.utils.huge_pages import are_huge_pages_requested
 from fedlocal.utils.memory import (
     LARGEST_BLOCK_BYTES,
@@ -37,9 +35,7 @@ def build_runner(sim: "Simulation") -> Runner:
     _tune_allocator(sim)
     gradients = _build_gradient_functions(sim)
     run_size = _estimate_run_size(sim)
-    runner = sim.runtime.runner(_build_client(sim, gradients), run_size)
-    attach_trace_status(runner, sim.tracing)
-    return runner
+    return sim.runtime.runner(_build_client(sim, gradients), run_size, sim.tracing)
 
 
 def _tune_allocator(sim: "Simulation") -> None:
@@ -62,7 +58,7 @@ def _build_gradient_functions(sim: "Simulation") -> Gradients:
         objective.sequential_reason
         or objective.long_trace_reason
         or saves_memory
-        or get_mutation_record(objective.model).sequential_reason
+        or objective.writes.sequential_reason
     )
     gradients = Gradients(
         objective.step,
@@ -87,18 +83,12 @@ def _estimate_run_size(sim: "Simulation") -> RunSize:
 
 
 def _build_client(sim: "Simulation", gradients: Gradients) -> Client:
-    """Build the `Client`, which implements the client side of a round.
-
-    If the strategy has user-defined components, the result is a `MutationMonitoredClient`. It
-    detects components that modify their own attributes, which is unsafe under tracing and vmap.
-    """
+    """Build the `Client`, which implements the client side of a round."""
     if not needs_mutation_monitor(sim.strategy):
         return Client(sim.strategy, gradients, sim.personal, sim.personal_steps)
     # The formats come from a trial of a client's round, which shows state on `self`.
     _ = sim.messages
-    return MutationMonitoredClient(
-        sim.strategy, gradients, sim.personal, sim.personal_steps, watch=sim.watch
-    )
+    return Client(sim.strategy, gradients, sim.personal, sim.personal_steps, watch=sim.watch)
 
 
 def _select_client_objective(sim: "Simulation") -> Objective:

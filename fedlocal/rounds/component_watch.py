@@ -6,7 +6,6 @@ clients. Clients whose components change their own attributes therefore train as
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, NamedTuple
 
@@ -14,7 +13,6 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
-from fedlocal.rounds.client import Client
 from fedlocal.slots import Component, Mixing, Strategy
 from fedlocal.slots.capabilities import KeepsLocalModel
 from fedlocal.slots.custom import is_in_fedlocal_package, is_shipped_with_fedlocal, walk_fields
@@ -116,25 +114,6 @@ class MutationMonitor:
             if component.on_clients:
                 self.reason = self.reason or change
             _warn_of_mutation(change, component.on_clients)
-
-
-@dataclass(frozen=True, eq=False)
-class MutationMonitoredClient(Client):
-    """A `Client` whose strategy has user-defined components, which `watch` monitors.
-
-    Once a client-side component modifies its own attributes, tracing and vmap are unsafe, so the
-    runtime trains the clients eagerly and one at a time.
-    """
-
-    watch: MutationMonitor = field(kw_only=True)
-
-
-def get_mutation_monitor(client: object) -> MutationMonitor | None:
-    """Return the monitor that detects attribute changes in a client's user-defined components.
-
-    The result is None if the client's strategy has only built-in components.
-    """
-    return client.watch if isinstance(client, MutationMonitoredClient) else None
 
 
 def build_all_ones_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:

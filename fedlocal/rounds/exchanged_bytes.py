@@ -1,8 +1,8 @@
 """The payload bytes that the processes of a run really exchanged, as opposed to the ledger's."""
 
-from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, nullcontext
 
+from fedlocal.rounds.population_interface import SitePopulation
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 
@@ -13,26 +13,13 @@ EXCHANGED_FROM_ROUND = "exchanged_from_round"
 _BYTE_COUNT_KEY = "exchanged bytes"
 
 
-class EvaluationByteCounter(ABC):
-    """Mixin for a set of remote clients that counts evaluation and training traffic separately."""
-
-    @abstractmethod
-    def count_evaluation_bytes(self, done: int, every: int) -> AbstractContextManager[None]:
-        """Return a context that attributes the exchanged bytes to an evaluation.
-
-        Args:
-            done: Number of finished rounds.
-            every: Number of rounds between evaluations.
-        """
-
-
 def evaluation_traffic_scope(sim: Simulation, state: RunState) -> AbstractContextManager[None]:
     """Return a context manager that counts network traffic as evaluation instead of training.
 
     The bytes are attributed to the evaluation after `state.round_index` rounds. The context does
-    nothing unless the run's clients are remote and count the two kinds of traffic separately.
+    nothing unless the run's clients are remote.
     """
-    if not isinstance(sim.population, EvaluationByteCounter):
+    if not isinstance(sim.population, SitePopulation):
         return nullcontext()
     return sim.population.count_evaluation_bytes(state.round_index, sim.evaluate.every)
 

@@ -6,7 +6,7 @@ from functools import cached_property, partial
 import torch
 from torch import Tensor
 
-from fedlocal.objective.gradients import Batch, Gradients, RewrittenGradient, StepGradient
+from fedlocal.objective.gradients import Batch, Gradients, StepGradient
 from fedlocal.rounds.run_state import (
     CompanionState,
     LocalState,
@@ -47,7 +47,7 @@ class LocalStep:
         batch = whole_batch.take_half(0) if self._draws_pairs else whole_batch
         grad = self.gradients.step(local.x, local.personal.parts, batch)
         before = local
-        if isinstance(grad, RewrittenGradient):
+        if is_present(grad.point):
             shared_params, personal_params = grad.point
             local = local._replace(
                 x=shared_params, personal=local.personal._replace(params=personal_params)

@@ -1,11 +1,14 @@
 """Interface of a run's clients: in this process (`population.py`) or on Flower's nodes."""
 
-from typing import Protocol, TypeVar
+from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager
+from typing import Any, Protocol, TypeVar
 
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.evaluations.scoring import ClientScore
+from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.trees import Tree
@@ -62,3 +65,29 @@ class Population(Protocol[Run]):
     def compute_scores(self, sim: Run, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
         """Evaluate clients on their own test examples; those that do not answer are missing."""
         ...
+
+
+class SitePopulation(ABC):
+    """Interface of the clients on remote machines (sites), of a `Strategy` or of a `Method`."""
+
+    @property
+    @abstractmethod
+    def node_devices(self) -> tuple[str, ...]:
+        """The device that each site has reported, [W]."""
+
+    @abstractmethod
+    def get_site_names(self, sim: Any) -> tuple[str, ...] | None:
+        """Return the name of each client's site, [K]; None if the sites have only numbers."""
+
+    @abstractmethod
+    def summarize_sites(self, sim: Any, ledger: Ledger) -> dict[str, Any]:
+        """Return entries that complete or replace those of the run's summary."""
+
+    @abstractmethod
+    def count_evaluation_bytes(self, done: int, every: int) -> AbstractContextManager[None]:
+        """Return a context that attributes the exchanged bytes to an evaluation.
+
+        Args:
+            done: Number of finished rounds.
+            every: Number of rounds between evaluations.
+        """

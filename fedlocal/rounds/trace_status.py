@@ -1,7 +1,5 @@
 """The state that decides whether a run's local steps may be traced, and when traces are checked."""
 
-from abc import ABC, abstractmethod
-
 from torch import nn
 
 from fedlocal.models.convex import FlatLinear
@@ -90,23 +88,6 @@ def _is_plain_mlp(objective: Objective) -> bool:
     model = objective.model
     is_known = objective.augment == NoAugment() and has_only_builtin_layers(model)
     return is_known and all(isinstance(layer, _DENSE_LAYERS) for layer in model.modules())
-
-
-class TracingRunner(ABC):
-    """Interface of a `Runner` that may record local training steps as graphs and replay them.
-
-    It receives the run's `TraceStatus`, which says whether such tracing is still allowed.
-    """
-
-    @abstractmethod
-    def set_trace_status(self, status: TraceStatus) -> None:
-        """Adopt the run's shared `TraceStatus`; called before the first cohort trains."""
-
-
-def attach_trace_status(runner: object, status: TraceStatus) -> None:
-    """Pass the run's shared `TraceStatus` to a `TracingRunner`; do nothing for any other runner."""
-    if isinstance(runner, TracingRunner):
-        runner.set_trace_status(status)
 
 
 def get_eager_fallback_reason(state: RunState) -> str:

@@ -8,7 +8,6 @@ import numpy as np
 from fedlocal.data.clients.batch_cap import has_capped_batches
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.migrations.rules import RULES
-from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.privacy.resume_checks import runs_on_flower_nodes
 from fedlocal.rounds.progress import Progress, has_wrong_best_round, is_finished
@@ -132,7 +131,7 @@ def _damps_drift_by_default(sim: AnySimulation, progress: Progress | None) -> bo
 def _has_late_buffers(sim: AnySimulation, progress: Progress | None) -> bool:
     if isinstance(sim, MethodSimulation) or sim.objective.task:
         return False
-    return bool(get_mutation_record(sim.objective.model).late_buffers)
+    return bool(sim.objective.writes.late_buffers)
 
 
 def _has_wrong_best_round(sim: AnySimulation, progress: Progress | None) -> bool:

@@ -18,20 +18,14 @@ import torch.distributed as dist
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.component_watch import get_mutation_monitor
+from fedlocal.rounds.client import Client
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.memory_needs import list_client_state_readers
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
-from fedlocal.rounds.runtime_interface import (
-    ClientProtocol,
-    CohortWork,
-    GroupRunner,
-    Runner,
-    RunSize,
-)
+from fedlocal.rounds.runtime_interface import CohortWork, GroupRunner, Runner, RunSize
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_trace_status
+from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group, set_up_ranks
 from fedlocal.runtime.vmapped import Vmapped
 from fedlocal.utils.arrays import IntArray
@@ -66,18 +60,17 @@ class Distributed:
         """Connect to the other processes, once per process."""
         join_process_group(self.timeout_seconds)
 
-    def runner(self, client: ClientProtocol, ahead: RunSize) -> "Runner | DistributedRunner":
+    def runner(self, client: Client, ahead: RunSize, status: TraceStatus) -> Runner:
         """See `Runtime.runner`."""
         self.connect()
         # Where clients share the state of a component, every process trains all of them.
-        shares_state = (watch := get_mutation_monitor(client)) is not None and watch.reason
-        if shares_state or not dist.is_initialized():
-            return self.inner.runner(client, ahead)
+        if client.has_mutable_component or not dist.is_initialized():
+            return self.inner.runner(client, ahead, status)
         rank_run_size = ahead._replace(clients=ceil(ahead.clients / dist.get_world_size()))
-        return DistributedRunner(self.inner.runner(client, rank_run_size))
+        return DistributedRunner(self.inner.runner(client, rank_run_size, status))
 
 
-class DistributedRunner(TracingRunner):
+class DistributedRunner:
     """Splits each round's clients among the processes, and gives every process all results.
 
     Attributes:
@@ -92,9 +85,6 @@ class DistributedRunner(TracingRunner):
     def about(self) -> str:
         """See `Runner.about`."""
         return f"{dist.get_world_size()} processes, each: {self.inner.about}"
-
-    def set_trace_status(self, status: TraceStatus) -> None:
-        attach_trace_status(self.inner, status)
 
     def stop_tracing(self, reason: str) -> None:
         """See `Runner.stop_tracing`."""

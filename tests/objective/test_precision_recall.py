@@ -44,7 +44,7 @@ def test_two_classes(given, predicted):
     ("given", "predicted"),
     [
         (Evaluated(SCORES, Y, ARGMAX), SCORES.argmax(1)),
-        (Evaluated(SCORES, LABELS, THRESHOLD), SCORES > 0),
+        (Evaluated(SCORES, LABELS, THRESHOLD, fedlocal.Scoring("multilabel")), SCORES > 0),
     ],
 )
 def test_more_classes_or_labels_need_an_average(given, predicted):

@@ -50,8 +50,8 @@ class Wire:
     loop: object = None
     about = "kept"
 
-    def runner(self, client, ahead):
-        return replace(self, loop=Loop().runner(client, ahead))
+    def runner(self, client, ahead, status):
+        return replace(self, loop=Loop().runner(client, ahead, status))
 
     def run(self, states, broadcast, plan):
         states, uploads = self.loop.run(states, broadcast, plan)

@@ -140,9 +140,14 @@ class Clients:
         return len(self.chunks)
 
     @property
+    def held_mask(self) -> NDArray[np.bool_]:
+        """Whether any client holds each example, [n]; not cached, to save memory."""
+        return mark_held_examples(self.chunks, len(self.x))
+
+    @property
     def held(self) -> IntArray:
         """Sorted indices of the examples that any client holds; not cached, to save memory."""
-        return np.flatnonzero(compute_assigned_example_mask(self))
+        return np.flatnonzero(self.held_mask)
 
     @cached_property
     def sizes(self) -> IntArray:
@@ -168,15 +173,10 @@ class Clients:
             widths[client] = sum(self.batch_quotas(client, batch_size))
         return widths
 
-    def batch_widths(self, batch_size: BatchSize) -> dict[int, int]:
-        """Return the mini-batch size of each client that is in this process, by client id."""
-        widths = self.widths(batch_size)[self.present]
-        return dict(zip(self.present.tolist(), widths.tolist(), strict=True))
-
     def batch_quotas(self, client: int, batch_size: BatchSize) -> list[int]:
         """Return each chunk's number of examples per mini-batch; small chunks are merged."""
         return compute_batch_quotas(
-            self.chunks[client], *_get_size_and_cap(self, client, batch_size)
+            self.chunks[client], *self._get_size_and_cap(client, batch_size)
         )
 
     def epochs(self, batch_size: BatchSize) -> FloatArray:
@@ -198,6 +198,13 @@ class Clients:
         members = np.array([client])
         return self.cohort_batches(members, np.array([steps]), batch_size, seed, round_index)[0]
 
+    def draw_round_batches(
+        self, client: int, steps: int, batch_size: BatchSize, rng: np.random.Generator
+    ) -> IntArray:
+        """Draw the pool indices of one client's mini-batches for a round from `rng`, [steps, b]."""
+        size, cap = self._get_size_and_cap(client, batch_size)
+        return draw_batches(self.chunks[client], steps, size, cap, rng)
+
     def cohort_batches(
         self,
         members: IntArray,
@@ -212,9 +219,7 @@ class Clients:
             For each member, indices into the pool of examples, [steps, b].
         """
         return [
-            draw_batches(
-                self.chunks[client], count, *_get_size_and_cap(self, client, batch_size), rng
-            )
+            self.draw_round_batches(client, count, batch_size, rng)
             for client, count, rng in _zip_clients_with_batch_rngs(
                 members, steps, seed, round_index
             )
@@ -235,7 +240,7 @@ class Clients:
         """
         return [
             draw_batch_pairs(
-                self.chunks[client], count, *_get_size_and_cap(self, client, batch_size), rng, least
+                self.chunks[client], count, *self._get_size_and_cap(client, batch_size), rng, least
             )
             for client, count, rng in _zip_clients_with_batch_rngs(
                 members, steps, seed, round_index
@@ -265,13 +270,12 @@ class Clients:
             )
         ]
 
-
-def _get_size_and_cap(
-    clients: Clients, client: int, batch_size: BatchSize
-) -> tuple[int | None, int | None]:
-    """Return a client's batch size, and the most examples that its batch may have with copies."""
-    size = get_client_batch_size(batch_size, client)
-    return size, compute_batch_cap(clients, client, size)
+    def _get_size_and_cap(
+        self, client: int, batch_size: BatchSize
+    ) -> tuple[int | None, int | None]:
+        """Return a client's batch size, and the most examples that a batch may have with copies."""
+        size = get_client_batch_size(batch_size, client)
+        return size, compute_batch_cap(self, client, size)
 
 
 def _zip_clients_with_batch_rngs(
@@ -298,8 +302,3 @@ def are_all_clients_remote(local_clients: Sequence[int] | None) -> bool:
             None means all clients.
     """
     return local_clients == ()
-
-
-def compute_assigned_example_mask(clients: Clients) -> NDArray[np.bool_]:
-    """Return a mask [n] over `clients.x` of the examples that at least one client holds."""
-    return mark_held_examples(clients.chunks, len(clients.x))

@@ -6,14 +6,11 @@ from typing import cast
 import numpy as np
 
 from fedlocal.data.clients import Clients
-from fedlocal.data.clients.batch_cap import compute_batch_cap
 from fedlocal.data.clients.batch_sizes import BatchSize, get_client_batch_size
-from fedlocal.data.clients.batches import draw_batches
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.loader_options import LoaderOptions
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import Purpose, create_generator
 
 log = get_logger(__name__)
 
@@ -46,30 +43,13 @@ class LoaderClients(Clients):
         options = self.options[client]
         return max(1.0, steps // 1) if options and options.drop_last else steps
 
-    def cohort_batches(
-        self,
-        members: IntArray,
-        steps: IntArray,
-        batch_size: BatchSize,
-        seed: int,
-        round_index: int,
-    ) -> list[IntArray]:
-        return [
-            self.draw_round_batches(
-                k, count, batch_size, create_generator(seed, Purpose.BATCHES, k, round_index)
-            )
-            for k, count in zip(members.tolist(), steps.tolist(), strict=True)
-        ]
-
     def draw_round_batches(
         self, client: int, steps: int, batch_size: BatchSize, rng: np.random.Generator
     ) -> IntArray:
-        """Draw the mini-batches of one client's round, [steps, b]."""
         options = self.options[client]
         if options is None or options.weights is None:
             size = self.select_batch_size(client, batch_size)
-            cap = compute_batch_cap(self, client, size)
-            return draw_batches(self.chunks[client], steps, size, cap, rng)
+            return super().draw_round_batches(client, steps, size, rng)
         rows = self.examples(client)
         probabilities = options.weights / options.weights.sum()
         (width,) = self.batch_quotas(client, batch_size)
@@ -138,20 +118,6 @@ def apply_loader_options(
         batch_size = max(sizes.values())
     client_fields = {one.name: getattr(clients, one.name) for one in fields(Clients)}
     return LoaderClients(**client_fields, options=tuple(options)), batch_size
-
-
-def draw_client_batches(
-    clients: Clients, client: int, steps: int, batch_size: BatchSize, rng: np.random.Generator
-) -> IntArray:
-    """Draw the example indices of one client's mini-batches for a round, [steps, batch size].
-
-    A client whose data came from a `DataLoader` follows that loader's batch size and sampler.
-    """
-    if isinstance(clients, LoaderClients):
-        return clients.draw_round_batches(client, steps, batch_size, rng)
-    size = get_client_batch_size(batch_size, client)
-    cap = compute_batch_cap(clients, client, size)
-    return draw_batches(clients.chunks[client], steps, size, cap, rng)
 
 
 def _select_loader_options(clients: Clients, client: int) -> LoaderOptions | None:

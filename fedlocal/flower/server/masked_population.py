@@ -73,8 +73,8 @@ class MaskedNodes(FlowerNodes):
             mean = torch.where(torch.from_numpy(failed), nan, 0.0).to(mean)[:, None]
         return plan.members, mean.expand(len(plan.members), len(sim.start))
 
-    def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
-        entries = super()._summarize_sites(sim, ledger) | {"secure_aggregation": True}
+    def summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+        entries = super().summarize_sites(sim, ledger) | {"secure_aggregation": True}
         lost = [self.registry.sites[partition].name for partition in sorted(self.registry.lost)]
         return entries | {"lost_sites": lost} if lost else entries
 

@@ -44,19 +44,19 @@ from fedlocal.rounds.client_columns import (
 from fedlocal.rounds.clock.arrivals import has_live_arrivals
 from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.exchanged_bytes import EvaluationByteCounter, build_exchanged_bytes_summary
+from fedlocal.rounds.exchanged_bytes import build_exchanged_bytes_summary
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.formats import draw_compression_randomness
+from fedlocal.rounds.population_interface import SitePopulation
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, select_global_models
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.sites import SitePopulation
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import expand, is_absent, stack, tree_map
 
 
 @dataclass(frozen=True, eq=False)
-class RemoteSites(SitePopulation, EvaluationByteCounter):
+class RemoteSites(SitePopulation):
     """Base class for the server's view of clients that run on remote Flower sites.
 
     The clients are divided among the sites in blocks of nearly equal size. This class counts the
@@ -73,7 +73,6 @@ class RemoteSites(SitePopulation, EvaluationByteCounter):
 
     @property
     def node_devices(self) -> tuple[str, ...]:
-        """The device that each site has reported, [W]."""
         return tuple(site.device for site in self.registry.sites)
 
     def create_clients(self, count: int) -> RemoteClients:
@@ -128,7 +127,7 @@ class RemoteSites(SitePopulation, EvaluationByteCounter):
                 f" evaluate.every={every} sets the number of rounds between them"
             )
 
-    def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+    def summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
         sites = self.registry.sites
         entries: dict[str, Any] = {
             "sites": summarize_sites(sites, ledger.records, len(sim.clients))
@@ -145,7 +144,7 @@ class RemoteSites(SitePopulation, EvaluationByteCounter):
             entries |= build_exchanged_bytes_summary(count.total, count.first_round)
         return entries
 
-    def _get_site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
+    def get_site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
         sites = self.registry.sites
         partitions = map_clients_to_partitions(len(sim.clients), len(sites)).tolist()
         return (

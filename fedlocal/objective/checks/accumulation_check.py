@@ -20,6 +20,7 @@ from fedlocal.objective.checks.rowwise_check import ROWWISE_SEED
 from fedlocal.objective.checks.tolerances import are_close, are_within_rounding
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.evaluation_state import copy_model_sharing_parameters
+from fedlocal.objective.network.writes import Writes
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.objective.steps.accumulation import split_evenly
@@ -115,12 +116,10 @@ def _is_accumulation_exact(
         local_parts: The initial personal (never exchanged) parameters and the buffers.
         rows: Indices of the batch's examples, [B].
     """
-    model = (
-        copy_model_sharing_parameters(objective.evaluated)
-        if objective.random.in_train
-        else objective.model
-    )
-    exact = replace(objective, model=model, precision="full", l2=0.0)
+    exact = replace(objective, precision="full", l2=0.0)
+    if objective.random.in_train:
+        model = copy_model_sharing_parameters(objective.evaluated)
+        exact = replace(exact, model=model, writes=Writes())
     generator = torch.Generator().manual_seed(ROWWISE_SEED)
     perturbed = x + PERTURBATION * torch.randn(x.shape, generator=generator).to(x)
     batch = Batch(rows)

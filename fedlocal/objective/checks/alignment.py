@@ -1,16 +1,13 @@
-"""Find and copy the parameters that a model passes directly to kernels that need aligned memory.
+"""Find the parameters that a model passes directly to kernels that need aligned memory.
 
 Parameters are views at any offset of a flat vector. Most kernels accept that, so only these few
 parameters are copied in each call.
 """
 
 import re
-from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 from weakref import WeakSet
-
-from torch import Tensor, nn
 
 from fedlocal.objective.checks.access_log import find_storage, list_storages
 from fedlocal.objective.checks.dry_run import DryRun, copy_model_sharing_frozen
@@ -18,7 +15,6 @@ from fedlocal.objective.checks.trial_memory import suppress_errors_except_oom
 from fedlocal.utils.torch_private import LightweightDispatchMode
 
 _ALIGNED_KERNELS = re.compile("(flash|efficient|cudnn)_attention|grouped_mm|view_as_complex")
-_ALIGNED_ATTRIBUTE = "_fedlocal_aligned"
 
 
 class _AlignedKernelInputLog(LightweightDispatchMode):
@@ -51,25 +47,3 @@ def find_parameters_to_align(dry_run: DryRun) -> set[str]:
         replace(dry_run, model=model.eval()).run_model_and_loss(needs_gradients=False)
     named = model.named_parameters()
     return {name for name, one in named if one.requires_grad and find_storage(one) in kernels.read}
-
-
-def set_parameters_to_align(model: nn.Module, names: Collection[str]) -> None:
-    """Record on a model which parameters must be copied to aligned memory before each call."""
-    vars(model)[_ALIGNED_ATTRIBUTE] = tuple(sorted(names))
-
-
-def clone_for_memory_alignment(
-    model: nn.Module, named_tensors: dict[str, Tensor]
-) -> dict[str, Tensor]:
-    """Return `named_tensors`, with clones of the parameters recorded as needing aligned memory.
-
-    `named_tensors` holds a model's tensors by name. They are views at arbitrary offsets of a flat
-    vector, which kernels such as flash attention do not accept. `set_parameters_to_align` records
-    the affected names on `model`.
-    """
-    names = vars(model).get(_ALIGNED_ATTRIBUTE)
-    return (
-        named_tensors | {name: named_tensors[name].clone() for name in names}
-        if names
-        else named_tensors
-    )

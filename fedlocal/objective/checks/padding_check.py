@@ -30,7 +30,6 @@ from fedlocal.objective.losses import (
     cross_entropy,
     squared_error,
 )
-from fedlocal.objective.network.writes import get_mutation_record
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.utils.arrays import IntArray
@@ -102,7 +101,7 @@ def padding_is_exact(
         is_present(own.buffers)
         or objective.in_context is not None
         or objective.task
-        or get_mutation_record(objective.model).sequential_reason
+        or objective.writes.sequential_reason
     ):
         return False
     adds_ignored = objective.dense is not None and objective.dense.ignored is not None

@@ -35,8 +35,6 @@ MAX_OUTPUT_BYTES = 256 << 20
 ROWWISE_SEED = 20_261_129
 # Completes the warning "skipped the check ..." of `run_check_or_skip_on_oom`.
 ROWWISE_SUBJECT = "that an output does not depend on the rest of its batch; this is assumed"
-# Attribute of a run's training model that holds the result of `can_evaluate_in_batches`.
-_SEPARABLE_ATTRIBUTE = "_fedlocal_separable"
 
 
 @use_full_precision()
@@ -165,19 +163,6 @@ def _find_rounding_epsilon(*computations: Callable[[], object]) -> float:
     """
     first, second = map(record_numeric_precision, computations)
     return first.epsilon if first.is_quantized or first.shapes != second.shapes else 0.0
-
-
-def get_batched_evaluation_flag(model: nn.Module) -> bool:
-    """Return whether a model is marked as safe to evaluate batch by batch; False if unmarked."""
-    return vars(model).get(_SEPARABLE_ATTRIBUTE, False)
-
-
-def set_batched_evaluation_flag(model: nn.Module, is_safe: bool) -> None:
-    """Mark whether a model is safe to evaluate batch by batch instead of on a whole dataset.
-
-    The flag is an attribute of the model, since `Objective` cannot gain fields.
-    """
-    vars(model)[_SEPARABLE_ATTRIBUTE] = is_safe
 
 
 def restore_batch_axis(output: Tensor, inputs: Tensor) -> Tensor:

@@ -8,8 +8,8 @@ every call, which is switched to eval mode once it has the parameters.
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from copy import deepcopy
-from dataclasses import fields, replace
-from typing import Any
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -22,37 +22,20 @@ from fedlocal.objective.network.frozen import (
     find_shareable_frozen_parameters,
 )
 from fedlocal.objective.network.quantized import make_quantized_memo
-from fedlocal.objective.objective import Objective
 from fedlocal.utils.torch_private import has_forward_hook
-from fedlocal.vectors.trees import ParamSpec, Tree, leaves, tree_map
+from fedlocal.vectors.trees import ParamSpec, leaves, tree_map
 from fedlocal.vectors.trial_noise import draw_probe_noise
+
+if TYPE_CHECKING:
+    from fedlocal.objective.objective import Objective
 
 # Largest change of a parameter or buffer in the check.
 _PERTURBATION = 0.02
 
 
-class CopyingObjective(Objective):
-    """An `Objective` that makes a fresh copy of the model for every evaluation call.
-
-    It is used for models that cache values in eval mode, so that a value derived from one set of
-    parameters cannot affect the evaluation of the next set.
-    """
-
-    def output(
-        self,
-        x: Tensor,
-        own: LocalParts,
-        inputs: Tensor,
-        key: Tree = (),
-        layout: torch.memory_format = torch.preserve_format,
-    ) -> Tensor:
-        """Compute the output in eval mode on a new copy of the model's modules."""
-        return _run_forward_on_model_copy(self, x, own, inputs, key, layout)
-
-
 def ensure_stateless_evaluation(
-    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
-) -> Objective:
+    objective: "Objective", x: Tensor, local_parts: LocalParts, inputs: Tensor
+) -> "Objective":
     """Return an objective whose outputs in eval mode do not depend on earlier calls.
 
     If a test call shows that the model keeps state between calls, the result copies the model for
@@ -69,9 +52,7 @@ def ensure_stateless_evaluation(
         objective, x, local_parts, inputs
     ):
         return objective
-    return CopyingObjective(
-        **{each.name: getattr(objective, each.name) for each in fields(objective)}
-    )
+    return replace(objective, caches_in_eval=True)
 
 
 def has_only_builtin_layers(model: nn.Module) -> bool:
@@ -122,7 +103,7 @@ def rebind_parameters_as_views(model: nn.Module, spec: ParamSpec, flat_parameter
     `flat_parameters` is not on the CPU, or if a layer overrides `train()`.
     """
     # A GPU's kernels may need aligned weights, and a custom `train()` may write to parameters.
-    if not flat_parameters.is_cpu or _has_custom_train_method(model):
+    if not flat_parameters.is_cpu or has_custom_train_method(model):
         return
     parameters = dict(model.named_parameters())
     for name, view in spec.named(flat_parameters).items():
@@ -131,33 +112,23 @@ def rebind_parameters_as_views(model: nn.Module, spec: ParamSpec, flat_parameter
             one.data = view
 
 
-def _has_custom_train_method(model: nn.Module) -> bool:
+def has_custom_train_method(model: nn.Module) -> bool:
     """Return whether any layer overrides `nn.Module.train`."""
     return any(type(layer).train is not nn.Module.train for layer in model.modules())
 
 
-def _run_forward_on_model_copy(
-    objective: Objective, x: Tensor, local_parts: LocalParts, *arguments: Any
-) -> Tensor:
-    """Compute the model's output in eval mode on a fresh copy of the model.
+def copy_for_one_evaluation(model: nn.Module) -> nn.Module:
+    """Return a fresh copy of a model in eval mode, for a single call with other parameters.
 
     A model that overrides `train()` enters eval mode only after it has received the parameters, so
     that whatever it caches is derived from them.
-
-    Args:
-        objective: Holds the model to copy.
-        x: The shared parameters as a flat vector, [P].
-        local_parts: The personal parameters and buffers.
-        *arguments: The inputs, optionally followed by a random key and a memory format.
     """
-    model = copy_model_sharing_parameters(objective.evaluated)
-    if _has_custom_train_method(model):
-        # The model has the tensors only during its call, and its `eval()` may write to them.
-        x, local_parts = tree_map(torch.clone, (x, local_parts))
+    copied = copy_model_sharing_parameters(model)
+    if has_custom_train_method(copied):
         modes = ExitStack()
-        modes.enter_context(use_train_mode(model))
-        model.register_forward_pre_hook(lambda *_: modes.close(), prepend=True)
-    return Objective.output(replace(objective, evaluated=model), x, local_parts, *arguments)
+        modes.enter_context(use_train_mode(copied))
+        copied.register_forward_pre_hook(lambda *_: modes.close(), prepend=True)
+    return copied
 
 
 @torch.no_grad()
@@ -167,7 +138,7 @@ def check_eval_keeps_frozen_weights(model: nn.Module) -> None:
     This happens when a layer merges LoRA weights in `eval()`. All copies of the model share the
     frozen parameters, so the change would corrupt their results.
     """
-    if not _has_custom_train_method(model) or not (
+    if not has_custom_train_method(model) or not (
         frozen := find_shareable_frozen_parameters(model)
     ):
         return
@@ -189,7 +160,7 @@ def check_eval_keeps_frozen_weights(model: nn.Module) -> None:
 
 @torch.no_grad()
 def _is_stateless_in_eval_mode(
-    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
+    objective: "Objective", x: Tensor, local_parts: LocalParts, inputs: Tensor
 ) -> bool:
     """Test whether a model's output in eval mode is unaffected by earlier calls.
 
@@ -209,9 +180,8 @@ def _is_stateless_in_eval_mode(
             noise = draw_probe_noise(vector, generator, is_uniform=True).abs_()
             vector.data.add_(noise, alpha=_PERTURBATION)
         again = used.output(x, local_parts, inputs, key)
-        return torch.equal(
-            again, _run_forward_on_model_copy(objective, x, local_parts, inputs, key)
-        )
+        fresh = replace(objective, caches_in_eval=True).output(x, local_parts, inputs, key)
+        return torch.equal(again, fresh)
     except Exception:
         # The changed parameters may be invalid for the model.
         return False

@@ -22,8 +22,6 @@ from fedlocal.objective.network.frozen import (
 )
 from fedlocal.utils.run_warnings import warn
 
-# Attribute of a run's training model that holds its `Writes`; copies of the model keep it.
-_WRITES_ATTRIBUTE = "_fedlocal_writes"
 # Bytes of frozen parameters up to which a watched gradient compares all of them.
 _WATCHED_BYTES = 16 << 20
 
@@ -70,24 +68,10 @@ class Writes:
         return self.is_conditional or bool(self.parameters or self.sequential_reason)
 
 
-_NO_WRITES = Writes()
-
-
-def get_mutation_record(model: nn.Module) -> Writes:
-    """Return the record of the buffers, parameters and attributes that a model modifies.
-
-    The record is empty if none has been attached to the model with `attach_mutation_record`.
-    """
-    return vars(model).get(_WRITES_ATTRIBUTE, _NO_WRITES)
-
-
-def attach_mutation_record(model: nn.Module, writes: Writes) -> None:
-    """Attach to a model the record of the buffers, parameters and attributes that it modifies."""
-    vars(model)[_WRITES_ATTRIBUTE] = writes
-
-
 @contextmanager
-def guard_constant_tensors(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
+def guard_constant_tensors(
+    model: nn.Module, tensors: ModelTensors, writes: Writes
+) -> Iterator[None]:
     """Check that code in the context leaves a model's supposedly constant tensors unchanged.
 
     A changed buffer causes one warning, unless the buffer is already known to change. `tensors`
@@ -97,7 +81,6 @@ def guard_constant_tensors(model: nn.Module, tensors: ModelTensors) -> Iterator[
         ValueError: A frozen parameter has changed. Above 16 MiB of frozen parameters, only those
             that the model is known to write to are checked.
     """
-    writes = get_mutation_record(model)
     is_small = count_frozen_bytes(model) <= _WATCHED_BYTES
     frozen = find_shareable_frozen_parameters(model).items()
     sums = {
@@ -127,13 +110,12 @@ def guard_constant_tensors(model: nn.Module, tensors: ModelTensors) -> Iterator[
 
 
 @contextmanager
-def warn_on_attribute_changes(model: nn.Module) -> Iterator[None]:
+def warn_on_attribute_changes(model: nn.Module, writes: Writes) -> Iterator[None]:
     """Warn if code in the context unexpectedly changes a Python attribute of the model.
 
     Such state is neither kept per client nor saved. The check applies only to models that may
     branch on state or values, and that showed no such state in the test calls before training.
     """
-    writes = get_mutation_record(model)
     if not writes.is_conditional or exclude_torchmetrics_paths(model, writes.attributes):
         yield
         return

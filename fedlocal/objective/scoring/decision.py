@@ -1,13 +1,8 @@
-"""The resolved scoring of a run, and its application to outputs and targets."""
+"""The resolved scoring of a run."""
 
 from dataclasses import dataclass, field, replace
-from typing import Any
-
-import numpy as np
-from torch import Tensor
 
 from fedlocal.objective.accuracy import PROBABILITY_THRESHOLD, PredictionRule
-from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.scoring.settings import Scoring, describe_scoring
 
 
@@ -62,50 +57,3 @@ class Decision:
 
 # The decision of a run that has seen no output of its model; each evaluation infers the scoring.
 OPEN_DECISION = Decision(is_open=True)
-
-
-class ScoredSet(Evaluated):
-    """The input of a metric: a model's outputs, the targets, and how to interpret them.
-
-    Attributes:
-        scoring: The task type, the kind of outputs and the ignored target value. It is a plain
-            attribute, because the fields of the named tuple `Evaluated` must not change.
-    """
-
-    scoring: Scoring
-
-    def _replace(self, **changes: Any) -> "ScoredSet":  # type: ignore[override]
-        replaced = super()._replace(**changes)
-        replaced.scoring = self.scoring
-        return replaced
-
-    def labels(self) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
-        return self._tabulate_labels().labels() if self.scoring.task == "multilabel" else None
-
-    def each_label(self) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]] | None:
-        return self._tabulate_labels().each_label() if self.scoring.task == "multilabel" else None
-
-    def _tabulate_labels(self) -> Evaluated:
-        """Reshape to one column per label; labels are image channels, or else the last axis."""
-        if self.targets.dim() < 2:
-            return Evaluated(*self)
-        axis = 1 if self.targets.dim() > 3 else -1
-        outputs = self.outputs.reshape(self.targets.shape).movedim(axis, -1)
-        targets = self.targets.movedim(axis, -1)
-        return Evaluated(outputs.flatten(end_dim=-2), targets.flatten(end_dim=-2), self.rule)
-
-    def _find_regression_mask(self) -> Tensor | None:
-        counted = ~self.targets.isnan()
-        if self.scoring.ignore_index is not None:
-            counted &= self.targets != self.scoring.ignore_index
-        return None if counted.all() else counted
-
-
-def build_metric_input(decision: Decision, output: Tensor, targets: Tensor) -> ScoredSet:
-    """Bundle a model's outputs and the targets into the object that metrics take.
-
-    `decision` supplies the task type and the rule that converts outputs into predicted classes.
-    """
-    scored = ScoredSet(output, targets, decision.rule)
-    scored.scoring = decision.scoring
-    return scored

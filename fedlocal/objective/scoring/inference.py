@@ -7,8 +7,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.accuracy import get_ignore_index
+from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.scoring.binary import infer_binary_scoring, infer_loss_input_kind
-from fedlocal.objective.scoring.decision import Decision, ScoredSet, build_metric_input
+from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.evidence import (
     ScoringEvidence,
     has_integer_values,
@@ -30,7 +31,7 @@ from fedlocal.objective.scoring.shapes import find_candidate_class_axes, has_one
 
 def prepare_outputs_for_metrics(
     decision: Decision, loss: Callable[..., Tensor], output: Tensor, targets: Tensor
-) -> ScoredSet:
+) -> Evaluated:
     """Bundle a model's outputs and the targets with their interpretation, for the metrics.
 
     `decision` is the interpretation (task type, logits or probabilities) that was inferred before
@@ -43,7 +44,7 @@ def prepare_outputs_for_metrics(
             output, targets, loss, compute_perturbed=list, read_targets=lambda: [targets]
         )
         decision = infer_scoring(settings, evidence)
-    return build_metric_input(decision, output, targets)
+    return Evaluated(output, targets, decision.rule, decision.scoring)
 
 
 def _is_shape_compatible(decision: Decision, output: Tensor, targets: Tensor) -> bool:

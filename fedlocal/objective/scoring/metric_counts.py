@@ -49,7 +49,7 @@ class MetricCounts:
 
     def add(self, part: Evaluated) -> None:
         """Add the predictions and targets of one batch to the counts."""
-        output, targets, rule = part
+        output, targets, rule, _ = part
         assert rule is not None and rule.axis is not None
         self._is_defined &= part.is_defined
         classes = output.shape[rule.axis]

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from torch import Tensor, nn
 
 from fedlocal.data.clients.batch_sizes import BatchSize
-from fedlocal.objective.checks.alignment import find_parameters_to_align, set_parameters_to_align
+from fedlocal.objective.checks.alignment import find_parameters_to_align
 from fedlocal.objective.checks.batch_checks import (
     check_buffers_not_complex,
     detect_training_side_effects,
@@ -34,6 +34,7 @@ class ModelBehavior:
         traits: Its random draws, and the buffers that it changes.
         writes: Its writes to parameters and attributes.
         eval_modules: The modules that stay in eval mode during training.
+        aligned: The parameters that must be copied to aligned memory before each call.
         is_rowwise: Whether each output is a deterministic function of its own example.
         is_separable: Whether evaluations may run batch by batch.
     """
@@ -41,6 +42,7 @@ class ModelBehavior:
     traits: ModelTraits
     writes: Writes
     eval_modules: tuple[str, ...]
+    aligned: tuple[str, ...]
     is_rowwise: bool
     is_separable: bool
 
@@ -74,23 +76,28 @@ def inspect_behavior(
         "of frozen and personal layers",
         lambda size: warn_of_misleading_layer_keywords(chosen.dry_run.split(size), placed.options),
     )
-    if not placed.like.is_cpu and (task is not None or not has_only_builtin_layers(model)):
-        _align_parameters(placed, chosen.dry_run, writes)
+    aligned = _list_parameters_to_align(placed, chosen.dry_run, writes)
     if task is not None:
-        return ModelBehavior(traits, writes, eval_modules, task.is_rowwise, task.is_rowwise)
+        return ModelBehavior(
+            traits, writes, eval_modules, aligned, task.is_rowwise, task.is_rowwise
+        )
     probes = iterate_probe_batches(clients, read, model, evaluation_size)
     verdicts = [_probe_batch_independence(model, probe, traits.random.in_eval) for probe in probes]
     is_rowwise, is_separable = map(all, zip(*verdicts, strict=True))
-    return ModelBehavior(traits, writes, eval_modules, is_rowwise, is_separable)
+    return ModelBehavior(traits, writes, eval_modules, aligned, is_rowwise, is_separable)
 
 
-def _align_parameters(placed: PlacedModel, dry_run: DryRun, writes: Writes) -> None:
-    """Mark the parameters that the device's kernels need as copies in aligned memory."""
+def _list_parameters_to_align(
+    placed: PlacedModel, dry_run: DryRun, writes: Writes
+) -> tuple[str, ...]:
+    """Return the parameters that the device's kernels need as copies in aligned memory."""
+    if placed.like.is_cpu or (placed.task is None and has_only_builtin_layers(placed.model)):
+        return ()
     aligned = placed.run_check(
         "of memory alignment", lambda size: find_parameters_to_align(dry_run.select(slice(size)))
     )
     # A write to a copy would be lost.
-    set_parameters_to_align(placed.model, {*(aligned or ())} - {*writes.parameters})
+    return tuple(sorted({*(aligned or ())} - {*writes.parameters}))
 
 
 def _probe_batch_independence(

@@ -27,7 +27,7 @@ from fedlocal.objective.network.attributes import (
     restore_attributes_on_exit,
 )
 from fedlocal.objective.network.evaluation_state import ensure_stateless_evaluation
-from fedlocal.objective.network.writes import Writes, warn_of_stateful_attribute
+from fedlocal.objective.network.writes import warn_of_stateful_attribute
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.stages.loss_choice import ChosenLoss
 from fedlocal.objective.stages.placement import PlacedModel
@@ -49,7 +49,6 @@ def verify_objective(
     local_parts: LocalParts,
     placed: PlacedModel,
     chosen: ChosenLoss,
-    writes: Writes,
     accumulate: int,
 ) -> Objective:
     """Try an objective at the model's initial values, and return it as the run must use it.
@@ -64,14 +63,14 @@ def verify_objective(
     inputs, _ = trim_trailing_padding(objective.trimming, objective.x[rows], objective.y[rows])
     if placed.task is None:
         objective = ensure_stateless_evaluation(objective, initial, local_parts, inputs)
-    with restore_attributes_on_exit(placed.model) if writes.attributes else nullcontext():
+    with restore_attributes_on_exit(placed.model) if objective.writes.attributes else nullcontext():
         placed.run_check(
             "that all parameters get their gradients",
             partial(
                 _check_gradients, objective, initial, local_parts, rows[: placed.sizes.covered]
             ),
         )
-    if state := exclude_torchmetrics_paths(placed.model, writes.attributes):
+    if state := exclude_torchmetrics_paths(placed.model, objective.writes.attributes):
         warn_of_stateful_attribute(state[0])
     if accumulate > 1:
         objective = replace(objective, accumulate=accumulate)

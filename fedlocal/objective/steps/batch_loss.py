@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.alignment import clone_for_memory_alignment
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.layout import Layout, ModelTensors
 from fedlocal.objective.loss_context import (
@@ -23,8 +22,8 @@ from fedlocal.objective.loss_context import (
 from fedlocal.objective.network.attributes import restore_attributes_on_exit
 from fedlocal.objective.network.forward import Task, assemble_model_batch, call_model
 from fedlocal.objective.network.writes import (
+    Writes,
     copy_reassigned_parameters,
-    get_mutation_record,
     guard_constant_tensors,
     warn_on_attribute_changes,
 )
@@ -62,6 +61,8 @@ class BatchLoss:
         trimming: Lengths to which padded sequences are trimmed; None for no trimming.
         task: Calls the model on a batch of any structure; None passes it one tensor.
         parts: Number of micro-batches into which the batches of `task` are split.
+        writes: What the model modifies while it trains.
+        aligned: Names of the parameters that kernels need as copies in aligned memory.
     """
 
     model: nn.Module
@@ -76,6 +77,8 @@ class BatchLoss:
     trimming: Trimming | None
     task: Task | None
     parts: int
+    writes: Writes
+    aligned: tuple[str, ...]
 
     @cached_property
     def _tensors(self) -> ModelTensors:
@@ -110,9 +113,7 @@ class BatchLoss:
         Such a gradient stores modified parameters in the vectors that it is given.
         """
         return (
-            get_mutation_record(self.model).needs_watch
-            and not is_in_func_transform()
-            and not is_tracing_placeholder(x)
+            self.writes.needs_watch and not is_in_func_transform() and not is_tracing_placeholder(x)
         )
 
     def _differentiate(self, point: Point, rest: Tree) -> StepGradient:
@@ -155,8 +156,8 @@ class BatchLoss:
     def _differentiate_tracking_writes(self, point: Point, rest: Tree) -> StepGradient:
         """Compute the gradient, and copy parameters that the model reassigns into `point`."""
         with (
-            guard_constant_tensors(self.model, self._tensors),
-            warn_on_attribute_changes(self.model),
+            guard_constant_tensors(self.model, self._tensors, self.writes),
+            warn_on_attribute_changes(self.model, self.writes),
         ):
             grad = self._differentiate(point, rest)
         current = self._tensors.get_current()
@@ -164,7 +165,7 @@ class BatchLoss:
         copy_reassigned_parameters(self.layout.trained(*point), current)
         if self.l2:
             grad = add_l2_gradient(grad, self.l2, tree_map(torch.sub, point, penalized))
-        if get_mutation_record(self.model).backward_buffers:
+        if self.writes.backward_buffers:
             return grad._replace(buffers=self.layout.buffers.flat(current, point[0]))
         return grad
 
@@ -206,9 +207,7 @@ class BatchLoss:
         is_bf16 = self.precision == "bf16"
         device = x.device.type
         autocast = nullcontext()
-        self._tensors.assign(
-            clone_for_memory_alignment(self.model, self.layout.tensors_by_name(x, local_parts))
-        )
+        self._tensors.assign(self.layout.tensors_by_name(x, local_parts, copied=self.aligned))
         if is_bf16 or torch.is_autocast_enabled(device):
             # Each weight is cast once per call, so autocast's cache would only take memory.
             autocast = torch.autocast(device, torch.bfloat16, enabled=is_bf16, cache_enabled=False)

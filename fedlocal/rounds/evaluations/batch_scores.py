@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import AccuracyCounts
-from fedlocal.objective.checks.alignment import clone_for_memory_alignment
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
@@ -269,8 +268,8 @@ def build_eval_module(objective: Objective, x: Tensor, parts: LocalParts) -> nn.
     """
     model = copy_model_sharing_parameters(objective.evaluated)
     with use_train_mode(model):
-        named = objective.layout.tensors_by_name(*tree_map(torch.clone, (x, parts)))
-        ModelTensors(model).assign(clone_for_memory_alignment(objective.model, named))
+        x, parts = tree_map(torch.clone, (x, parts))
+        ModelTensors(model).assign(objective.layout.tensors_by_name(x, parts, objective.aligned))
     return model
 
 

@@ -17,7 +17,6 @@ from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import AccuracyCounts, count_correct
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import R2, Evaluated
-from fedlocal.objective.scoring.decision import ScoredSet
 from fedlocal.objective.scoring.inference import prepare_outputs_for_metrics
 from fedlocal.objective.scoring.metric_counts import MetricCounts
 from fedlocal.objective.steps.target_weights import compute_target_weights
@@ -315,7 +314,7 @@ def add_r2(scores: Scores, evaluated: Evaluated) -> Scores:
     Other tasks get "r2": None if their targets are floats, and no entry otherwise. An existing "r2"
     from a user's metric is kept.
     """
-    if isinstance(evaluated, ScoredSet) and evaluated.scoring.task == "regression":
+    if evaluated.scoring.task == "regression":
         return {"r2": compute_r2(evaluated)} | scores
     return {"r2": None} | scores if evaluated.targets.is_floating_point() else scores
 
@@ -376,7 +375,7 @@ def score_predictions(
     Returns:
         The scores, and the counts of correct and of all predictions (0 without an accuracy).
     """
-    output, targets, rule = evaluated
+    output, targets, rule, _ = evaluated
     count = AccuracyCounts(0, 0) if rule is None else count_correct(output, targets, rule)
     # A loss may leave NaN out, as `nansum` does, and would be best for a model without predictions.
     loss = (

@@ -97,7 +97,7 @@ def _flatten_batch(batch: Evaluated) -> Evaluated:
     Raises:
         HookError: The outputs are not class scores, and do not have one value per target.
     """
-    output, targets, rule = batch
+    output, targets, rule, _ = batch
     if rule is not None and rule.axis is not None:
         if targets.shape == output.shape:
             targets = convert_targets_to_labels(output, targets, rule)

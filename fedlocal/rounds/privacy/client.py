@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from fedlocal.data.clients import Clients, compute_assigned_example_mask
+from fedlocal.data.clients import Clients
 from fedlocal.rounds.privacy.accounting import (
     Cohorts,
     FixedSizeCohorts,
@@ -191,7 +191,7 @@ class ClientPrivacy(NoisySum):
 
 def _warn_of_copied_examples(clients: Clients) -> None:
     """Warn if several clients hold one example, since epsilon bounds one client's updates only."""
-    distinct = np.count_nonzero(compute_assigned_example_mask(clients))
+    distinct = np.count_nonzero(clients.held_mask)
     if clients.sizes.sum() == distinct:
         return
     # An example that occurs twice within one client is covered.

@@ -8,7 +8,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.clients import compute_assigned_example_mask
 from fedlocal.data.target_check import iterate_target_blocks
 from fedlocal.objective.checks.dry_run import translate_user_errors
 from fedlocal.objective.checks.padding_check import is_mean_over_examples
@@ -64,7 +63,7 @@ def check_per_example_gradients(sim: "Simulation") -> None:
         run_check_or_skip_on_oom(
             subject, partial(_check_loss_is_per_example, sim, rows), len(rows), least=2
         )
-    if clients.sizes.sum() != np.count_nonzero(compute_assigned_example_mask(clients)):
+    if clients.sizes.sum() != np.count_nonzero(clients.held_mask):
         raise ValueError(
             "some examples occur several times, in one client or in several, but privacy=example"
             " accounts for one occurrence; use a partition without redundancy"

@@ -28,20 +28,17 @@ class Snapshot:
     Attributes:
         round: Number of completed rounds.
         rounds: Total number of rounds of the run.
+        is_finished: Whether the run has completed.
+        trainer: The internal object that computes the rounds.
     """
 
     def __init__(self, trainer: Trainer, progress: Progress) -> None:
-        self._trainer = trainer
+        self.trainer = trainer
         self._progress = progress
         self.round = progress.state.round_index
-        self.rounds = self._trainer.settings.rounds
+        self.rounds = self.trainer.settings.rounds
         # The lists of a run grow while a snapshot is kept.
-        self._is_finished = is_finished(self._trainer.settings, progress)
-
-    @property
-    def is_finished(self) -> bool:
-        """True if the run has completed."""
-        return self._is_finished
+        self.is_finished = is_finished(self.trainer.settings, progress)
 
     @property
     def divergence(self) -> str:
@@ -61,43 +58,34 @@ class Snapshot:
     @property
     def _num_rows(self) -> int:
         """The number of rows of metrics; a run without rounds has one, once it is scored."""
-        return self.round if self._trainer.settings.rounds else len(self._progress.history)
+        return self.round if self.trainer.settings.rounds else len(self._progress.history)
 
     @property
     def progress(self) -> Progress:
         """The state from which the run can be resumed; do not write to its tensors."""
-        return expand_deduplicated_tensors(get_unexpanded_progress(self))
+        return expand_deduplicated_tensors(self.compact_progress)
+
+    @property
+    def compact_progress(self) -> Progress:
+        """`progress` as the run stores it, with one copy of the tensors that clients share."""
+        progress = self._progress
+        return progress._replace(
+            history=progress.history[: self.round], records=progress.records[: self.round]
+        )
 
     @cached_property
     def result(self) -> Result:
         """The result as if the run ended after this round; computed on first access."""
-        return fetch_remote_client_params(self._trainer.build_result(get_unexpanded_progress(self)))
+        return fetch_remote_client_params(self.trainer.build_result(self.compact_progress))
 
     @property
     def model(self) -> nn.Module:
         """The global model in eval mode, or the mean model if the clients' models differ."""
-        return self._trainer.build_model(self._progress)
+        return self.trainer.build_model(self._progress)
 
     def client_model(self, client: int) -> nn.Module:
         """Return one client's model in eval mode. See `Result.client_model`."""
         return self.result.client_model(client)
-
-
-def get_unexpanded_progress(snapshot: Snapshot) -> Progress:
-    """Return the run's state and history up to a snapshot's round, as the run stores them.
-
-    Unlike `Snapshot.progress`, this does not expand deduplicated tensors (`SharedRows`) to one row
-    per client, and so saves memory.
-    """
-    progress = snapshot._progress
-    return progress._replace(
-        history=progress.history[: snapshot.round], records=progress.records[: snapshot.round]
-    )
-
-
-def get_trainer(snapshot: Snapshot) -> Trainer:
-    """Return the `Trainer` that computes the rounds of the run that this snapshot shows."""
-    return snapshot._trainer
 
 
 class Callback:

@@ -5,7 +5,7 @@ from functools import cached_property
 from pathlib import Path
 
 from fedlocal.rounds.goal import find_budget
-from fedlocal.runs.callbacks.base import Callback, Snapshot, get_trainer, get_unexpanded_progress
+from fedlocal.runs.callbacks.base import Callback, Snapshot
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.trainer import Trainer
@@ -18,7 +18,7 @@ def has_ended_with_budget(run: Snapshot) -> bool:
     If such a run has scheduled checkpoints, it saves one now, because the budget may end it before
     the first of them.
     """
-    has_budget = find_budget(get_trainer(run).settings.goal) is not None
+    has_budget = find_budget(run.trainer.settings.goal) is not None
     return has_budget and run.is_finished and not run.divergence
 
 
@@ -48,7 +48,7 @@ class Checkpoints(Callback):
     def on_round(self, run: Snapshot) -> None:
         saves_end = bool(self._schedule.every) and has_ended_with_budget(run)
         if self._pending_signals or self._schedule.due(run.round) or saves_end:
-            progress = get_unexpanded_progress(run)
+            progress = run.compact_progress
             weights = self._trainer.collect_weights(progress.state)
             save_checkpoint(self._folder, Checkpoint(self._identity, progress, weights))
 

@@ -10,13 +10,7 @@ from fedlocal.rounds.cost_budget import CostBudget
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.metrics import EPSILON, Row, has_diverged_or_hit_limit
 from fedlocal.rounds.progress import has_wrong_best_round
-from fedlocal.runs.callbacks.base import (
-    Callback,
-    OnRound,
-    Snapshot,
-    get_trainer,
-    get_unexpanded_progress,
-)
+from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import Trainer
 from fedlocal.runtime.changed_values import StaleTraceDetector
@@ -40,7 +34,7 @@ class StabilityCheck(Callback):
     """Callback that reports a strategy's drift rate and unstable links before the first round."""
 
     def on_start(self, run: Snapshot) -> None:
-        if isinstance(trainer := get_trainer(run), SlotTrainer):
+        if isinstance(trainer := run.trainer, SlotTrainer):
             report_stability(trainer.sim.strategy, len(trainer.sim.start))
 
 
@@ -75,7 +69,7 @@ class LossDivergenceCheck(Callback):
                 "privacy adds noise in every round; more clients in a round, a larger epsilon or a"
                 " smaller clip usually help, or a smaller lr"
             )
-        if isinstance(trainer := get_trainer(run), SlotTrainer):
+        if isinstance(trainer := run.trainer, SlotTrainer):
             advice = advise_on_divergence(trainer.sim.strategy, len(trainer.sim.start), advice)
         print_warning(
             f"round {run.round}: the clients' loss is {loss:.3g}, after"
@@ -136,10 +130,8 @@ class UnreachedMaxStepsCheck(Callback):
     """Warns if a run reaches its round limit before it has taken `max_steps` local steps."""
 
     def on_round(self, run: Snapshot) -> None:
-        max_steps = get_trainer(run).settings.max_steps
-        is_at_limit = run.round == run.rounds and not is_arrival_recording_too_short(
-            get_trainer(run)
-        )
+        max_steps = run.trainer.settings.max_steps
+        is_at_limit = run.round == run.rounds and not is_arrival_recording_too_short(run.trainer)
         if max_steps and is_at_limit and run.row["local_steps"] < max_steps:
             print_warning(
                 f"the run ends at its limit of rounds={run.rounds}, after"
@@ -151,8 +143,8 @@ class BestRoundCheck(Callback):
     """Callback that warns if a run resumes with a kept round that is not its best one."""
 
     def on_start(self, run: Snapshot) -> None:
-        criterion = get_trainer(run).settings.keep_best
-        if criterion and has_wrong_best_round(criterion, get_unexpanded_progress(run)):
+        criterion = run.trainer.settings.keep_best
+        if criterion and has_wrong_best_round(criterion, run.compact_progress):
             print_warning(
                 f"the run did not keep the round with the best {criterion.column} up to round"
                 f" {run.round}; only later rounds can replace the kept one, so run it again in a"
@@ -168,11 +160,11 @@ class ShortReplayCheck(Callback):
     """
 
     def on_round(self, run: Snapshot) -> None:
-        if run.round != run.rounds or not is_arrival_recording_too_short(get_trainer(run)):
+        if run.round != run.rounds or not is_arrival_recording_too_short(run.trainer):
             return
-        settings = get_trainer(run).settings
+        settings = run.trainer.settings
         max_steps = settings.max_steps
-        state = get_unexpanded_progress(run).state
+        state = run.compact_progress.state
         if settings.goal.met(run.history) or has_diverged_or_hit_limit(
             state, max_steps, settings.goal
         ):
@@ -298,7 +290,7 @@ class DurationEstimator(Callback):
 
 def _get_run_timings(run: Snapshot) -> _RunTimings:
     """Return a snapshot's completed rounds, total wall-clock seconds and evaluation seconds."""
-    state = get_unexpanded_progress(run).state
+    state = run.compact_progress.state
     return _RunTimings(state.round_index, state.wall_seconds, state.evaluation_seconds)
 
 
@@ -333,7 +325,7 @@ class StaleTraceCheck(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         # A resumed run may have another runner than the run that was built.
-        trainer = get_trainer(run)
+        trainer = run.trainer
         assert isinstance(trainer, SlotTrainer)
         self._changes.check(trainer.runner)
 

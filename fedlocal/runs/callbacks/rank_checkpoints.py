@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedlocal.runs.callbacks.base import Callback, Snapshot, get_unexpanded_progress
+from fedlocal.runs.callbacks.base import Callback, Snapshot
 from fedlocal.runs.callbacks.checkpoints import has_ended_with_budget
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.rank_trainer import RankTrainer
@@ -49,6 +49,6 @@ class RankCheckpoints(Callback):
         saves_end = self._has_schedule() and has_ended_with_budget(run)
         if self._is_due() or saves_end or (signal and self._has_folder()):
             checkpoint_folder = None if self._folder is None else self._folder / CHECKPOINT
-            self._trainer.save(get_unexpanded_progress(run), checkpoint_folder)
+            self._trainer.save(run.compact_progress, checkpoint_folder)
         if signal:
             self.signals.append(signal)

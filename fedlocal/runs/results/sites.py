@@ -1,6 +1,5 @@
 """The parts of a result that come from a population on other machines."""
 
-from abc import ABC, abstractmethod
 from functools import cache, partial
 from typing import Any
 
@@ -13,25 +12,11 @@ from fedlocal.rounds.evaluations.evaluated_model import (
     has_per_client_models,
 )
 from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.population_interface import SitePopulation
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.result import Result
 from fedlocal.vectors.lazy_rows import LazyRows
-
-
-class SitePopulation(ABC):
-    """Interface for a run's set of clients when they are on remote machines (sites).
-
-    It supplies the site names and the summary entries that the run's result reports.
-    """
-
-    @abstractmethod
-    def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
-        """Return entries that complete or replace those of the run's summary."""
-
-    @abstractmethod
-    def _get_site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
-        """Return the name of each client's site, [K]; None if the sites have only numbers."""
 
 
 class _RemoteClientParams(LazyRows):
@@ -63,7 +48,7 @@ def get_client_sites(sim: AnySimulation) -> tuple[str, ...] | None:
     Returns None if there are no named sites, or if their names only repeat the clients' names.
     """
     names = (
-        sim.population._get_site_names(sim) if isinstance(sim.population, SitePopulation) else None
+        sim.population.get_site_names(sim) if isinstance(sim.population, SitePopulation) else None
     )
     return None if names == sim.clients.names else names
 
@@ -71,7 +56,7 @@ def get_client_sites(sim: AnySimulation) -> tuple[str, ...] | None:
 def summarize_sites(sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
     """Return the run summary's entries about remote client machines; {} for in-process clients."""
     return (
-        sim.population._summarize_sites(sim, ledger)
+        sim.population.summarize_sites(sim, ledger)
         if isinstance(sim.population, SitePopulation)
         else {}
     )

@@ -10,10 +10,9 @@ from torch import Tensor
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client import Client
-from fedlocal.rounds.component_watch import get_mutation_monitor
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import CohortWork, Runner, RunSize
-from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_trace_status
+from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.scheduling import submit_and_wait
 from fedlocal.runtime.stacked.varying_numbers import (
@@ -40,19 +39,20 @@ class BatchedRuntime:
     group_key: Mapping[str, Hashable]
     name: str
 
-    def runner(self, client: Client, ahead: RunSize) -> "BatchedRunner":
+    def runner(self, client: Client, ahead: RunSize, status: TraceStatus) -> "BatchedRunner":
         """See `Runtime.runner`."""
-        return BatchedRunner(self, client, ahead, self.alone.runner(client, ahead))
+        return BatchedRunner(self, client, ahead, status, self.alone.runner(client, ahead, status))
 
 
 @dataclass(eq=False)
-class BatchedRunner(TracingRunner):
+class BatchedRunner:
     """Trains a run's clients by submitting them to a batch shared with other runs of a sweep.
 
     Attributes:
         runtime: The runtime that created this runner.
         client: The client-side training logic.
         run_size: The run's approximate numbers of clients and steps, and its batch size.
+        status: Whether the run's steps may be traced.
         fallback: The runner that is used when the run is not batched with other runs.
         was_stacked: Whether the run has shared a batch with other runs.
         unstacked_reasons: Reasons why the run could not share a batch.
@@ -61,18 +61,14 @@ class BatchedRunner(TracingRunner):
     runtime: BatchedRuntime
     client: Client
     run_size: RunSize
+    status: TraceStatus
     fallback: Runner
     was_stacked: bool = False
     unstacked_reasons: list[str] = field(default_factory=list[str])
 
     def __post_init__(self) -> None:
-        self.status = TraceStatus()
         # A batch trains outside of the contexts of its runs.
         self.warning_log = get_warning_log()
-
-    def set_trace_status(self, status: TraceStatus) -> None:
-        self.status = status
-        attach_trace_status(self.fallback, status)
 
     @property
     def about(self) -> str:
@@ -100,7 +96,7 @@ class BatchedRunner(TracingRunner):
         self, states: ClientState, broadcast: Broadcast, plan: CohortWork
     ) -> tuple[ClientState, Upload]:
         """See `Runner.run`. In a stack this waits until the clients of all runs can train."""
-        if (watch := get_mutation_monitor(self.client)) is not None and watch.reason:
+        if self.client.has_mutable_component:
             # A batch calls the components of only one of its runs.
             return self.fallback.run(states, broadcast, plan)
         stacked_result = submit_and_wait(CohortTrainingRequest(self, states, broadcast, plan))

@@ -237,11 +237,9 @@ def _create_multi_run_runner(
     """
     longest = max((member.run_size for member in run_runners), key=lambda ahead: ahead.steps)
     ahead = longest._replace(clients=sum(member.run_size.clients for member in run_runners))
-    runner = run_runners[0].runtime.alone.runner(
-        MultiRunClient(run_runners[0].client, hyperparameter_paths), ahead
-    )
-    runner.set_trace_status(TraceStatus(run_runners[0].runtime.objective))
-    return runner
+    runtime = run_runners[0].runtime
+    client = MultiRunClient(run_runners[0].client, hyperparameter_paths)
+    return VmappedRunner(runtime.alone, client, ahead, TraceStatus(runtime.objective))
 
 
 def build_run_compatibility_key(request: CohortTrainingRequest) -> GroupKey:

@@ -162,7 +162,7 @@ class ChunkedTopK(Compressor):
         return replace(self, shapes=spec.shapes)
 
     def noise_size(self, size: int) -> int:
-        return sum(link.noise_size(n) for link, n in self._build_compressors(size))
+        return sum(link.noise_size(n) for link, n in self.build_layer_compressors(size))
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
         parts = zip(
@@ -176,13 +176,13 @@ class ChunkedTopK(Compressor):
         return torch.cat([link.decode(part, uniforms, n) for (link, n, uniforms), part in parts])
 
     def layout(self, size: int) -> Tree:
-        return tuple(link.layout(n) for link, n in self._build_compressors(size))
+        return tuple(link.layout(n) for link, n in self.build_layer_compressors(size))
 
     def _count_kept(self, area: int) -> int:
         """Return the number of values kept in a chunk of `area` scalars."""
         return min(self.k or area, area) if self.ratio is None else TopK(self.ratio).kept(area)
 
-    def _build_compressors(self, size: int) -> list[tuple[Compressor, int]]:
+    def build_layer_compressors(self, size: int) -> list[tuple[Compressor, int]]:
         """Return the pair (compressor, number of scalars) for each layer."""
         tilings = compute_tilings(self.shapes, self.chunk, size)
         sparsifiers = [
@@ -192,14 +192,9 @@ class ChunkedTopK(Compressor):
 
     def _assign_layer_noise(self, noise: Tensor, size: int) -> list[tuple[Compressor, int, Tensor]]:
         """Return each layer's compressor, number of scalars and slice of the noise."""
-        links = self._build_compressors(size)
+        links = self.build_layer_compressors(size)
         parts = noise.split([link.noise_size(n) for link, n in links])
         return [(link, n, uniforms) for (link, n), uniforms in zip(links, parts, strict=True)]
-
-
-def list_layer_compressors(chunked: ChunkedTopK, size: int) -> list[tuple[Compressor, int]]:
-    """Return the compressor that a bound `ChunkedTopK` applies to each layer, with its size."""
-    return chunked._build_compressors(size)
 
 
 @dataclass(frozen=True)

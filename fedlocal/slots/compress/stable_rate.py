@@ -13,7 +13,7 @@ Those for top-k and low rank are empirical; tests/slots/compress/test_stable_rat
 from math import prod
 
 from fedlocal.slots.compress.base import Compressor
-from fedlocal.slots.compress.chunks import ChunkedTopK, list_layer_compressors
+from fedlocal.slots.compress.chunks import ChunkedTopK
 from fedlocal.slots.compress.event_trigger import Triggered
 from fedlocal.slots.compress.feedback import DecayedFeedback, ErrorFeedback
 from fedlocal.slots.compress.lowrank import PowerSGD
@@ -58,7 +58,7 @@ def _compute_rate(compressor: Compressor, size: int, memory: float) -> float:
         case PerLayer(wrapped, sizes):
             return min(_compute_rate(wrapped, n, memory) for n in sizes if n)
         case ChunkedTopK():
-            layers = list_layer_compressors(compressor, size)
+            layers = compressor.build_layer_compressors(size)
             return min(_compute_rate(layer, n, memory) for layer, n in layers)
         case QuantisedTopK(sparsifier, quantizer):
             value_rate = _compute_rate(Contractive(quantizer), sparsifier.kept(size), memory)

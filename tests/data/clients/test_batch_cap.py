@@ -13,7 +13,7 @@ import torch
 from fedlocal import Clients, Method, simulate
 from fedlocal.data.clients.batch_cap import compute_batch_cap, has_capped_batches
 from fedlocal.data.clients.batches import plan_batch_pairs, plan_batches
-from fedlocal.data.clients.loaders import LoaderClients, draw_client_batches
+from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.data.clients.sequences import BatchSequences
 from fedlocal.data.held_out import hold_out_client_examples
 from partitions import Partition, dirichlet, honest_only, redundant
@@ -58,7 +58,7 @@ def draw(clients, way, client, size, steps):
         fields = clients.x, clients.y, clients.chunks, clients.counts
         clients = LoaderClients(*fields, options=(None,) * len(clients))
     if way in ("method", "loader"):
-        return draw_client_batches(clients, client, steps, size, rng)
+        return clients.draw_round_batches(client, steps, size, rng)
     return BatchSequences(clients, size, way, 0).draw(client, 0, steps)
 
 

@@ -9,7 +9,6 @@ from torch import nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.objective.network.evaluation_state import CopyingObjective
 from strategies import ditto, fedavg, ifca, per_fedavg
 
 pytestmark = pytest.mark.extended
@@ -164,4 +163,4 @@ def test_a_model_that_merges_into_frozen_weights_is_refused():
 
 def test_a_model_without_a_cache_is_not_copied():
     result, _ = run(Plain, fedavg(0.5, 3))
-    assert not isinstance(result.sim.objective, CopyingObjective)
+    assert not result.sim.objective.caches_in_eval

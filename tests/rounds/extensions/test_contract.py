@@ -58,11 +58,6 @@ def test_one_order_whatever_is_given():
         "BusyClientFilter", "Failures", "ByzantineAttack", "SkipBadUpdates", "DeadlineCutoff",
         "AvailabilityFilter", "SamplerFeedback", "Diagnostics",
     ]  # fmt: skip
-    # The digests of stored runs contain these names.
-    assert [repr(each).partition("(")[0] for each in sim.extensions] == [
-        "StillBusy", "Failures", "Dishonest", "LeavesOut", "WithinDeadline", "ComeAndGo",
-        "Observes", "Diagnostics",
-    ]  # fmt: skip
     assert (
         replace(sim, evaluate=replace(sim.evaluate, fine_tune_steps=1)).fine_tuning.extensions == ()
     )

@@ -90,7 +90,7 @@ def _of_traits(
 ) -> Any:
     if task is not None:
         return (None,)
-    widths = clients.batch_widths(batch_size).values()
+    widths = clients.widths(batch_size)[clients.present].tolist()
     return _model(model), loss, min(widths, default=0), max(widths, default=0), buffers
 
 

@@ -62,8 +62,8 @@ class AsynchronousNodes(FlowerNodes):
         self.store.save(state, plan, payloads)
         return _unpack_uploads(sim, plan, payloads)
 
-    def _summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
-        entries = super()._summarize_sites(sim, ledger)
+    def summarize_sites(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+        entries = super().summarize_sites(sim, ledger)
         counts = count_updates_per_site(ledger.records, len(sim.clients), len(self.registry.sites))
         for entry, count in zip(entries["sites"], counts, strict=True):
             entry["updates"] = count
