@@ -30,7 +30,6 @@ from torch import Tensor
 from fedlocal.slots import Compressor, Mixing, Rate, ReadsSums, Round
 from fedlocal.slots.compress import DCT, ChunkedTopK, decayed_feedback
 from fedlocal.slots.compress.base import Identity
-from fedlocal.slots.compress.chunks import invert_dct, recover_dct_coefficients
 from fedlocal.slots.inner.base import SGD, check_weight_decay
 from fedlocal.slots.inner.sgd import reject_unsupported_options
 from fedlocal.slots.mixing.senders import MeanOver, average_over_senders, check_mean_over
@@ -85,8 +84,8 @@ class SignOfSendersMean(SignOfMean):
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        sent = torch.stack([recover_dct_coefficients(self.transform, row) for row in received])
-        mean = invert_dct(self.transform, average_over_senders(sent, info.weights))
+        sent = torch.stack([self.transform.recover_coefficients(row) for row in received])
+        mean = self.transform.invert(average_over_senders(sent, info.weights))
         return self._compute_sign_step(mean, anchor, info), state
 
 

@@ -12,7 +12,7 @@ from fedlocal.rounds.extensions.attack import get_attack
 from fedlocal.rounds.extensions.base import has_synchronous_rounds
 from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.memory_needs import (
-    find_streaming_runner_class,
+    can_stream_groups,
     list_individual_update_readers,
     list_old_state_readers,
 )
@@ -150,9 +150,7 @@ def _explain_high_memory_use(job: Job, choices: Mapping[str, str]) -> Iterator[s
     cohort_size = ceil(sim.participation * len(sim.clients))
     if not isinstance(sim, Simulation) or not is_too_large_to_stack(cohort_size, len(sim.start)):
         return
-    is_streamed = job.engine is None and (
-        find_streaming_runner_class(sim) or can_shard_clients(sim)
-    )
+    is_streamed = job.engine is None and (can_stream_groups(sim) or can_shard_clients(sim))
     runtime = [] if is_streamed else [f"runtime={choices['runtime']}"]
     if not has_synchronous_rounds(sim):
         readers = ["timing=asynchronous"]

@@ -26,7 +26,6 @@ from fedlocal.rounds.round_setup import RoundSetup
 from fedlocal.rounds.runtime_interface import GroupRunner
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import list_components_needing_each_update
-from fedlocal.utils.opt_in import find_method_owner_with_mixin
 
 # Extensions that read no more of an update than its norm and its loss, and no old client state.
 # Classes are compared exactly: a subclass, like any extension of a user, may read everything.
@@ -50,17 +49,10 @@ STREAMABLE_EXTENSIONS = (
 UPDATE_READING_EXTENSIONS = (Diagnostics, ByzantineAttack, DeadlineCutoff)
 
 
-def find_streaming_runner_class(sim: Simulation) -> type[GroupRunner] | None:
-    """Return the class of the run's training backend, if it can stream a round's results.
-
-    A `GroupRunner` yields the results of a few clients at a time, which bounds memory. The result
-    is None for other backends, for remote clients, and for asynchronous runs.
-    """
-    is_in_process = type(sim.population) in (
-        InProcessPopulation,
-        RankPopulation,
-    ) and has_synchronous_rounds(sim)
-    return find_method_owner_with_mixin(sim.runner, "run", GroupRunner) if is_in_process else None
+def can_stream_groups(sim: Simulation) -> bool:
+    """Return whether the run's runner yields a synchronous round's results group by group."""
+    is_in_process = type(sim.population) in (InProcessPopulation, RankPopulation)
+    return is_in_process and has_synchronous_rounds(sim) and isinstance(sim.runner, GroupRunner)
 
 
 def list_individual_update_readers(sim: RoundSetup) -> list[str]:
@@ -101,7 +93,7 @@ def can_store_one_model_per_region(sim: Simulation) -> bool:
     clients at a time, and nothing may read individual updates or previous client states.
     """
     is_read = (
-        not find_streaming_runner_class(sim)
+        not can_stream_groups(sim)
         or list_individual_update_readers(sim)
         or list_old_state_readers(sim)
     )

@@ -8,7 +8,7 @@ from time import perf_counter
 from fedlocal.rounds.asynchronous import run_asynchronous_round
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.memory_needs import find_streaming_runner_class, list_individual_update_readers
+from fedlocal.rounds.memory_needs import can_stream_groups, list_individual_update_readers
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.real_order import run_round_in_arrival_order
@@ -108,7 +108,7 @@ def describe_memory_use(sim: Simulation) -> str:
     )
     model = f"a model of {decimal(sim.start.nbytes)}"
     models = f"{model} for each of {members:,} clients (runtime=loop: trained one at a time)"
-    if is_too_large_to_stack(members, len(sim.start)) and find_streaming_runner_class(sim):
+    if is_too_large_to_stack(members, len(sim.start)) and can_stream_groups(sim):
         readers = ", ".join(list_individual_update_readers(sim))
         each = f", and more for each of {members:,} clients ({readers})" if readers else ""
         models = f"some 20 copies of {model}{each}"

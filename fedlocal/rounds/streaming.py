@@ -17,7 +17,7 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.cohort import add_client_axis_to_broadcast, build_cohort_work
 from fedlocal.rounds.extensions.base import Outcome
 from fedlocal.rounds.memory_needs import (
-    find_streaming_runner_class,
+    can_stream_groups,
     list_individual_update_readers,
     list_old_state_readers,
 )
@@ -26,7 +26,7 @@ from fedlocal.rounds.population import InProcessPopulation, build_broadcast_rece
 from fedlocal.rounds.ranks.population import RankPopulation
 from fedlocal.rounds.receivers import BroadcastReceivers
 from fedlocal.rounds.run_state import Answers, ClientState, RoundPlan, RunState, Upload
-from fedlocal.rounds.runtime_interface import CohortWork
+from fedlocal.rounds.runtime_interface import CohortWork, GroupRunner
 from fedlocal.rounds.server import ReceivedUpdates
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import list_components_needing_each_update
@@ -45,10 +45,7 @@ def should_train_in_groups(sim: Simulation, plan: RoundPlan) -> bool:
 
     This is so if their models are too large to stack, and the runtime can deliver results by group.
     """
-    return (
-        is_too_large_to_stack(len(plan.members), len(sim.start))
-        and find_streaming_runner_class(sim) is not None
-    )
+    return is_too_large_to_stack(len(plan.members), len(sim.start)) and can_stream_groups(sim)
 
 
 def train_streamed(
@@ -94,9 +91,8 @@ def train_groups(
     """
     sim = cohort.sim
     members = cohort.plan.members
-    runner = find_streaming_runner_class(sim)
     pool = sim.once(create_state_buffer_pool)
-    assert runner is not None and isinstance(sim.population, InProcessPopulation)
+    assert isinstance(sim.runner, GroupRunner) and isinstance(sim.population, InProcessPopulation)
     broadcast = add_client_axis_to_broadcast(cohort.build_start_broadcast(lazy=True))
     # From here on only the writer holds the states that were released.
     writer = TableWriter(
@@ -121,7 +117,7 @@ def train_groups(
     with (
         # A state that is computed in a buffer of the pool is stored without a copy.
         pool.activate() if writer.uses_pool else nullcontext(),
-        closing(runner.trained_groups(sim.runner, states, broadcast, work)) as groups,  # type: ignore[arg-type]
+        closing(sim.runner.trained_groups(states, broadcast, work)) as groups,
     ):
         for group in groups:
             writer.put(members[group.rows], tree_map(normalize_layout, group.states))

@@ -30,7 +30,6 @@ from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, join_process_group, set
 from fedlocal.runtime.vmapped import Vmapped
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.launchers import RANK_VARIABLE, export_torchrun_variables
-from fedlocal.utils.opt_in import find_method_owner_with_mixin
 from fedlocal.vectors.trees import Tree, take
 
 
@@ -149,7 +148,7 @@ def list_sharding_obstacles(sim: Simulation) -> list[str]:
     runner = sim.runner
     if not isinstance(runner, DistributedRunner):
         return ["a component that changes its own attributes"]
-    if find_method_owner_with_mixin(runner.inner, "run", GroupRunner) is None:
+    if not isinstance(runner.inner, GroupRunner):
         return [f"the runner {type(runner.inner).__name__}"]
     return (
         list_client_state_readers(sim) if has_synchronous_rounds(sim) else ["timing=asynchronous"]

@@ -7,7 +7,6 @@ import torch
 import strategies
 from fedlocal.config.components import build_configured_strategy
 from fedlocal.slots.compress import DCT, ChunkedTopK, TopK
-from fedlocal.slots.compress.chunks import recover_dct_coefficients
 from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.vectors.trees import ParamSpec
 from strategies.decoupled_diloco import decoupled_diloco
@@ -68,7 +67,7 @@ def test_demo_finds_the_senders_of_a_full_chunk_in_float32():
     for vector in vectors * torch.logspace(-6, 2, 20)[:, None]:
         message, _ = link.encode(vector, (), vector[:0])
         sent = link.compressor.decode(message, vector[:0], 4096)
-        found = recover_dct_coefficients(link, link.decode(message, vector[:0], 4096))
+        found = link.recover_coefficients(link.decode(message, vector[:0], 4096))
         assert torch.equal(found != 0, sent != 0)
 
 

@@ -239,7 +239,30 @@ class DCT(CompressorWrapper):
         return self.compressor.encode(torch.cat(coefficients), state, noise)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        return invert_dct(self, self.compressor.decode(message, noise, size))
+        return self.invert(self.compressor.decode(message, noise, size))
+
+    def recover_coefficients(self, decoded: Tensor) -> Tensor:
+        """Transform a vector [P] from `decode` back into the DCT coefficients that were sent.
+
+        Coefficients within rounding error of 0 become exactly 0, which marks those not sent.
+        """
+        layers = []
+        for tiling, left, chunks, right in self._split_with_bases(decoded):
+            spectra = left.T @ chunks @ right
+            tolerance = ROUNDING_ULPS * torch.finfo(spectra.dtype).eps
+            rounding = tolerance * spectra.norm(dim=(1, 2), keepdim=True)
+            layers.append(tiling.join_chunks(torch.where(spectra.abs() < rounding, 0.0, spectra)))
+        return torch.cat(layers)
+
+    def invert(self, coefficients: Tensor) -> Tensor:
+        """Apply the inverse DCT to each chunk of the coefficients [P]; return a vector [P]."""
+        layers = self._split_with_bases(coefficients)
+        return torch.cat(
+            [
+                t.join_chunks(_zero_rounding_errors(left @ c @ right.T))
+                for t, left, c, right in layers
+            ]
+        )
 
     def _split_with_bases(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
         """Return (tiling, left DCT basis, chunks, right DCT basis) for each layer."""
@@ -249,28 +272,6 @@ class DCT(CompressorWrapper):
             (t, _build_dct_basis(t.height, v), t.split_matrix(part), _build_dct_basis(t.width, v))
             for t, part in pairs
         ]
-
-
-def recover_dct_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
-    """Transform a vector [P] that `dct` has decoded back into the DCT coefficients that were sent.
-
-    Coefficients within rounding error of 0 become exactly 0, which identifies those not sent.
-    """
-    layers = []
-    for tiling, left, chunks, right in dct._split_with_bases(decoded):
-        spectra = left.T @ chunks @ right
-        tolerance = ROUNDING_ULPS * torch.finfo(spectra.dtype).eps
-        rounding = tolerance * spectra.norm(dim=(1, 2), keepdim=True)
-        layers.append(tiling.join_chunks(torch.where(spectra.abs() < rounding, 0.0, spectra)))
-    return torch.cat(layers)
-
-
-def invert_dct(dct: DCT, coefficients: Tensor) -> Tensor:
-    """Apply the inverse DCT to each chunk of the coefficients [P]; return a vector [P]."""
-    layers = dct._split_with_bases(coefficients)
-    return torch.cat(
-        [t.join_chunks(_zero_rounding_errors(left @ c @ right.T)) for t, left, c, right in layers]
-    )
 
 
 def _build_dct_basis(points: int, like: Tensor) -> Tensor:
