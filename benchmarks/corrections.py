@@ -14,7 +14,7 @@ import strategies
 from benchmarks.problems import Cell
 from benchmarks.rows import OneRound, ours
 from benchmarks.timing import about, heading, interleaved, line, timed
-from fedlocal.objective.losses import MOON, FedDecorr, FedLC, FedNTD
+from fedlocal import MOON, FedDecorr, FedLC, FedNTD
 from fedlocal.runtime import Vmapped
 from strategies import fedavg
 

@@ -35,7 +35,7 @@ from fedlocal.data.tables.preparation import read_table_preprocessing
 from fedlocal.models.causal import CausalLM, causal_lm
 from fedlocal.models.image_input import ImageInput
 from fedlocal.objective import Loss
-from fedlocal.objective.losses import BinaryCrossEntropy
+from fedlocal.objective.criteria import BinaryCrossEntropy
 from fedlocal.objective.network.memory_options import apply_memory_options
 from fedlocal.objective.network.quantized import find_quantized_layers, register_quantized_load_hook
 from fedlocal.objective.options import ModelOptions

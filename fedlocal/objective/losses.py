@@ -1,44 +1,15 @@
-"""Basic losses and accuracy as batch means, written to work under nested `torch.vmap`.
+"""Basic losses as batch means, written to work under nested `torch.vmap`.
 
 Control flow depends on shapes only, never on values. Losses with settings are the modules of
-`fedlocal.objective.criteria`, `class_criteria` and `context_criteria`, which are imported here.
+`fedlocal.objective.criteria`, `class_criteria` and `context_criteria`.
 """
 
 from collections.abc import Callable
 
-import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fedlocal.objective.class_criteria import NLL, CrossEntropy
-from fedlocal.objective.context_criteria import MOON, FedDecorr, FedLC, FedNTD, FedRS
-from fedlocal.objective.criteria import (
-    MAE,
-    MSE,
-    BinaryCrossEntropy,
-    Criterion,
-    Huber,
-    suggest_shape_fix,
-)
-
-__all__ = [
-    "MAE",
-    "MOON",
-    "MSE",
-    "NLL",
-    "BinaryCrossEntropy",
-    "Criterion",
-    "CrossEntropy",
-    "FedDecorr",
-    "FedLC",
-    "FedNTD",
-    "FedRS",
-    "Huber",
-    "accuracy",
-    "cross_entropy",
-    "loss_for",
-    "squared_error",
-]
+from fedlocal.objective.criteria import suggest_shape_fix
 
 
 def loss_for(classes: bool) -> Callable[[Tensor, Tensor], Tensor]:
@@ -98,24 +69,3 @@ def squared_error(output: Tensor, target: Tensor) -> Tensor:
             f" {list(target.shape)}{suggest_shape_fix(output, target)}"
         )
     return 0.5 * (output - target).square().sum(-1).mean()
-
-
-def accuracy(output: Tensor, target: Tensor) -> Tensor:
-    """Compute the fraction of the batch that is classified correctly.
-
-    Args:
-        output: Logits, [batch, C]; with C = 1 a positive logit means class 1.
-        target: Class indices, int64 [batch].
-
-    Returns:
-        Between 0 and 1, in the dtype of `output`, []; NaN if an example has a NaN logit or, for
-        C > 1, if its largest logit is infinite.
-    """
-    if output.shape[-1] > 1:
-        predicted = output.argmax(-1)
-        missing = ~output.amax(-1).isfinite()
-    else:
-        predicted = output.squeeze(-1) > 0
-        missing = output.isnan()
-    share = (predicted == target).to(output.dtype).mean()
-    return torch.where(missing.any(), torch.nan, share)

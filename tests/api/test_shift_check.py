@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 import fedlocal
+from fedlocal import CrossEntropy
 from fedlocal.models import CausalLM, gpt
-from fedlocal.objective.losses import CrossEntropy
 from strategies import fedavg
 
 IDS = torch.randint(3, 50, (12, 9), generator=torch.Generator().manual_seed(0))

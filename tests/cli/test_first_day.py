@@ -121,11 +121,11 @@ def test_declared_bits_are_counted():
 @pytest.mark.parametrize("name", ANY_MODEL)
 def test_every_message_is_what_its_layout_declares(name, dtype):
     from fedlocal.slots.strategy import check_compressor_formats
-    from fedlocal.vectors.trees import ParamSpec, flatten
+    from fedlocal.vectors.trees import ParamSpec
 
     model = nn.Sequential(nn.Linear(6, 5), nn.Linear(5, 3)).to(dtype)
     strategy = strategy_of(name, "lr=0.05").bind(ParamSpec.of(model))
-    check_compressor_formats(strategy, flatten(model))
+    check_compressor_formats(strategy, nn.utils.parameters_to_vector(model.parameters()).detach())
 
 
 @pytest.mark.extended

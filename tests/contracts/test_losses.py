@@ -4,7 +4,7 @@ from itertools import cycle, product
 
 import pytest
 
-from fedlocal.objective.losses import MOON, FedDecorr, FedLC, FedNTD, FedRS
+from fedlocal import MOON, FedDecorr, FedLC, FedNTD, FedRS
 from fedlocal.runtime import Vmapped
 from tests.support.choices import sample
 from tests.support.problems.ragged import simulation

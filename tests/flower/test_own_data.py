@@ -13,6 +13,7 @@ from flwr.serverapp import ServerApp
 from safetensors.torch import load_file
 
 import fedlocal
+from fedlocal import CrossEntropy
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
@@ -23,7 +24,6 @@ from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.run_comparison import digest_run_setup
 from fedlocal.flower.server_app import app as server_app
-from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.record.description import digest_settings_and_model
 from tests.support.choices import sample

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 import torch
 
+from fedlocal import CrossEntropy
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.flower.node import Node, list_partition_clients
 from fedlocal.flower.records import decode_node_state
 from fedlocal.flower.run_comparison import digest_run_setup
-from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.extensions.deadline import Deadline

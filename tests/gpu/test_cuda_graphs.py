@@ -15,10 +15,10 @@ from torch import nn
 
 import fedlocal
 import strategies
+from fedlocal import CrossEntropy
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import gpt
-from fedlocal.objective.losses import CrossEntropy
 from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import run_single_round
 from fedlocal.runtime import Vmapped

@@ -5,9 +5,9 @@ import torch
 from torch import nn
 
 import fedlocal
+from fedlocal import CrossEntropy
 from fedlocal.models import causal
 from fedlocal.objective.criteria import place_loss
-from fedlocal.objective.losses import CrossEntropy
 from strategies import local_sgd
 
 pytestmark = pytest.mark.extended

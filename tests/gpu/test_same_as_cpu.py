@@ -6,9 +6,8 @@ import torch.distributed as dist
 from torch import nn
 
 import fedlocal
-from fedlocal import Evaluate
+from fedlocal import CrossEntropy, Evaluate
 from fedlocal.objective import metrics
-from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
 from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.vectors.trees import leaves

@@ -11,7 +11,6 @@ from fedlocal import models
 from fedlocal.models.attention import CausalAttention, causal_attention
 from fedlocal.models.recurrent import GRU
 from fedlocal.objective.losses import cross_entropy
-from fedlocal.vectors.trees import flatten
 from strategies import local_sgd
 
 LENGTH, CLASSES, TOKENS = 6, 5, 11
@@ -107,7 +106,8 @@ def test_runtimes_agree_and_tokens_stay_integers(case, dtype):
     looped, batched = run("loop"), run("vmapped")
     assert seen == {torch.int64}
     assert looped.params.dtype == dtype
-    assert (looped.params - flatten(build(case))).abs().max() > 1e-3
+    initial = torch.nn.utils.parameters_to_vector(build(case).parameters())
+    assert (looped.params - initial).abs().max() > 1e-3
     tolerance = 1e-12 if dtype == torch.float64 else 1e-5
     assert (looped.params - batched.params).abs().max() < tolerance
 

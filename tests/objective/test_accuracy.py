@@ -9,7 +9,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.objective.losses import BinaryCrossEntropy, CrossEntropy, cross_entropy
+from fedlocal import BinaryCrossEntropy, CrossEntropy
+from fedlocal.objective.losses import cross_entropy
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
 

@@ -7,10 +7,9 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from fedlocal import simulate
+from fedlocal import MOON, simulate
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.loss_context import LossContext
-from fedlocal.objective.losses import MOON
 from strategies import fedproto, local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.context import RUNTIMES, Net, clients

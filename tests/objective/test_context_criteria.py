@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fedlocal.objective.losses import MOON, FedDecorr, FedLC, FedNTD, FedRS
+from fedlocal import MOON, FedDecorr, FedLC, FedNTD, FedRS
 
 LOGITS, FIRST = torch.tensor([[2.0, 1.0, 0.0]], dtype=torch.float64), torch.tensor([0])
 PLAIN = 0.4076

@@ -9,16 +9,8 @@ from torch.func import grad, vmap
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.objective.losses import (
-    MAE,
-    MSE,
-    NLL,
-    BinaryCrossEntropy,
-    CrossEntropy,
-    FedNTD,
-    Huber,
-    cross_entropy,
-)
+from fedlocal import MAE, MSE, NLL, BinaryCrossEntropy, CrossEntropy, FedNTD, Huber
+from fedlocal.objective.losses import cross_entropy
 from fedlocal.runtime import Loop, Vmapped
 from strategies import local_sgd
 

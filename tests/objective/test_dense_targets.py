@@ -10,8 +10,8 @@ from torch.nn import functional as F
 
 import fedlocal
 import strategies
+from fedlocal import MSE, BinaryCrossEntropy, CrossEntropy
 from fedlocal.objective.augment import CropFlip, DenseTargets, MovesTargets, ResizedCrop
-from fedlocal.objective.losses import MSE, BinaryCrossEntropy, CrossEntropy
 from fedlocal.rounds.attacks import Backdoor
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.period import Epochs

@@ -10,8 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.nn.utils.parametrizations import weight_norm
 
-from fedlocal import simulate
-from fedlocal.objective.losses import MOON
+from fedlocal import MOON, simulate
 from strategies import local_sgd
 from tests.support.usercode import plain
 from tests.support.usercode.context import (

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.func import grad, vmap
 
-from fedlocal.objective.losses import accuracy, cross_entropy, squared_error
+from fedlocal.objective.losses import cross_entropy, squared_error
 
 
 def logits(*shape):
@@ -21,7 +21,6 @@ def test_one_logit_is_two_classes_with_the_first_at_zero():
     z, y = 3 * logits(6, 1), torch.tensor([0, 1, 1, 0, 1, 0])
     two = torch.cat([torch.zeros_like(z), z], dim=1)
     assert cross_entropy(z, y) == pytest.approx(cross_entropy(two, y).item(), abs=1e-14)
-    assert accuracy(z, y) == accuracy(two, y)
 
 
 @pytest.mark.parametrize("z", [-800.0, -30.0, 0.0, 30.0, 800.0])
@@ -48,15 +47,8 @@ def test_squared_error_formula():
         squared_error(torch.zeros(5, 1), torch.zeros(5))
 
 
-def test_accuracy():
-    z = torch.tensor([[2.0, 1.0, 0.0], [0.0, 1.0, 2.0]])
-    assert accuracy(z, torch.tensor([0, 0])) == 0.5
-    one = torch.tensor([[0.3], [-0.3], [0.0], [5.0]])
-    assert accuracy(one, torch.tensor([1, 0, 0, 0])) == 0.75
-
-
 @pytest.mark.parametrize("columns", [1, 2, 5])
-@pytest.mark.parametrize("function", [cross_entropy, accuracy, squared_error])
+@pytest.mark.parametrize("function", [cross_entropy, squared_error])
 def test_nested_vmap_equals_looping(function, columns):
     z = logits(3, 2, 4, columns)
     if function is squared_error:
@@ -67,7 +59,6 @@ def test_nested_vmap_equals_looping(function, columns):
     for i in range(3):
         for j in range(2):
             assert both[i, j] == pytest.approx(function(z[i, j], y[i, j]).item(), abs=1e-14)
-    if function is not accuracy:
-        grads = vmap(vmap(grad(function)))(z, y)
-        one = grad(function)(z[2, 1], y[2, 1])
-        assert torch.allclose(grads[2, 1], one, rtol=0, atol=1e-14)
+    grads = vmap(vmap(grad(function)))(z, y)
+    one = grad(function)(z[2, 1], y[2, 1])
+    assert torch.allclose(grads[2, 1], one, rtol=0, atol=1e-14)

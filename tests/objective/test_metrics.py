@@ -11,7 +11,7 @@ from torchmetrics import SumMetric
 from torchmetrics.classification import MulticlassAUROC, MulticlassF1Score
 
 import fedlocal
-from fedlocal.objective.losses import BinaryCrossEntropy
+from fedlocal import BinaryCrossEntropy
 from fedlocal.objective.metrics import (
     AUROC,
     MAE,

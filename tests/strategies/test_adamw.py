@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal.objective.losses import CrossEntropy
+from fedlocal import CrossEntropy
 from fedlocal.rounds.privacy import ExamplePrivacy
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.adamw import adamw

@@ -2,8 +2,8 @@
 
 import pytest
 
+from fedlocal import MOON
 from fedlocal.config.build import build
-from fedlocal.objective.losses import MOON
 from tests.support.runs import final
 from tests.support.strategies_in_conf import SETTINGS, composed
 

@@ -9,11 +9,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from fedlocal import simulate
+from fedlocal import CrossEntropy, simulate
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.objective.losses import CrossEntropy
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs import slot_trainer
 from fedlocal.runs.results.run_result import build_run_result

@@ -19,17 +19,10 @@ from fedlocal.data.target_check import has_target_value
 from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.checks.tolerances import are_close
 from fedlocal.objective.checks.trial_memory import run_check_or_skip_on_oom
+from fedlocal.objective.class_criteria import NLL, CrossEntropy
+from fedlocal.objective.criteria import MAE, MSE, BinaryCrossEntropy, Huber
 from fedlocal.objective.gradients import Batch, LocalParts
-from fedlocal.objective.losses import (
-    MAE,
-    MSE,
-    NLL,
-    BinaryCrossEntropy,
-    CrossEntropy,
-    Huber,
-    cross_entropy,
-    squared_error,
-)
+from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import use_full_precision
 from fedlocal.utils.arrays import IntArray

@@ -11,6 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fedlocal import CrossEntropy
 from fedlocal.data import target_check, tokens
 from fedlocal.data.windows import (
     lazy_windows,
@@ -23,7 +24,6 @@ from fedlocal.data.windows.lazy_windows import fingerprint_windows, select_rows_
 from fedlocal.data.windows.token_stream import TokenStream
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.objective.checks.padding_check import is_mean_over_examples
-from fedlocal.objective.losses import CrossEntropy
 from fedlocal.runs.checkpoints.fingerprint import digest_array_contents
 from fedlocal.runtime.tracing.trace import trace_function
 from fedlocal.runtime.tracing.window_reads import insert_index_after_file_reads

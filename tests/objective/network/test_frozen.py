@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 import fedlocal
+from fedlocal import CrossEntropy
 from fedlocal.models import CausalLM, causal_lm, gpt
-from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.network import frozen, upcasting
 from fedlocal.objective.network import model as placement
 from fedlocal.runs.checkpoints.fingerprint import params_sha256

@@ -8,13 +8,13 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from fedlocal import Checkpointing, Evaluate, simulate
+from fedlocal import Checkpointing, CrossEntropy, Evaluate, simulate
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import CausalLM
 from fedlocal.objective.checks.trimming_check import BUCKET_LENGTHS, find_safe_padding_trimming
 from fedlocal.objective.gradients import NO_PARTS, Batch
-from fedlocal.objective.losses import CrossEntropy, cross_entropy
+from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.stages import loss_choice
 from fedlocal.rounds.evaluations import batching
 from fedlocal.rounds.evaluations.scoring import score_model

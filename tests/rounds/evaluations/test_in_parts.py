@@ -9,7 +9,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import fedlocal
-from fedlocal.objective.losses import CrossEntropy, cross_entropy
+from fedlocal import CrossEntropy
+from fedlocal.objective.losses import cross_entropy
 from fedlocal.rounds.evaluations import batching
 from strategies import local_sgd
 

@@ -10,10 +10,10 @@ from torch import nn
 from torchmetrics.classification import MulticlassAccuracy
 
 import fedlocal
-from fedlocal import Checkpointing, Evaluate, Goal, Guard
+from fedlocal import BinaryCrossEntropy, Checkpointing, Evaluate, Goal, Guard
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.objective.losses import BinaryCrossEntropy, accuracy, cross_entropy
+from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.metrics import (
     AUROC,
     MAE,
@@ -52,7 +52,6 @@ def test_one_example_without_a_prediction_leaves_a_set_without_metrics(broken):
     for metric in (TopK(2), MacroF1(), BalancedAccuracy(), AUROC(), right_share):
         assert isnan(compute_metric(metric, given)), metric
     assert isnan(compute_metric(MulticlassAccuracy(3), given))
-    assert isnan(accuracy(*given[:2]))
     # An example that the loss leaves out needs none.
     ignored = torch.tensor(CLASSES).index_fill(0, torch.tensor([4]), -100)
     expected = (np.delete(scores, 4, 0).argmax(1) == np.delete(CLASSES, 4)).mean()
@@ -66,7 +65,6 @@ def test_infinite_scores_that_name_a_class_are_predictions():
     scores[:, 2] = -inf  # A class that the model excludes.
     expected = (SCORES[:, :2].argmax(1) == CLASSES).mean()
     assert compute_metric(right_share, evaluated(scores, CLASSES)) == pytest.approx(expected)
-    assert float(accuracy(torch.tensor(scores), torch.tensor(CLASSES))) == pytest.approx(expected)
     one, right = np.array([-inf, -1.0, 2.0, inf, 0.5]), np.array([0, 1, 1, 1, 0])
     for loss in (cross_entropy, BinaryCrossEntropy()):
         given = evaluated(one[:, None], right, loss)

@@ -9,9 +9,8 @@ from torchmetrics.classification import MulticlassAUROC, MulticlassCohenKappa, M
 from torchmetrics.regression import R2Score
 
 import fedlocal
-from fedlocal import Evaluate
+from fedlocal import BinaryCrossEntropy, Evaluate
 from fedlocal.migrations import upgrade
-from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.metrics import (
     AUROC,
     R2,

@@ -12,9 +12,8 @@ from torch import nn
 from torch.nn import functional
 
 import fedlocal
-from fedlocal import Checkpointing, Evaluate, Goal
+from fedlocal import Checkpointing, CrossEntropy, Evaluate, Goal
 from fedlocal.data.clients.poisson import draw_poisson_batches
-from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.randomness.random_stream import KeyedStream
 from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.extensions.availability import Markov

@@ -13,11 +13,10 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal import Checkpointing, Evaluate, Goal
+from fedlocal import Checkpointing, CrossEntropy, Evaluate, Goal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.data import read_table
-from fedlocal.objective.losses import CrossEntropy
 from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy
 from fedlocal.rounds.privacy.accounting import Account
 from fedlocal.runs.results.result_files import save_tensors
