@@ -32,13 +32,18 @@ class Snapshot:
         trainer: The internal object that computes the rounds.
     """
 
+    round: int
+    rounds: int
+    is_finished: bool
+    trainer: Trainer
+
     def __init__(self, trainer: Trainer, progress: Progress) -> None:
         self.trainer = trainer
         self._progress = progress
         self.round = progress.state.round_index
-        self.rounds = self.trainer.settings.rounds
+        self.rounds = trainer.settings.rounds
         # The lists of a run grow while a snapshot is kept.
-        self.is_finished = is_finished(self.trainer.settings, progress)
+        self.is_finished = is_finished(trainer.settings, progress)
 
     @property
     def divergence(self) -> str:

@@ -316,26 +316,20 @@ class Result:
             self._get_checked_models(), Path(folder), get_dp_guarantee(self.privacy)
         )
 
-    def save(
-        self,
-        folder: str | Path,
-        *,
-        adapter_only: bool = False,
-        **settings: bool | int | float | str,
-    ) -> Path:
+    def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
         """Write a run folder that `fedlocal-report` can read, replacing an earlier saved result.
 
         Args:
             folder: The output directory, which is created if it does not exist.
-            adapter_only: Whether to write a peft model's `adapter/` in place of
-                `model.safetensors`.
             settings: Values that identify the run in tables and plots, for example
-                strategy="vrl_sgd", H=10.
+                strategy="vrl_sgd", H=10. The option `adapter_only=True` is no such value: it writes
+                a peft model's `adapter/` in place of `model.safetensors`.
 
         Raises:
             ValueError: The folder holds a run of the `fedlocal` command.
         """
         folder = Path(folder)
+        adapter_only = bool(settings.pop("adapter_only", False))
         prepare_result_folder(folder, _get_model_without_copy(self))
         with collect_warnings(WarningLog(self.stored_warnings)) as collected:
             self.save_files(folder, adapter_only)

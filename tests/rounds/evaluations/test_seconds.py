@@ -105,7 +105,7 @@ def told(capsys, rounds, every, first, each, evaluation, until=20) -> str:
             round=done,
             rounds=rounds,
             is_finished=done == rounds,
-            _progress=Progress(state, [], []),
+            compact_progress=Progress(state, [], []),
         )
 
     callback.on_start(at(0))

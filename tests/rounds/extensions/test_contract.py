@@ -63,15 +63,13 @@ def test_one_order_whatever_is_given():
     )
 
 
-def test_a_users_extension_may_have_the_new_name_of_a_builtin_one():
+def test_a_users_extension_may_not_have_the_name_of_an_active_builtin_one():
     class StopOnDivergence(Extension):
-        def columns(self, sim):
-            return {"mine": None}
+        def finish(self, sim, now):
+            return now
 
-        def measure(self, sim, now, due):
-            return {"mine": 7.0}
-
-    assert simulate(extensions=[StopOnDivergence()]).history[-1]["mine"] == 7
+    with pytest.raises(ValueError, match="two extensions are called StopOnDivergence"):
+        simulate(extensions=[StopOnDivergence()])
 
 
 def watcher(calls, points):
