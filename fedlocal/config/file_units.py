@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.objective.metrics import MAE, MSE, Evaluated, Metric
+from fedlocal.objective.metrics import Evaluated, MeanAbsoluteError, MeanSquaredError, Metric
 from fedlocal.rounds.score_columns import FILE_UNITS_SUFFIX
 
 
@@ -27,7 +27,7 @@ def add_errors_in_file_units(metrics: Mapping[str, Any], dataset: Dataset) -> di
     A subclass gets none, since its unit is unknown. A user's metric of such a name is kept.
     """
     scale = 1.0 if dataset.preparation is None else dataset.preparation.target.scale
-    factors = {} if scale == 1 else {MAE: scale, MSE: scale * scale}
+    factors = {} if scale == 1 else {MeanAbsoluteError: scale, MeanSquaredError: scale * scale}
     extended = dict(metrics)
     for name, metric in metrics.items():
         if (factor := factors.get(type(metric))) is not None:

@@ -24,6 +24,7 @@ _ADDED_KEYS = {
     "deterministic": True,
     "stop_at_steps": False,
     "batch_order": "round",
+    "accumulate": 1,
     "redundancy": 0,
     "guard": {"_target_": "fedlocal.Guard", "mode": "stop", "factor": None, "loss": 100.0},
 }

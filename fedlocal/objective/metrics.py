@@ -171,7 +171,7 @@ class Metric(ABC):
 
 
 @dataclass(frozen=True)
-class TopK(Metric):
+class TopKAccuracy(Metric):
     """Top-k accuracy: the fraction of elements whose true class is among the k highest scores."""
 
     k: int = 5
@@ -362,7 +362,7 @@ class AUROC(Metric):
 
 
 @dataclass(frozen=True)
-class MSE(Metric):
+class MeanSquaredError(Metric):
     """Mean squared error over all elements of the targets."""
 
     higher_is_better: ClassVar[bool] = False
@@ -372,7 +372,7 @@ class MSE(Metric):
 
 
 @dataclass(frozen=True)
-class MAE(Metric):
+class MeanAbsoluteError(Metric):
     """Mean absolute error over all elements of the targets."""
 
     higher_is_better: ClassVar[bool] = False

@@ -7,15 +7,15 @@ from math import ceil
 from pathlib import Path
 
 from fedlocal.rounds.privacy.restarts import apply_privacy_restarts, can_resume_with_new_noise
+from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.checkpoint import DEFAULT_NUM_CHECKPOINTS, Checkpoint, has_checkpoint
-from fedlocal.runs.checkpoints.identity import compute_run_identity
+from fedlocal.runs.checkpoints.checkpoint import DEFAULT_NUM_CHECKPOINTS, has_checkpoint
 from fedlocal.runs.checkpoints.lost_rounds import (
     bound_next_checkpoint_round,
     count_rounds_in_files,
     find_next_checkpoint_round,
 )
-from fedlocal.runs.checkpoints.private_resume import RESUME_ADVICE, list_dp_noise_restarts
+from fedlocal.runs.checkpoints.private_resume import list_dp_noise_restarts
 from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import CHECKPOINT, KILLED
 from fedlocal.utils.run_warnings import get_logger
@@ -36,11 +36,7 @@ def write_killed_run_marker(checkpoint_folder: Path) -> None:
 
 
 def bound_rounds_after_checkpoint(
-    sim: Simulation,
-    checkpoint: Checkpoint,
-    folder: Path,
-    checkpoint_interval: int,
-    settings_verified: bool,
+    sim: Simulation, progress: Progress, folder: Path, checkpoint_interval: int
 ) -> int:
     """Return the last round that an interrupted private run may have reached past its checkpoint.
 
@@ -48,22 +44,11 @@ def bound_rounds_after_checkpoint(
 
     Args:
         sim: The run.
-        checkpoint: Its checkpoint.
+        progress: The progress in its checkpoint.
         folder: Folder of the run.
         checkpoint_interval: Checkpoint interval, in rounds, of the resuming `simulate` call.
             If it divides the checkpoint's round, the interrupted call is assumed to have used it.
-        settings_verified: Whether the stored `RunRecord` shows that the settings are unchanged.
-
-    Raises:
-        ValueError: The run's settings may differ, which would invalidate the privacy accounting.
     """
-    identity, progress = checkpoint.identity, checkpoint.progress
-    if not settings_verified and identity.run != compute_run_identity(sim).run:
-        raise ValueError(
-            f"fedlocal {identity.version} began this run, and its privacy,"
-            " method, model or seed cannot be shown to be the same, so its rounds cannot be"
-            f" accounted for; give the same arguments as before, or {RESUME_ADVICE}"
-        )
     completed_rounds = len(progress.history)
     last_round = _bound_dp_budget_rounds(
         apply_privacy_restarts(sim, list_dp_noise_restarts(progress)), 2 * completed_rounds

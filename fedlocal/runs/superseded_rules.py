@@ -13,6 +13,7 @@ from fedlocal.rounds.privacy.resume_checks import runs_on_flower_nodes
 from fedlocal.rounds.progress import Progress, has_wrong_best_round, is_finished
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint
 from fedlocal.runs.method_trainer import create_trainer
+from fedlocal.runs.trainer import State
 from fedlocal.runtime.distributed import has_multiple_ranks
 from fedlocal.slots.correction.damping import find_damped_form
 from fedlocal.slots.correction.mean_drift import tracks_mean_drift
@@ -90,7 +91,8 @@ def _find_changed_value(sim: AnySimulation, stored: Progress) -> str:
                 return change
         if len(rows) > len(progress.history) and _has_scores(rows[-1]):
             # An untrained model may have the same accuracy under two rules.
-            return _compare_rows(rows[-1], rows[-1] | trainer.evaluate(stored.state))
+            last_state: State = stored.state
+            return _compare_rows(rows[-1], rows[-1] | trainer.evaluate(last_state))
     return ""
 
 

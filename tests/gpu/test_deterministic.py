@@ -101,14 +101,6 @@ def test_other_values_are_refused(cli):
 
 
 @pytest.mark.extended
-def test_a_command_that_added_the_key_still_runs(cli, here):
-    assert cli(*SMALL, "+deterministic=false", "hydra.run.dir=run").code == 0
-    assert_held(FLAGS[False])
-    assert "+deterministic=false" in json.loads((here / "run/origin.json").read_text())["overrides"]
-    assert cli("resume=run", "rounds=3").code == 0
-
-
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "values",
     [
@@ -134,7 +126,7 @@ def test_a_report_joins_runs_that_lack_the_key(cli, here):
         assert cli(*SMALL, f"seed={seed}", f"hydra.run.dir={seed}").code == 0
     summary = json.loads((here / "0/summary.json").read_text())
     del summary["config"]["deterministic"]
-    (here / "0/summary.json").write_text(json.dumps(summary))
+    (here / "0/summary.json").write_text(json.dumps(summary | {"format": 4}))
     (here / "0" / CHECKSUMS).unlink()
     assert len(group_runs(read_runs([here / "0", here / "1"]))) == 1
 

@@ -52,8 +52,12 @@ def test_every_strategy(name):
     assert_near(ours.history, theirs.history)
 
 
-CLASSES = {"f1": metrics.MacroF1(), "top": metrics.TopK(2), "auroc": metrics.AUROC()}
-NUMBERS = {"mse": metrics.MSE(), "mae": metrics.MAE(), "r2": metrics.R2()}
+CLASSES = {"f1": metrics.MacroF1(), "top": metrics.TopKAccuracy(2), "auroc": metrics.AUROC()}
+NUMBERS = {
+    "mse": metrics.MeanSquaredError(),
+    "mae": metrics.MeanAbsoluteError(),
+    "r2": metrics.R2(),
+}
 
 
 @pytest.mark.parametrize(

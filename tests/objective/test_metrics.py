@@ -14,13 +14,13 @@ import fedlocal
 from fedlocal import BinaryCrossEntropy
 from fedlocal.objective.metrics import (
     AUROC,
-    MAE,
-    MSE,
     R2,
     BalancedAccuracy,
     Evaluated,
     MacroF1,
-    TopK,
+    MeanAbsoluteError,
+    MeanSquaredError,
+    TopKAccuracy,
 )
 from fedlocal.rounds.evaluations.extra_metrics import CustomMetrics, compute_metric
 from fedlocal.rounds.evaluations.scoring import Evaluate
@@ -39,7 +39,7 @@ NUMBERS, WANTED = rng.normal(size=(50, 3)), rng.normal(size=(50, 3))
 @pytest.mark.parametrize(
     "metric, expected",
     [
-        (TopK(2), sk.top_k_accuracy_score(CLASSES, SCORES, k=2)),
+        (TopKAccuracy(2), sk.top_k_accuracy_score(CLASSES, SCORES, k=2)),
         (MacroF1(), sk.f1_score(CLASSES, PREDICTED, average="macro")),
         (BalancedAccuracy(), sk.balanced_accuracy_score(CLASSES, PREDICTED)),
         (AUROC(), sk.roc_auc_score(CLASSES, SHARES, multi_class="ovr")),
@@ -65,8 +65,8 @@ def test_one_score_for_two_classes():
 @pytest.mark.parametrize(
     "metric, expected",
     [
-        (MSE(), sk.mean_squared_error(WANTED, NUMBERS)),
-        (MAE(), sk.mean_absolute_error(WANTED, NUMBERS)),
+        (MeanSquaredError(), sk.mean_squared_error(WANTED, NUMBERS)),
+        (MeanAbsoluteError(), sk.mean_absolute_error(WANTED, NUMBERS)),
         (R2(), sk.r2_score(WANTED, NUMBERS)),
     ],
 )
@@ -89,7 +89,7 @@ def test_runs_that_predict_numbers_have_r2():
 def test_numbers_in_a_column_and_without_one_are_the_same():
     given = Evaluated(torch.tensor(NUMBERS[:, :1]), torch.tensor(WANTED[:, 0]), None)
     expected = ((NUMBERS[:, 0] - WANTED[:, 0]) ** 2).mean()
-    assert compute_metric(MSE(), given) == pytest.approx(expected, abs=1e-12)
+    assert compute_metric(MeanSquaredError(), given) == pytest.approx(expected, abs=1e-12)
 
 
 def test_several_labels_of_an_example_are_averaged():
@@ -173,10 +173,19 @@ def test_a_metric_that_fails_leaves_its_cells_empty_and_is_named_once(caplog):
 @pytest.mark.parametrize(
     "metrics, reason",
     [
-        ({"loss": MSE()}, "the name 'loss' cannot be used; use letters, digits and underscores"),
-        ({"f 1": MSE()}, "the name 'f 1' cannot be used"),
-        ({"tuned_f1": MSE()}, "'tuned_f1' cannot be used; .* and no tuned_ at the start"),
-        ([MSE()], r"metrics must be a dict of metrics by name, got \[MSE\(\)\]"),
+        (
+            {"loss": MeanSquaredError()},
+            "the name 'loss' cannot be used; use letters, digits and underscores",
+        ),
+        ({"f 1": MeanSquaredError()}, "the name 'f 1' cannot be used"),
+        (
+            {"tuned_f1": MeanSquaredError()},
+            "'tuned_f1' cannot be used; .* and no tuned_ at the start",
+        ),
+        (
+            [MeanSquaredError()],
+            r"metrics must be a dict of metrics by name, got \[MeanSquaredError\(\)\]",
+        ),
         ({"f1": MacroF1}, r"f1 is the class MacroF1; make an object: MacroF1\(\)"),
         ({"f1": "macro"}, r"f1 is 'macro'; it must be a function \(outputs, targets\) -> number"),
         ({"f1": lambda outputs: 0}, "f1 must be a function .* two arguments failed: too many pos"),
@@ -190,10 +199,18 @@ def test_what_is_no_metric_is_refused(metrics, reason):
 @pytest.mark.parametrize(
     "metric, given, reason",
     [
-        (TopK(4), evaluated(SCORES, CLASSES), "k=4 of 4 classes is always 1, .*; use a smaller k"),
+        (
+            TopKAccuracy(4),
+            evaluated(SCORES, CLASSES),
+            "k=4 of 4 classes is always 1, .*; use a smaller k",
+        ),
         (AUROC(), evaluated(SCORES, CLASSES % 3), "needs examples of every class, but class 3 has"),
         (MacroF1(), evaluated(NUMBERS, WANTED, nn.MSELoss()), "use mse, mae or r2"),
-        (MSE(), evaluated(SCORES, CLASSES), r"outputs are \[200, 4\] and targets \[200\]"),
+        (
+            MeanSquaredError(),
+            evaluated(SCORES, CLASSES),
+            r"outputs are \[200, 4\] and targets \[200\]",
+        ),
     ],
 )
 def test_an_undefined_value_has_its_reason(metric, given, reason):

@@ -146,21 +146,21 @@ def _is_named_tuple(node: ast.AST) -> bool:
     return any(ast.unparse(base) in ("NamedTuple", "typing.NamedTuple") for base in bases)
 
 
-def conf_of(tree: Path) -> dict[str, list[str]]:
-    """Return the keys that every file in conf/ sets."""
+def conf_of(tree: Path) -> dict[str, dict[str, Any]]:
+    """Return the keys that every file in conf/ sets, with the value of each `_target_`."""
     found = {}
     for path in sorted((tree / "conf").rglob("*.yaml")):
         name, text = path.relative_to(tree / "conf").with_suffix(""), path.read_text()
         place = () if "@package _global_" in text else name.parts[:-1]
         prefix = "".join(f"{part}." for part in place)
-        found[name.as_posix()] = [*_keys(yaml.safe_load(text), prefix)]
+        found[name.as_posix()] = dict(_keys(yaml.safe_load(text), prefix))
     return found
 
 
 def _keys(value: Any, prefix: str = "") -> Any:
     for key, inner in value.items() if isinstance(value, dict) else ():
         if key not in ("defaults", "hydra"):
-            yield f"{prefix}{key}"
+            yield f"{prefix}{key}", inner if key == "_target_" else None
             yield from _keys(inner, f"{prefix}{key}.")
 
 

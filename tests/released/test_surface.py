@@ -31,6 +31,7 @@ REMOVED = {
     "ClassMeans.by_steps": "`ClassMeans.by_steps`",
     "Component.switches": "`switches`",
     "Clients.batch_widths": "`Clients.batch_widths`",
+    "--stock": "`--stock`",
     "Snapshot(sim=)": "`Snapshot(trainer=)`",
 }
 # Members that the release kept only for still earlier programs, and that warned.

@@ -208,12 +208,12 @@ def test_it_goes_on_from_a_checkpoint(name, first, then, tmp_path):
     expected = advanced(straight, init_run_state(straight), 9)
     before = sampled(strategy, spill if first else None)
     halfway = advanced(before, init_run_state(before), 4)
-    save_checkpoint(place, Checkpoint(Identity("", "", 1), Progress(halfway, [], [])))
+    save_checkpoint(place, Checkpoint(Identity("", "", 1, ""), Progress(halfway, [], [])))
     loaded = load_checkpoint(place, CPU)
     assert loaded is not None
     # The file may be replaced while states are read from it.
     save_checkpoint(
-        place, Checkpoint(Identity("", "", 1), Progress(init_run_state(before), [], []))
+        place, Checkpoint(Identity("", "", 1, ""), Progress(init_run_state(before), [], []))
     )
     state = loaded.progress.state
     assert largest_difference(state, halfway) == 0

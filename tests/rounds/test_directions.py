@@ -6,7 +6,7 @@ import pytest
 
 import fedlocal
 import strategies
-from fedlocal.objective.metrics import TopK
+from fedlocal.objective.metrics import TopKAccuracy
 from fedlocal.report import write
 from fedlocal.report.analysis.final_metrics import get_metric_direction
 from fedlocal.report.command import main as report
@@ -42,7 +42,7 @@ def test_the_lowest_perplexity_wins(tmp_path):
 @pytest.mark.extended
 @pytest.mark.parametrize("higher", [True, False])
 def test_a_metric_of_the_user_declares_its_direction(tmp_path, higher):
-    class Own(TopK):
+    class Own(TopKAccuracy):
         higher_is_better = higher
 
     clients, values = ragged.ragged_clients(), {}

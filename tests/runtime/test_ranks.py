@@ -27,13 +27,13 @@ from fedlocal.rounds.ranks.tables import PartialTable, list_stored_clients
 from fedlocal.runs import rank_start
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.runs.rank_trainer import RankTrainer
+from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.runtime import Loop
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import MeanOfNoisyChanges, Median, PrivateMean
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Oort, PowerOfChoice
 from fedlocal.utils.run_warnings import record_warning
-from fedlocal.runs.warnings_file import read_warnings
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
 from tests.support.data.streamed_sets import Noisy

@@ -9,6 +9,7 @@ import pytest
 
 from fedlocal.cli.check.report import _suppress_output
 from fedlocal.config.data_function import silence_warnings
+from fedlocal.runs.warnings_file import UNREADABLE_MESSAGE, read_warnings, start_saving_warnings
 from fedlocal.utils import run_warnings
 from fedlocal.utils.run_warnings import (
     OVERFLOW_MESSAGE,
@@ -19,7 +20,6 @@ from fedlocal.utils.run_warnings import (
     suppress_warnings,
     warn,
 )
-from fedlocal.runs.warnings_file import UNREADABLE_MESSAGE, read_warnings, start_saving_warnings
 
 log = logging.getLogger("fedlocal.somewhere")
 

@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal import data
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.rounds.extensions.availability_trace import read_trace
+from fedlocal.rounds.extensions.availability_trace import read_availability
 from fedlocal.utils.reading import read_json, read_numeric_table, read_text, read_toml
 from tests.support.data.frames import read_frame
 
@@ -34,7 +34,7 @@ FORMATS = {
     "arff": (ARFF, table),
     "libsvm": ("0 1:0.5\n1 2:3\n" * 5, lambda path: data.libsvm(path).x_train.tolist()),
     "text_csv": (NEWS, lambda path: data.text_csv(path, 3).x_train.tolist()),
-    "trace": (f"\n{TRACE}", lambda path: repr(read_trace(str(path)))),
+    "trace": (f"\n{TRACE}", lambda path: repr(read_availability(str(path)))),
 }
 RUNNING_TEXT = {
     "text": (PLAY, lambda path: data.text(path, 3, 1).x_train.tolist()),

@@ -19,14 +19,23 @@ from fedlocal.objective.metrics import (
     MacroRecall,
     Precision,
     Recall,
-    TopK,
+    TopKAccuracy,
     Undefined,
     check_top_k,
     count_predictions,
     is_in_top_k,
 )
 
-_COUNTED = (TopK, Precision, Recall, F1, MacroPrecision, MacroRecall, MacroF1, BalancedAccuracy)
+_COUNTED = (
+    TopKAccuracy,
+    Precision,
+    Recall,
+    F1,
+    MacroPrecision,
+    MacroRecall,
+    MacroF1,
+    BalancedAccuracy,
+)
 
 
 def can_compute_from_counts(metrics: Iterable[Any]) -> bool:
@@ -42,7 +51,7 @@ class MetricCounts:
 
     def __init__(self, metrics: Iterable[Any]) -> None:
         """Start with zero counts; `metrics` are the metrics that `compute` will compute."""
-        self._in_top = {metric.k: 0 for metric in metrics if isinstance(metric, TopK)}
+        self._in_top = {metric.k: 0 for metric in metrics if isinstance(metric, TopKAccuracy)}
         # Numbers of true, of predicted and of correctly predicted elements per class, [3, C].
         self._by_class = np.zeros((3, 1), np.int64)
         self._is_defined = True
@@ -73,7 +82,7 @@ class MetricCounts:
             return nan
         if not true.any():
             raise Undefined(NO_TARGET_REASON)
-        if isinstance(metric, TopK):
+        if isinstance(metric, TopKAccuracy):
             check_top_k(metric.k, len(true))
             return self._in_top[metric.k] / int(true.sum())
         if isinstance(metric, CountedMetric):

@@ -11,7 +11,7 @@ from fedlocal.rounds.clock.clock import (
     combined_seconds,
 )
 from fedlocal.rounds.clock.fitted import FittedClock, read_clock
-from fedlocal.rounds.clock.measured_times import Trace, read_trace
+from fedlocal.rounds.clock.measured_times import Trace, read_step_times
 from fedlocal.rounds.clock.regions import RegionClock
 
 __all__ = [
@@ -27,5 +27,5 @@ __all__ = [
     "combined_seconds",
     "read_arrivals",
     "read_clock",
-    "read_trace",
+    "read_step_times",
 ]

@@ -57,7 +57,7 @@ class Trace(Law):
         return cls(tuple(tuple(row) for row in numbers.tolist()))
 
 
-def read_trace(path: str) -> Trace:
+def read_step_times(path: str) -> Trace:
     """Read measured step times from a file, to pass as `Clock(law=...)`.
 
     Args:

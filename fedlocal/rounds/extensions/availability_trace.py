@@ -135,7 +135,9 @@ class Trace(Availability):
         )
 
 
-def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: float = 1.0) -> Trace:
+def read_availability(
+    path: str, repeat_seconds: float | None = None, wait_seconds: float = 1.0
+) -> Trace:
     """Read a trace of client availability, with times in seconds from the start of the run.
 
     Two formats are accepted. The first is a table with the columns client, start and end, and one

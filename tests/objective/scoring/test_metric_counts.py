@@ -11,7 +11,7 @@ from fedlocal.objective.metrics import (
     MacroF1,
     MacroPrecision,
     MacroRecall,
-    TopK,
+    TopKAccuracy,
 )
 from fedlocal.objective.scoring.metric_counts import MetricCounts, can_compute_from_counts
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
@@ -25,7 +25,15 @@ def outcome(compute, *arguments):
 
 
 @pytest.mark.parametrize(
-    "metric", [TopK(3), TopK(30), MacroF1(), MacroPrecision(), MacroRecall(), BalancedAccuracy()]
+    "metric",
+    [
+        TopKAccuracy(3),
+        TopKAccuracy(30),
+        MacroF1(),
+        MacroPrecision(),
+        MacroRecall(),
+        BalancedAccuracy(),
+    ],
 )
 @pytest.mark.parametrize("case", ["plain", "classes first", "ignored", "all ignored", "nan"])
 def test_parts_give_the_value_or_the_error_of_the_whole(metric, case):
@@ -44,7 +52,9 @@ def test_parts_give_the_value_or_the_error_of_the_whole(metric, case):
 
 
 def test_other_metrics_and_subclasses_need_the_whole_set():
-    class Own(TopK):
+    class Own(TopKAccuracy):
         pass
 
-    assert not any(can_compute_from_counts([TopK(), other]) for other in (AUROC(), Own(), len))
+    assert not any(
+        can_compute_from_counts([TopKAccuracy(), other]) for other in (AUROC(), Own(), len)
+    )

@@ -8,7 +8,7 @@ from torch import nn
 
 import fedlocal
 from fedlocal import Clock, DropOut
-from fedlocal.rounds.clock import Constant, Pareto, ShiftedExponential, Trace, read_trace
+from fedlocal.rounds.clock import Constant, Pareto, ShiftedExponential, Trace, read_step_times
 from fedlocal.rounds.ledger import RoundRecord
 from strategies.double_compression import double_compression
 from strategies.fedavg import fedavg
@@ -310,8 +310,8 @@ def test_traces_in_files(tmp_path):
     table = [[0.25, 1e-3], [3.0, 4.0]]
     (tmp_path / "a.csv").write_text("0.25, 1e-3\n3,4\n\n")
     np.save(tmp_path / "b.npy", np.array(table))
-    assert read_trace(str(tmp_path / "a.csv")) == read_trace(str(tmp_path / "b.npy"))
-    assert read_trace(str(tmp_path / "a.csv")) == Trace.of(table)
+    assert read_step_times(str(tmp_path / "a.csv")) == read_step_times(str(tmp_path / "b.npy"))
+    assert read_step_times(str(tmp_path / "a.csv")) == Trace.of(table)
 
 
 @pytest.mark.parametrize(
@@ -327,7 +327,7 @@ def test_traces_in_files(tmp_path):
 )
 def test_traces_of_spreadsheets(tmp_path, text):
     (tmp_path / "a.csv").write_text(text)
-    assert read_trace(str(tmp_path / "a.csv")) == Trace.of([[0.5, 0.25], [1, 2]])
+    assert read_step_times(str(tmp_path / "a.csv")) == Trace.of([[0.5, 0.25], [1, 2]])
 
 
 @pytest.mark.extended
@@ -360,13 +360,13 @@ def test_damaged_traces_are_refused(tmp_path, name):
     path = tmp_path / f"{name}.csv"
     path.write_text(text)
     with pytest.raises(ValueError, match=says) as refusal:
-        read_trace(str(path))
+        read_step_times(str(path))
     assert str(path) in str(refusal.value)
 
 
 def test_no_trace_is_refused(tmp_path):
     with pytest.raises(FileNotFoundError, match=r"no file .*x.csv; clock.law.path is"):
-        read_trace(str(tmp_path / "x.csv"))
+        read_step_times(str(tmp_path / "x.csv"))
 
 
 @pytest.mark.parametrize(

@@ -16,13 +16,13 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.metrics import (
     AUROC,
-    MAE,
-    MSE,
     R2,
     BalancedAccuracy,
     Evaluated,
     MacroF1,
-    TopK,
+    MeanAbsoluteError,
+    MeanSquaredError,
+    TopKAccuracy,
 )
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
 from fedlocal.rounds.progress import initial_progress
@@ -49,7 +49,7 @@ def test_one_example_without_a_prediction_leaves_a_set_without_metrics(broken):
     scores = SCORES.copy()
     scores[4] = broken
     given = evaluated(scores, CLASSES)
-    for metric in (TopK(2), MacroF1(), BalancedAccuracy(), AUROC(), right_share):
+    for metric in (TopKAccuracy(2), MacroF1(), BalancedAccuracy(), AUROC(), right_share):
         assert isnan(compute_metric(metric, given)), metric
     assert isnan(compute_metric(MulticlassAccuracy(3), given))
     # An example that the loss leaves out needs none.
@@ -83,7 +83,7 @@ def test_metrics_of_numbers_are_not_finite_where_outputs_are_not():
         numbers[2] = bad
         found = [
             compute_metric(m, Evaluated(*map(torch.tensor, (numbers, wanted)), None))
-            for m in (MSE(), MAE(), R2())
+            for m in (MeanSquaredError(), MeanAbsoluteError(), R2())
         ]
         assert np.array_equal(found, expected, equal_nan=True)
 

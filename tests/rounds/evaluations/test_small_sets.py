@@ -16,7 +16,7 @@ from fedlocal.objective.metrics import (
     R2,
     BalancedAccuracy,
     MacroF1,
-    TopK,
+    TopKAccuracy,
 )
 from fedlocal.rounds.evaluations.extra_metrics import compute_metric
 from strategies import local_sgd
@@ -78,7 +78,7 @@ def test_unknown_labels_count_in_no_metric():
 def test_a_client_without_a_counted_target_has_no_metrics():
     x, y = torch.eye(3).repeat(4, 1), torch.arange(12) % 3
     tests = [(x, y), (x[:2], torch.full((2,), -100))]
-    metrics = {"f1": MacroF1(), "top": TopK(2), "auroc": AUROC()}
+    metrics = {"f1": MacroF1(), "top": TopKAccuracy(2), "auroc": AUROC()}
     row, rows = scored(scaled(), tests, nn.CrossEntropyLoss(), **metrics)
     assert {rows[1][name] for name in ("loss", "accuracy", *metrics)} == {None}
     for name in ("loss", "accuracy", *metrics):
@@ -136,7 +136,9 @@ def test_clients_of_one_example_count_in_pooled_metrics():
 def test_the_best_of_two_classes_by_one_score():
     scores, right = rng.normal(size=40), rng.integers(0, 2, 40)
     given = evaluated(scores[:, None], right, BinaryCrossEntropy())
-    assert compute_metric(TopK(1), given) == pytest.approx(sk.accuracy_score(right, scores > 0))
+    assert compute_metric(TopKAccuracy(1), given) == pytest.approx(
+        sk.accuracy_score(right, scores > 0)
+    )
 
 
 def hinge(output, target):
@@ -148,7 +150,7 @@ def test_classes_of_minus_one_and_one_all_count():
     given = evaluated(scores[:, None], right, hinge)
     signs = np.sign(scores)
     for metric, expected in (
-        (TopK(1), sk.accuracy_score(right, signs)),
+        (TopKAccuracy(1), sk.accuracy_score(right, signs)),
         (MacroF1(), sk.f1_score(right, signs, average="macro")),
         (BalancedAccuracy(), sk.balanced_accuracy_score(right, signs)),
         (AUROC(), sk.roc_auc_score(right, scores)),

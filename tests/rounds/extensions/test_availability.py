@@ -11,7 +11,7 @@ import torch
 
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.extensions.availability import Availability, Day, Markov
-from fedlocal.rounds.extensions.availability_trace import read_trace
+from fedlocal.rounds.extensions.availability_trace import read_availability
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
@@ -55,7 +55,7 @@ class Odd(Availability):
 def test_clients_that_never_leave_are_as_without_the_option(tmp_path):
     path = written(tmp_path, "client,start,end\n" + "".join(f"{k},0,1e9\n" for k in EVERYONE))
     plain = simulate(PROBLEM, METHOD, 6, participation=0.4)
-    for one in (Markov(leave=0.0), read_trace(path)):
+    for one in (Markov(leave=0.0), read_availability(path)):
         result = simulate(PROBLEM, METHOD, 6, participation=0.4, availability=one)
         assert torch.equal(result.params, plain.params)
         assert [row.pop("available") for row in result.history] == [8] * 6
@@ -156,7 +156,7 @@ def test_the_same_in_every_runtime_on_nodes_and_after_a_resume(availability, tmp
 
 def test_a_trace_by_hand(tmp_path):
     path = written(tmp_path, "client,start,end\n3,0,2\n0,1,2\n0,5.5,7\n")
-    options = {"clock": CLOCK, "availability": read_trace(path)}
+    options = {"clock": CLOCK, "availability": read_availability(path)}
     result = simulate(PROBLEM, METHOD, 6, **options)
     # The third round waits for client 0, which stays for one and a half.
     assert cohorts(result) == [[3], [0, 3], [], [0], [0]]
@@ -167,7 +167,9 @@ def test_a_trace_by_hand(tmp_path):
         " availability.repeat_seconds=7 repeats it"
     )
     assert result.history[-1]["train_loss"] is not None
-    repeated = simulate(PROBLEM, METHOD, 6, **options | {"availability": read_trace(path, 7.5)})
+    repeated = simulate(
+        PROBLEM, METHOD, 6, **options | {"availability": read_availability(path, 7.5)}
+    )
     assert cohorts(repeated) == [[3], [0, 3], [], [0], [0], [3]]
     # A round without clients lasts no shorter where there is a deadline.
     late = simulate(PROBLEM, METHOD, 3, deadline=Deadline(2.0), **options)
@@ -184,7 +186,7 @@ def test_a_trace_by_hand(tmp_path):
     ],
 )
 def test_tables_as_people_save_them(text, encoding, tmp_path):
-    trace = read_trace(written(tmp_path, text, encoding))
+    trace = read_availability(written(tmp_path, text, encoding))
     there = [trace.available((), np.arange(2), 0, 0, t).tolist() for t in (0.0, 1.0, 1.5, 3.0)]
     assert there == [[0], [0, 1], [1], []]
 
@@ -198,7 +200,7 @@ def test_the_form_of_fedscale(tmp_path, caplog):
     (tmp_path / "pickled").write_bytes(pickle.dumps(stored))
     (tmp_path / "trace.json").write_text(json.dumps(stored))
     for name in ("pickled", "trace.json"):
-        trace = read_trace(str(tmp_path / name))
+        trace = read_availability(str(tmp_path / name))
         at = {t: trace.available((), np.arange(4), 0, 0, t).tolist() for t in (1, 3, 7, 21, 41)}
         assert at == {1: [0, 1, 3], 3: [0, 3], 7: [0, 1, 3], 21: [0, 3], 41: [0, 1, 3]}
         assert trace.end(4, 1e9) == "" and trace.wait(4, 32) == pytest.approx(3)
@@ -226,21 +228,21 @@ def test_the_form_of_fedscale(tmp_path, caplog):
 )
 def test_bad_traces(text, reason, tmp_path):
     with pytest.raises(ValueError, match=reason) as caught:
-        read_trace(written(tmp_path, text))
+        read_availability(written(tmp_path, text))
     assert "\n" not in str(caught.value)
 
 
 def test_other_bad_traces(tmp_path):
     (tmp_path / "code").write_bytes(pickle.dumps({1: date(2024, 1, 1)}))
     with pytest.raises(ValueError, match=r"it holds a datetime.date\); only dictionaries, lists"):
-        read_trace(str(tmp_path / "code"))
+        read_availability(str(tmp_path / "code"))
     with pytest.raises(FileNotFoundError, match="no file nowhere"):
-        read_trace("nowhere")
-    trace = read_trace(written(tmp_path, "client,start,end\n9,0,1\n"))
+        read_availability("nowhere")
+    trace = read_availability(written(tmp_path, "client,start,end\n9,0,1\n"))
     with pytest.raises(ValueError, match="names client 9, and the clients are 0 to 7"):
         simulate(PROBLEM, METHOD, 1, availability=trace)
     with pytest.raises(ValueError, match="repeat_seconds must be 1 or more"):
-        read_trace(str(tmp_path / "trace.csv"), 0.5)
+        read_availability(str(tmp_path / "trace.csv"), 0.5)
 
 
 @pytest.mark.parametrize("method", [vrl_sgd(0.05, 2), async_local_sgd(0.05, 2)], ids=["vrl", "as"])

@@ -1,4 +1,4 @@
-"""Epsilon covers every round that the folder of another release's interrupted run leaves possible."""
+"""Epsilon covers every round that the folder of an interrupted stored run leaves possible."""
 
 import shutil
 from pathlib import Path
