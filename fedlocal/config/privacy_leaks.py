@@ -70,9 +70,7 @@ def find_pretraining_privacy_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
         summary = upgrade("summary", read_json(path), path) if path.is_file() else {}
     description = f"the initial weights, by the private run that wrote {weights}"
     if isinstance(source_dataset := (summary.get("config") or {}).get("dataset"), Mapping):
-        if _select_data_source_settings(source_dataset) == _select_data_source_settings(
-            cfg.dataset
-        ):
+        if _has_same_source(source_dataset, cfg.dataset):
             description = f"the initial weights, by the run on the same data in {folder}"
             guarantee = guarantee or get_dp_guarantee(summary.get("privacy") or {}) or UNPROTECTED
         elif weights.is_dir() or _has_matching_checksum(weights):
@@ -96,15 +94,12 @@ def _has_matching_checksum(weights_file: Path) -> bool:
     return weights_file.with_name(CHECKSUMS).exists()
 
 
-def _select_data_source_settings(dataset_config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the dataset settings that say where its examples come from, such as loader and path.
+def _has_same_source(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Return whether two datasets' settings agree on where the examples come from.
 
-    Two runs with equal results are taken to have trained on the same data.
+    A key that only one of them has proves no difference: it may repeat the loader's default.
     """
-    is_builtin = str(dataset_config["_target_"]).startswith(BUILTIN_DATASET_PREFIX)
-    keys = (
-        SOURCE_KEYS
-        if is_builtin
-        else sorted({*dataset_config} - {VALIDATION_FRACTION_KEY, *SHARED_DATASET_KEYS})
-    )
-    return {key: str(dataset_config.get(key)) for key in keys}
+    keys = {*first} & {*second} - {VALIDATION_FRACTION_KEY, *SHARED_DATASET_KEYS}
+    if str(first["_target_"]).startswith(BUILTIN_DATASET_PREFIX):
+        keys &= {*SOURCE_KEYS}
+    return all(str(first[key]) == str(second[key]) for key in keys)

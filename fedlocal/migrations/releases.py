@@ -40,14 +40,19 @@ def infer_writer_version(stated_version: str, stored_format: int) -> str:
     return stated_version
 
 
+def has_all_keys(version: str) -> bool:
+    """Return whether `settings.py` states every key that fedlocal has gained since this version."""
+    return (0, 10) <= parse_release(version) <= max(COMMITS)
+
+
 def describe_remedies(version: str, is_private: bool) -> str:
     """Return what can be done with an earlier release's refused run; "" for any other version."""
     commits = (one for (_, minor), one in COMMITS.items() if version.startswith(f"0.{minor}."))
     if (commit := next(commits, None)) is None:
         return ""
     remedies = (
-        f"Finish it with fedlocal {version} (commit {commit}), or start a new run from its weights:"
-        " give this folder as model.initial_weights, or to fedlocal.read_checkpoint"
+        f"Resume this folder itself with fedlocal {version} (commit {commit}), or start a new run"
+        " from its weights: give it as model.initial_weights, or to fedlocal.read_checkpoint"
     )
     if is_private:
         return f"{remedies}. Give a new run another seed, and add the epsilons of both runs"

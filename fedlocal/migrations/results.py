@@ -11,6 +11,7 @@ from typing import Any
 
 from fedlocal.migrations.releases import parse_release
 from fedlocal.migrations.rules import RULES, list_later_corrections
+from fedlocal.migrations.settings import translate_targets
 from fedlocal.utils.checksums import verify_checksum
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_json, wrap_parse_errors
@@ -87,7 +88,8 @@ def add_later_settings(summary: Content) -> Content:
     The default of an added key does what the option did before, unless `settings.py` has stated
     another value. A key that the user deleted stays absent.
     """
-    config = dict(summary["config"])
+    # A user's file may still name a class by its module.
+    config = translate_targets(summary["config"], {})
     removed = {str(one).partition("=")[0] for one in summary.get("overrides", ())}
     for group, option in summary.get("choices", {}).items():
         stored = config.get(group)

@@ -51,6 +51,12 @@ _ADDED_SETTINGS: Mapping[Release, Mapping[str, Content]] = {
     },
     (0, 10): {"fedlocal.flower.FlowerEngine": {"reuse": True}},
 }
+# The lines for such keys that a sweep's copy of conf/ lacks, by file.
+_ADDED_LINES = {
+    "runtime/flower.yaml": "reuse: true",
+    "strategy/scaffold.yaml": "drift_rate: null",
+    "strategy/vrl_sgd.yaml": "drift_rate: null",
+}
 # Keys that selected a superseded rule, parser or recipe.
 _RETIRED_KEYS = (
     "_own_redundancy_",
@@ -93,13 +99,13 @@ def _round_range_values(stored: Content) -> Content:
     return stored | {key: replace(stored[key]) for key in ("overrides", "config") if key in stored}
 
 
-def _translate_targets(value: Any, added: Mapping[str, Content]) -> Any:
+def translate_targets(value: Any, added: Mapping[str, Content]) -> Any:
     """Return a copy of a configuration with present targets, and with their added settings."""
     if isinstance(value, list):
-        return [_translate_targets(item, added) for item in value]
+        return [translate_targets(item, added) for item in value]
     if not isinstance(value, dict):
         return value
-    group = {key: _translate_targets(item, added) for key, item in value.items()}
+    group = {key: translate_targets(item, added) for key, item in value.items()}
     if isinstance(group.get("_target_"), str):
         group["_target_"] = translate_target(group["_target_"])
         for key, setting in added.get(group["_target_"], {}).items():
@@ -108,12 +114,12 @@ def _translate_targets(value: Any, added: Mapping[str, Content]) -> Any:
 
 
 def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[str]]:
-    """Return a resolved configuration in its present form, and its superseded rules."""
+    """Return a file's resolved configuration in its present form, and its superseded rules."""
     added = dict[str, Content]()
     for added_in, settings in _ADDED_SETTINGS.items():
         if release < added_in:
             added |= settings
-    config = _translate_targets(stored, added)
+    config = translate_targets(stored["config"], added)
     if release < (0, 9):
         if has_default_drift_rate(flatten(config)):
             config["strategy"]["drift_rate"] = 1.0
@@ -123,10 +129,13 @@ def _migrate_config(stored: Content, release: Release) -> tuple[Content, list[st
     if "_own_redundancy_" in config:
         # The variable was the user's, and added no copies.
         config["redundancy"] = 0
+    typed = {one.partition("=")[0] for one in stored.get("overrides", ())}
     for key in _RETIRED_KEYS:
         group, _, name = key.rpartition(".")
         owner = config.get(group) if group else config
-        if isinstance(owner, dict) and (name[0] == "_" or _is_built_in(owner)):
+        # A user's `_target_` in a built-in option has received that option's keys.
+        is_inherited = f"{group}._target_" in typed and f"+{key}" not in typed
+        if isinstance(owner, dict) and (name[0] == "_" or is_inherited or _is_built_in(owner)):
             owner.pop(name, None)
     for key, value in _ADDED_KEYS.items():
         config.setdefault(key, deepcopy(value))
@@ -164,7 +173,7 @@ def _migrate_command(overrides: Iterable[str]) -> list[str]:
 
 def _migrate_origin(origin: Content) -> Content:
     version = infer_writer_version(origin["versions"]["fedlocal"], origin["format"])
-    config, rules = _migrate_config(origin["config"], parse_release(version))
+    config, rules = _migrate_config(origin, parse_release(version))
     settings = flatten(config)
     overrides = list[str]()
     for override in _migrate_command(origin["overrides"]):
@@ -193,7 +202,7 @@ def _migrate_summary(summary: Content) -> Content:
         return summary
     stated = summary.get("versions", {}).get("fedlocal", "0.1.0")
     release = parse_release(infer_writer_version(stated, summary["format"]))
-    config, rules = _migrate_config(summary["config"], release)
+    config, rules = _migrate_config(summary, release)
     kept = [name for name in KEPT_UNLESS_LISTED if name not in (*listed, *rules)]
     rules += [name for name in kept if RULES[name].may_apply(flatten(config))]
     # The summary's digest of the data shows whether the parser made a difference.
@@ -214,7 +223,7 @@ def _migrate_record(record: Content) -> Content:
 
 def _migrate_site_model(site: Content) -> Content:
     """Migrate the part of a configuration that a site keeps with its model, without a version."""
-    return site | {"config": _migrate_config(site["config"], (0, 10))[0]}
+    return site | {"config": _migrate_config(site, (0, 10))[0]}
 
 
 def _migrate_stored_conf(stored: Content) -> Content:
@@ -225,9 +234,8 @@ def _migrate_stored_conf(stored: Content) -> Content:
         for group, _, key in (one.partition(".") for one in _RETIRED_KEYS):
             if name.startswith(f"{group}/"):
                 text = re.sub(rf"(?m)^ *{key}: .*\n", "", text)
-        if name == "runtime/flower.yaml" and "\nreuse:" not in text:
-            # The key changes no result, and a resume may set it.
-            text += "reuse: true\n"
+        if name in _ADDED_LINES and _ADDED_LINES[name].split()[0] not in text:
+            text += f"{_ADDED_LINES[name]}\n"
         files[name] = text
     return stored | {"files": files}
 

@@ -30,6 +30,7 @@ def cross_entropy(output: Tensor, target: Tensor) -> Tensor:
     Raises:
         ValueError: Targets that are not indices, or of another shape than the rows of `output`.
 
+    >>> import torch
     >>> one_logit = cross_entropy(torch.tensor([[0.7]]), torch.tensor([1]))
     >>> two_logits = cross_entropy(torch.tensor([[0.0, 0.7]]), torch.tensor([1]))
     >>> torch.allclose(one_logit, two_logits)

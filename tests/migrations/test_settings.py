@@ -55,6 +55,32 @@ def test_a_users_own_dataset_keeps_its_argument_named_reading():
     assert origin["overrides"] == ["+dataset.reading=1"]
 
 
+def test_a_users_target_in_a_built_in_option_loses_the_retired_key_of_that_option():
+    config = {"dataset": {"_target_": "mine.load", "reading": 3}}
+    origin = upgrade_origin("0.10.0", config, ["dataset=npz", "dataset._target_=mine.load"])
+    assert origin["config"]["dataset"] == {"_target_": "mine.load"}
+
+
+@pytest.mark.parametrize(
+    ("strategy", "compressor", "rules"),
+    [
+        ({}, "fedlocal.compress.TopK", ["drift_rate"]),
+        ({"option": "I"}, "fedlocal.compress.TopK", []),
+        ({}, "fedlocal.slots.compress.Cast", []),
+        ({}, "mine.EightBits", []),
+    ],
+)
+def test_a_finished_run_can_have_kept_the_drift_rate_only_if_it_is_damped_now(
+    strategy, compressor, rules
+):
+    config = {
+        "strategy": {"_target_": "strategies.scaffold"} | strategy,
+        "uplink": {"compressor": {"_target_": compressor}},
+    }
+    stored = {"format": 7, "choices": {}, "config": config, "versions": {"fedlocal": "0.10.0"}}
+    assert upgrade("summary", stored, "summary.json")["superseded_rules"] == rules
+
+
 @pytest.mark.parametrize(("version", "rate"), [("0.8.0", 1.0), ("0.9.0", None)])
 def test_a_setting_is_stated_only_for_the_releases_that_lacked_it(version, rate):
     origin = upgrade_origin(

@@ -24,7 +24,7 @@ from tests.support.rounds.private_runs import is_epsilon_of
 from tests.support.run_folders import digests
 
 RELEASES = [name.partition("/")[0] for name in list_stored("folders/deployed")]
-pytestmark = pytest.mark.usefixtures("in_empty_folder")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("in_empty_folder")]
 each_release = pytest.mark.parametrize("release", RELEASES)
 
 
@@ -59,7 +59,6 @@ def test_a_deployment_continues_with_the_states_of_its_sites(release):
 
 
 @each_release
-@pytest.mark.extended
 def test_a_private_deployment_counts_the_repeated_round(release):
     lab = restore_lab(release, "private")
     lab.run(SITE_RUNS["private"])
@@ -146,9 +145,9 @@ def test_other_data_than_a_release_read_refuse_a_deployment_before_it_waits_for_
     lab = restore_lab("8fb1f4b", "states")
     origin = load_origin(lab.folder)._replace(superseded_rules=["parser"])
     monkeypatch.setattr("fedlocal.flower.server.superseded_rules.load_origin", lambda _: origin)
-    monkeypatch.setattr("fedlocal.flower.server.superseded_rules.digest_run_data", lambda _: "new")
+    monkeypatch.setattr("fedlocal.runs.superseded_rules.digest_run_data", lambda _: "new")
     lab.down.update(NAMES)
-    check_refusal(lab, SITE_RUNS["states"], "read or split its data differently")
+    check_refusal(lab, SITE_RUNS["states"], "its files were parsed differently")
 
 
 def test_a_rule_of_the_table_refuses_a_deployment_before_it_waits_for_sites(monkeypatch):

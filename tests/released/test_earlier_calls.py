@@ -22,7 +22,7 @@ from tests.support.scoring.usual_pairs import PAIRS
 pytestmark = pytest.mark.extended
 
 REPLAYED = r"of round [12] was .*superseded rule \(.*"
-DATA = "the data differs"
+DATA = "data differ"
 LATE_BUFFERS = "buffers that a model changes only after its first call"
 
 

@@ -26,7 +26,7 @@ from tests.support.run_folders import digests
 
 pytestmark = pytest.mark.extended
 
-DATA = "read or split it differently"
+DATA = "its data differ. Unless they were edited, it follows a superseded rule"
 
 
 def copy(name, here):
@@ -54,7 +54,7 @@ def assert_equals_a_new_run(cli, job):
 @pytest.mark.parametrize(
     ("archive", "refused", "new", "cause"),
     [
-        ("20b5654/copied_tests", "sweep/1", "sweep/2", DATA),
+        ("20b5654/copied_tests", "sweep/1", "sweep/2", "also scored on its copies"),
         ("f736fdd/client_tests", "sweep/1", "sweep/2", DATA),
         ("409c62e/corrected_parts", "sweep/0", "sweep/1", "superseded rule (own_code)"),
         ("5e9bdec/named_clients", "sweep/0", "sweep/1", DATA),
@@ -86,22 +86,13 @@ def test_a_run_whose_clients_had_other_examples_is_refused(here, cli, run):
     assert digests(here / name) == before
 
 
-@pytest.mark.parametrize("name", ["other_model", "same_model"])
+@pytest.mark.parametrize("name", stored_extended_recipes.RUNS)
 def test_a_run_keeps_the_settings_of_a_recipe_that_has_changed(here, cli, name):
     ends = copy("5e9bdec/extended_recipes", here)
     stored_extended_recipes.write_inputs(here)
     for rounds in (2, 3):
         assert cli(f"resume={name}", f"rounds={rounds}").code == 0
     assert_ends_at(name, ends[name])
-
-
-def test_a_run_is_refused_if_its_recipe_has_gained_a_group(here, cli):
-    copy("5e9bdec/extended_recipes", here)
-    stored_extended_recipes.write_inputs(here)
-    before = digests(here / "indirect")
-    refusal = cli("resume=indirect", "rounds=3").err
-    assert "sampling._target_: none -> " in refusal and "(commit 5e9bdec)" in refusal
-    assert digests(here / "indirect") == before
 
 
 def test_a_started_job_keeps_its_recipe_and_a_new_job_gets_the_present_one(here, cli):
@@ -154,7 +145,7 @@ def test_a_job_continues_only_if_its_data_function_gives_the_same_rows(here, cli
         if job in SAME_ROWS.get(case, ()):
             assert_ends_at(f"{case}/{job}", {"test_loss": loss})
         else:
-            assert f"{case}/{job} holds another run" in outcome.err and DATA in outcome.err
+            assert f"{case}/{job}: {DATA}: the split that a data function drew" in outcome.err
             assert not (here / case / str(job) / "summary.json").exists()
 
 

@@ -75,7 +75,7 @@ LATER_RUNS = {
     "20b5654": "compressed_drift unequal_copies",
     "8fb1f4b": "compressed_drift method_objects method_states redundancy regions unequal_rounds",
 }
-OTHER_DATA = "the data differ; an input file has changed, or fedlocal"
+OTHER_DATA = "it follows a superseded rule: its files were parsed differently"
 TIES = "because of a superseded rule (topk_ties)"
 # The cause for each run that cannot continue. All runs of the latest release can.
 REFUSED = {
@@ -256,7 +256,7 @@ def test_a_run_on_a_table_that_was_misread_opens_and_does_not_go_on(here, cli):
     before = digests(here / "run")
     assert len(fedlocal.predict("run", "files/numbered.csv")) == 60
     refusal = cli("resume=run", "rounds=4").err
-    assert "the data differ" in refusal and "left out: MRN (names 15 records)" in refusal
+    assert OTHER_DATA in refusal
     assert digests(here / "run") == before
 
 

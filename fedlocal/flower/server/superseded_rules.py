@@ -11,16 +11,13 @@ from fedlocal.flower.sites import Site
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.migrations.deployment import find_superseded_site_rule
-from fedlocal.migrations.rules import RULES
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import is_finished
-from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint
-from fedlocal.runs.checkpoints.identity import update_data_digest
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.method_trainer import create_trainer
-from fedlocal.runs.record.data import digest_run_data
 from fedlocal.runs.record.record import load_record
 from fedlocal.runs.resume import add_remedies
-from fedlocal.runs.superseded_rules import find_superseded_rule
+from fedlocal.runs.superseded_rules import find_superseded_data_rule, find_superseded_rule
 from fedlocal.utils.run_layout import CHECKPOINT
 
 
@@ -48,14 +45,8 @@ def check_follows_present_rules(
     has_site_noise = isinstance(sim.account, SiteAccount)
     reason = find_superseded_site_rule(version, origin.config, sites, has_site_noise)
     if suspects and not reason:
-        reason = _compare_data_and_rules(build_for_sites(), saved, suspects)
+        sim = build_for_sites()
+        reason = find_superseded_data_rule(sim, saved.identity, suspects)
+        reason = reason or find_superseded_rule(sim, saved, suspects)
     if reason:
         raise ConfigError(f"{folder}: {add_remedies(reason, version, sim)}")
-
-
-def _compare_data_and_rules(sim: AnySimulation, saved: Checkpoint, suspects: set[str]) -> str:
-    identity = update_data_digest(saved.identity, sim)
-    suspects_data = any(RULES[name].evidence == "data" for name in suspects)
-    if suspects_data and identity.data not in ("", digest_run_data(sim)):
-        return f"fedlocal {identity.version} read or split its data differently, or they changed"
-    return find_superseded_rule(sim, saved._replace(identity=identity), suspects)

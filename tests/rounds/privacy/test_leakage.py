@@ -10,12 +10,14 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from omegaconf import open_dict
 from torch import nn
 
 import fedlocal
 from fedlocal import Checkpointing, CrossEntropy, Evaluate, Goal
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
+from fedlocal.config.privacy_leaks import find_pretraining_privacy_costs
 from fedlocal.data import read_table
 from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy
 from fedlocal.rounds.privacy.accounting import Account
@@ -217,6 +219,23 @@ def test_python_does_not_know_whose_the_test_examples_are():
         part["epsilon"] is None
         and "no privacy cost if none of these examples belongs to a client" in part["instead"]
     )
+
+
+@pytest.mark.parametrize(("path", "epsilons"), [("a.npz", [2.5]), ("b.npz", [])])
+def test_a_key_that_only_one_run_gave_its_loader_does_not_hide_the_same_data(
+    tmp_path, path, epsilons
+):
+    weights = tmp_path / "model.safetensors"
+    save_tensors({}, weights)
+    loader = {"_target_": "mine.load", "path": "a.npz"}
+    privacy = {"epsilon": 2.5, "delta": 1e-5}
+    summary = {"config": {"dataset": loader | {"reading": 3}}, "privacy": privacy}
+    (tmp_path / "summary.json").write_text(json.dumps(summary))
+    write_checksums(tmp_path, {})
+    cfg = compose(f"privacy=client privacy.noise=1 model.initial_weights={weights}").cfg
+    with open_dict(cfg):
+        cfg.dataset = loader | {"path": path, "merge_test": False}
+    assert [cost.epsilon for cost in find_pretraining_privacy_costs(cfg)] == epsilons
 
 
 def test_the_run_that_made_the_initial_weights_counts(tmp_path, caplog):
