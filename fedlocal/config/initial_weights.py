@@ -1,6 +1,5 @@
 """Find the weights of `model.initial_weights`, and compare their run with this one."""
 
-import json
 from collections.abc import Callable, Iterator, Mapping
 from math import inf
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 from torch import Tensor, nn
 
+from fedlocal.config.arguments import format_override_value
 from fedlocal.config.checkpoint_weights import StoredWeights, read_run_config
 from fedlocal.config.image_format import ImageFormat, read_image_format
 from fedlocal.data.pixels import Pixels
@@ -256,7 +256,7 @@ def _warn_of_changed_settings(
     }
     if changed:
         before, after = (
-            " ".join(f"{key}={_format_value(pair[at])}" for key, pair in changed.items())
+            " ".join(f"{key}={format_override_value(pair[at])}" for key, pair in changed.items())
             for at in (0, 1)
         )
         log.warning(
@@ -276,8 +276,3 @@ def _get_setting(config: Mapping[str, Any], key: str, default: Any = None) -> An
             return default
         value = value[name]
     return value
-
-
-def _format_value(value: Any) -> str:
-    """Return a value as it is written on the command line."""
-    return json.dumps(value, separators=(",", ":")).replace('"', "")

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import VIEW_OPS
+from fedlocal.runtime.tracing.graph_passes import VIEW_OPS, count_result_bytes
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import get_gpu_memory_budget
 from fedlocal.utils.plurals import format_count
@@ -130,11 +130,10 @@ def estimate_peak_bytes(graph: GraphModule) -> int:
     freed_bytes: dict[Node, int] = {}
     owners = {owner for owner in map(_find_memory_owner, nodes) if owner.op == "call_function"}
     for owner in owners:
-        freed_bytes[last_reader[owner]] = freed_bytes.get(last_reader[owner], 0) + _count_bytes(
-            owner
-        )
+        reader = last_reader[owner]
+        freed_bytes[reader] = freed_bytes.get(reader, 0) + count_result_bytes(owner)
     for node in nodes:
-        live_bytes += _count_bytes(node) if _find_memory_owner(node) is node else 0
+        live_bytes += count_result_bytes(node) if _find_memory_owner(node) is node else 0
         peak = max(peak, live_bytes)
         live_bytes -= freed_bytes.get(node, 0)
     return peak
@@ -152,9 +151,3 @@ def _is_split_view(node: Node) -> bool:
     return node.target in SPLIT_OPS or (
         node.target is getitem and node.all_input_nodes[0].target in SPLIT_OPS
     )
-
-
-def _count_bytes(node: Node) -> int:
-    """Return the size in bytes of a node's result; 0 if it is not a tensor."""
-    value = node.meta.get("val")
-    return value.numel() * value.element_size() if isinstance(value, Tensor) else 0

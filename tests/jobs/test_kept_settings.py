@@ -47,6 +47,33 @@ def test_it_goes_on_as_it_began(cli, here, given, setting, lacked):
     assert ends[0] == ends[1]
 
 
+@pytest.mark.parametrize(
+    "runtime",
+    ["vmapped", pytest.param("flower", marks=[pytest.mark.integration, pytest.mark.slow])],
+)
+def test_it_goes_on_without_a_component_that_its_recipe_has_gained(shell, here, runtime):
+    recipe = here / "conf/experiment/mine.yaml"
+    recipe.parent.mkdir(parents=True)
+    recipe.write_text("# @package _global_\ndtype: float64\n")
+    given = *RUN, "hydra.searchpath=[file://conf]", "experiment=mine"
+    assert shell(*given, *SHORT, f"runtime={runtime}").code == 0 and shell(*given, *LONG).code == 0
+    recipe.write_text(f"{recipe.read_text()}defaults: [override /rate: inverse_time]\n")
+    outcome = shell("resume=run", "rounds=4")
+    assert outcome.code == 0 and "run keeps ~rate, as it did at its start" in outcome.out
+    ends = [read_rows(here / name)[-1]["test_loss"] for name in ("run", "whole")]
+    assert ends[0] == pytest.approx(ends[1], rel=1e-12)
+
+
+def test_a_run_of_the_latest_release_is_refused_if_its_option_has_gained_a_key(cli, here):
+    (here / "conf/rate").mkdir(parents=True)
+    (here / "conf/rate/mine.yaml").write_text(OWN)
+    assert cli(*RUN, "hydra.searchpath=[file://conf]", "rate=mine", *SHORT).code == 0
+    origin = load_origin(here / "run")
+    save_origin(here / "run", origin._replace(versions=origin.versions | {"fedlocal": "0.10.0"}))
+    (here / "conf/rate/mine.yaml").write_text(f"{OWN}last: 0.05\n")
+    assert "rate.last: " in cli("resume=run", "rounds=4").refused
+
+
 def test_an_option_of_the_users_own_lacks_the_setting_too(cli, here):
     (here / "conf/rate").mkdir(parents=True)
     (here / "conf/rate/mine.yaml").write_text(OWN)

@@ -156,6 +156,11 @@ def test_reports_give_a_run_of_this_format_the_settings_that_it_lacks(cli):
     assert "self_balancing" not in add_later_settings(summary)["partition"]
 
 
+def test_reports_give_a_class_that_a_users_file_names_by_its_module_its_public_name():
+    summary = {"config": {"loss": {"_target_": "fedlocal.objective.losses.CrossEntropy"}}}
+    assert add_later_settings(summary) == {"loss": {"_target_": "fedlocal.CrossEntropy"}}
+
+
 @pytest.mark.parametrize(
     ("killed", "is_pulled"),
     [(2, True), (6, True), (2, False), pytest.param(6, False, marks=pytest.mark.slow)],

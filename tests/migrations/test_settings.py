@@ -108,3 +108,9 @@ def test_a_setting_is_stated_only_for_the_releases_that_lacked_it(version, rate)
 )
 def test_the_rules_follow_from_the_release_and_the_settings(version, config, rules):
     assert upgrade_origin(version, config)["superseded_rules"] == rules
+
+
+def test_a_sweeps_copy_of_an_option_gets_the_keys_that_its_runs_are_given():
+    files = {"strategy/scaffold.yaml": "option: II\n", "strategy/vrl_sgd.yaml": "drift_rate: 1\n"}
+    stored = upgrade("stored_conf", {"format": 7, "files": files}, "stored_conf.json")
+    assert stored["files"] == files | {"strategy/scaffold.yaml": "option: II\ndrift_rate: null\n"}

@@ -9,11 +9,15 @@ from itertools import groupby
 from typing import Any
 
 import torch
-from torch import Tensor
 from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 
-from fedlocal.runtime.tracing.graph_passes import find_aliases, find_view_source, is_random_op
+from fedlocal.runtime.tracing.graph_passes import (
+    count_result_bytes,
+    find_aliases,
+    find_view_source,
+    is_random_op,
+)
 
 aten = torch.ops.aten
 
@@ -32,22 +36,16 @@ def use_per_layer_updates(graph: GraphModule) -> None:
     is used only by elementwise operations, whose final results are written to `out=` tensors.
     """
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
-    written = sum(_count_bytes(node) for node in nodes if find_view_source(node) is None)
+    written = sum(count_result_bytes(node) for node in nodes if find_view_source(node) is None)
     for node in nodes:
         if node.target is not aten.cat.default or not _is_last_axis_concat(node):
             continue
         clients = node.meta["val"].shape[:-1].numel()
-        if clients * _count_bytes(node) >= MIN_WRITE_SHARE * written and (
+        if clients * count_result_bytes(node) >= MIN_WRITE_SHARE * written and (
             update := _find_update_nodes(node)
         ):
             _split_update_by_layer(node, update)
     graph.recompile()
-
-
-def _count_bytes(node: Node) -> int:
-    """Return the size in bytes of a node's result; 0 if it is not a tensor."""
-    value = node.meta.get("val")
-    return value.numel() * value.element_size() if isinstance(value, Tensor) else 0
 
 
 def _is_last_axis_concat(node: Node) -> bool:
