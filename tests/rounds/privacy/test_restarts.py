@@ -34,7 +34,7 @@ from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoin
 from fedlocal.runs.slot_trainer import run_to_completion
 from fedlocal.slots.mixing import PrivateMean, private
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_RUNS
-from tests.support.released import find_stored
+from tests.support.released import find_stored, list_stored
 from tests.support.rounds.private_runs import (
     EARLY,
     STORED,
@@ -219,8 +219,15 @@ def test_a_second_interruption_repeats_rounds_exactly_and_costs_nothing(resume, 
 
 
 @pytest.mark.parametrize("name", PRIVATE_RUNS)
-def test_the_private_runs_of_release_0_5_restart(here, cli, name):
-    shutil.copytree(find_stored("409c62e/folders/private") / name, here / name)
+@pytest.mark.parametrize(
+    "stored",
+    [
+        pytest.param(one, marks=[pytest.mark.slow] * (not one.startswith("409c62e")))
+        for one in list_stored("folders/private")
+    ],
+)
+def test_the_private_runs_of_every_release_restart(here, cli, stored, name):
+    shutil.copytree(find_stored(stored) / name, here / name)
     assert cli(f"resume={name}").code == 0
     report = json.loads(Path(name, "summary.json").read_text())["privacy"]
     charged = [(each["after_round"], each["charged_until"]) for each in report["restarts"]]
