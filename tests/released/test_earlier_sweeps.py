@@ -20,7 +20,7 @@ from tests.released import (
     stored_splits,
 )
 from tests.released.stored import ENDS, end_of
-from tests.support.released import find_stored
+from tests.support.released import find_stored, list_stored
 from tests.support.report.drawing import no_drawing  # noqa: F401 - a fixture
 from tests.support.run_folders import digests
 
@@ -124,6 +124,22 @@ def test_the_baselines_of_0_5_start_again_with_the_optimizer_of_their_sweep(here
     assert_ends_at("baselines/0", ends["baselines/0"])
     finished = [load_origin(path.parent) for path in here.glob("baselines/*/summary.json")]
     assert len(finished) == 3 and all("inner=adam" in job.overrides for job in finished)
+
+
+@pytest.mark.parametrize(
+    "release",
+    [
+        pytest.param(name[:7], marks=[pytest.mark.slow] * (not name.startswith("8fb1f4b")))
+        for name in list_stored("folders/baselines")
+        if not name.startswith("409c62e")
+    ],
+)
+def test_a_sweep_continues_in_its_baselines(here, cli, release):
+    ends = json.loads(find_stored(f"{release}/folders/ends.json").read_text())
+    shutil.copytree(find_stored(f"{release}/folders/baselines"), here / "baselines")
+    assert cli("resume=baselines").code == 0
+    for job in ("baselines/0", "baselines/1", "baselines/2"):
+        assert_ends_at(job, ends[job])
 
 
 # The jobs whose data function gives the same rows today.
