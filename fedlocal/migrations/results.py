@@ -207,9 +207,12 @@ def list_saved_result_rules(folder: Path, summary: Content, record: Any) -> list
         "batch_size": batch_size,
         # Copies widen the batches. Full batches do not show them.
         "redundancy": "examples" in ledger and ledger["examples"].max() > batch_size,
-        "uplink.compressor._target_": f".{record.settings.get('strategy.uplink', 'Identity')}",
-        "downlink.compressor._target_": f".{record.settings.get('strategy.downlink', 'Identity')}",
+        # Any call may have run the user's code.
+        "call._target_": "own",
     }
+    for link in ("uplink", "downlink"):
+        compressor = record.settings.get(f"strategy.{link}", "Identity")
+        settings[f"{link}.compressor._target_"] = f"fedlocal.{compressor}"
     # The record shows this rule itself.
     shown = {"loader_passes"}.intersection(record.superseded_rules)
     return [
