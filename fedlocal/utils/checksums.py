@@ -72,7 +72,7 @@ def verify_checksum(path: Path) -> None:
 def _has_digest(path: Path, digest: str) -> bool:
     if _hash_file(path) == digest:
         return True
-    # On Windows, 0.9 and earlier hashed a summary with LF, and wrote it with CR LF.
+    # CR LF in place of LF changes no value of a JSON file.
     return (
         path.suffix == ".json"
         and hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest() == digest

@@ -14,6 +14,7 @@ from tests.support.paths import ROOT
 MENTION = re.compile(
     r"\b(?:versions?|releases?|fedlocal)\s+(?:before\s+|up\s+to\s+|of\s+)?0\.\d+\b(?!\.\d)"
     r"|\b(?:before|since|up\s+to)\s+0\.(?:[1-9]|1\d),"
+    r"|\b0\.\d+\s+(?:and|or)\s+(?:earlier|later)\b"
     r"|\b(?:earlier|older)\s+(?:fedlocal\s+)?(?:releases?|versions?)\b"
     r"|\bformat\s+[1-7]\b(?![\":])|(?<![a-z])legacy_(?!rng|tf32)",
     re.IGNORECASE,
