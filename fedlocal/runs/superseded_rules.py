@@ -13,7 +13,6 @@ from fedlocal.rounds.privacy.resume_checks import runs_on_flower_nodes
 from fedlocal.rounds.progress import Progress, has_wrong_best_round, is_finished
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.checkpoints.identity import update_data_digest
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.record.data import digest_run_data
 from fedlocal.runs.trainer import State
@@ -71,7 +70,7 @@ def find_superseded_data_rule(
 ) -> str:
     """Return which of these rules may explain why a run's data differ; "" if none is needed."""
     rules = [rule for name, rule in RULES.items() if name in suspects and rule.evidence == "data"]
-    if not rules or update_data_digest(saved, sim).data in ("", digest_run_data(sim)):
+    if not rules or saved.data in ("", digest_run_data(sim)):
         return ""
     causes = ", or ".join(rule.cause for rule in rules)
     return f"its data differ. Unless they were edited, it follows a superseded rule: {causes}"

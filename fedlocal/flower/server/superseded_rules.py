@@ -14,6 +14,7 @@ from fedlocal.migrations.deployment import find_superseded_site_rule
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import is_finished
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
+from fedlocal.runs.checkpoints.identity import update_data_digest
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.record.record import load_record
 from fedlocal.runs.resume import add_remedies
@@ -46,6 +47,7 @@ def check_follows_present_rules(
     reason = find_superseded_site_rule(version, origin.config, sites, has_site_noise)
     if suspects and not reason:
         sim = build_for_sites()
+        saved = saved._replace(identity=update_data_digest(saved.identity, sim))
         reason = find_superseded_data_rule(sim, saved.identity, suspects)
         reason = reason or find_superseded_rule(sim, saved, suspects)
     if reason:
