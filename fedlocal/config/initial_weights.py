@@ -13,6 +13,7 @@ from fedlocal.config.checkpoint_weights import StoredWeights, read_run_config
 from fedlocal.config.image_format import ImageFormat, read_image_format
 from fedlocal.data.pixels import Pixels
 from fedlocal.migrations import upgrade
+from fedlocal.migrations.settings import list_image_keys
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.runs.checkpoints.checkpoint import has_checkpoint
 from fedlocal.runs.results.model_privacy import Guarantee
@@ -30,9 +31,6 @@ _MODEL_KEYS = (
     "model.lora.alpha",
     "model.variant",
 )
-# Settings of the size and scaling of images, for runs that did not store their image format.
-_SIZE_KEYS = ("model.pretrained", "model.image_size", "dataset.size")
-_SCALING_KEY = "dataset.normalize"
 # Scalings count as equal up to this share of the std: measured constants vary with the split.
 _TOLERANCE = 0.01
 # Stands for a key that a model or a dataset does not have.
@@ -116,9 +114,7 @@ def warn_of_pretraining_mismatch(
             weights_file, read_image_format(path), image_format, "image_size" in cfg.model
         )
     elif image_format is not None:
-        # A pretrained network undoes the dataset's scaling.
-        is_undone = image_format.pretrained and _get_setting(stored, "model.pretrained")
-        keys += [*_SIZE_KEYS, *([] if is_undone else [_SCALING_KEY])]
+        keys += list_image_keys(stored, image_format.pretrained)
     _warn_of_changed_settings(weights_file, stored, cfg, keys)
     if summary.get("own_models") == "parts" and weights_file.name.startswith("model."):
         log.warning(
@@ -205,7 +201,7 @@ def _list_image_format_differences(
         remedy = (
             "the model.name of that run"
             if current_format.pretrained
-            else f"'{_SCALING_KEY}={before}'"
+            else f"'dataset.normalize={before}'"
         )
         yield f"their scaling was {before} and is {after}", remedy
     if saved_format.transform_input != current_format.transform_input:

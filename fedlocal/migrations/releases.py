@@ -42,7 +42,7 @@ def infer_writer_version(stated_version: str, stored_format: int) -> str:
 
 def has_all_keys(version: str) -> bool:
     """Return whether `settings.py` states every key that fedlocal has gained since this version."""
-    return (0, 10) <= parse_release(version) <= max(COMMITS)
+    return parse_release(version) >= (0, 10)
 
 
 def describe_remedies(version: str, is_private: bool) -> str:

@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Mapping
 from functools import cache
+from hashlib import sha256
 from importlib.resources import files
 from math import isclose, isfinite, isnan, nan
 from pathlib import Path
@@ -29,6 +30,11 @@ _ERROR_POWERS = {"fedlocal.MeanAbsoluteError": 1, "fedlocal.MeanSquaredError": 2
 _FILE_UNITS = "_file_units"
 # The first release of each format whose number is not that of the release.
 _FIRST_RELEASES = {6: (0, 7), 7: (0, 8), 8: (0, 11)}
+
+
+def verify_summary(path: Path) -> None:
+    """Verify a summary's checksum. On Windows, 0.9 hashed the text before it gained CR LF."""
+    verify_checksum(path, sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest())
 
 
 def _mask_diverged_metrics(row: Content) -> Content:

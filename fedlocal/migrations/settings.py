@@ -7,13 +7,14 @@ from math import isclose
 from typing import Any
 
 from fedlocal.migrations.names import translate_target
-from fedlocal.migrations.releases import Release, infer_writer_version, parse_release
+from fedlocal.migrations.releases import Release, has_all_keys, infer_writer_version, parse_release
 from fedlocal.migrations.rules import (
     KEPT_UNLESS_LISTED,
     RULES,
     has_default_drift_rate,
     list_superseded_rules,
 )
+from fedlocal.migrations.variables import rename_variables
 from fedlocal.utils.flat_config import flatten
 
 Content = dict[str, Any]
@@ -171,15 +172,40 @@ def _migrate_command(overrides: Iterable[str]) -> list[str]:
     ]
 
 
+def drop_later_settings(
+    settings: Content, stored: Content, version: str, typed_keys: Iterable[str]
+) -> Content:
+    """Return a job's settings without the defaults that fedlocal has gained since a stored run.
+
+    Args:
+        settings: The job's configuration.
+        stored: The configuration of the run.
+        version: The version that began the run.
+        typed_keys: The keys of the job's overrides, which stay.
+    """
+    if has_all_keys(version):
+        return settings
+    # A whole group that the run lacks is a change, as after an edit of a recipe.
+    known = {*flatten(stored), *typed_keys, *(f"{group}._target_" for group in settings)}
+    return {key: value for key, value in flatten(settings).items() if key in known}
+
+
+def list_image_keys(config: Content, is_pretrained: bool) -> list[str]:
+    """Return the keys that describe the images of a run from before `image_format.json`.
+
+    If both that run and the present one use a pretrained network, it undoes the dataset's scaling.
+    """
+    is_undone = is_pretrained and config.get("model", {}).get("pretrained")
+    scaling = [] if is_undone else ["dataset.normalize"]
+    return ["model.pretrained", "model.image_size", "dataset.size", *scaling]
+
+
 def _migrate_origin(origin: Content) -> Content:
     version = infer_writer_version(origin["versions"]["fedlocal"], origin["format"])
     config, rules = _migrate_config(origin, parse_release(version))
     settings = flatten(config)
     overrides = list[str]()
     for override in _migrate_command(origin["overrides"]):
-        if re.match(r"\+redundancy[.=]", override):
-            # The variable was the user's, and the other overrides have its value.
-            continue
         # A null that a sweep had resolved was stored as Python prints it.
         key, _, value = override.partition("=")
         is_null = value == "None" and settings.get(key.lstrip("+"), "") is None
@@ -245,6 +271,7 @@ STEPS = (
     ("origin", 3, lambda origin: {"sha256": None} | origin),
     ("origin", 7, _round_range_values),
     ("summary", 7, _round_range_values),
+    *((kind, 8, rename_variables) for kind in ("origin", "summary", "command")),
     ("origin", 8, _migrate_origin),
     ("summary", 8, _migrate_summary),
     ("record", 8, _migrate_record),

@@ -49,8 +49,10 @@ def update_checksums(folder: Path, file_names: Collection[str]) -> None:
         write_atomically(path, "".join(renewed))
 
 
-def verify_checksum(path: Path) -> None:
+def verify_checksum(path: Path, *other_digests: str) -> None:
     """Verify a file against the SHA256SUMS in its folder; do nothing if there is no SHA256SUMS.
+
+    The list may also have one of `other_digests` for the file.
 
     Raises:
         FileRefused: The file is missing, is not listed, or does not match its checksum.
@@ -62,21 +64,11 @@ def verify_checksum(path: Path) -> None:
         line[66:]: line[:64]
         for line in sums.read_text(encoding="utf-8", errors="replace").splitlines()
     }
-    if not path.is_file() or not _has_digest(path, known.get(path.name, "")):
+    if not path.is_file() or known.get(path.name) not in (_hash_file(path), *other_digests):
         raise FileRefused(
             f"{path} has changed since its run wrote it (see `sha256sum -c {CHECKSUMS}`); restore"
             f" it, or remove {CHECKSUMS} to use it anyway"
         )
-
-
-def _has_digest(path: Path, digest: str) -> bool:
-    if _hash_file(path) == digest:
-        return True
-    # CR LF in place of LF changes no value of a JSON file.
-    return (
-        path.suffix == ".json"
-        and hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest() == digest
-    )
 
 
 def _hash_file(path: Path) -> str:

@@ -64,14 +64,16 @@ def test_it_goes_on_without_a_component_that_its_recipe_has_gained(shell, here, 
     assert ends[0] == pytest.approx(ends[1], rel=1e-12)
 
 
-def test_a_run_of_the_latest_release_is_refused_if_its_option_has_gained_a_key(cli, here):
+def test_a_run_of_the_latest_release_goes_on_without_a_key_that_its_option_has_gained(cli, here):
     (here / "conf/rate").mkdir(parents=True)
     (here / "conf/rate/mine.yaml").write_text(OWN)
-    assert cli(*RUN, "hydra.searchpath=[file://conf]", "rate=mine", *SHORT).code == 0
+    given = *RUN, "hydra.searchpath=[file://conf]", "rate=mine"
+    assert cli(*given, *SHORT).code == 0 and cli(*given, *LONG).code == 0
     origin = load_origin(here / "run")
     save_origin(here / "run", origin._replace(versions=origin.versions | {"fedlocal": "0.10.0"}))
     (here / "conf/rate/mine.yaml").write_text(f"{OWN}last: 0.05\n")
-    assert "rate.last: " in cli("resume=run", "rounds=4").refused
+    assert "run keeps ~rate.last, as it did at its start" in cli("resume=run", "rounds=4").out
+    assert read_rows(here / "run")[-1]["lr"] == read_rows(here / "whole")[-1]["lr"]
 
 
 def test_an_option_of_the_users_own_lacks_the_setting_too(cli, here):

@@ -10,8 +10,9 @@ from unittest.mock import patch
 import pytest
 
 import fedlocal
+from fedlocal.migrations.results import verify_summary
 from fedlocal.report.command import main as report
-from fedlocal.utils.checksums import update_checksums, verify_checksum
+from fedlocal.utils.checksums import update_checksums
 from fedlocal.utils.reading import FileRefused
 
 pytestmark = pytest.mark.extended
@@ -84,4 +85,4 @@ def test_a_run_of_an_earlier_version_on_windows_opens(cli, here):
 
     (run / "summary.json").write_bytes((run / "summary.json").read_bytes() + b"\r\n")
     with pytest.raises(FileRefused, match="has changed"):
-        verify_checksum(run / "summary.json")
+        verify_summary(run / "summary.json")

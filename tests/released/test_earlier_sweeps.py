@@ -4,18 +4,21 @@ A refused job stays unchanged, and the jobs that have not started equal those of
 """
 
 import json
+import runpy
 import shutil
 from pathlib import Path
 
 import pytest
 
 from fedlocal.jobs.provenance import load_origin
+from fedlocal.objective.checks.default_loss import compute_squared_error
 from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.selection.unfinished import read_all_runs
 from tests.released import (
     corrected_parts,
     stored_extended_recipes,
     stored_named_clients,
+    stored_own_names,
     stored_recipe_sweeps,
     stored_splits,
 )
@@ -102,6 +105,31 @@ def test_a_started_job_keeps_its_recipe_and_a_new_job_gets_the_present_one(here,
     assert_ends_at("sweep/0", ends["sweep/0"])
     assert load_origin(here / "sweep/1").config["dataset"]["normalize"] == "standard"
     assert len(build_report(read_all_runs([here / "sweep"])[0], ReportOptions()).groups) == 2
+
+
+@pytest.mark.parametrize("name", stored_own_names.RUNS)
+def test_a_run_continues_although_its_command_or_its_files_mean_something_else(here, cli, name):
+    ends = copy("8fb1f4b/own_names", here)
+    for rounds in (2, 3):
+        assert cli(f"resume={name}", f"rounds={rounds}").code == 0
+    assert_ends_at(name, ends[name])
+
+
+def test_a_sweep_continues_with_its_variable_renamed(here, cli):
+    ends = copy("8fb1f4b/own_names", here)
+    assert cli("resume=sweep", "rounds=3").code == 0
+    for job in ("sweep/0", "sweep/1"):
+        assert_ends_at(job, ends[job])
+    groups = build_report(read_all_runs([here / "sweep"])[0], ReportOptions()).groups
+    assert [group.settings["own_sampling"] for group in groups] == ["0.5", "0.75"]
+
+
+@pytest.mark.filterwarnings("ignore:.*was begun with fedlocal")
+def test_a_call_continues_with_its_former_default_loss_stated(here):
+    ends = copy("8fb1f4b/own_names", here)
+    simulate = runpy.run_path("study.py", run_name="study")["simulate"]
+    result = simulate(3, "streamed", loss=compute_squared_error)
+    assert result.history[-1]["train_loss"] == pytest.approx(ends["streamed"]["train_loss"], 1e-10)
 
 
 @pytest.mark.parametrize("name", stored_recipe_sweeps.SWEEPS)

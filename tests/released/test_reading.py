@@ -22,7 +22,13 @@ FOLDERS = [name.removesuffix("/checkpoint/state.pt") for name in list_stored("**
 COMMANDS = [name for name in FOLDERS if find_stored(f"{name}/origin.json").exists()]
 CALLS = [name for name in FOLDERS if name not in COMMANDS]
 # Runs whose model cannot be built from their folders: it reads files, or its sizes are ambiguous.
-NEED_MORE = ("/instructions", "/data/texts", "/same_model", "623e7e8/folders/data/pictures")
+NEED_MORE = (
+    "/instructions",
+    "/data/texts",
+    "/same_model",
+    "/own_target",
+    "623e7e8/folders/data/pictures",
+)
 
 
 @pytest.fixture(autouse=True)

@@ -13,11 +13,12 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
+from fedlocal.migrations.results import verify_summary
 from fedlocal.rounds.metrics import EPSILON, Row
 from fedlocal.runs.results.model_privacy import Guarantee, write_dp_guarantee
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.busy_files import delete_file
-from fedlocal.utils.checksums import verify_checksum, write_checksums
+from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.escaping import escape_csv_cell
 from fedlocal.utils.reading import read_json, wrap_parse_errors
 from fedlocal.utils.run_layout import (
@@ -100,7 +101,7 @@ def read_divergence_reason(folder: Path) -> str:
     path = folder / SUMMARY
     if not path.exists():
         return ""
-    verify_checksum(path)
+    verify_summary(path)
     with wrap_parse_errors(path, "the summary of a run"):
         return read_json(path).get("divergence", "")
 

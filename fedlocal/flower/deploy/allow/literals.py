@@ -10,8 +10,8 @@ from hydra.errors import HydraException
 
 from fedlocal.flower.deploy.allow.rules import NotAllowed
 
-# No deletion (~), package (@), subgroup (/) or index.
-_ASSIGNMENT = re.compile(r"\+{0,2}(\w+(?:\.\w+)*)=.*", re.ASCII)
+# No package (@), subgroup (/) or index. A deletion (~) needs a dotted key.
+_ASSIGNMENT = re.compile(r"\+{0,2}(\w+(?:\.\w+)*)=.*|~(\w+(?:\.\w+)+)", re.ASCII)
 # Characters of an override that a refusal quotes.
 _MAX_QUOTED_CHARS = 120
 
@@ -22,7 +22,7 @@ class ParsedOverride(NamedTuple):
     Attributes:
         text: The override as it was given.
         key: The dotted key, without a leading `+`.
-        value: The value as Hydra reads it.
+        value: The value as Hydra reads it; None for a deletion.
     """
 
     text: str
@@ -73,7 +73,7 @@ def _parse_literal_override(text: str, parser: OverridesParser) -> ParsedOverrid
         raise build_override_refusal(
             text, "has an interpolation, a sweep or a nested _target_; give a literal"
         )
-    return ParsedOverride(text, assignment[1], value)
+    return ParsedOverride(text, assignment[1] or assignment[2], value)
 
 
 def _is_literal(value: object) -> bool:

@@ -58,6 +58,10 @@ def check_overrides(
     datasets = {setting.text for setting in settings if setting.key == "dataset"}
     allowed = {*allowed, *(_resolve_rule_alias(rule, last_by_key) for rule in allowed)}
     for setting in settings:
+        # A resumed run keeps the default of the app's own function by deleting the option's key.
+        owner = last_by_key.get(f"{setting.key.rpartition('.')[0]}._target_")
+        if setting.text[0] == "~" and not (owner and is_defined_in_app(str(owner.value), files)):
+            raise build_override_refusal(setting.text, "is not of the form KEY=VALUE")
         if setting.text.lstrip("+") in allowed:
             continue
         if target := parse_strategy_import_path(f"{setting.key}/{setting.value}"):

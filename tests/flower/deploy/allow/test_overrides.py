@@ -85,6 +85,7 @@ def test_an_inlined_preparation_passes(tmp_path):
         "strategy.graph=[[0.5,0.5],[0.5,0.5]]",
         "++K=3 ++partition._target_=partitions.dirichlet",
         "model=own model._target_=mine.Net +callbacks.a._target_=mine.sharp",
+        "model=cnn model._target_=mine.Net ++model.padding=0 ~model.padding",
     ],
 )
 def test_accepted(line):
@@ -108,6 +109,9 @@ def test_accepted(line):
                 "hydra/launcher=joblib",
                 "+tracking@callbacks.a=wandb",
                 "~dataset.own",
+                "model._target_=mine.Net ~model",
+                "model._target_=mine.Net ~privacy.noise",
+                "++partition._target_=partitions.dirichlet ~partition.alpha",
                 "strategy[_target_]=x.y",
                 "name='a\nb'",
             ],
